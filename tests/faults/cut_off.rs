@@ -10,6 +10,7 @@ use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, is_running, wait};
 
 pub(crate) fn check_failover(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
+    // The label first places the VM on node01, and then allows it on node02.
     first.hearth_ok("node label node01 takes=it")?;
     let create = "-o json vm create ha --image tiny --memory 96MiB --node-label takes=it --ha --wait";
     let vm = first.hearth_ok(create)?.json()?;

@@ -191,9 +191,7 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
             let status = platform.hearth("-o json status").run()?;
             Ok(status.expect_text(&["merge-blocked", "not enough space"]).is_ok())
         };
-        wait::until("the blocked merge is reported", 60, || {
-            Ok(is_reported()?.then_some(()))
-        })?;
+        wait::until_true("the blocked merge is reported", 60, is_reported)?;
         platform
             .hearth("volume create copy --from data --wait")
             .expect_failure()?
@@ -202,8 +200,8 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
 
         Cmd::new("mount").words("-o remount,size=2G").arg(&volumes).ok()?;
         run(platform, &[stop])?;
-        wait::until("the merge", 90, || {
-            Ok((count_layers(&file)? == 0 && !is_reported()?).then_some(()))
+        wait::until_true("the merge", 90, || {
+            Ok(count_layers(&file)? == 0 && !is_reported()?)
         })?;
         qemu_io(
             &file,

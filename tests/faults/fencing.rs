@@ -1,6 +1,6 @@
 //! Partitions a node that runs an HA guest. The guest must never run twice and must restart elsewhere in
 //! time, while a guest on the node's local disk keeps running. When Chainfire loses its quorum, no guest may
-//! be affected.
+//! be affected. Each node has a guard, the fencing agent that stops HA guests when it loses its lease.
 //!
 //! `./test --full` repeats the partition 20 times, stops Chainfire and then the servers for 300 s, and
 //! freezes a whole node.
@@ -253,6 +253,8 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         max_concurrent: 0,
         sample_count: 0,
     };
+
+    // Cut the node off, and watch until another node runs the guest.
     let cut_at = Instant::now();
     proxy.set_cut(true);
     let mut stopped_after = None;
@@ -273,6 +275,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         );
         Observer::pause();
     }
+
     let vm_json = platform.vm("web")?;
     ensure!(
         vm_json["epoch"] == 2 && vm_json["node"] != "node01",
@@ -281,6 +284,8 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
     platform.wait_until_settled("web", "running", 60)?;
     // Data that was written before the partition must be on both the root disk and the volume.
     verify_marks(platform, run, &mut observer).context("after the failover")?;
+
+    // When the partition heals, the old node must not start the guest again.
     proxy.set_cut(false);
     wait::until_ok("the node is healthy again", 60, || {
         observer.sample();
@@ -306,6 +311,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         "{} processes had the disk open at once",
         observer.max_concurrent
     );
+
     platform.hearth("vm delete web --wait").ok()?;
     wait::until_ok("the VM's root disk is deleted", 30, || {
         ensure!(
@@ -379,19 +385,20 @@ fn check_frozen_node(platform: &Platform) -> Result<()> {
         platform.pid("agent-node03")?,
         platform.pid("guard-node03")?,
     ];
-    node_pids
-        .iter()
-        .for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+    for pid in node_pids {
+        send_signal(pid, Signal::SIGSTOP);
+    }
     let failed_vm = wait::until("another node is refused the disk", 90, || {
         let vm_json = platform.vm("web")?;
         Ok((vm_json["epoch"] == 2 && vm_json["state"] == "failed").then_some(vm_json))
     })?;
+
     let resumed_at = Instant::now();
-    node_pids
-        .iter()
-        .for_each(|pid| send_signal(*pid, Signal::SIGCONT));
-    wait::until("the old guest has ended", 10, || {
-        Ok((!hearth_tests::is_running(old_pid)).then_some(()))
+    for pid in node_pids {
+        send_signal(pid, Signal::SIGCONT);
+    }
+    wait::until_true("the old guest has ended", 10, || {
+        Ok(!hearth_tests::is_running(old_pid))
     })?;
     println!(
         "frozen: {}; ended {:.1?} after its node resumed",

@@ -47,10 +47,10 @@ fn installation_faults_never_touch_other_disks_or_lock_a_machine_out() -> Result
         check_power_cuts(first, &mut metal, cuts)?;
 
         let machine_list = first.hearth_ok("-o json node machines")?.json()?;
-        ensure!(
-            machine_list.as_array().map(Vec::len) == Some(2) && machine_list[1]["address"] == "10.90.0.207",
-            "{machine_list}"
-        );
+        ensure!(machine_list.as_array().map(Vec::len) == Some(2), "{machine_list}");
+        ensure!(machine_list[1]["address"] == "10.90.0.207", "{machine_list}");
+
+        // An installed machine boots without Kindling.
         send_signal(first.pid("supervisor")?, Signal::SIGSTOP);
         send_signal(first.pid("kindling")?, Signal::SIGKILL);
         metal.power_on(&["DISK7"])?;
@@ -134,6 +134,8 @@ fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: u32) -> Res
             !(is_installing && has_system),
             "the machine is being installed a second time"
         );
+
+        // Spread the cuts evenly over the steps of the installation.
         let (message, max_delay_ms) = if is_installing {
             CUT_POINTS[cut * CUT_POINTS.len() / cuts as usize]
         } else {

@@ -15,7 +15,7 @@ use std::sync::mpsc;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::{self, Console};
 use hearth_tests::workload::Workload;
-use hearth_tests::{Cmd, Platform, is_running, leaks, retry_transient, send_signal, store, wait};
+use hearth_tests::{Cmd, Platform, exit_code, is_running, leaks, retry_transient, send_signal, store, wait};
 use nix::sys::signal::Signal;
 use test_env::size;
 
@@ -127,9 +127,7 @@ fn kill_supervisor(platform: &Platform) -> Result<()> {
     let supervisor = platform.pid(SUPERVISOR)?;
     let service = platform.pid("plasmavmc")?;
     send_signal(supervisor, Signal::SIGKILL);
-    wait::until("the supervisor has ended", 60, || {
-        Ok((!is_running(supervisor)).then_some(()))
-    })?;
+    wait::until_true("the supervisor has ended", 60, || Ok(!is_running(supervisor)))?;
     platform.up("--no-first-vm")?;
     ensure!(platform.pid("plasmavmc")? == service, "a service was restarted");
     Ok(())
@@ -140,13 +138,19 @@ fn create_and_delete(platform: &Platform, number: usize) -> Result<String> {
     let name = format!("churn{number}");
     let create = format!("vm create {name} --image light --cpus 1 --memory 96MiB");
     // If a create succeeded but its response was lost, the retry fails because the name is taken.
-    retry_transient(|| platform.hearth(&create), |output| output.code == Some(7))?;
+    retry_transient(
+        || platform.hearth(&create),
+        |output| output.code == Some(exit_code::CONFLICT),
+    )?;
     let id = wait::until(&format!("{name} is running"), 120, || {
         let vm = platform.vm(&name)?;
         ensure!(vm["state"] == "running", "the VM is not running: {vm}");
         Ok(vm["id"].as_str().map(str::to_owned))
     })?;
     let delete = format!("vm delete {name} --wait");
-    retry_transient(|| platform.hearth(&delete), |output| output.code == Some(4))?;
+    retry_transient(
+        || platform.hearth(&delete),
+        |output| output.code == Some(exit_code::NOT_FOUND),
+    )?;
     Ok(id)
 }

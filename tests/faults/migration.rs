@@ -110,9 +110,10 @@ fn a_migrating_guest_ends_up_on_one_node_despite_crashes() -> Result<()> {
 fn run_rounds(platform: &Platform, id: &str, round: &[&[(Victim, &str)]]) -> Result<()> {
     start_counter(&mut log_in(platform)?)?;
     let migrations = size(round[..2].to_vec(), round.repeat(4));
-    migrations.iter().enumerate().try_for_each(|(number, points)| {
-        migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))
-    })
+    for (number, points) in migrations.iter().enumerate() {
+        migrate(platform, id, number, points).with_context(|| format!("{number}: {points:?}"))?;
+    }
+    Ok(())
 }
 
 fn log_in(platform: &Platform) -> Result<Console> {
@@ -130,15 +131,21 @@ fn start_counter(console: &mut Console) -> Result<()> {
         .map(drop)
 }
 
-/// Returns the guest's counter and its boot count.
-fn read_counters(platform: &Platform) -> Result<(u64, u64)> {
+#[derive(Debug)]
+struct Counters {
+    /// The last number that [`COUNTER_SCRIPT`] has synced to the disk.
+    writes: u64,
+    boots: u64,
+}
+
+fn read_counters(platform: &Platform) -> Result<Counters> {
     // Retry, because the agent that serves the console may be restarting.
     wait::until("the guest reports its counter", 90, || {
         Ok(try_read_counters(platform).ok())
     })
 }
 
-fn try_read_counters(platform: &Platform) -> Result<(u64, u64)> {
+fn try_read_counters(platform: &Platform) -> Result<Counters> {
     // The shell that started the counter is still logged in. Its earlier output stayed on the previous node.
     let mut console = Console::open(platform.hearth("vm console web"))?;
     let output = console.run("cat /tmp/count /data/boots")?;
@@ -148,7 +155,10 @@ fn try_read_counters(platform: &Platform) -> Result<(u64, u64)> {
             .next()
             .with_context(|| format!("the guest printed `{output}`"))
     };
-    Ok((next()??, next()??))
+    Ok(Counters {
+        writes: next()??,
+        boots: next()??,
+    })
 }
 
 fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str)]) -> Result<()> {
@@ -158,6 +168,8 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         .context("no node")?
         .to_owned();
     let target = if source == "node01" { "node02" } else { "node01" };
+
+    // Arm the fail points, and run the migration until it ends either way.
     let armed: Vec<PathBuf> = points
         .iter()
         .filter_map(|(victim, point)| {
@@ -202,6 +214,8 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
     for file in &armed {
         ensure!(!file.exists(), "not reached: {}", file.display());
     }
+
+    // Exactly one copy runs, on the node that the operation's result implies.
     let node = wait::until("one copy is left", 90, || {
         let Ok(vm) = platform.vm("web") else {
             return Ok(None);
@@ -223,27 +237,33 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         has_moved || !points.is_empty(),
         "the migration failed without a fault: {operation}"
     );
+
+    check_guest_survived(platform, &before, kills_qemu)
+}
+
+/// Checks that the guest is reachable after a migration, and has lost no write.
+fn check_guest_survived(platform: &Platform, before: &Counters, was_killed: bool) -> Result<()> {
     let address = platform.address("web")?;
     wait_for_echo(address, 60)?;
     ensure!(
         dig("web.default.hearth.internal A")? == [address.to_string()],
         "the guest's name no longer resolves"
     );
-    if kills_qemu {
+    if was_killed {
         // Killing QEMU loses the guest's memory, but synced writes must survive.
         let mut console = log_in(platform)?;
-        let output = console.run(&verify_disk_command(before.0))?;
+        let output = console.run(&verify_disk_command(before.writes))?;
         ensure!(output.ends_with("whole"), "a synced write is lost: {output}");
         return start_counter(&mut console);
     }
     let after = read_counters(platform)?;
     ensure!(
-        after.0 > before.0 && after.1 == before.1,
+        after.writes > before.writes && after.boots == before.boots,
         "{before:?}, then {after:?}"
     );
     let output = wait::until("the guest reads its disk", 90, || {
         Console::open(platform.hearth("vm console web"))?
-            .run(&verify_disk_command(after.0))
+            .run(&verify_disk_command(after.writes))
             .map(Some)
     })?;
     ensure!(output.ends_with("whole"), "a write is lost: {output}");
@@ -267,6 +287,7 @@ fn check_local_disk_migration(platform: &Platform) -> Result<String> {
     crate::functional::tunnels::check_vnc_screen(platform).context("the screen")?;
     crate::functional::tunnels::check_incremental_backups(platform, &id).context("backups")?;
 
+    // A drain moves the VM together with its local volume.
     let node = platform.vm("web")?["node"]
         .as_str()
         .context("no node")?
@@ -323,6 +344,8 @@ fn has_open_for_writing(pid: u32, file: &Path) -> bool {
             .join("fdinfo")
             .join(handle.file_name());
         let info = fs::read_to_string(info).unwrap_or_default();
+
+        // The two lowest bits of the octal flags are the access mode, and 0 is read-only.
         let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
         flags
             .and_then(|flags| u32::from_str_radix(flags.trim(), 8).ok())

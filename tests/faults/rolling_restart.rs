@@ -48,10 +48,9 @@ fn wait_for_replicas(platform: &Platform) -> Result<()> {
         let status = platform.json("db status")?;
         let regions = status["regions"].as_array().context("no regions")?;
         let is_placed = regions.iter().all(|region| !region["stores"][2].is_null());
-        ensure!(
-            is_placed && status["covered"] == true && status["planned"][0].is_null(),
-            "{status}"
-        );
+        ensure!(is_placed, "{status}");
+        ensure!(status["covered"] == true, "{status}");
+        ensure!(status["planned"][0].is_null(), "{status}");
         Ok(())
     })
 }

@@ -35,6 +35,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
                 .hearth(&format!("join {} --token {token}", first.address))
                 .ok()?;
         }
+
         let script = machines.path().join("count");
         fs::write(&script, COUNTER_SCRIPT)?;
         for n in 0..guests {
@@ -42,10 +43,11 @@ fn no_guest_misses_a_tick() -> Result<()> {
                 "vm create g{n} --image tiny --cpus 1 --memory 96MiB --wait --user-data {}",
                 script.display()
             ))?;
-            wait::until("every guest is counting", 240, || {
-                Ok(ticks(machines)?.iter().all(|(_, count)| *count > 0).then_some(()))
+            wait::until_true("every guest is counting", 240, || {
+                Ok(ticks(machines)?.iter().all(|(_, count)| *count > 0))
             })?;
         }
+
         let before = ticks(machines)?;
         ensure!(before.len() == guests, "{before:?}");
         for order in 0..24 {
@@ -55,7 +57,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
         let all_advanced = before
             .iter()
             .zip(&after)
-            .all(|(before, after)| before.0 == after.0 && before.1 < after.1);
+            .all(|((old_pid, old_count), (pid, count))| pid == old_pid && count > old_count);
         ensure!(
             after.len() == guests && all_advanced,
             "{before:?}, then {after:?}"
@@ -64,6 +66,7 @@ fn no_guest_misses_a_tick() -> Result<()> {
             "{} ticks, none missing",
             after.iter().map(|(_, count)| count).sum::<usize>()
         );
+
         for n in 0..guests {
             first.hearth_ok(&format!("vm delete g{n} --wait"))?;
         }

@@ -58,10 +58,8 @@ fn clients_outlive_the_first_machine_through_the_cluster_name() -> Result<()> {
             laptop.run_ok(command)?;
         }
         let result = laptop.oidc(&oidc).context("the OIDC client")?;
-        ensure!(
-            result["user"] == "admin" && result["refreshed"] == true,
-            "{result}"
-        );
+        ensure!(result["user"] == "admin", "{result}");
+        ensure!(result["refreshed"] == true, "{result}");
 
         // Even if DNS returns only the dead node, the CLI fails over to the node addresses that it has
         // learned.
@@ -105,8 +103,9 @@ fn start_cluster(directory: &Path, nodes: &[&Machine; 3]) -> Result<()> {
     wait::until_ok("all three members vote", 60, || {
         let members = first.hearth("-o json chainfire member list").ok()?.json()?;
         let members = members.as_array().context("no members")?;
+        ensure!(members.len() == 3, "{members:?}");
         ensure!(
-            members.len() == 3 && members.iter().all(|member| member["learner"] == false),
+            members.iter().all(|member| member["learner"] == false),
             "{members:?}"
         );
         Ok(())

@@ -73,6 +73,8 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
                 .timeout_s(900)
         };
         let hearth = |args: &str| libguestfs(platform.hearth(args));
+
+        // Build the disks, and back up a VM that has them.
         Cmd::new("dd")
             .words("if=/dev/urandom of=noise bs=1000000 count=30")
             .dir(work_dir)
@@ -92,12 +94,16 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
         }
         let backup = platform.json("backup create web --wait")?;
         let id = backup["id"].as_str().context("no id")?;
+
+        // List the file systems and a directory.
         hearth(&format!("backup files {id}"))
             .ok()?
             .expect_text(&["/dev/vg/srv", "xfs", "ntfs"])?;
         hearth(&format!("backup files {id} /srv"))
             .ok()?
             .expect_text(&["30000000", "noise"])?;
+
+        // A directory is downloaded as an archive that keeps the owners.
         hearth(&format!("backup download {id} srv.tar --path /srv"))
             .expect_failure()?
             .expect_text(&["--tar"])?;
@@ -108,6 +114,8 @@ fn files_are_extracted_from_ext4_xfs_on_lvm_and_ntfs() -> Result<()> {
             .dir(work_dir)
             .ok()?
             .expect_text(&["33/44"])?;
+
+        // Download a file from the NTFS partition, which the fstab does not mount.
         hearth(&format!(
             "backup download {id} note --filesystem /dev/sda2 --path"
         ))

@@ -12,13 +12,10 @@ use hearth_tests::{Platform, backup_target};
 use serde_json::Value;
 
 fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
-    commands.iter().try_for_each(|args| {
-        platform
-            .hearth(args)
-            .dir(platform.sandbox().path())
-            .ok()
-            .map(drop)
-    })
+    for args in commands {
+        platform.hearth(args).dir(platform.sandbox().path()).ok()?;
+    }
+    Ok(())
 }
 
 fn id(value: &Value) -> Result<String> {
@@ -66,6 +63,8 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
         &format!("backup download {complete_backup} --volume cache"),
         b'c',
     )?;
+
+    // An in-place restore leaves the excluded volume as it is.
     run(platform, &["vm stop web --force --wait"])?;
     fill(platform, "data", b'x')?;
     fill(platform, "cache", b'y')?;
@@ -119,7 +118,9 @@ fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
             "backup schedule run snap --wait",
         ],
     )?;
-    let list = || Ok::<_, anyhow::Error>(column(&platform.json("vm snapshot list web")?, "id"));
+
+    // Retention replaces the scheduled snapshot, and spares the manual one despite its similar name.
+    let list = || anyhow::Ok(column(&platform.json("vm snapshot list web")?, "id"));
     let first = list()?;
     run(platform, &["backup schedule run snap --wait"])?;
     let second = until("the expired snapshot is deleted", 60, || {
@@ -156,6 +157,8 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
         .hearth(&format!("vm restore {orders}"))
         .expect_failure()?
         .expect_text(&["hearth db restore"])?;
+
+    // The backup outlives its database.
     run(platform, &["db delete orders"])?;
     platform
         .hearth("backup schedule run dbs --wait")
@@ -191,6 +194,8 @@ fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &st
         .arg(platform.data().join("pki/ca.crt"))
         .stdin(password)
         .ok()?;
+
+    // The administrator of another project reaches none of this project's backups.
     for (args, message) in [
         (format!("vm restore {from_cluster}"), "vmc.backuptarget.set"),
         (
@@ -215,6 +220,8 @@ fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &st
         .hearth(&format!("--project other vm restore {from_cluster} --overwrite"))
         .expect_failure()?
         .expect_text(&["--project default"])?;
+
+    // Permissions on backups do not include reading the data in them.
     run(
         platform,
         &[
@@ -258,10 +265,8 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
             .expect_failure()?
             .expect_text(&["at least 1MiB"])?;
         let target = platform.json("backup target update nas --upload-limit 50MiB --download-limit 0")?;
-        ensure!(
-            target["upload_limit"] == 50 << 20 && target["download_limit"].is_null(),
-            "{target}"
-        );
+        ensure!(target["upload_limit"] == 50 << 20, "{target}");
+        ensure!(target["download_limit"].is_null(), "{target}");
         run(
             platform,
             &[

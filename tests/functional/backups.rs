@@ -39,6 +39,8 @@ fn check_boot_tests(platform: &Platform, bootable_backup: &str) -> Result<()> {
     verify
         .ok()?
         .expect_text(&["ok, booted", "its guest agent answered"])?;
+
+    // The boot test of a blank disk fails.
     platform.hearth("vm create blank --disk 16MiB --wait").ok()?;
     let blank = back_up(platform, "blank")?;
     platform.hearth("vm delete blank --wait").ok()?;
@@ -73,6 +75,7 @@ fn a_guest_is_restored_from_its_backups() -> Result<()> {
         platform.hearth("vm create web --image tiny --wait").ok()?;
         platform.hearth("volume create data --size 64MiB --wait").ok()?;
         platform.hearth("volume attach data web --wait").ok()?;
+
         write_markers(platform, "first")?;
         let first = back_up(platform, "web")?;
         write_markers(platform, "second")?;
@@ -102,6 +105,7 @@ fn a_guest_is_restored_from_its_backups() -> Result<()> {
             .ok()?;
         expect_markers(platform, "copy", "second")?;
 
+        // A schedule that keeps one backup deletes the older one.
         platform.hearth("vm stop copy --force --wait").ok()?;
         platform
             .hearth("backup schedule create nightly --schedule yearly --all --keep-last 1 --verify")
@@ -110,10 +114,8 @@ fn a_guest_is_restored_from_its_backups() -> Result<()> {
             platform.hearth("backup schedule run nightly --wait").ok()?;
         }
         let listed = platform.json("backup list --vm copy")?;
-        ensure!(
-            listed[0]["consistency"] == "stopped" && listed[1].is_null(),
-            "{listed}"
-        );
+        ensure!(listed[0]["consistency"] == "stopped", "{listed}");
+        ensure!(listed[1].is_null(), "{listed}");
         Ok(())
     })
 }

@@ -210,7 +210,8 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         }
         ensure!(ceph.first_line("data")? == "second");
         run_with_crash("volume delete data --wait", "agent.volume.removing")?;
-        ensure!(ceph.first_line("clone")? == "first" && ceph.first_line("back")? == "first");
+        ensure!(ceph.first_line("clone")? == "first");
+        ensure!(ceph.first_line("back")? == "first");
 
         a_stale_or_missing_volume_is_not_opened(ceph, "back")?;
         for volume in ["clone", "file", "back"] {
@@ -288,6 +289,8 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
                 .map(drop)
         })
     };
+
+    // Pretend that another node has opened the volume in a later epoch.
     let newer_owner_record = format!("{id} {:020} elsewhere", 99);
     ceph.rados("setomapval hearth_owners")
         .arg(&newer_owner_record)
@@ -295,6 +298,8 @@ fn a_stale_or_missing_volume_is_not_opened(ceph: &Fixture<'_>, volume: &str) -> 
         .ok()?;
     ceph.hearth(&format!("volume attach {volume} web"))?;
     wait_for_reason("node `elsewhere` opened the volume in epoch 99")?;
+
+    // Hide the image before removing that record.
     ceph.admin("rbd", &format!("rename {POOL}/hearth-{id} {POOL}/away"))
         .ok()?;
     ceph.rados("rmomapkey hearth_owners")
@@ -328,6 +333,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
             "(while :; do date +%s | dd of=/dev/{device} conv=sync,fsync; sleep 0.2; done >/dev/null 2>&1 &)"
         ))?;
         drop(console);
+
         // With its node's agent and guard frozen, only Ceph can stop the old guest from writing.
         let old_qemu = ceph.platform.guest_pid(&ceph.field("vm show web", "id")?)?;
         let pid = |role| ceph.platform.pid(&format!("{role}-{second}"));
@@ -336,24 +342,23 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
             send_signal(pid, Signal::SIGSTOP);
         }
         let stored = ceph.first_line("data")?;
-        wait::until("the old guest keeps writing", 60, || {
-            Ok((ceph.first_line("data")? != stored).then_some(()))
+        wait::until_true("the old guest keeps writing", 60, || {
+            Ok(ceph.first_line("data")? != stored)
         })?;
-        wait::until("the VM restarts on the other node", 300, || {
+        wait::until_true("the VM restarts on the other node", 300, || {
             let vm = ceph.platform.vm("web")?;
-            Ok((vm["node"] == first.as_str() && vm["state"] == "running").then_some(()))
+            Ok(vm["node"] == first.as_str() && vm["state"] == "running")
         })?;
         ceph.assert_note("web", "kept")?;
         ceph.write("web", "data", "restarted")?;
         ceph.console("web")?.run("sleep 3")?;
-        ensure!(is_running(old_qemu) && ceph.first_line("data")? == "restarted");
+        ensure!(is_running(old_qemu));
+        ensure!(ceph.first_line("data")? == "restarted");
 
         for pid in frozen {
             send_signal(pid, Signal::SIGCONT);
         }
-        wait::until("the old guest is killed", 120, || {
-            Ok((!is_running(old_qemu)).then_some(()))
-        })?;
+        wait::until_true("the old guest is killed", 120, || Ok(!is_running(old_qemu)))?;
         ceph.hearth("vm delete web --wait")?;
         ceph.hearth("volume delete data --wait")?;
         ceph.assert_empty()
@@ -366,6 +371,8 @@ fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
         let create = format!("vm create web {SMALL_VM_ARGS} --volume-class rbd");
         run_with_crashes(ceph.platform, &create, &[("agent-node01", "agent.start.opened")])?;
         ceph.write_note("web", "kept")?;
+
+        // While the only OSD is frozen, work that does not need Ceph must still finish.
         let osd: u32 = fs::read_to_string(ceph.directory.join("osd.pid"))?
             .trim()
             .parse()?;
@@ -389,15 +396,10 @@ fn an_outage_is_reported_and_does_not_block_other_vms() -> Result<()> {
         send_signal(osd, Signal::SIGCONT);
         ceph.hearth("vm start web --wait")?;
         ceph.assert_note("web", "kept")?;
-        wait::until("the volumes are created", 180, || {
+        wait::until_true("the volumes are created", 180, || {
             let volumes = ceph.platform.json("volume list")?;
             let is_created = |volume: &Value| volume["state"] != "creating";
-            Ok(volumes
-                .as_array()
-                .into_iter()
-                .flatten()
-                .all(is_created)
-                .then_some(()))
+            Ok(volumes.as_array().into_iter().flatten().all(is_created))
         })
     })
 }
@@ -420,6 +422,7 @@ fn volumes_are_found_again_after_a_restore_of_chainfire() -> Result<()> {
             ceph.hearth(&format!("volume {command} --wait"))?;
         }
         let newer = ceph.field("volume show newer", "id")?;
+
         ceph.hearth("down")?;
         fs::rename(data.join("chainfire-1"), platform.sandbox().path().join("old"))?;
         platform

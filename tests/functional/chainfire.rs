@@ -9,7 +9,7 @@ use std::fs;
 use std::process::{Child, Command};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Output, Platform, program, root, store, wait};
+use hearth_tests::{Cmd, Output, Platform, exit_code, program, root, store, wait};
 use serde_json::Value;
 
 const MEMBERS: [&str; 3] = ["chainfire-1", "chainfire-2", "chainfire-3"];
@@ -22,13 +22,6 @@ const PEER_ADDRESS: &str = "127.0.0.1:2396";
 
 /// The amount by which revisions advance in a restored or recovered cluster, according to the guide.
 const REVISION_JUMP: i64 = 1_000_000;
-
-/// Exit codes from docs/guides/command-line.md.
-const EXIT_CORRUPTED_DATA: i32 = 1;
-const EXIT_BAD_ARGUMENT: i32 = 3;
-const EXIT_NOT_FOUND: i32 = 4;
-const EXIT_WRONG_STATE: i32 = 8;
-const EXIT_UNREACHABLE: i32 = 10;
 
 #[test]
 fn commands_backup_and_disaster_recovery_work() -> Result<()> {
@@ -94,19 +87,19 @@ fn check_read_only_commands(platform: &Platform) -> Result<()> {
         ensure!(entry["alarms"] == Value::Array(vec![]), "{entry}");
     }
     chainfire(platform, "status")?.expect_text(&["member", "role", "leader", "follower", "fsync"])?;
+
     let list = json(platform, "member list")?;
     ensure!(names(&list)? == MEMBERS, "{list}");
     chainfire(platform, "member list")?.expect_text(&["chainfire-3", "voter", "https://127.0.0.1:"])?;
+
     let hashes = json(platform, "hash")?;
     let distinct_values = |name: &str| -> BTreeSet<String> {
         let entries = hashes.as_array().into_iter().flatten();
         entries.map(|entry| entry[name].to_string()).collect()
     };
     ensure!(distinct_values("member_id").len() == 3, "{hashes}");
-    ensure!(
-        distinct_values("hash").len() == 1 && distinct_values("revision").len() == 1,
-        "{hashes}"
-    );
+    ensure!(distinct_values("hash").len() == 1, "{hashes}");
+    ensure!(distinct_values("revision").len() == 1, "{hashes}");
     chainfire(platform, "hash")?.expect_text(&["all members have the same state"])?;
     ensure!(json(platform, "alarm list")? == Value::Array(vec![]));
     chainfire(platform, "alarm list").map(drop)
@@ -124,15 +117,25 @@ fn check_maintenance_commands(platform: &Platform) -> Result<()> {
     expect_refused(
         platform,
         "move-leader nobody",
-        EXIT_NOT_FOUND,
+        exit_code::NOT_FOUND,
         &["no member `nobody`", "member list"],
     )?;
     chainfire(platform, "compact")?.expect_text(&["compacted the history"])?;
-    expect_refused(platform, "compact 1", EXIT_WRONG_STATE, &["compacted"])?;
+    expect_refused(
+        platform,
+        "compact 1",
+        exit_code::FAILED_PRECONDITION,
+        &["compacted"],
+    )?;
     chainfire(platform, "defrag")?.expect_text(&["defragmented"])?;
     chainfire(platform, "alarm disarm")?.expect_text(&["none is active"])?;
     // A command that requires stopped members explains how to stop them.
-    expect_refused(platform, "recover", EXIT_WRONG_STATE, &["hearth down"])?;
+    expect_refused(
+        platform,
+        "recover",
+        exit_code::FAILED_PRECONDITION,
+        &["hearth down"],
+    )?;
     platform.wait_until_healthy(30)
 }
 
@@ -189,7 +192,7 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
     expect_refused(
         platform,
         "member add https://127.0.0.1:2397",
-        EXIT_WRONG_STATE,
+        exit_code::FAILED_PRECONDITION,
         &["Peer URLs already exists"],
     )?;
     chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?
@@ -197,9 +200,10 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
     expect_refused(
         platform,
         &format!("member promote {id}"),
-        EXIT_WRONG_STATE,
+        exit_code::FAILED_PRECONDITION,
         &["retry shortly"],
     )?;
+
     let mut fourth = start_fourth(platform)?;
     wait::until_ok("the learner has caught up", 90, || {
         chainfire(platform, "member promote chainfire-4")?.expect_text(&["to a voting member"])?;
@@ -227,7 +231,7 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
     expect_refused(
         platform,
         "member remove chainfire-4",
-        EXIT_NOT_FOUND,
+        exit_code::NOT_FOUND,
         &["there is no member", "member list"],
     )?;
     check_read_only_commands(platform)
@@ -244,10 +248,8 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
         .arg(&file)
         .ok()?
         .json()?;
-    ensure!(
-        info["revision"].as_i64() > Some(1) && info["keys"].as_u64() > Some(0),
-        "{info}"
-    );
+    ensure!(info["revision"].as_i64() > Some(1), "{info}");
+    ensure!(info["keys"].as_u64() > Some(0), "{info}");
     let length = fs::metadata(&file)?.len();
     ensure!(info["bytes"].as_u64() == Some(length), "{length} bytes: {info}");
     let second = platform
@@ -257,6 +259,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
         .json()?;
     ensure!(second["member"] == "chainfire-2", "{second}");
 
+    // One flipped bit is detected.
     let mut bytes = fs::read(&file)?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -267,7 +270,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
         .arg(&damaged)
         .expect_failure()?;
     ensure!(
-        damaged_output.code == Some(EXIT_CORRUPTED_DATA),
+        damaged_output.code == Some(exit_code::FAILURE),
         "{damaged_output}"
     );
     damaged_output.expect_text(&["damaged"])?;
@@ -275,7 +278,7 @@ fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
         .hearth("chainfire backup-status")
         .arg(dir.join("none"))
         .expect_failure()?;
-    ensure!(absent.code == Some(EXIT_NOT_FOUND), "{absent}");
+    ensure!(absent.code == Some(exit_code::NOT_FOUND), "{absent}");
     Ok(file)
 }
 
@@ -341,7 +344,7 @@ fn check_standalone_member(platform: &Platform, backup: &std::path::Path) -> Res
     expect_refused(
         platform,
         &format!("status --endpoint https://{CLIENT_ADDRESS}"),
-        EXIT_BAD_ARGUMENT,
+        exit_code::INVALID_ARGUMENT,
         &["--cacert"],
     )
 }
@@ -401,15 +404,20 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
         expect_refused(
             platform,
             "status",
-            EXIT_UNREACHABLE,
+            exit_code::UNAVAILABLE,
             &["3 members are not responding"],
         )?;
         // All members' data is still intact, so recovery is refused.
-        expect_refused(platform, "recover --yes", EXIT_WRONG_STATE, &["majority"])?;
+        expect_refused(
+            platform,
+            "recover --yes",
+            exit_code::FAILED_PRECONDITION,
+            &["majority"],
+        )?;
         for lost in ["chainfire-1", "chainfire-3"] {
             fs::remove_dir_all(platform.data().join(lost))?;
         }
-        expect_refused(platform, "recover", EXIT_BAD_ARGUMENT, &["--yes"])?;
+        expect_refused(platform, "recover", exit_code::INVALID_ARGUMENT, &["--yes"])?;
         let inspection = json(platform, "inspect")?;
         let sound: Vec<&Value> = inspection
             .as_array()
@@ -417,10 +425,8 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
             .iter()
             .filter(|entry| entry["condition"] == "sound")
             .collect();
-        ensure!(
-            sound.len() == 1 && sound[0]["member"] == "chainfire-2",
-            "{inspection}"
-        );
+        ensure!(sound.len() == 1, "{inspection}");
+        ensure!(sound[0]["member"] == "chainfire-2", "{inspection}");
         Ok(())
     })?;
     outputs[1].expect_text(&[
@@ -444,7 +450,7 @@ fn restore_backup(platform: &Platform, backup: &std::path::Path) -> Result<()> {
         expect_refused(
             platform,
             &args,
-            EXIT_WRONG_STATE,
+            exit_code::FAILED_PRECONDITION,
             &["not empty", "move the directory away"],
         )
     })?;

@@ -78,6 +78,7 @@ fn import_and_boot_twice(suite: &str, file: &str, publish: &str) -> Result<()> {
             .timeout_s(BOOT_TIMEOUT_S)
             .ok()?;
         import(platform, &published).context("import")?;
+
         let key = dir.join("key");
         let data = dir.join("user-data");
         Cmd::new("ssh-keygen")
@@ -94,6 +95,7 @@ fn import_and_boot_twice(suite: &str, file: &str, publish: &str) -> Result<()> {
             .arg(&data);
         create_command.ok()?;
         check_first_boot(platform, &key).context("first boot")?;
+
         let mut console = Console::open(platform.hearth("vm console web"))?;
         let started_at = std::time::Instant::now();
         platform
@@ -153,17 +155,14 @@ fn wait_for_cloud_init(platform: &Platform, key: &Path) -> Result<()> {
         errors.as_array().is_none_or(Vec::is_empty)
             && errors.as_object().is_none_or(serde_json::Map::is_empty)
     };
-    ensure!(
-        status["status"] == "done" && errors.into_iter().all(is_empty),
-        "{status:#}"
-    );
+    ensure!(status["status"] == "done", "{status:#}");
+    ensure!(errors.into_iter().all(is_empty), "{status:#}");
     Ok(())
 }
 
 fn check_first_boot(platform: &Platform, key: &Path) -> Result<()> {
     wait_for_cloud_init(platform, key)?;
-    let run =
-        |command: &str| Ok::<_, anyhow::Error>(ssh(platform, key, command)?.ok()?.stdout.trim().to_owned());
+    let run = |command: &str| anyhow::Ok(ssh(platform, key, command)?.ok()?.stdout.trim().to_owned());
     ensure!(run("hostname")? == "web");
     let user_data = platform.hearth("vm exec web -- cat /etc/from-user-data");
     user_data.ok()?.expect_text(&["it came"])?;

@@ -3,7 +3,7 @@
 use std::fs;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform};
+use hearth_tests::{Cmd, Platform, exit_code};
 use serde_json::Value;
 
 const PASSWORD: &str = "a quiet harbour at noon";
@@ -90,6 +90,7 @@ fn check_contexts(platform: &Platform) -> Result<()> {
     )?;
     laptop("vm list").expect_failure()?;
 
+    // The contexts keep working without the CA file.
     fs::remove_file(&ca)?;
     laptop("context set-project team").ok()?;
     laptop("context rename local-2 local")
@@ -135,14 +136,15 @@ fn check_lists(platform: &Platform) -> Result<()> {
 
 fn check_bulk_commands(platform: &Platform) -> Result<()> {
     let started = platform.json("--idempotency-key once vm start -l env=prod --wait-for running")?;
-    ensure!(
-        started[0]["state"] == "running" && started[1]["name"] == "b" && started[2].is_null(),
-        "{started}"
-    );
+    ensure!(started[0]["state"] == "running", "{started}");
+    ensure!(started[1]["name"] == "b", "{started}");
+    ensure!(started[2].is_null(), "{started}");
     let stopped = platform
         .hearth("vm stop a missing b --force --wait")
         .expect_failure()?;
-    ensure!(stopped.expect_text(&["1 of 3 VMs failed: missing"])?.code == Some(4));
+    ensure!(stopped.expect_text(&["1 of 3 VMs failed: missing"])?.code == Some(exit_code::NOT_FOUND));
+
+    // A repeated idempotency key does not start the VMs again.
     platform.json("--idempotency-key once vm start a b")?;
     expect_rows(platform.hearth("vm list -c desired_power"), "off; off; off")?;
 
@@ -160,15 +162,14 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
 
 fn check_errors(platform: &Platform) -> Result<()> {
     for (args, code, kind) in [
-        ("vm show missing", 4, "not_found"),
-        ("vm stop d --timeout 5x", 2, "invalid_argument"),
+        ("vm show missing", exit_code::NOT_FOUND, "not_found"),
+        ("vm stop d --timeout 5x", exit_code::USAGE, "invalid_argument"),
     ] {
         let output = platform.hearth(args).words("-o json").expect_failure()?;
         let body: Value = serde_json::from_str(&output.stderr)?;
-        ensure!(
-            output.code == Some(code) && output.stdout.is_empty() && body["error"]["kind"] == kind,
-            "{body}"
-        );
+        ensure!(output.code == Some(code), "{body}");
+        ensure!(output.stdout.is_empty(), "{body}");
+        ensure!(body["error"]["kind"] == kind, "{body}");
     }
     let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP";
     let stdin_read_twice = platform

@@ -45,6 +45,7 @@ fn put_get_delete() -> Result<()> {
     etcdctl().words("put /tour/b three").ok()?;
     let output = etcdctl().words("get --prefix /tour/").ok()?;
     ensure!(output.stdout == "/tour/a\ntwo\n/tour/b\nthree\n", "{output}");
+
     let old = etcdctl()
         .words(&format!("get /tour/a --rev={revision} --print-value-only"))
         .ok()?;
@@ -55,10 +56,12 @@ fn put_get_delete() -> Result<()> {
             .ok()?;
         ensure!(output.stdout.trim() == "three", "{output}");
     }
+
     let limited = etcdctl()
         .words("get --prefix /tour/ --limit=1 --keys-only")
         .ok()?;
     ensure!(limited.stdout.trim() == "/tour/a", "{limited}");
+
     let deleted = etcdctl().words("del --prefix /tour/").ok()?;
     ensure!(deleted.stdout.trim() == "2", "{deleted}");
     ensure!(store::keys("/tour/")?.is_empty());
@@ -80,10 +83,8 @@ fn transaction() -> Result<()> {
     etcdctl().words("put /tour/t old").ok()?;
     let guarded = "value(\"/tour/t\") = \"old\"\n\nput /tour/t new\nget /tour/t\n\nget /tour/none\n\n";
     let first = etcdctl().words("txn").stdin(guarded).ok()?;
-    ensure!(
-        first.stdout.contains("SUCCESS") && first.stdout.contains("/tour/t\nnew"),
-        "{first}"
-    );
+    ensure!(first.stdout.contains("SUCCESS"), "{first}");
+    ensure!(first.stdout.contains("/tour/t\nnew"), "{first}");
     let second = etcdctl().words("txn").stdin(guarded).ok()?;
     ensure!(second.stdout.contains("FAILURE"), "{second}");
     etcdctl().words("del /tour/t").ok().map(drop)

@@ -6,7 +6,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::guest::Console;
-use hearth_tests::{Cmd, Output, Platform, Requirement, send_signal, wait};
+use hearth_tests::{Cmd, Output, Platform, Requirement, exit_code, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -44,14 +44,15 @@ pub(crate) fn check_basics(platform: &Platform, vm: &str) -> Result<()> {
         .ok()?
         .expect_text(&["connected", "Hearth tiny"])?;
 
+    // Input, environment, both outputs and the exit code pass through `vm exec`.
     let script = "tr a-z A-Z; echo $WORD >&2; exit 3";
     let output = shell(platform, vm, "-i --env WORD=x=y --env PATH=/bin", script)
         .stdin("abc")
         .run()?;
-    ensure!(
-        (output.code, &*output.stdout, &*output.stderr) == (Some(3), "ABC", "x=y\n"),
-        "{output:?}"
-    );
+    ensure!(output.code == Some(3), "{output:?}");
+    ensure!(output.stdout == "ABC", "{output:?}");
+    ensure!(output.stderr == "x=y\n", "{output:?}");
+
     check_copy(platform, vm, 300_000)?;
     wait::until_ok("the VM has a metrics history", 120, || {
         let history = platform.json(&format!("vm metrics {vm}"))?;
@@ -70,6 +71,8 @@ pub(crate) fn check_basics(platform: &Platform, vm: &str) -> Result<()> {
 /// Copies a file of `bytes` bytes to the guest and back, and compares its contents and mode.
 fn check_copy(platform: &Platform, vm: &str, bytes: u32) -> Result<()> {
     let [original, copy] = ["a b'$x.bin", "copy"].map(|name| platform.sandbox().path().join(name));
+
+    // Pseudo-random bytes from a multiplicative hash.
     let contents = Vec::from_iter((0..bytes).map(|index| (index.wrapping_mul(2_654_435_761) >> 24) as u8));
     fs::write(&original, &contents)?;
     platform
@@ -153,60 +156,73 @@ fn check_file_transfers(platform: &Platform) -> Result<()> {
     platform.hearth("vm cp - web:/data/piped").stdin("secret").ok()?;
     ensure!(platform.hearth("vm cp web:/data/piped -").ok()?.stdout == "secret");
     ensure!(run_in_web(platform, "stat -c %a /data/piped")? == "600");
+
+    // A failed copy explains itself, and leaves the destination unchanged.
     let host_file = platform.sandbox().path().join("kept");
     fs::write(&host_file, "old")?;
     expect_exit_code(
         platform.hearth("vm cp web:/missing").arg(&host_file),
-        8,
+        exit_code::FAILED_PRECONDITION,
         &["No such file"],
     )?;
     expect_exit_code(
         platform.hearth("vm cp web:/data").arg(&host_file),
-        8,
+        exit_code::FAILED_PRECONDITION,
         &["directory"],
     )?;
     ensure!(fs::read(&host_file)? == b"old");
     expect_exit_code(
         platform.hearth("vm cp").arg(&host_file).arg("web:/no/where"),
-        8,
+        exit_code::FAILED_PRECONDITION,
         &["/no/where"],
     )?;
     expect_exit_code(
         platform.hearth("vm cp").arg(&host_file).arg("web:/dev/full"),
-        8,
+        exit_code::FAILED_PRECONDITION,
         &["No space left"],
     )?;
     expect_exit_code(
         platform.hearth("vm cp").arg(&host_file).arg("web:relative"),
-        3,
+        exit_code::INVALID_ARGUMENT,
         &["absolute"],
     )
     .map(drop)
 }
 
 fn check_commands(platform: &Platform) -> Result<()> {
-    expect_exit_code(platform.hearth("vm exec web -- nonsense"), 8, &["No such file"])?;
+    expect_exit_code(
+        platform.hearth("vm exec web -- nonsense"),
+        exit_code::FAILED_PRECONDITION,
+        &["No such file"],
+    )?;
+
+    // As in a shell, a signal is reported as 128 plus its number.
     expect_exit_code(shell(platform, "web", "", "kill -9 $$"), 137, &[])?;
+
+    // The limits on time, output and input.
     let slow = shell(platform, "web", "--timeout 5", "echo begun; sleep 987; true");
-    expect_exit_code(slow, 11, &["begun", "killed after 5 s"])?;
+    expect_exit_code(slow, exit_code::DEADLINE_EXCEEDED, &["begun", "killed after 5 s"])?;
     ensure!(run_in_web(platform, "ps | grep -c 'sleep 98[7]' || true")? == "0");
     let truncated = expect_exit_code(
         shell(platform, "web", "", "head -c 5000000 /dev/zero"),
-        9,
+        exit_code::RESOURCE_EXHAUSTED,
         &["incomplete"],
     )?;
     ensure!(truncated.stdout.len() == 4 << 20);
     expect_exit_code(
         shell(platform, "web", "-i", "cat").stdin(vec![0; (512 << 10) + 1]),
-        3,
+        exit_code::INVALID_ARGUMENT,
         &["512 KiB"],
     )?;
+
+    // A repeated request does not run the command again.
     let idempotent_exec = || {
         platform
             .hearth("--idempotency-key once vm exec web -- sh -c")
             .arg("echo x >>/tmp/n; cat /tmp/n")
     };
-    ensure!(idempotent_exec().ok()?.stdout == "x\n" && idempotent_exec().ok()?.stdout == "x\n");
+    ensure!(idempotent_exec().ok()?.stdout == "x\n");
+    ensure!(idempotent_exec().ok()?.stdout == "x\n");
     Ok(())
 }
 
@@ -228,6 +244,7 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
             .stdin(text)
             .ok()
     };
+
     let vm_samples = [
         "hearth_vm_cpu_seconds_total web",
         "hearth_vm_memory_used_bytes web",
@@ -244,6 +261,7 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
     scrape("/v1/metrics")?
         .expect_text(&vm_samples)?
         .expect_text(&["hearth_node_cpu_seconds_total", "hearth_node_up"])?;
+
     for command in ["node metrics node01", "vm metrics web"] {
         let output = platform.hearth(command).ok()?;
         let is_memory = |row: &str| row.starts_with("memory") && (row.contains("MiB") || row.contains("GiB"));
@@ -329,7 +347,11 @@ fn check_hung_agent(platform: &Platform) -> Result<()> {
     for action in ["pause", "resume", "stop"] {
         platform.hearth(&format!("vm {action} web --wait")).ok()?;
     }
-    expect_exit_code(platform.hearth("vm exec web -- true"), 8, &["not running"])?;
+    expect_exit_code(
+        platform.hearth("vm exec web -- true"),
+        exit_code::FAILED_PRECONDITION,
+        &["not running"],
+    )?;
     platform
         .hearth("vm metrics web")
         .ok()?
@@ -348,7 +370,7 @@ fn a_guest_without_a_bootable_device_is_reported() -> Result<()> {
             let create = format!("vm create {firmware} --disk 64MiB --firmware {firmware} --wait-for guest");
             expect_exit_code(
                 platform.hearth(&create).timeout_s(400),
-                8,
+                exit_code::FAILED_PRECONDITION,
                 &["no bootable device"],
             )?;
             let start = platform.hearth(&format!("vm start {firmware} --wait"));
@@ -360,10 +382,8 @@ fn a_guest_without_a_bootable_device_is_reported() -> Result<()> {
             wait::until_ok("the failure is reported", 120, || {
                 let vm = platform.vm(name)?;
                 let reason = vm["state_reason"].as_str().unwrap_or_default();
-                ensure!(
-                    reason.contains("no bootable device") && vm["guest"]["boot"] == "failed",
-                    "{vm}"
-                );
+                ensure!(reason.contains("no bootable device"), "{vm}");
+                ensure!(vm["guest"]["boot"] == "failed", "{vm}");
                 Ok(())
             })?;
         }

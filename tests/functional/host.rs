@@ -25,6 +25,8 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             .arg("-c")
             .arg("echo 0 >/proc/sys/net/ipv4/ip_forward")
             .ok()?;
+
+        // `up` refuses a guest range that overlaps one of the host's networks.
         host.run("ip").words("address add 10.77.0.9/24 dev eth0").ok()?;
         let initial_state = network_state(host)?;
         let up = format!("up --no-first-vm --address {}", host.address);
@@ -35,6 +37,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         ])?;
         ensure!(!host.data().exists());
 
+        // With another range it changes the host's network, and `down` undoes every change.
         machines.share_kvm_verdict()?;
         host.hearth(&format!("{up} --guest-network 10.78.0.0/16"))
             .env("HEARTH_TINY_IMAGE", image)
@@ -63,6 +66,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
                 Ok(())
             })?;
         }
+
         host.hearth("down --guest-timeout 1").ok()?;
         let final_state = network_state(host)?;
         ensure!(
@@ -70,6 +74,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             "before:\n{initial_state}\nafter:\n{final_state}"
         );
 
+        // `reset` deletes only Hearth's own files.
         host.hearth("reset")
             .expect_failure()?
             .expect_text(&["deletes the VMs", "--yes"])?;

@@ -47,10 +47,8 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
     })?;
 
     let image = platform.json(&format!("image import ubuntu-24.04 --mirror {MIRROR_URL}"))?;
-    ensure!(
-        image["name"] == "ubuntu-24.04" && image["format"] == "qcow2",
-        "{image}"
-    );
+    ensure!(image["name"] == "ubuntu-24.04", "{image}");
+    ensure!(image["format"] == "qcow2", "{image}");
     ensure!(image["source"]["formats"] == json!(["gzip", "vmdk"]), "{image}");
     let file = platform
         .hearth("image import --public")
@@ -63,6 +61,7 @@ fn check_mirror_import(platform: &Platform) -> Result<()> {
         .hearth("image delete ubuntu-24.04-server-cloudimg-amd64")
         .ok()?;
 
+    // An import fails if the checksum differs or is missing.
     shell(&format!("echo changed >> {IMAGE_FILE}"))?;
     for (name, message) in [
         ("ubuntu-24.04", "the file's SHA-256 is"),

@@ -128,10 +128,10 @@ fn boot_linux_guest(control: &Machine, options: &str) -> Result<()> {
 
 fn check_confinement(node: &mut Node) -> Result<()> {
     let files = in_qemu_process(node, "ls -l fd/")?;
-    ensure!(
-        files.contains("/dev/vhost-net") && files.contains("kvm-vcpu:0"),
-        "{files}"
-    );
+    ensure!(files.contains("/dev/vhost-net"), "{files}");
+    ensure!(files.contains("kvm-vcpu:0"), "{files}");
+
+    // Confined QEMU processes get user ids from a reserved high range.
     let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
     ensure!(user >= 0x7000_0000, "QEMU runs as user {user}");
     check_cgroup_limits(node, 1, 256)
@@ -148,6 +148,7 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
         "3",
     )?;
     check_cgroup_limits(node, 2, 384)?;
+
     control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
     control
         .hearth("vm nic add web --network back --address 10.20.0.6 --wait")

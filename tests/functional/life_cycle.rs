@@ -105,6 +105,7 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
         "vm create web {create_args} --label tier=front --wait-for guest"
     ))?;
 
+    // Resize the running VM.
     let disk_bytes = web["disk_bytes"].as_u64().context("no disk size")? + (64 << 20);
     let qemu_pid = platform.guest_pid(&id(&web)?)?;
     fixture.run(&format!("vm update web --cpus 2 --disk {}MiB", disk_bytes >> 20))?;
@@ -128,6 +129,7 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
         .arg(&file)
         .arg(format!("web:{directory}/precious"))
         .ok()?;
+
     fixture.run("vm snapshot create web good")?;
     fixture.shell("web", "echo broken >precious; touch younger; sync")?;
     fixture.run("vm snapshot rollback web good")?;
@@ -137,6 +139,7 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
     fixture.shell("web", "test ! -e younger")?;
     fixture.eventually("web", "nproc", "2")?;
 
+    // The clone must outlive its source, and the incremental backup its base.
     fixture.run("vm clone web twin")?;
     fixture.run("vm start twin")?;
     let twin = platform.vm("twin")?;
@@ -153,10 +156,8 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
 
     fixture.run(&format!("vm restore {} --start", id(&incremental)?))?;
     let restored = platform.vm("web")?;
-    ensure!(
-        restored["vcpus"] == 2 && restored["labels"]["tier"] == "front",
-        "{restored}"
-    );
+    ensure!(restored["vcpus"] == 2, "{restored}");
+    ensure!(restored["labels"]["tier"] == "front", "{restored}");
     fixture
         .expect_file_contents("web", &contents)
         .context("after the restore")?;

@@ -13,7 +13,7 @@ use std::process::Stdio;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{Cmd, Requirement, store, wait};
+use hearth_tests::{Cmd, Requirement, exit_code, store, wait};
 use serde_json::Value;
 
 use super::disasters::sign_in;
@@ -91,13 +91,16 @@ fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> R
     join(used_token)?.expect_text(&["was used by another machine"])?;
     let fresh_token = create_join_token(first, "--name node07 --ttl 1m")?;
     join(&fresh_token.replace("node07", "node08"))?.expect_text(&["unknown join token"])?;
+
+    // Corrupt the part of the token that identifies the cluster.
     let (prefix, hash) = fresh_token.rsplit_once('.').context("no hash")?;
     let (first_letter, rest) = hash.split_at(1);
     let other = if first_letter == "A" { "B" } else { "A" };
     join(&format!("{prefix}.{other}{rest}"))?.expect_text(&["does not belong to the cluster"])?;
     join("nonsense")?.expect_text(&["invalid join token"])?;
+
     let name_conflict = first.hearth_output("node token create --name node02")?;
-    ensure!(name_conflict.code == Some(7), "{name_conflict}");
+    ensure!(name_conflict.code == Some(exit_code::CONFLICT), "{name_conflict}");
     name_conflict.expect_text(&["in the cluster already"])?;
     first.hearth_ok("node remove node07")?;
     join(&fresh_token)?.expect_text(&["unknown join token"]).map(drop)
@@ -125,11 +128,10 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
         racers.push((number, child));
     }
     // By the time a join sends its request, it has removed the token from its command line.
-    wait::until("a join has received certificates", 120, || {
-        Ok((0..CONCURRENT_JOINS)
-            .any(|number| data_dir(number).join("pki/aegis.crt").exists())
-            .then_some(()))
+    wait::until_true("a join has received certificates", 120, || {
+        Ok((0..CONCURRENT_JOINS).any(|number| data_dir(number).join("pki/aegis.crt").exists()))
     })?;
+
     let mut winners = vec![];
     for (number, mut child) in racers {
         let exit_status = wait::until("a join has exited", 240, || Ok(child.try_wait()?))?;
@@ -137,6 +139,7 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
             winners.push(data_dir(number));
         }
     }
+
     let exposing_processes: Vec<_> = machines
         .processes()
         .into_iter()
@@ -146,6 +149,7 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
         exposing_processes.is_empty(),
         "the list of processes shows the token: {exposing_processes:?}"
     );
+
     let certified_count = (0..CONCURRENT_JOINS)
         .filter(|number| data_dir(*number).join("pki/aegis.crt").exists())
         .count();
@@ -294,9 +298,9 @@ fn check_worker_after_removal(first: &Machine, second: &Machine, worker: &Machin
         let node = second.hearth("-o json node show worker").ok()?.json()?;
         ensure!(node["state"] == "ready", "{node}");
         let known_addresses = fs::read_to_string(worker.data().join("relay/control-plane"))?;
+        ensure!(known_addresses.lines().count() == 2, "{known_addresses}");
         ensure!(
-            known_addresses.lines().count() == 2
-                && known_addresses.lines().all(|address| address != first.address),
+            known_addresses.lines().all(|address| address != first.address),
             "{known_addresses}"
         );
         let revoked = fs::read_to_string(worker.data().join("pki/refused-machines"))?;

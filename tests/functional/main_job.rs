@@ -91,9 +91,10 @@ fn check_login_dns_and_network(platform: &Platform, name: &str) -> Result<()> {
          cat /run/seed/meta-data; ls /sys/block",
     )?;
     ensure!(
-        drive.contains(&format!("\"local-hostname\": \"{name}\"")) && !drive.contains("vdb"),
+        drive.contains(&format!("\"local-hostname\": \"{name}\"")),
         "{drive}"
     );
+    ensure!(!drive.contains("vdb"), "{drive}");
     let address = platform.address(name)?;
     check_dns(name, address)?;
     // The sandbox runs as root, so the guest must be on the routed network.

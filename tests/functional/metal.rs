@@ -34,6 +34,8 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         discovered["facts"]["disks"].as_array().map(Vec::len) == Some(2),
         "{discovered}"
     );
+
+    // Invalid approvals write nothing.
     let without_disk = first
         .hearth(&format!("metal approve {mac} --as node07"))
         .expect_failure()?;
@@ -49,6 +51,7 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         "the disk was written to before the approval"
     );
 
+    // The installation survives a crash of Kindling, the provisioning service.
     first.hearth_ok(&format!(
         "metal approve {mac} --as node07 --disk DISK7 --roles control-plane,compute"
     ))?;
@@ -59,15 +62,14 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         metal.is_untouched("OTHER")?,
         "the disk that was not approved was written to"
     );
+
     metal.wait_for_console_text("hearth: node07 runs")?;
     metal.wait_until("the node is ready", || {
         Ok(first.hearth_ok("-o json node show node07")?.json()?["state"] == "ready")
     })?;
     let joined = metal.inventory_record(first)?;
-    ensure!(
-        joined["state"] == "joined" && joined["last"]["step"] == "finish",
-        "{joined}"
-    );
+    ensure!(joined["state"] == "joined", "{joined}");
+    ensure!(joined["last"]["step"] == "finish", "{joined}");
     first
         .hearth_ok(&format!("metal watch {mac}"))?
         .expect_text(&["finish done", "joined"])?;

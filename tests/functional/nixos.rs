@@ -91,6 +91,7 @@ fn every_file_parses() -> Result<()> {
         parse = parse.arg(file);
     }
     parse.ok()?;
+
     for (program, check_flag) in [("nixfmt", "--check"), ("deadnix", "--fail")] {
         if Cmd::new(program).words("--version").run().is_err() {
             test_env::unsupported(format_args!("`{program}` is not installed, and not in Debian 12"));
@@ -101,14 +102,14 @@ fn every_file_parses() -> Result<()> {
             .fold(Cmd::new(program).words(check_flag), Cmd::arg);
         lint.ok()?;
     }
+
+    // Every input of the flake is pinned.
     let lock: Value = serde_json::from_str(&fs::read_to_string(root().join("nix/flake.lock"))?)?;
     let inputs = object(&lock["nodes"]["root"]["inputs"])?;
     for name in inputs.keys() {
         let pinned = &lock["nodes"][name]["locked"];
-        ensure!(
-            text(pinned, "rev")?.len() == 40 && text(pinned, "narHash")?.starts_with("sha256-"),
-            "{pinned}"
-        );
+        ensure!(text(pinned, "rev")?.len() == 40, "{pinned}");
+        ensure!(text(pinned, "narHash")?.starts_with("sha256-"), "{pinned}");
     }
     Ok(())
 }
@@ -149,6 +150,8 @@ fn the_inventory_is_consistent() -> Result<()> {
             "two machines have the same `{key}`: {distinct_values:?}"
         );
     }
+
+    // Disks must be named by a stable path.
     let device = |attributes: &str| eval_nix(&format!("import ./lib/device.nix {{ {attributes}; }}"));
     ensure!(device(r#"diskSerial = "S1""#)? == "/dev/disk/by-serial/S1");
     ensure!(device(r#"disk = "/dev/disk/by-id/wwn-0x1""#)? == "/dev/disk/by-id/wwn-0x1");
@@ -156,16 +159,15 @@ fn the_inventory_is_consistent() -> Result<()> {
         device(r#"disk = "/dev/sda""#).is_err(),
         "an unstable name is accepted"
     );
+
     let disks = |attributes: &str| {
         eval_nix(&format!(
             r#"import ./lib/disks.nix {{ diskSerial = "S1"; {attributes}; }}"#
         ))
     };
     let mirrored = disks(r#"mirror = "/dev/disk/by-id/m"; dataDisks = [ "a" "b" "c" ]"#)?;
-    ensure!(
-        mirrored["boot"][1] == "/dev/disk/by-id/m" && mirrored["dataLevel"] == 10,
-        "{mirrored}"
-    );
+    ensure!(mirrored["boot"][1] == "/dev/disk/by-id/m", "{mirrored}");
+    ensure!(mirrored["dataLevel"] == 10, "{mirrored}");
     for invalid in [
         r#"mirror = "S1""#,
         r#"dataDisks = [ "a" "b" ]; dataRaid = "raid5""#,
@@ -216,11 +218,10 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
         Ok(settings)
     };
     let by_cli = create()?;
-    ensure!(
-        by_cli.contains(&format!("agent-{name} agent")) && by_cli.contains("10.77.0.0/16"),
-        "{by_cli}"
-    );
+    ensure!(by_cli.contains(&format!("agent-{name} agent")), "{by_cli}");
+    ensure!(by_cli.contains("10.77.0.0/16"), "{by_cli}");
 
+    // Start again, with the node's spec linked to the one from Nix.
     fs::remove_dir_all(&data)?;
     fs::create_dir_all(data.join("conf"))?;
     fs::write(&linked, toml::to_string(&spec)?)?;
@@ -268,6 +269,7 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
         "{:?}",
         roles("gpu")
     );
+
     let unknown = r#"(import ./lib/spec.nix { nodes.a.roles = [ "compte" ]; } "a").roles"#;
     instantiate("--eval --strict --expr")
         .arg(unknown)
@@ -391,6 +393,8 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
             "{output}\n{calls}"
         );
     }
+
+    // With the right disk and permission to wipe it, every step runs in order.
     let (output, calls) = run_installer(&dir, mac, "right", "quiet hearth.wipe=node02")?;
     let order = [
         "partition \n",
@@ -430,9 +434,9 @@ fn the_modules_evaluate() -> Result<()> {
         r#"{ metrics.enable = false; plasmavmc-agent.settings.agent.labels.rack = "b"; spec.overrides.agent.vcpus = 2; }"#,
     )?;
     let machine = &changed["node02"];
+    ensure!(machine["disabledRoles"] == json!(["metrics"]), "{machine:#}");
     ensure!(
-        machine["disabledRoles"] == json!(["metrics"])
-            && machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),
+        machine["spec"]["overrides"] == json!({ "agent": { "labels": { "rack": "b" }, "vcpus": 2 } }),
         "{machine:#}"
     );
     Ok(())

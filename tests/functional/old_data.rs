@@ -82,6 +82,8 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         .ok()?;
     check_upgrade_without_disks(fixture).context("an upgrade while the disks are not mounted")?;
     compare_with_new_node(fixture, overrides).context("processes and settings")?;
+
+    // Repeat the reads that were recorded with the fixture.
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
@@ -109,6 +111,7 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             Ok(())
         })?;
     }
+
     for (script, expected) in WRITES {
         wait::until_ok(script, 90, || {
             fixture.shell(script).ok()?.expect_text(&[expected]).map(drop)
@@ -195,6 +198,7 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
         running == processes,
         "{running:?} run, but a new node has {processes:?}"
     );
+
     let settings = |data: &str| {
         lines(&format!(
             r#"json --data-dir {ROOT}/{data} config show all | jq -r '.[] | "\(.key) \(.value) \(.source)"' | sed 's|{ROOT}/{data}|DATA|g'"#
@@ -210,10 +214,8 @@ fn compare_with_new_node(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     ];
     edits.extend(overrides);
     edits.sort_unstable();
-    ensure!(
-        different == edits && upgraded.len() == new.len() + overrides.len(),
-        "{different:#?}"
-    );
+    ensure!(different == edits, "{different:#?}");
+    ensure!(upgraded.len() == new.len() + overrides.len(), "{different:#?}");
     fixture
         .shell("hearthd agent --node ../data/conf/node.toml --dump-config")
         .ok()?
@@ -236,6 +238,7 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 }
 
 fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
+    // Changes a file, checks that the command refuses it and writes nothing, and then restores the file.
     let expect_refused = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
         let original = fs::read(file).ok();
         fs::write(file, change(original.clone().unwrap_or_default()))?;
@@ -246,11 +249,17 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
             .expect_failure()?
             .expect_text(&["has format", " 99", "read"])?;
         ensure!(listing()? == before, "`{command}` changed files");
-        anyhow::Ok(original.map_or_else(|| fs::remove_file(file), |bytes| fs::write(file, bytes))?)
+        match original {
+            Some(bytes) => fs::write(file, bytes)?,
+            None => fs::remove_file(file)?,
+        }
+        anyhow::Ok(())
     };
     let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
     let data = Path::new(ROOT).join("data");
     let client = Path::new(ROOT).join("client");
+
+    // Each process's data directory and configuration.
     let plan: toml::Table = fs::read_to_string(data.join("conf/processes.toml"))?.parse()?;
     for process in plan["process"].as_array().context("no processes")? {
         let name = process["name"].as_str().context("no name")?;
@@ -260,6 +269,8 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         expect_refused(&data.join(name).join("FORMAT"), &|_| b"99\n".to_vec(), &start)?;
         expect_refused(&config, &newer_toml, &start)?;
     }
+
+    // The files that the command-line tools read.
     let recover = "hearth chainfire recover --force --yes";
     expect_refused(
         &data.join("chainfire-node01/FORMAT"),
@@ -309,11 +320,9 @@ fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
             -d "$(jq -n '{key: ("/flaredb/v1/format" | @base64), value: ("99" | @base64)}')"
         kill "$(cut -d' ' -f1 ../data/run/flaredb-pd.pid)""#;
     fixture.shell(script).ok()?;
-    wait::until("the placement driver refuses its state", 90, || {
+    wait::until_true("the placement driver refuses its state", 90, || {
         let log = fs::read_to_string(Path::new(ROOT).join("data/log/flaredb-pd.log"))?;
-        Ok(log
-            .contains("`/flaredb/v1/format` has format version 99")
-            .then_some(()))
+        Ok(log.contains("`/flaredb/v1/format` has format version 99"))
     })
 }
 

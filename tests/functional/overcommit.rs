@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use hearth_tests::Platform;
-use hearth_tests::wait::until;
+use hearth_tests::wait::until_true;
 
 /// Requires a node without VMs, and leaves it configured with little memory.
 pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
@@ -12,14 +12,15 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     let create =
         |name: &str| platform.hearth(&format!("vm create {name} --image tiny --memory 96MiB --wait"));
     let wait_for_allocation = |mib: u64| {
-        until("the node reports the expected allocation", 60, || {
+        until_true("the node reports the expected allocation", 60, || {
             let node = &platform.json("node list")?[0];
-            Ok((node["state"] == "ready"
+            Ok(node["state"] == "ready"
                 && node["memory_bytes"] == 128 << 20
                 && node["memory_bytes_claimed"] == mib << 20)
-                .then_some(()))
         })
     };
+
+    // The node fits one VM. By default, a stopped VM keeps its claim.
     run("config set agent.memory_mib 128 --restart")?;
     let node = platform.json("node show node01")?;
     ensure!(
@@ -31,6 +32,7 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     run("vm stop one --force --wait")?;
     create("two").expect_failure()?.expect_text(&["memory"])?;
 
+    // Now both VMs can exist, but only one can run.
     run("config set plasmavmc.release_stopped_vms true --restart")?;
     wait_for_allocation(0)?;
     create("two").ok()?;
@@ -42,6 +44,7 @@ pub(super) fn stopped_vms_release_their_node_and_start_only_where_they_fit(
     run("vm start one --wait")?;
     platform.hearth("vm start two").expect_failure()?;
 
+    // At 150 %, both can run, but not a third.
     platform
         .hearth("config set plasmavmc.memory_percent 0")
         .expect_failure()?;

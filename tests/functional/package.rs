@@ -42,6 +42,7 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         let tags = "uses-no-compression-for-control-tarball,uses-no-compression-for-data-tarball";
         lintian.arg(tags).arg(&package).timeout_s(900).ok()?;
     }
+
     Cmd::new("ip")
         .words("link add eth0 type veth peer name outside")
         .ok()?;
@@ -132,6 +133,7 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
         .ok()?;
     let qemu_pid = guest_pid(sandbox)?;
 
+    // First, `hearth.service` supervises all processes.
     add_sandbox_checks(sandbox, machine)?;
     machine.run("mkdir").arg("-p").arg(SHARED_DIR).ok()?;
     machine
@@ -151,6 +153,7 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     check_backups(machine, &backups, "/var/backups/hearth")?;
     check_guest_not_restarted(sandbox, qemu_pid)?;
 
+    // Then `hearth.target` takes over, with one unit for each process.
     machine.systemctl("start hearth.target").ok()?;
     wait_until_healthy(machine).context("with one unit for each process")?;
     let state = machine.systemctl("is-active hearth").run()?;
@@ -162,6 +165,8 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
         .systemctl(&format!("is-active {TEMPLATE_UNITS}"))
         .ok()?
         .expect_text(&["active\nactive\nactive"])?;
+
+    // `hearth up` and `hearth config apply` go through those units.
     machine.systemctl("stop hearth-agent@packaged").ok()?;
     machine.hearth("up").ok()?;
     machine.systemctl("is-active hearth-agent@packaged").ok()?;

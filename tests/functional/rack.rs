@@ -163,10 +163,8 @@ fn check_without_seed(machines: &Machines, first: &Node<'_>, last: &Node<'_>) ->
     first.wait_until("hearth node machines && hearth iam project list && hearth vm list")?;
     let members = first.run_ok("hearth chainfire member list")?;
     members.expect_text(&["node02", "node03", "node04"])?;
-    ensure!(
-        members.stdout.matches("voter").count() == 3 && !members.stdout.contains("node01"),
-        "{members}"
-    );
+    ensure!(members.stdout.matches("voter").count() == 3, "{members}");
+    ensure!(!members.stdout.contains("node01"), "{members}");
     first.run_ok("hearth iam project create from-the-first")?;
     last.wait_until("hearth iam project list | grep from-the-first")
 }

@@ -43,6 +43,7 @@ fn started_at(sandbox: &Sandbox, vm: &Value) -> Result<u64> {
             .find(|(_, line)| line.starts_with("qemu-system") && line.contains(id)))
     })?;
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    // `starttime` is the 22nd field.
     Ok(stat.split(' ').nth(21).context("no start time")?.parse()?)
 }
 
@@ -59,6 +60,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     let Some(machine) = SystemdMachine::start(&sandbox)? else {
         return Ok(());
     };
+
     let share = SystemdMachine::share(sandbox.path());
     fs::copy(image, share.join("tiny.qcow2"))?;
     Cmd::new("cp")
@@ -80,6 +82,8 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .hearth("doctor")
         .run()?
         .expect_text(&["nothing starts Hearth at boot"])?;
+
+    // Create the VMs in reverse, so that the order of creation cannot explain the order of starts.
     let mut vms = Vec::new();
     for (name, options) in VMS.into_iter().rev() {
         vms.insert(
@@ -96,6 +100,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
             .collect::<Result<Vec<_>>>()
     };
     let before = start_times()?;
+
     up().arg("--install-units")
         .ok()?
         .expect_text(&["starts and stops with the machine"])?;
@@ -110,11 +115,11 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
 
     let machine = machine.reboot()?;
     let log = fs::read_to_string(share.join("down.log"))?;
-    ensure!(
-        log.contains("3 guests shut down") && log.contains("all services have stopped"),
-        "{log}"
-    );
+    ensure!(log.contains("3 guests shut down"), "{log}");
+    ensure!(log.contains("all services have stopped"), "{log}");
     let after = start_times()?;
+
+    // The start delays of 2 s must separate the guests by more than 1.5 s.
     ensure!(
         after.is_sorted_by(|earlier, later| earlier + 150 < *later),
         "started at {after:?}"
@@ -128,7 +133,10 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
 /// Runs `script` in each guest. Does nothing without `--full`, because only then do the guests have a file
 /// system.
 fn run_in_linux_guests(machine: &SystemdMachine, script: &str) -> Result<()> {
-    for (name, _) in VMS.into_iter().take(test_env::size(0, VMS.len())) {
+    if !test_env::is_full() {
+        return Ok(());
+    }
+    for (name, _) in VMS {
         let exec = |script| {
             machine
                 .hearth(&format!("vm exec {name} -- sh -c"))
@@ -145,6 +153,7 @@ fn run_in_linux_guests(machine: &SystemdMachine, script: &str) -> Result<()> {
 #[test]
 fn guests_shut_down_without_their_agent_and_start_after_their_delays() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
+        // Reach the data directory through a symbolic link.
         let real_dir = platform.data().with_extension("real");
         fs::create_dir_all(platform.data())?;
         fs::rename(platform.data(), &real_dir)?;
@@ -161,9 +170,7 @@ fn guests_shut_down_without_their_agent(platform: &Platform) -> Result<()> {
     platform.hearth("vm pause web --wait").ok()?;
     let supervisor = platform.pid("supervisor")?;
     send_signal(supervisor, Signal::SIGTERM);
-    wait::until("the services have stopped", 120, || {
-        Ok((!is_running(supervisor)).then_some(()))
-    })?;
+    wait::until_true("the services have stopped", 120, || Ok(!is_running(supervisor)))?;
     ensure!(platform.guests().len() == 1);
     platform
         .hearth("down --guest-timeout 200")
@@ -201,11 +208,15 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
     }
     run("vm update db --start-order 1 --start-delay 3600 --wait")?;
     ensure!(platform.vm("db")?["pending"].is_null());
+
+    // After a restart, the one-hour delay of `db` holds up `app`, but not the other project.
     run("down")?;
     platform.up("")?;
     wait_for(show("own --project other"), "state", "running")?;
     wait_for(show("db"), "state", "running")?;
     wait_for(show("app"), "state_reason", "after `db`")?;
+
+    // The delay survives a crash of the agent. A start request skips it, and removing it ends it.
     platform.restart("agent-node01", Signal::SIGKILL)?;
     run("vm start web --wait")?;
     ensure!(
@@ -239,6 +250,7 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
             .ok()?;
         control.hearth("node show node02").ok()?.expect_text(&["ready"])?;
         control.hearth("node cordon node01").ok()?;
+
         // A boot sector that halts the CPU, so the guest ignores the power button for longer than fencing
         // takes.
         let mut disk = vec![0xfa, 0xf4];
@@ -251,6 +263,8 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
         control
             .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
             .ok()?;
+
+        // Shut both machines down at once. The guest must reach its timeout without being fenced.
         std::thread::scope(|scope| {
             let control_down = scope.spawn(|| control.hearth("down --host-shutdown").ok());
             let compute_down = compute.hearth("down --guest-timeout 20").ok();

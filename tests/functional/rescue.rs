@@ -7,6 +7,7 @@ use hearth_tests::{Platform, send_signal, wait};
 use nix::sys::signal::Signal;
 
 pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
+    // The boot code is the first 440 bytes of the disk.
     log_in_after_boot(platform, 1)?
         .run("echo mine >/data/note; sync; dd if=/dev/zero of=/dev/vda bs=440 count=1 conv=fsync")?;
     let id = platform.vm("a")?["id"].as_str().context("no id")?.to_owned();
@@ -45,6 +46,8 @@ pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
             .expect_failure()?
             .expect_text(&[message])?;
     }
+
+    // The rescue system sees the damaged disk as `vdb`, and copies its own boot code there.
     let mut rescue_shell = log_in_after_boot(platform, 2)?;
     let serial = rescue_shell.run("[ -e /data/note ] || cat /sys/block/vdb/serial")?;
     ensure!(serial == "rescued", "the rescue system sees `{serial}`");
@@ -60,8 +63,8 @@ pub(crate) fn check_rescue_repairs_guest(platform: &Platform) -> Result<()> {
 /// Waits until the guest has booted `boots` times in total, and logs in on its console.
 fn log_in_after_boot(platform: &Platform, boots: usize) -> Result<Console> {
     let mut console = Console::open(platform.hearth("vm console a"))?;
-    wait::until("the guest has booted", 120, || {
-        Ok((console.text().matches("kernel is up").count() == boots).then_some(()))
+    wait::until_true("the guest has booted", 120, || {
+        Ok(console.text().matches("kernel is up").count() == boots)
     })?;
     console.log_in("a")?;
     Ok(console)

@@ -36,15 +36,13 @@ fn resources_newer_than_the_backup_are_reported_and_adopted() -> Result<()> {
         let orphan_report = ["1 VM, 2 volumes, 1 database", "hearth orphan list"];
         up.expect_text(&orphan_report)?;
 
+        // An orphan is data that has no record. It is not served, and a new database does not inherit its
+        // keys.
         platform.hearth("db create shop --project red").ok()?;
-        ensure!(
-            request_salary(platform, "GET", "shop", &red_key)?.0 == 404,
-            "red reads blue's key"
-        );
-        ensure!(
-            request_salary(platform, "GET", "payroll", &blue_key)?.0 == 404,
-            "an orphan is served"
-        );
+        let (status, _) = request_salary(platform, "GET", "shop", &red_key)?;
+        ensure!(status == 404, "red reads blue's key");
+        let (status, _) = request_salary(platform, "GET", "payroll", &blue_key)?;
+        ensure!(status == 404, "an orphan is served");
         platform.hearth("doctor").run()?.expect_text(&orphan_report)?;
         ensure!(platform.json("node list")?[0]["vcpus_claimed"] == 1);
         adopt_orphans(platform, &blue_key, &original_vm)
@@ -84,7 +82,8 @@ fn console(platform: &Platform) -> Result<Console> {
 /// Creates a database, an image, a VM and volumes, writes data to them, and returns the VM.
 fn create_resources(platform: &Platform, key: &str) -> Result<Value> {
     platform.hearth("db create payroll --project blue").ok()?;
-    ensure!(request_salary(platform, "PUT", "payroll", key)?.0 == 204);
+    let (status, _) = request_salary(platform, "PUT", "payroll", key)?;
+    ensure!(status == 204);
     platform
         .hearth("image import --name newer --project blue")
         .arg(platform.image())
@@ -154,9 +153,11 @@ fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<
     let directory = platform.data().join("agent-node01/volumes").join(junk);
     ensure!(directory.exists(), "{orphans}");
     platform.hearth(&format!("orphan delete {junk}")).ok()?;
-    wait::until("the orphan's directory is removed", 30, || {
-        Ok((!directory.exists()).then_some(()))
-    })?;
+    wait::until_true(
+        "the orphan's directory is removed",
+        30,
+        || Ok(!directory.exists()),
+    )?;
     ensure!(platform.json("orphan list")? == Value::Array(vec![]));
     Ok(())
 }

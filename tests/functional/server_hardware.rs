@@ -119,7 +119,9 @@ fn holds_a_private_key(disk: &Path) -> Result<bool> {
     Ok(search.timeout_s(600).run()?.code == Some(0))
 }
 
-/// Covers all cases on one machine, because each emulated installation takes minutes. In this emulation UEFI cannot boot from the MegaRAID controller and a BIOS cannot boot from 4 KiB sectors, so the two halves of the mirror are booted with different firmware.
+/// Covers all cases on one machine, because each emulated installation takes minutes. In this emulation UEFI
+/// cannot boot from the MegaRAID controller and a BIOS cannot boot from 4 KiB sectors, so the two halves of
+/// the mirror are booted with different firmware.
 #[test]
 fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Result<()> {
     if test_env::requires_full("an installation with the full kernel") {
@@ -150,6 +152,7 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         check_installed_layout(&ssh, &mut metal)?;
         check_degraded_boots(&ssh, &mut metal)?;
 
+        // A wipe erases the installation's four disks, and spares the unrelated one.
         ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
         first.hearth_ok("node remove node07 --force")?;
         first.hearth_ok(&format!("metal wipe {}", metal.mac))?;
@@ -225,10 +228,10 @@ fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()>
         "bond0.7",
         "^* 10.90.0.254",
     ])?;
-    ensure!(
-        state.stdout.matches("[UU]").count() == 2 && state.stdout.matches(" : active").count() == 2,
-        "{state}"
-    );
+    ensure!(state.stdout.matches("[UU]").count() == 2, "{state}");
+    ensure!(state.stdout.matches(" : active").count() == 2, "{state}");
+
+    // Fail the bond's active link and one data disk.
     ssh.command("ip link set $(cat /sys/class/net/bond0/bonding/active_slave) down")
         .ok()?;
     ssh.retry("sync && mdadm /dev/md1 --fail /dev/vdc1")?;
@@ -245,10 +248,13 @@ fn check_degraded_boots(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
         metal.wait_for_console_text("hearth: node07 at")?;
         ssh.retry("cat /marker")?.expect_text(&["mirrored"]).map(drop)
     };
+
+    // Boot from the NVMe half of the mirror alone.
     metal.devices = format!("-serial null{}", Switch::nic_args(1, &metal.mac));
     boot_degraded(metal, &["OLDER", "NVME"])?;
     metal.wait_for_console_text("waiting for the data disks")?;
 
+    // Boot from the other half, rebuild the mirror onto a spare disk, and boot from that.
     metal.firmware = Firmware::Bios;
     metal.devices = format!("-serial null{}", Switch::nic_args(2, SECOND_MAC));
     boot_degraded(metal, &["SPARE", "OLDER", "SAS"])?;
@@ -275,6 +281,7 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
         files.join("hearth.iso").display()
     );
     Machines::scenario(1, &NEEDS, |machines| {
+        // Under UEFI, check only that the ISO boots. The installation runs under BIOS.
         let mut metal = MetalMachine::new(machines, 7, Firmware::UefiWithNvram, 1)?;
         metal.netboot = false;
         metal.devices = format!("{iso} -device ide-cd,drive=iso,bootindex=0");

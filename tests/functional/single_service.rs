@@ -31,10 +31,9 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             ensure!(!summary.stdout.contains("virtual machines"), "{summary}");
             ensure!(services(platform)? == ["chainfire-1", "aegis", "flashdns"]);
             let doctor = platform.hearth("doctor").run()?;
-            ensure!(
-                doctor.stdout.contains("ports") && !doctor.stdout.contains("kvm"),
-                "{doctor}"
-            );
+            ensure!(doctor.stdout.contains("ports"), "{doctor}");
+            ensure!(!doctor.stdout.contains("kvm"), "{doctor}");
+
             let zone = platform.hearth(&format!("dns export {ZONE}")).ok()?.stdout;
             let zone = format!("{zone}\nwww.{ZONE}. 60 IN A 192.0.2.7\n");
             platform
@@ -51,6 +50,8 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
 
             let aegis_pid = platform.pid("aegis")?;
             check_primary_zone(platform).context("a primary zone")?;
+
+            // A changed setting restarts only the service that it affects.
             platform
                 .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
                 .ok()?;
@@ -67,10 +68,9 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
                 .expect_text(&["restarting flashdns"])?;
             wait_until_resolves(5300)?;
 
+            // A role can be removed and added again without losing its data.
             platform.hearth("config set roles identity --restart").ok()?;
-            wait::until("FlashDNS stops", 30, || {
-                Ok(platform.pid("flashdns").err().map(drop))
-            })?;
+            wait::until_true("FlashDNS stops", 30, || Ok(platform.pid("flashdns").is_err()))?;
             ensure!(services(platform)? == ["chainfire-1", "aegis"]);
             platform.hearth("config set roles dns --restart").ok()?;
             wait_until_resolves(5300)
@@ -100,6 +100,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .hearth("dns record list example.com --type CNAME")
         .ok()?
         .expect_text(&["www.example.com."])?;
+
     platform
         .hearth("iam audit --action dns.key.create")
         .ok()?
@@ -109,6 +110,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .hearth("dns key show acme")
         .ok()?
         .expect_text(&["types TXT"])?;
+
     platform
         .hearth("dns zone show example.com")
         .ok()?
@@ -117,6 +119,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .hearth("dns zone delete example.com")
         .expect_failure()?
         .expect_text(&["--force"])?;
+
     platform
         .hearth("config set flashdns.public_addresses 127.0.0.1 --restart")
         .ok()?;

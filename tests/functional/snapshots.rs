@@ -104,6 +104,8 @@ fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
         platform.address("copy")? != platform.address("web")?,
         "the clone has its source's address"
     );
+
+    // Once its source is purged, the clone owns the shared layers and merges them.
     platform.hearth("vm delete web --wait").ok()?;
     leaks::empty_trash(platform)?;
     let copy = Guest::new(platform, "copy")?;

@@ -6,6 +6,18 @@
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, Requirement, wait};
 
+/// Runs numbered commands until one fails, and checks that it was refused to protect the reserve.
+fn expect_eventual_refusal(attempts: usize, command: impl Fn(usize) -> Cmd) -> Result<()> {
+    for number in 0..attempts {
+        let output = command(number).run()?;
+        if output.code != Some(0) {
+            output.expect_text(&["reserved"])?;
+            return Ok(());
+        }
+    }
+    anyhow::bail!("all {attempts} commands succeeded")
+}
+
 #[test]
 fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
     Platform::light_scenario(&[Requirement::Program("curl", "curl")], |platform| {
@@ -23,6 +35,7 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
 
         let key = platform.json("dns key create filler")?;
 
+        // Fill Chainfire with ever smaller zones, until only the reserve is left.
         let file = platform.data().join("filler.zone");
         let mut zones = 0..200;
         let mut import = |records: usize| {
@@ -44,23 +57,20 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
             };
             refusal.expect_text(&["reserved"])?;
         }
+
+        // VMs, zones through the PowerDNS API, and service accounts are all refused.
         std::fs::write(
             platform.data().join("user-data"),
             format!("#!/bin/sh\n#{}", "x".repeat(32_000)),
         )?;
-        let mut creations = (0..20).map(|number| {
+        expect_eventual_refusal(20, |number| {
             let user_data = platform.data().join("user-data");
-            platform
-                .hearth(&format!(
-                    "vm create v{number} --image tiny --memory 64MiB --user-data {}",
-                    user_data.display()
-                ))
-                .run()
-        });
-        let refusal = creations.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
-        refusal
-            .context("VMs are created in the reserve")??
-            .expect_text(&["reserved"])?;
+            platform.hearth(&format!(
+                "vm create v{number} --image tiny --memory 64MiB --user-data {}",
+                user_data.display()
+            ))
+        })
+        .context("creating VMs in the reserve")?;
         platform
             .hearth("status")
             .run()?
@@ -69,19 +79,24 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
         let ca = platform.data().join("pki/ca.crt");
         let text =
             String::from_iter((0..1000).map(|record| format!("r{record}.pdns.test. 60 TXT {record:0250}\n")));
-        Cmd::new("curl").words("-sS --json @- https://127.0.0.1:8081/api/v1/servers/localhost/zones --cacert").arg(&ca)
-            .arg("-H").arg(format!("X-API-Key: filler:{}", key["secret"].as_str().context("no secret")?))
-            .stdin(serde_json::json!({"name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text}).to_string())
-            .ok()?.expect_text(&["reserved"])?;
-        let mut accounts = (0..100).map(|number| {
-            platform
-                .hearth(&format!("iam serviceaccount create sa{number}"))
-                .run()
+        let secret = key["secret"].as_str().context("no secret")?;
+        let zone = serde_json::json!({
+            "name": "pdns.test.", "kind": "Native", "nameservers": ["ns.example.org."], "zone": text,
         });
-        let refusal = accounts.find(|output| !output.as_ref().is_ok_and(|output| output.code == Some(0)));
-        refusal
-            .context("service accounts are created in the reserve")??
+        Cmd::new("curl")
+            .words("-sS --json @- https://127.0.0.1:8081/api/v1/servers/localhost/zones --cacert")
+            .arg(&ca)
+            .arg("-H")
+            .arg(format!("X-API-Key: filler:{secret}"))
+            .stdin(zone.to_string())
+            .ok()?
             .expect_text(&["reserved"])?;
+        expect_eventual_refusal(100, |number| {
+            platform.hearth(&format!("iam serviceaccount create sa{number}"))
+        })
+        .context("creating service accounts in the reserve")?;
+
+        // Deleting, signing in and disabling a user may use the reserve.
         platform.hearth("dns record delete z1.test r0 TXT").ok()?;
         let login = format!(
             "login --url https://127.0.0.1:8440 --ca {} --username ann --password-stdin",
@@ -91,9 +106,9 @@ fn sign_in_disable_and_delete_work_when_chainfire_is_full() -> Result<()> {
         platform.hearth("iam user disable ann").ok()?;
         platform.hearth("volume delete data --wait").ok()?;
         platform.hearth("dns zone delete z0.test --force").ok()?;
-        wait::until("the deleted zone's space is free", 120, || {
+        wait::until_true("the deleted zone's space is free", 120, || {
             std::thread::sleep(std::time::Duration::from_millis(500));
-            Ok((import(300)?.code == Some(0)).then_some(()))
+            Ok(import(300)?.code == Some(0))
         })?;
         let alarms = platform.hearth("status").run()?.stdout;
         ensure!(!alarms.contains("NOSPACE"), "{alarms}");

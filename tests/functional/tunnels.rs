@@ -9,6 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform};
 
+const SECURITY_NONE: u8 = 1;
+const SHARED_SESSION: u8 = 1;
+/// The value of each colour channel in VGA's grey text.
+const GREY: u8 = 0xa8;
+
 /// Connects as a VNC viewer does (RFC 6143 section 7), and checks that the screen shows text.
 pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
     let mut bridge = platform
@@ -20,22 +25,30 @@ pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
     BufReader::new(bridge.stdout.take().context("no output")?).read_line(&mut url)?;
     let mut viewer = TcpStream::connect(url.trim().trim_start_matches("vnc://"))?;
     viewer.set_read_timeout(Some(Duration::from_secs(60)))?;
+    // Sends a message, and reads a response of the given length.
     let mut exchange = |message: &[u8], length: usize| {
         let mut response = vec![0; length];
         viewer.write_all(message)?;
         viewer.read_exact(&mut response).map(|()| response)
     };
     let version = exchange(&[], 12)?;
+    let security_types = exchange(&version, 2)?;
     ensure!(
-        exchange(&version, 2)? == [1, 1] && exchange(&[1], 4)? == [0; 4],
+        security_types == [1, SECURITY_NONE],
         "the VNC server requires a password"
     );
-    let init = exchange(&[1], 24)?;
-    exchange(&[], init[23].into())?;
+    let security_result = exchange(&[SECURITY_NONE], 4)?;
+    ensure!(security_result == [0; 4], "the security handshake failed");
+
+    // ServerInit ends with the length of the desktop's name, which follows it.
+    let server_init = exchange(&[SHARED_SESSION], 24)?;
+    let name_length = server_init[23];
+    exchange(&[], name_length.into())?;
+
     // Request 640 by 100 pixels. The response has 16 bytes of headers and four bytes for each pixel.
     let framebuffer = exchange(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
     ensure!(
-        framebuffer.iter().filter(|byte| **byte == 0xa8).count() > 100,
+        framebuffer.iter().filter(|byte| **byte == GREY).count() > 100,
         "the screen shows no grey text"
     );
     bridge.kill()?;
@@ -54,8 +67,12 @@ pub(crate) fn check_incremental_backups(platform: &Platform, id: &str) -> Result
     fs::remove_file(backup("incremental backup")?)?;
     platform.hearth("vm pause web --wait").ok()?;
     let last = backup("incremental backup")?;
-    let sizes = (fs::metadata(&first)?.len(), fs::metadata(&last)?.len());
-    ensure!(sizes.1 * 4 < sizes.0, "{sizes:?}");
+    let full_bytes = fs::metadata(&first)?.len();
+    let incremental_bytes = fs::metadata(&last)?.len();
+    ensure!(
+        incremental_bytes * 4 < full_bytes,
+        "{incremental_bytes} of {full_bytes} bytes"
+    );
     let node = platform.vm("web")?["node"]
         .as_str()
         .context("no node")?

@@ -12,6 +12,8 @@ use hearth_tests::{idle_image, is_running, program, store, wait};
 
 use super::disasters::with_light_image;
 
+/// TTL of the lease that a node's guard, its fencing agent, holds in Chainfire.
+const LEASE_TTL_MS: u64 = 15_000;
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
 /// Creates a fake build: a script that runs the shell line `prelude`, and then the real `hearthd` with
@@ -83,9 +85,11 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .arg(fake_build(machines, "next", "")?)
             .ok()?;
         first.hearth_ok(CREATE_HA)?;
-        let guest = find_guest(machines).context("no guest")?;
+        let (guest_pid, _) = find_guest(machines).context("no guest")?;
         let guard_pid = first.pid("guard-node01")?;
         let upgraded_count = count_processes_of_build(machines, "next");
+
+        // With Chainfire full, the rollback is refused, and even a restarted guard keeps its lease.
         first
             .shell("for key in $(seq 17); do head -c 1M /dev/zero | etcdctl put /fill/$key || break; done; etcdctl alarm list")
             .ok()?
@@ -94,13 +98,12 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             .hearth("cluster rollback")
             .expect_failure()?
             .expect_text(&["was not restarted", "free some space"])?;
-        ensure!(
-            first.pid("guard-node01")? == guard_pid
-                && count_processes_of_build(machines, "next") == upgraded_count
-        );
+        ensure!(first.pid("guard-node01")? == guard_pid);
+        ensure!(count_processes_of_build(machines, "next") == upgraded_count);
         kill_guard(first)?;
-        ensure!(is_running(guest.0), "the HA guest was stopped");
+        ensure!(is_running(guest_pid), "the HA guest was stopped");
 
+        // Once space is free, the rollback succeeds.
         first
             .shell("etcdctl del --prefix /fill/; hearth chainfire compact")
             .ok()?;
@@ -114,7 +117,7 @@ fn a_rollback_restarts_nothing_while_chainfire_is_full() -> Result<()> {
             count_processes_of_build(machines, "next") == 0,
             "the other build still runs"
         );
-        ensure!(is_running(guest.0), "the rollback stopped the HA guest");
+        ensure!(is_running(guest_pid), "the rollback stopped the HA guest");
         Ok(())
     })
 }
@@ -126,7 +129,7 @@ fn kill_guard(machine: &Machine) -> Result<()> {
             serde_json::from_slice(&fs::read(machine.data().join("guard-node01/guard.json"))?)?;
         state["basis_ms"].as_u64().context("the guard has lost its lease")
     };
-    let expiry_ms = renewed_ms()? + 15_000;
+    let expiry_ms = renewed_ms()? + LEASE_TTL_MS;
     machine
         .shell(&format!("kill -9 {}", machine.pid("guard-node01")?))
         .ok()?;
@@ -180,6 +183,7 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     let chainfire_pid = second.pid("chainfire-node02")?;
     let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).timeout_s(900);
 
+    // This build fails on the first machine, so the others are not touched.
     let broken = fake_build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
     upgrade(broken)
         .expect_failure()?

@@ -39,9 +39,11 @@ fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
             "written",
         )?;
         platform.hearth("vm snapshot create web early --wait").ok()?;
+
         grow(platform).context("growing")?;
         rename_and_shrink(platform).context("pending changes")?;
         move_stopped(platform).context("moving a stopped VM")?;
+
         platform.hearth("vm update www --deletion-protection true").ok()?;
         platform
             .hearth("vm delete www")
@@ -106,6 +108,8 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let update = "vm update web --name www --cpus 1 --memory 256MiB --max-cpus 2 --wait --user-data";
     let output = platform.hearth(update).arg(&user_data).ok()?;
     output.expect_text(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
+
+    // The new name takes effect in DNS and the metadata without a reboot.
     let address = platform.address("www")?.to_string();
     wait::until_ok("the DNS record has the new name", 30, || {
         ensure!(
@@ -141,6 +145,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
         "the vCPU quota was released before the reboot"
     );
 
+    // The reboot applies the pending changes.
     platform.hearth("vm reboot www --wait").ok()?;
     ensure!(
         pending_fields(platform, "www")?.is_empty(),
@@ -179,6 +184,7 @@ fn move_stopped(platform: &Platform) -> Result<()> {
         }
         platform.wait_until_settled("www", "stopped", 60)?;
     }
+
     platform.hearth("vm update www --disk 1GiB --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;

@@ -24,7 +24,7 @@ fn volumes_are_uploaded_and_downloaded_and_a_vm_becomes_an_image() -> Result<()>
         fs::create_dir_all(agent_path(platform, "fail-points"))?;
         platform.up("--no-first-vm --nodes 1")?;
         let baseline = leaks::VmResources::capture(platform)?;
-        let fixture = TransferFixture(platform);
+        let fixture = TransferFixture { platform };
         fixture.check_formats().context("formats")?;
         fixture
             .check_crashes_while_detached()
@@ -43,24 +43,26 @@ fn agent_path(platform: &Platform, path: &str) -> PathBuf {
     platform.data().join("agent-node01").join(path)
 }
 
-struct TransferFixture<'a>(&'a Platform);
+struct TransferFixture<'a> {
+    platform: &'a Platform,
+}
 
 impl TransferFixture<'_> {
     fn hearth(&self, args: &str) -> Cmd {
-        self.0.hearth(args).dir(self.0.sandbox().path())
+        self.platform.hearth(args).dir(self.platform.sandbox().path())
     }
 
     fn run(&self, program: &str, args: &str) -> Result<()> {
         Cmd::new(program)
             .words(args)
-            .dir(self.0.sandbox().path())
+            .dir(self.platform.sandbox().path())
             .ok()
             .map(drop)
     }
 
     /// Creates a sparse file with `text` at its start, across a chunk boundary, and at its end.
     fn create_sparse_file(&self, name: &str, size: u64, text: &str) -> Result<()> {
-        let file = File::create(self.0.sandbox().path().join(name))?;
+        let file = File::create(self.platform.sandbox().path().join(name))?;
         for offset in [0, (4 << 20) - 1, size - text.len() as u64] {
             file.write_all_at(text.as_bytes(), offset)?;
         }
@@ -72,31 +74,29 @@ impl TransferFixture<'_> {
         wait::until_ok("the download succeeds", 60, || {
             self.hearth("volume download data got --force").ok().map(drop)
         })?;
-        let metadata = fs::metadata(self.0.sandbox().path().join("got"))?;
-        ensure!(
-            metadata.len() == 20 * GIB && metadata.blocks() < 4096,
-            "{metadata:?}"
-        );
+        let metadata = fs::metadata(self.platform.sandbox().path().join("got"))?;
+        ensure!(metadata.len() == 20 * GIB, "{metadata:?}");
+        ensure!(metadata.blocks() < 4096, "{metadata:?}");
         self.run("qemu-img", &format!("compare -f raw -F raw got {name}"))
     }
 
     /// Runs a command that must fail because the agent crashes at `point`, and waits until the transfer is
     /// cleaned up.
     fn run_with_crash(&self, point: &str, command: &str) -> Result<()> {
-        let armed = agent_path(self.0, "fail-points").join(point);
+        let armed = agent_path(self.platform, "fail-points").join(point);
         fs::write(&armed, "")?;
         self.hearth(command).expect_failure()?;
         ensure!(!armed.exists(), "{point} was not reached");
         wait::until_ok("the transfer is cleaned up", 60, || {
-            self.0.hearth("status --local").ok()?;
+            self.platform.hearth("status --local").ok()?;
             let find = Cmd::new("find")
-                .arg(agent_path(self.0, ""))
-                .arg(self.0.sandbox().path());
+                .arg(agent_path(self.platform, ""))
+                .arg(self.platform.sandbox().path());
             let leftovers = find
                 .words("-name import-* -o -path */imports/* -o -name .hearth-download-*")
                 .ok()?
                 .stdout;
-            let mut processes = self.0.sandbox().processes();
+            let mut processes = self.platform.sandbox().processes();
             processes.retain(|(_, line)| line.contains("qemu-nbd"));
             ensure!(
                 leftovers.is_empty() && processes.is_empty(),
@@ -121,6 +121,8 @@ impl TransferFixture<'_> {
                 self.expect_volume_contents("small")?;
             }
         }
+
+        // Refused transfers leave the volume unchanged.
         self.run("qemu-img", "create -f qcow2 -F raw -b small linked")?;
         self.hearth("volume upload data linked")
             .expect_failure()?
@@ -146,7 +148,7 @@ impl TransferFixture<'_> {
         self.run_with_crash("agent.import.written", "volume upload data new")?;
         self.expect_volume_contents("old")?;
         self.run_with_crash("agent.export.sent", "volume download data cut")?;
-        ensure!(!self.0.sandbox().path().join("cut").exists());
+        ensure!(!self.platform.sandbox().path().join("cut").exists());
         self.expect_volume_contents("old")
     }
 
@@ -166,7 +168,7 @@ impl TransferFixture<'_> {
         self.expect_volume_contents("old")?;
         // The file is deliberately not synced: the guest agent's freeze must flush it.
         self.run_in_guest("web", "echo from-the-image >/data/file")?;
-        let image = self.0.json("image create golden --from-vm web")?;
+        let image = self.platform.json("image create golden --from-vm web")?;
         ensure!(!image.to_string().contains("was running"), "{image}");
         self.hearth("vm create copy --image golden --memory 128MiB --wait")
             .ok()?;
@@ -177,10 +179,13 @@ impl TransferFixture<'_> {
 
     fn check_stopped_guest(&self) -> Result<()> {
         self.hearth("vm stop web --force --wait").ok()?;
+
+        // A crash before the commit leaves the old contents, and a crash after it the new ones.
         self.run_with_crash("agent.import.staged", "volume upload data new")?;
         self.expect_volume_contents("old")?;
         self.run_with_crash("agent.import.committed", "volume upload data new")?;
         self.expect_volume_contents("new")?;
+
         self.hearth("image create cold --from-vm web").ok()?;
         self.hearth("image delete cold").ok()?;
         self.hearth("vm start web --wait --wait-for guest").ok()?;

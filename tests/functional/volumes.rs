@@ -123,6 +123,7 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
     console.run(&format!(
         "echo from the first guest | dd of=/dev/{name} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
     ))?;
+
     for (command, expected_error) in [
         ("volume attach data b", "is already attached to VM"),
         ("volume attach data a", "is already attached to this VM"),
@@ -134,6 +135,7 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
             "{command}: {output}"
         );
     }
+
     run_with_crashes(
         platform,
         "volume resize data 24MiB --wait",
@@ -144,6 +146,7 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
     console.log_in("a")?;
     let size = console.run(&format!("cat /sys/block/{name}/size"))?;
     ensure!(size == (24 * 2048).to_string(), "the guest sees {size} sectors");
+
     run_with_crashes(
         platform,
         "volume detach data --wait",

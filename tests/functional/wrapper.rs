@@ -23,6 +23,8 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
     }
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
+
+    // Build a checkout with stubs for cargo and the host's tools, in which the image build fails.
     Cmd::new("cp")
         .words("--parents hearth scripts/lib.sh packaging/host-packages")
         .arg(dir)
@@ -45,6 +47,7 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
         "[ $1 != build ] || install -D program target/release/hearth",
     )?;
     Cmd::new("chown").words("-R nobody").arg(dir).ok()?;
+
     let sudo = |words| {
         let path = format!("PATH={}/bin:/usr/sbin:/usr/bin", dir.display());
         Cmd::new("env")
@@ -93,11 +96,10 @@ fn link_programs_except(directory: &Path, hidden: &[&str]) -> Result<()> {
         .flatten()
     {
         let link = directory.join(entry.file_name());
-        if !link.is_symlink()
-            && !hidden
-                .iter()
-                .any(|name| entry.file_name().to_string_lossy().starts_with(name))
-        {
+        let is_hidden = hidden
+            .iter()
+            .any(|prefix| entry.file_name().to_string_lossy().starts_with(prefix));
+        if !link.is_symlink() && !is_hidden {
             std::os::unix::fs::symlink(entry.path(), link)?;
         }
     }
@@ -125,6 +127,7 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
             .fold(Cmd::new("env").arg("-i"), Cmd::arg)
             .arg(program)
     };
+
     let hints = ["dnf install util-linux", "dnf install swtpm"];
     run(program("hearth")?)
         .words("doctor --local --data-dir")
@@ -139,6 +142,8 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
         !dir.join("release").exists(),
         "it compiled before it checked the host"
     );
+
+    // With a working `setpriv`, the wrapper builds and runs the program.
     fs::copy("/usr/bin/setpriv", bin.join("setpriv"))?;
     run(root().join("hearth"))
         .words("up --nodes 1")

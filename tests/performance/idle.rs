@@ -55,6 +55,7 @@ fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
         std::thread::sleep(MEASUREMENT_WINDOW);
         let seconds = started_at.elapsed().as_secs_f64();
         let after = sample_processes(platform)?;
+
         let mut total_wakeups = 0.0;
         let mut total_cpu = 0.0;
         let mut total_kib = 0;
@@ -76,6 +77,7 @@ fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
             total_cpu += cpu;
             total_kib += process.pss_kib;
         }
+
         let mib = total_kib >> 10;
         // CPU time depends on the host, so it is only printed.
         println!(
@@ -125,21 +127,27 @@ fn sample_processes(platform: &Platform) -> Result<BTreeMap<u32, ProcessSample>>
         {
             continue;
         }
+
         let memory = fs::read_to_string(format!("/proc/{pid}/smaps_rollup"))?;
         let kib = |field: &str| -> Result<u64> {
             let line = memory.lines().find_map(|l| l.strip_prefix(field));
             let kib = line.and_then(|l| l.split_whitespace().next());
             Ok(kib.with_context(|| format!("no {field}"))?.parse()?)
         };
+
+        // After the command name, `utime` and `stime` have the indexes 11 and 12.
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let (_, fields) = stat.rsplit_once(')').context("no stat")?;
         let fields: Vec<&str> = fields.split_whitespace().collect();
         let time = |n: usize| -> Result<u64> { Ok(fields.get(n).context("a short stat")?.parse()?) };
+
+        // Name the process after its configuration file, or else its subcommand.
         let words: Vec<&str> = line.split_whitespace().collect();
         let file = words.iter().find(|w| w.ends_with(".toml"));
-        let role = file.map_or(words.get(1).copied().unwrap_or("?"), |f| {
-            f.rsplit('/').next().unwrap_or(f).trim_end_matches(".toml")
-        });
+        let role = match file {
+            Some(path) => path.rsplit('/').next().unwrap_or(path).trim_end_matches(".toml"),
+            None => words.get(1).copied().unwrap_or("?"),
+        };
         let process = ProcessSample {
             role: role.to_owned(),
             pss_kib: kib("Pss:")?,

@@ -12,12 +12,9 @@ pub(super) fn check_client_settings(platform: &Platform) -> Result<()> {
     let updated =
         platform.json("iam client update wiki --require-mfa=false --first-party --clear allowed-groups")?;
     let settings = &updated["settings"];
-    ensure!(
-        settings["require_mfa"] == false
-            && settings["first_party"] == true
-            && settings["allowed_groups"] == json!([]),
-        "{updated}"
-    );
+    ensure!(settings["require_mfa"] == false, "{updated}");
+    ensure!(settings["first_party"] == true, "{updated}");
+    ensure!(settings["allowed_groups"] == json!([]), "{updated}");
     run("client update wiki")
         .expect_failure()?
         .expect_text(&["nothing to change"])?;

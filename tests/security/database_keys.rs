@@ -2,7 +2,7 @@
 //! the stores directly, and as a tenant, who has only a token.
 
 use anyhow::{Result, ensure};
-use hearth_tests::{Cmd, Platform, wait};
+use hearth_tests::{Cmd, Platform, exit_code, wait};
 use serde_json::json;
 
 /// Requires that the user `olga` has the operator role in the project of the database `shop`.
@@ -33,7 +33,7 @@ pub(super) fn check_key_commands(platform: &Platform) -> Result<()> {
     ensure!(tenant("-o json db show shop").ok()?.json()?["gc_life_time_s"] == 10_800);
     wait::until_ok("the database is full", 60, || {
         let output = tenant("db put shop more 1").expect_failure()?;
-        ensure!(output.code == Some(9), "{output}");
+        ensure!(output.code == Some(exit_code::RESOURCE_EXHAUSTED), "{output}");
         output.expect_text(&["is full"]).map(drop)
     })?;
     operator("db set shop --quota-bytes none --gc-life-time default")

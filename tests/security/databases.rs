@@ -27,8 +27,10 @@ pub(crate) fn check_project_isolation(platform: &Platform) -> Result<()> {
     check_key_api(platform, &keys[0])?;
     super::database_keys::check_key_commands(platform)?;
     check_client_certificates(platform)?;
-    ids.iter()
-        .try_for_each(|id| platform.hearth(&format!("iam key revoke {id}")).ok().map(drop))
+    for id in &ids {
+        platform.hearth(&format!("iam key revoke {id}")).ok()?;
+    }
+    Ok(())
 }
 
 fn text(value: &Value) -> Result<&str> {
@@ -74,6 +76,8 @@ fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
         );
         Ok(())
     };
+
+    // Each step has a method, a path, curl arguments, the expected status and a part of the expected body.
     let steps: &[(&str, &str, &[&str], u16, &str)] = &[
         ("PUT", "/a%2F1", &["-d1", "-HIf-None-Match:*"], 204, ""),
         ("PUT", "/a%2F1", &["-d2", "-HIf-None-Match:*"], 412, ""),
@@ -143,10 +147,8 @@ fn check_client_certificates(platform: &Platform) -> Result<()> {
         visible_regions()? == 2,
         "the certificate must see exactly its database's regions"
     );
-    ensure!(
-        https_with(platform, "GET", VMS_URL, None, &cert_args)?.0 == 401,
-        "PlasmaVMC accepts a database certificate"
-    );
+    let (status, _) = https_with(platform, "GET", VMS_URL, None, &cert_args)?;
+    ensure!(status == 401, "PlasmaVMC accepts a database certificate");
     platform.hearth("db set shop --revoke-credentials").ok()?;
     ensure!(visible_regions()? == 0, "a revoked certificate reaches regions");
     Ok(())

@@ -29,6 +29,7 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
         for vm in ["ann", "bob"] {
             platform.wait_until_settled(vm, "running", 120)?;
         }
+
         let bob = platform.address("bob")?.to_string();
         guest::wait_for_echo(platform.address("bob")?, 120).context("this machine reaches a guest")?;
         let mut ann = Console::open(platform.hearth("vm console ann"))?;
@@ -36,6 +37,8 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
         platform.hearth("--project other vm start eve --wait").ok()?;
         let mut eve = Console::open(platform.hearth("--project other vm console eve"))?;
         eve.log_in("eve")?;
+
+        // By default, only guests of the same project can connect.
         wait_for_reachability(&mut ann, &bob, true).context("a guest of the same project")?;
         ensure!(!can_reach(&mut eve, &bob)?, "another project's guest can connect");
         ensure!(
@@ -43,6 +46,8 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
             "dropped packets from another project are not counted"
         );
         check_live_rule_changes(platform, &mut eve, &bob)?;
+
+        // Packets with another guest's source address are dropped.
         let ann_address = platform.address("ann")?;
         eve.run(&format!(
             "ip addr add {ann_address}/32 dev eth0; ping -c 1 -W 1 -I {ann_address} {bob}; ping -c 1 -W 1 -I {ann_address} 169.254.169.254"
@@ -53,6 +58,7 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
                 "nothing was dropped because of its {reason}"
             );
         }
+
         for vm in ["vm delete ann", "vm delete bob", "--project other vm delete eve"] {
             platform.hearth(&format!("{vm} --wait")).ok()?;
         }

@@ -68,12 +68,15 @@ fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
         platform.hearth(words).ok()?.expect_text(&[expected])?;
     }
     platform.hearth("iam user export --credentials").arg(&file).ok()?;
-    ensure!(file.metadata()?.mode() & 0o777 == 0o600 && fs::read_to_string(&file)?.contains("secretData"));
+    ensure!(file.metadata()?.mode() & 0o777 == 0o600);
+    ensure!(fs::read_to_string(&file)?.contains("secretData"));
     Ok(())
 }
 
 pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     check_realm_import_and_export(platform)?;
+
+    // An imported user gets an invitation that works once.
     let csv = platform.data().join("staff.csv");
     let key = platform.data().join("jane.pub");
     fs::write(&csv, "Login;Full name;Groups\r\nJane.Doe;Jane Doe;Developers\r\n")?;
@@ -91,6 +94,7 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
         .ok()?
         .expect_text(&["already used"])?;
 
+    // She has her group's role, and her SSH key is added to the VMs that she creates.
     platform.hearth("project create lab").ok()?;
     platform
         .hearth("iam binding create group/developers operator --on project/lab")
@@ -127,6 +131,7 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     platform.hearth("iam user delete jane.doe").ok()?;
     ensure!(platform.json("iam group show developers")?["members"] == serde_json::json!([]));
 
+    // Recovering an administrator needs no sign-in.
     platform
         .hearth_as("nobody", "iam recover-admin rescue --password-stdin")
         .stdin(NEW_PASSWORD)

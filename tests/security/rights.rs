@@ -8,7 +8,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Output, Platform, Requirement, leaks, store, wait};
+use hearth_tests::{Cmd, Output, Platform, Requirement, exit_code, leaks, store, wait};
 
 pub(super) const VMS_URL: &str = "https://127.0.0.1:8444/v1/projects/default/vms";
 const CREATE_VM_BODY: &str = r#"{"name":"sneaked","image":"tiny"}"#;
@@ -164,6 +164,7 @@ fn check_invalid_tokens(platform: &Platform) -> Result<()> {
         expect_error(platform, 401, method, VMS_URL, None)?;
         expect_error(platform, 401, method, VMS_URL, Some("nonsense"))?;
     }
+
     // Change one character in the middle of the signature.
     let (signed_part, signature) = token.rsplit_once('.').context("no signature")?;
     let (head, tail) = signature.split_at(signature.len() / 2);
@@ -176,7 +177,7 @@ fn check_invalid_tokens(platform: &Platform) -> Result<()> {
     // Remove the signature entirely.
     expect_error(platform, 401, "GET", VMS_URL, Some(&format!("{signed_part}.")))?;
     let anonymous = platform.hearth_as("nobody", "vm list").expect_failure()?;
-    ensure!(anonymous.code == Some(5), "{anonymous}");
+    ensure!(anonymous.code == Some(exit_code::UNAUTHENTICATED), "{anonymous}");
     Ok(())
 }
 
@@ -221,9 +222,12 @@ fn check_viewer(platform: &Platform) -> Result<()> {
             .hearth_as("vera", words)
             .stdin("a long enough password\n")
             .expect_failure()?;
-        // Resources outside the project may be reported as not found (4) instead of forbidden (6).
-        let is_hidden = output.code == Some(4) && !words.starts_with("vm");
-        ensure!(output.code == Some(6) || is_hidden, "{output}");
+        // Resources outside the project may be reported as not found instead of forbidden.
+        let is_hidden = output.code == Some(exit_code::NOT_FOUND) && !words.starts_with("vm");
+        ensure!(
+            output.code == Some(exit_code::PERMISSION_DENIED) || is_hidden,
+            "{output}"
+        );
     }
     let token = access_token_of(platform, "vera")?;
     expect_error(platform, 403, "POST", VMS_URL, Some(&token))?;
@@ -249,7 +253,7 @@ fn check_other_projects_operator(platform: &Platform) -> Result<()> {
         let output: Output = platform
             .hearth_as("olga", &format!("--project default {words}"))
             .expect_failure()?;
-        ensure!(output.code == Some(4), "{output}");
+        ensure!(output.code == Some(exit_code::NOT_FOUND), "{output}");
     }
     let token = access_token_of(platform, "olga")?;
     let hidden = expect_error(platform, 404, "GET", &format!("{VMS_URL}/web"), Some(&token))?;
@@ -295,12 +299,14 @@ fn check_api_key(platform: &Platform) -> Result<()> {
         Ok(())
     })?;
     expect_error(platform, 403, "POST", VMS_URL, Some(secret))?;
+
     let login_args = "login --api-key-stdin --url https://127.0.0.1:8443 --ca";
     let login = platform
         .hearth_as("ci", login_args)
         .arg(platform.data().join("pki/ca.crt"));
     login.stdin(format!("{secret}\n")).ok()?;
     platform.hearth_as("ci", "vm show web").ok()?;
+
     let id = created_key["key"]["id"].as_str().context("no id")?;
     let keys = platform.json("iam key list")?;
     ensure!(keys[0]["id"] == id, "{keys}");

@@ -32,6 +32,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         let key = platform.create_key("iam key create ci")?;
         let request_with_key = || curl(platform, IMAGES_URL).arg("--oauth2-bearer").arg(&key);
         let pki = platform.data().join("pki");
+
         let stolen_cert = platform.data().join("stolen.pem");
         fs::write(
             &stolen_cert,
@@ -40,6 +41,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         let request_with_stolen_cert = |url: &str| curl(platform, url).arg("--cert").arg(&stolen_cert);
         request_with_stolen_cert(IMAGES_URL).ok()?;
         wait::until_ok("the key works", 30, || request_with_key().ok().map(drop))?;
+
         // The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
         // Linux boots only once, after the restore.
         platform.import_light_image()?;
@@ -52,6 +54,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
+        // Retire both credentials after the backup was taken.
         with_background_load(platform, || {
             for step in ["prepare", "activate", "retire"] {
                 platform
@@ -70,6 +73,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         let id = key.split('.').nth(1).context("no id")?;
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
 
+        // The restore must revive neither them nor the old CA.
         platform.hearth("down").ok()?;
         for member in 1..=node_count() {
             fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
@@ -83,6 +87,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
             trusted_cas == fs::read_to_string(pki.join("ca.crt"))?,
             "the old authority is back"
         );
+
         platform.wait_until_running_again("idle")?;
         platform.hearth("vm start web --wait").ok()?;
         check_guest_identity(platform).context("a guest's identity")?;
@@ -105,6 +110,8 @@ fn check_guest_identity(platform: &Platform) -> Result<()> {
     }
     let mut console = Console::open(platform.hearth("vm console web"))?;
     console.log_in("web")?;
+
+    // The metadata service issues an identity token only within a session.
     let url = "http://169.254.169.254/latest/identity/token";
     let response = console.run(&format!("wget -qO- {url} 2>&1"))?;
     ensure!(response.contains("401"), "without a session: {response}");
@@ -115,6 +122,8 @@ fn check_guest_identity(platform: &Platform) -> Result<()> {
     let token = console.run(&format!(
         "wget -qO- --header \"x-aws-ec2-metadata-token: $session\" {url}; echo"
     ))?;
+
+    // Aegis exchanges that token once the VM is linked to the service account.
     let exchange = || {
         curl(platform, "https://127.0.0.1:8443/oauth2/token")
             .words("-d grant_type=urn:ietf:params:oauth:grant-type:token-exchange")
@@ -150,11 +159,16 @@ fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>
             "dns zones",
             "db list",
         ];
-        let calls = calls.iter().cycle().take_while(|_| !stop.load(Ordering::SeqCst));
-        calls
-            .inspect(|_| thread::sleep(Duration::from_millis(test_env::size(1200, 0))))
-            .map(|words| platform.hearth(words).ok().map(|_| 1))
-            .sum::<Result<u32>>()
+        let mut count = 0_u32;
+        for words in calls.iter().cycle() {
+            if stop.load(Ordering::SeqCst) {
+                break;
+            }
+            thread::sleep(Duration::from_millis(test_env::size(1200, 0)));
+            platform.hearth(words).ok()?;
+            count += 1;
+        }
+        anyhow::Ok(count)
     };
     thread::scope(|scope| {
         let load_thread = scope.spawn(work);
@@ -178,6 +192,8 @@ fn check_aegis_outage(platform: &Platform) -> Result<()> {
         Ok(())
     };
     wait::until_ok("the guest answers", 120, check_guest_and_dns)?;
+
+    // Suspend the supervisor, so that it does not restart Aegis.
     send_signal(platform.pid("supervisor")?, Signal::SIGSTOP);
     send_signal(platform.pid("aegis")?, Signal::SIGKILL);
     platform.hearth("iam project create late").expect_failure()?;

@@ -20,39 +20,46 @@ const VMS: [(&str, &str); 4] = [
     ("plain", "node01"),
 ];
 
+/// The byte that is written to each root disk. A new disk has zeros there.
+const MARK: u8 = 7;
+
 #[test]
 fn ha_never_destroys_a_local_disk() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm")?;
-        let disks = DiskFixture(platform);
+        let disks = DiskFixture { platform };
         let warnings = create_vms(&disks)?;
         let pids = |node| {
-            Ok::<_, anyhow::Error>([
+            anyhow::Ok([
                 platform.pid(&format!("agent-{node}"))?,
                 platform.pid(&format!("guard-{node}"))?,
             ])
         };
+
+        // Shut node02 down cleanly and freeze node01. The suspended supervisor restarts neither.
         let supervisor = platform.pid("supervisor")?;
         let stalled = pids("node01")?;
         let stopped = pids("node02")?;
         send_signal(supervisor, Signal::SIGSTOP);
         for pid in stopped {
             send_signal(pid, Signal::SIGTERM);
-            wait::until("the node has stopped", 30, || {
-                Ok((!hearth_tests::is_running(pid)).then_some(()))
-            })?;
+            wait::until_true("the node has stopped", 30, || Ok(!hearth_tests::is_running(pid)))?;
         }
-        stalled.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        for pid in stalled {
+            send_signal(pid, Signal::SIGSTOP);
+        }
         let status_during_outage = wait::until_ok("`plain` restarts on node03", 120, || {
             ensure!(platform.vm("plain")?["node"] == "node03");
             Ok(())
         })
         .and_then(|()| disks.hearth("-o json status").run());
-        stalled
-            .into_iter()
-            .chain([supervisor])
-            .for_each(|pid| send_signal(pid, Signal::SIGCONT));
+        for pid in stalled {
+            send_signal(pid, Signal::SIGCONT);
+        }
+        send_signal(supervisor, Signal::SIGCONT);
         let status = status_during_outage?;
+
+        // The other VMs wait for their nodes.
         for (vm, node) in VMS.into_iter().filter(|(vm, _)| *vm != "plain") {
             ensure!(platform.vm(vm)?["node"] == node, "`{vm}` was reimaged");
             status.expect_text(&[&format!("default/{vm} waits for its node")])?;
@@ -78,7 +85,7 @@ fn create_vms(disks: &DiskFixture<'_>) -> Result<Vec<String>> {
                 .ok()?
                 .stderr,
         );
-        disks.mark(vm, 7)?;
+        disks.mark(vm, MARK)?;
         disks.run(&[&format!("vm start {vm} --wait"), &format!("node cordon {node}")])?;
     }
     warnings.push(
@@ -96,14 +103,18 @@ fn create_vms(disks: &DiskFixture<'_>) -> Result<Vec<String>> {
 }
 
 fn check_recovery(disks: &DiskFixture<'_>) -> Result<()> {
-    disks.0.wait_until_healthy(90)?;
+    disks.platform.wait_until_healthy(90)?;
     for (vm, _) in VMS {
         wait::until_ok("the guest starts without a request", 120, || {
-            disks.0.guest_pid(&super::text(&disks.0.vm(vm)?, "id")?)?;
-            disks.0.wait_until_settled(vm, "running", 0)
+            disks
+                .platform
+                .guest_pid(&super::text(&disks.platform.vm(vm)?, "id")?)?;
+            disks.platform.wait_until_settled(vm, "running", 0)
         })?;
-        disks.start_and_expect_mark(vm, if vm == "plain" { 0 } else { 7 })?;
+        disks.start_and_expect_mark(vm, if vm == "plain" { 0 } else { MARK })?;
     }
+
+    // The disk that `plain` left on node01 survives a purge, and can be restored.
     disks.wait_for_status(&["disk-superseded", "default/plain"])?;
     disks.run(&[
         "trash purge --all",
@@ -112,26 +123,21 @@ fn check_recovery(disks: &DiskFixture<'_>) -> Result<()> {
     ])?;
     disks.expect_trash(&["plain superseded"])?;
     disks.run(&["trash restore plain --overwrite"])?;
-    disks.start_and_expect_mark("plain", 7)
+    disks.start_and_expect_mark("plain", MARK)
 }
 
 /// Runs the first step of `hearth down` and checks that it already records the shutdown as planned. The other
 /// nodes may shut down next, and there would then be no quorum to record it.
 fn check_stop_guests(disks: &DiskFixture<'_>) -> Result<()> {
     let is_waiting = |vm| {
-        Ok::<_, anyhow::Error>(
-            disks
-                .hearth("vm explain")
-                .arg(vm)
-                .ok()?
-                .stderr
-                .contains("on purpose"),
-        )
+        let explanation = disks.hearth("vm explain").arg(vm).ok()?;
+        anyhow::Ok(explanation.stderr.contains("on purpose"))
     };
     ensure!(!is_waiting("planned")?);
-    let mut agent = UnixStream::connect(disks.0.data().join("agent-node02/control.sock"))?;
+    let mut agent = UnixStream::connect(disks.platform.data().join("agent-node02/control.sock"))?;
     agent.write_all(b"POST /stop-guests?deadline_s=0 HTTP/1.0\r\n\r\n")?;
     agent.read_to_end(&mut Vec::new())?;
-    ensure!(is_waiting("planned")? && is_waiting("plain")?);
+    ensure!(is_waiting("planned")?);
+    ensure!(is_waiting("plain")?);
     Ok(())
 }

@@ -14,7 +14,7 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "backups")?;
-        let disks = DiskFixture(platform);
+        let disks = DiskFixture { platform };
         for vm in ["web", "old"] {
             disks.run(&[&format!("vm create {vm} {SMALL_VM_ARGS}")])?;
             disks.mark(vm, 1)?;
@@ -33,11 +33,13 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
 }
 
 fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
-    let platform = disks.0;
+    let platform = disks.platform;
     let root = disks.root_disk_path("web")?;
     let agent_dir = platform.data().join("agent-node01");
     let hidden_dir = platform.sandbox().path().join("away");
     disks.run(&["vm start web --wait"])?;
+
+    // Restart the node with an empty agent directory.
     disks.run(&["down --guest-timeout 1"])?;
     fs::rename(&agent_dir, &hidden_dir)?;
     fs::create_dir(&agent_dir)?;
@@ -54,6 +56,8 @@ fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
         .hearth("vm show web")
         .ok()?
         .expect_text(&[&root.to_string_lossy()])?;
+
+    // Nothing may read the missing disks, or create empty ones in their place.
     for command in [
         "backup create web --wait",
         "backup create old --wait",
@@ -70,10 +74,8 @@ fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
         .arg(&agent_dir)
         .words("-path */vms/* -o -path */volumes/*")
         .ok()?;
-    ensure!(
-        new_files.stdout.is_empty() && platform.guests().is_empty(),
-        "{new_files}"
-    );
+    ensure!(new_files.stdout.is_empty(), "{new_files}");
+    ensure!(platform.guests().is_empty(), "{new_files}");
 
     // To a running agent, this atomic exchange looks like a mount.
     let cwd = nix::fcntl::AT_FDCWD;
@@ -91,12 +93,15 @@ fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
         "volume attach spare old --wait",
         "vm snapshot create old kept --wait",
     ])?;
-    let volumes = disks.0.data().join("agent-node01/volumes");
+    let volumes = disks.platform.data().join("agent-node01/volumes");
     let volume = |name| {
-        Ok::<_, anyhow::Error>(
-            volumes.join(super::text(&disks.0.json(&format!("volume show {name}"))?, "id")?),
-        )
+        anyhow::Ok(volumes.join(super::text(
+            &disks.platform.json(&format!("volume show {name}"))?,
+            "id",
+        )?))
     };
+
+    // Damage each of the four disks in a different way.
     fs::remove_dir_all(volume("data")?)?;
     fs::write(volume("spare")?.join("disk.qcow2"), "")?;
     fs::remove_file(disks.root_disk_path("web")?)?;
@@ -105,6 +110,7 @@ fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
         .words("-name layer-* -delete")
         .ok()?;
     disks.wait_for_status(&["default/web lacks", "/layer-", "no valid qcow2 header"])?;
+
     disks.run(&[
         &format!("vm restore {backup} --overwrite --wait"),
         "vm snapshot delete old kept --wait",
@@ -121,13 +127,13 @@ fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
 /// contents.
 fn check_loss_during_resize(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["volume create grown --size 8MiB --wait"])?;
-    let id = super::text(&disks.0.json("volume show grown")?, "id")?;
-    fs::remove_dir_all(disks.0.data().join("agent-node01/volumes").join(id))?;
+    let id = super::text(&disks.platform.json("volume show grown")?, "id")?;
+    fs::remove_dir_all(disks.platform.data().join("agent-node01/volumes").join(id))?;
     disks.run(&["volume resize grown 16MiB"])?;
     disks.expect_refused("volume download grown got", "is missing")?;
     disks.upload("grown", 3)?;
     disks.expect_volume_contents("grown", 3)?;
-    ensure!(fs::metadata(disks.0.sandbox().path().join("download"))?.len() == 16 << 20);
+    ensure!(fs::metadata(disks.platform.sandbox().path().join("download"))?.len() == 16 << 20);
     Ok(())
 }
 
@@ -149,7 +155,7 @@ fn check_lost_firmware_state(disks: &DiskFixture<'_>) -> Result<()> {
     disks.wait_for_status(&["efivars.fd"])?;
     ensure!(!variables.exists());
     fs::write(variables.with_file_name("firmware-reset"), "")?;
-    disks.0.wait_until_settled("web", "running", 30)?;
+    disks.platform.wait_until_settled("web", "running", 30)?;
     // The firmware ignores the power button, and would keep a core busy during the shutdown.
     disks.run(&["vm stop web --force --wait"])
 }

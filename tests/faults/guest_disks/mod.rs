@@ -18,7 +18,9 @@ const SMALL_VM_ARGS: &str = "--image tiny --cpus 1 --memory 128MiB --disk 1GiB -
 const MARK_RANGE: &str = "1000M 64k";
 
 /// Helpers that mark and inspect the disks of a platform's VMs.
-struct DiskFixture<'a>(&'a Platform);
+struct DiskFixture<'a> {
+    platform: &'a Platform,
+}
 
 fn text(value: &Value, field: &str) -> Result<String> {
     Ok(value[field]
@@ -29,13 +31,14 @@ fn text(value: &Value, field: &str) -> Result<String> {
 
 impl DiskFixture<'_> {
     fn hearth(&self, args: &str) -> Cmd {
-        self.0.hearth(args).dir(self.0.sandbox().path())
+        self.platform.hearth(args).dir(self.platform.sandbox().path())
     }
 
     fn run(&self, commands: &[&str]) -> Result<()> {
-        commands
-            .iter()
-            .try_for_each(|args| self.hearth(args).ok().map(drop))
+        for args in commands {
+            self.hearth(args).ok()?;
+        }
+        Ok(())
     }
 
     fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
@@ -46,15 +49,15 @@ impl DiskFixture<'_> {
     }
 
     fn root_disk_path(&self, vm: &str) -> Result<PathBuf> {
-        let vm = self.0.vm(vm)?;
+        let vm = self.platform.vm(vm)?;
         let directory = match vm["boot_volume"].as_str() {
             Some(volume) => format!(
                 "shared/volumes/{}",
-                text(&self.0.json(&format!("volume show {volume}"))?, "id")?
+                text(&self.platform.json(&format!("volume show {volume}"))?, "id")?
             ),
             None => format!("agent-{}/vms/{}", text(&vm, "node")?, text(&vm, "id")?),
         };
-        Ok(self.0.data().join(directory).join("disk.qcow2"))
+        Ok(self.platform.data().join(directory).join("disk.qcow2"))
     }
 
     /// Stops a VM and fills the marked range of its root disk with `byte`.
@@ -80,13 +83,13 @@ impl DiskFixture<'_> {
     }
 
     fn upload(&self, volume: &str, byte: u8) -> Result<()> {
-        fs::write(self.0.sandbox().path().join("upload"), vec![byte; 1 << 20])?;
+        fs::write(self.platform.sandbox().path().join("upload"), vec![byte; 1 << 20])?;
         self.run(&[&format!("volume upload {volume} upload --raw")])
     }
 
     fn expect_volume_contents(&self, volume: &str, byte: u8) -> Result<()> {
         self.run(&[&format!("volume download {volume} download --force")])?;
-        let bytes = fs::read(self.0.sandbox().path().join("download"))?;
+        let bytes = fs::read(self.platform.sandbox().path().join("download"))?;
         ensure!(
             bytes.starts_with(&vec![byte; 1 << 20]),
             "`{volume}` begins with {:?}, not {byte}",
@@ -97,7 +100,7 @@ impl DiskFixture<'_> {
 
     fn back_up(&self, vm: &str) -> Result<String> {
         self.run(&[&format!("backup create {vm} --wait")])?;
-        text(&self.0.json("backup list")?[0], "id")
+        text(&self.platform.json("backup list")?[0], "id")
     }
 
     /// Waits until the output of `hearth status` contains all of `fragments`.
@@ -112,7 +115,7 @@ impl DiskFixture<'_> {
 
     /// Checks the trash against `expected`, which has one `NAME REASON` string for each item.
     fn expect_trash(&self, expected: &[&str]) -> Result<()> {
-        let items = self.0.json("trash list")?;
+        let items = self.platform.json("trash list")?;
         let line = |item| Ok(format!("{} {}", text(item, "name")?, text(item, "reason")?));
         let actual = items
             .as_array()

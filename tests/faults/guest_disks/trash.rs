@@ -18,7 +18,7 @@ fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
             .mount_tmpfs(&platform.data().join("agent-node01/volumes"), 400 << 20)?;
         platform.up("--no-first-vm --nodes 1")?;
         backup_target::directory(platform, "backups")?;
-        let disks = DiskFixture(platform);
+        let disks = DiskFixture { platform };
         check_deleted_vm(&disks).context("a deleted VM")?;
         check_overwritten_vm(&disks).context("an overwritten VM")?;
         check_shared_root(&disks).context("a shared root disk")?;
@@ -40,7 +40,9 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
         "vm snapshot create web first --wait",
     ])?;
     disks.mark("web", 2)?;
-    let before = disks.0.vm("web")?;
+    let before = disks.platform.vm("web")?;
+
+    // A new VM takes the deleted VM's name and the last of the quota.
     disks.run(&[
         "quota set --vms 1",
         "vm delete web --wait",
@@ -51,13 +53,15 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.expect_refused("--project other trash restore web", "not in the trash")?;
     disks.expect_refused("trash restore web", "--name")?;
     disks.expect_refused("trash restore web --name www", "quota")?;
+
+    // Once both are free, the VM returns with its identity, disk and snapshot.
     disks.run(&[
         "quota set --vms 9",
         "vm delete web --purge --wait",
         "trash restore web",
     ])?;
     disks.expect_trash(&[])?;
-    let after = disks.0.vm("web")?;
+    let after = disks.platform.vm("web")?;
     for field in ["id", "nics", "labels", "volumes"] {
         ensure!(
             after[field] == before[field],
@@ -79,33 +83,38 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
         &format!("vm restore {backup} --name new --wait"),
     ])?;
     disks.expect_trash(&["web replaced"])?;
+
+    // Undoing the overwrite is refused while it would lose a snapshot.
     disks.expect_refused("trash restore web", "--overwrite")?;
     disks.run(&["vm snapshot create web later --wait"])?;
     disks.expect_refused("trash restore web --overwrite", "`later`")?;
     disks.run(&["vm snapshot delete web later --wait"])?;
-    disks.0.wait_until_settled("web", "stopped", 30)?;
+    disks.platform.wait_until_settled("web", "stopped", 30)?;
     disks.run(&["trash restore web --overwrite"])?;
     disks.start_and_expect_mark("web", 3)?;
     disks.expect_volume_contents("data", 3)?;
+
+    // The disks that the undo replaced can be restored as another VM.
     wait::until_ok("the swapped disks are in the trash", 30, || {
-        ensure!(disks.0.json("trash show web")?["volumes"][0] == "data");
+        ensure!(disks.platform.json("trash show web")?["volumes"][0] == "data");
         Ok(())
     })?;
     disks.run(&["trash restore web --name copy"])?;
     disks.start_and_expect_mark("copy", 1)?;
-    let copy = disks.0.vm("copy")?;
+    let copy = disks.platform.vm("copy")?;
     ensure!(copy["nics"].as_array().map(Vec::len) == Some(2), "{copy}");
     disks.expect_volume_contents(copy["volumes"][0].as_str().context("no volume")?, 1)?;
-    let ids = [text(&disks.0.vm("web")?, "id")?, text(&copy, "id")?];
+
+    let ids = [text(&disks.platform.vm("web")?, "id")?, text(&copy, "id")?];
     disks.run(&[
         "vm snapshot rollback copy first --wait",
         "vm delete copy --wait",
         "vm delete web --wait",
         "vm delete new --wait",
     ])?;
-    leaks::assert_no_vm_files(disks.0, &ids)?;
+    leaks::assert_no_vm_files(disks.platform, &ids)?;
     let pins = Cmd::new("find")
-        .arg(disks.0.data().join("agent-node01/volumes"))
+        .arg(disks.platform.data().join("agent-node01/volumes"))
         .words("-name pin.json")
         .ok()?;
     ensure!(pins.stdout.is_empty(), "{pins}");
@@ -115,31 +124,29 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
 fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&[&format!("vm create db {SMALL_VM_ARGS} --volume-class shared")])?;
     disks.mark("db", 4)?;
-    let before = disks.0.vm("db")?;
+    let before = disks.platform.vm("db")?;
     // Another VM takes the address while `db` is in the trash.
     let create_successor = format!(
         "vm create heir {SMALL_VM_ARGS} --address {}",
         text(&before, "address")?
     );
     disks.run(&["vm delete db --wait", &create_successor, "trash restore db"])?;
-    let after = disks.0.vm("db")?;
-    ensure!(
-        after["address"] != before["address"] && after["nics"][0]["mac"] == before["nics"][0]["mac"],
-        "{after}"
-    );
+    let after = disks.platform.vm("db")?;
+    ensure!(after["address"] != before["address"], "{after}");
+    ensure!(after["nics"][0]["mac"] == before["nics"][0]["mac"], "{after}");
     disks.start_and_expect_mark("db", 4)?;
-    let id = text(&disks.0.json("volume show db")?, "id")?;
+    let id = text(&disks.platform.json("volume show db")?, "id")?;
     disks.run(&["vm delete db --wait"])?;
-    leaks::assert_no_vm_files(disks.0, &[id])
+    leaks::assert_no_vm_files(disks.platform, &[id])
 }
 
 fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
-    let id = text(&disks.0.json("volume show data")?, "id")?;
+    let id = text(&disks.platform.json("volume show data")?, "id")?;
     disks.run(&[
         "volume delete data --wait",
         "volume create data --size 8MiB --wait",
     ])?;
-    ensure!(disks.0.json("trash restore data --name former")?["id"] == id);
+    ensure!(disks.platform.json("trash restore data --name former")?["id"] == id);
     disks.expect_volume_contents("former", 3)?;
     disks.upload("former", 5)?;
     disks.run(&["trash restore former --overwrite"])?;
@@ -152,7 +159,7 @@ fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
 /// The trash is emptied when space runs low, and a volume can be purged even on a full file system.
 fn check_low_disk_space(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["volume delete former --wait"])?;
-    let filler = disks.0.data().join("agent-node01/volumes/filler");
+    let filler = disks.platform.data().join("agent-node01/volumes/filler");
     fs::write(&filler, vec![1; 32 << 20])?;
     wait::until_ok("the trash is emptied", 30, || disks.expect_trash(&[]))?;
     Cmd::new("dd")

@@ -12,8 +12,12 @@ use hearth_tests::{Cmd, Platform, wait};
 
 use super::fail_points::fail_point_dir;
 
+const UUID_LENGTH: usize = 36;
+
 /// A two-node cluster with the storage pool `fast`, which is a small file system on each node.
-struct TwoNodeCluster<'a>(&'a Platform);
+struct TwoNodeCluster<'a> {
+    platform: &'a Platform,
+}
 
 impl<'a> TwoNodeCluster<'a> {
     /// Starts the cluster with the VM `vm` on node01. The VM has the volume `data` in the default pool and
@@ -32,7 +36,7 @@ impl<'a> TwoNodeCluster<'a> {
     }
 
     fn start_without_volumes(platform: &'a Platform) -> Result<Self> {
-        let nodes = Self(platform);
+        let nodes = Self { platform };
         nodes.run(&["cluster init --nodes 2"])?;
         for service in ["agent-node01", "agent-node02", "plasmavmc"] {
             fs::create_dir_all(fail_point_dir(platform, service))?;
@@ -58,17 +62,18 @@ impl<'a> TwoNodeCluster<'a> {
     }
 
     fn pool(&self) -> PathBuf {
-        self.0.data().join("fast")
+        self.platform.data().join("fast")
     }
 
     fn run(&self, commands: &[&str]) -> Result<()> {
-        commands
-            .iter()
-            .try_for_each(|args| self.0.hearth(args).ok().map(drop))
+        for args in commands {
+            self.platform.hearth(args).ok()?;
+        }
+        Ok(())
     }
 
     fn expect_refused(&self, args: &str, message: &str) -> Result<()> {
-        self.0
+        self.platform
             .hearth(args)
             .expect_failure()?
             .expect_text(&[message])
@@ -101,12 +106,12 @@ impl<'a> TwoNodeCluster<'a> {
     /// Runs `work`, during which `service` must exit at the fail point `point`. Returns once the service has
     /// restarted and all operations have finished.
     fn with_crash(&self, service: &str, point: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let file = fail_point_dir(self.0, service).join(point);
+        let file = fail_point_dir(self.platform, service).join(point);
         fs::write(&file, "")?;
         work()?;
-        wait::until(point, 90, || Ok((!file.exists()).then_some(())))?;
+        wait::until_true(point, 90, || Ok(!file.exists()))?;
         wait::until_ok(point, 120, || {
-            let pools = self.0.json("node pools")?;
+            let pools = self.platform.json("node pools")?;
             ensure!(
                 pools
                     .as_array()
@@ -115,7 +120,7 @@ impl<'a> TwoNodeCluster<'a> {
                     .all(|pool| pool["error"].is_null()),
                 "{pools}"
             );
-            let operations = self.0.json("op list")?;
+            let operations = self.platform.json("op list")?;
             ensure!(
                 operations
                     .as_array()
@@ -133,13 +138,15 @@ impl<'a> TwoNodeCluster<'a> {
     fn wait_for_disk_dirs(&self, expected: &[&str]) -> Result<()> {
         wait::until_ok("the old copies are gone", 90, || {
             let paths = Cmd::new("find")
-                .arg(self.0.data())
+                .arg(self.platform.data())
                 .words("-name disk.qcow2 -printf %P\\n")
                 .ok()?
                 .stdout;
             let mut paths: Vec<_> = paths
                 .lines()
-                .map(|path| Vec::from_iter(path.split('/').take_while(|part| part.len() < 36)).join("/"))
+                .map(|path| {
+                    Vec::from_iter(path.split('/').take_while(|part| part.len() < UUID_LENGTH)).join("/")
+                })
                 .collect();
             paths.sort();
             ensure!(paths == expected, "{paths:?}");

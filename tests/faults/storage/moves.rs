@@ -20,17 +20,18 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
         let snapshot = writer.expected.clone();
         writer.write_during(|| nodes.run(&["node drain node01 --wait", "node uncordon node01"]))?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
+
+        // A migration to a full pool fails, and leaves neither files nor claims behind.
         nodes.with_full_pool("node01", || {
             nodes.expect_refused("vm migrate vm --wait", "failed")
         })?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
         let pools = platform.json("node pools node02")?;
-        ensure!(
-            pools[1]["allocated_bytes"] == 8 << 20 && pools[1]["used_bytes"].as_u64() > Some(8 << 20),
-            "{pools}"
-        );
+        ensure!(pools[1]["allocated_bytes"] == 8 << 20, "{pools}");
+        ensure!(pools[1]["used_bytes"].as_u64() > Some(8 << 20), "{pools}");
         ensure!(platform.json("node show node01")?["disk_bytes_claimed"] == 0);
 
+        // The snapshot survives both the live and an offline migration.
         nodes.run(&[
             "vm stop vm --force --wait",
             "vm migrate vm --wait",
@@ -46,14 +47,18 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
 }
 
 fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
-    hearth_tests::backup_target::directory(nodes.0, "nas")?;
+    hearth_tests::backup_target::directory(nodes.platform, "nas")?;
     for args in ["vm export vm", "vm import vm.ova --name pooled --pool fast"] {
-        nodes.0.hearth(args).dir(nodes.0.sandbox().path()).ok()?;
+        nodes
+            .platform
+            .hearth(args)
+            .dir(nodes.platform.sandbox().path())
+            .ok()?;
     }
-    let backup = nodes.0.json("backup create pooled --wait")?;
+    let backup = nodes.platform.json("backup create pooled --wait")?;
     let restore = format!("vm restore {} --wait", backup["id"].as_str().context("no id")?);
     let volumes = || -> Result<Vec<String>> {
-        let volumes = nodes.0.json("volume list")?;
+        let volumes = nodes.platform.json("volume list")?;
         let names = volumes
             .as_array()
             .into_iter()
@@ -67,13 +72,11 @@ fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
     // In the default pool, the root disk is not a separate volume.
     for (option, pool, count) in [("", "fast", 3), ("--pool default", "default", 2)] {
         nodes.run(&["vm delete pooled --purge --wait"])?;
-        hearth_tests::wait::until("the VM's volumes are deleted", 60, || {
-            Ok(volumes()?.is_empty().then_some(()))
-        })?;
+        hearth_tests::wait::until_true("the VM's volumes are deleted", 60, || Ok(volumes()?.is_empty()))?;
         nodes.run(&[&format!("{restore} {option}")])?;
         ensure!(volumes()?.len() == count);
         for name in volumes()? {
-            let volume = nodes.0.json(&format!("volume show {name}"))?;
+            let volume = nodes.platform.json(&format!("volume show {name}"))?;
             ensure!(volume["pool"] == pool, "{volume}");
         }
     }
@@ -101,6 +104,8 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
             nodes.expect_refused("volume move data --pool fast --wait", "space")
         })?;
         nodes.wait_for_disk_dirs(&ON_NODE01)?;
+
+        // Move the disks while the guest writes.
         nodes.run(&["vm snapshot create vm first --wait"])?;
         let snapshot = writer.expected.clone();
         writer.write_during(|| {
@@ -119,6 +124,8 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
             nodes.wait_for_disk_dirs(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
             nodes.run(&["vm migrate vm --wait"])
         })?;
+
+        // Move the disks of the stopped VM. The snapshot must still be usable.
         nodes.run(&[
             "vm stop vm --force --wait",
             "vm move-disk vm --class shared --wait",
@@ -130,6 +137,7 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
         writer.expected = snapshot;
         writer.check()?;
 
+        // Move a detached volume.
         nodes.run(&[
             "vm snapshot delete vm first --wait",
             "vm stop vm --force --wait",
@@ -141,12 +149,15 @@ fn disks_change_pool_and_class_in_place() -> Result<()> {
         ])?;
         writer.check()?;
 
+        // Move a volume while its VM is in the trash.
         nodes.run(&["vm delete vm --wait", "volume move data --node node01 --wait"])?;
         let restored = platform.hearth("trash restore vm").ok()?;
         restored.expect_text(&["the volume `data`", "has moved"])?;
         nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
         writer.check()?;
         nodes.wait_for_disk_dirs(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
+
+        // A clone stays in its source's pool, and so does a disk in the trash.
         nodes.run(&[
             "vm delete vm --purge --wait",
             "node cordon node02",
@@ -171,6 +182,8 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
     }
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
+
+        // Crashes during a move between pools.
         let agent = ["mirrored", "copied", "held", "switched"]
             .map(|point| ("agent-node01", format!("agent.move.{point}")));
         let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
@@ -182,6 +195,8 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
                 })
                 .context(point)?;
         }
+
+        // Crashes during a live migration.
         for (service, point) in [
             ("agent-node01", "agent.migrate.files"),
             ("agent-node02", "agent.migrate.waiting"),
@@ -202,6 +217,8 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
                 .context(point)?;
             nodes.wait_for_disk_dirs(&ON_NODE01).context(point)?;
         }
+
+        // Crashes during the move of a detached volume to another node.
         nodes.run(&["vm stop vm --force --wait", "volume detach data --wait"])?;
         for point in ["agent.move.copied", "agent.move.held"] {
             nodes.with_crash("agent-node02", point, || {

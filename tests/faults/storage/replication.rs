@@ -14,7 +14,7 @@ const MIB: u64 = 1 << 20;
 impl TwoNodeCluster<'_> {
     /// Runs one replication and returns the number of bytes transferred.
     fn replicate(&self) -> Result<u64> {
-        let run = &self.0.json("vm replication run vm --wait")?["last_run"];
+        let run = &self.platform.json("vm replication run vm --wait")?["last_run"];
         println!("{run}");
         ensure!(run["duration_ms"].is_u64());
         run["transferred_bytes"].as_u64().context("no bytes")
@@ -23,16 +23,17 @@ impl TwoNodeCluster<'_> {
     /// Simulates a power cut: kills the node's agent and guard and all guests, and keeps them down during
     /// `work`.
     fn with_power_cut(&self, node: &str, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        let platform = self.0;
-        let supervisor = self.0.pid("supervisor")?;
+        let platform = self.platform;
+        let supervisor = self.platform.pid("supervisor")?;
         let pids = [
             platform.pid(&format!("agent-{node}"))?,
             platform.pid(&format!("guard-{node}"))?,
         ];
         send_signal(supervisor, Signal::SIGSTOP);
-        pids.into_iter()
-            .chain(platform.guests().into_iter().map(|(pid, _)| pid))
-            .for_each(|pid| send_signal(pid, Signal::SIGKILL));
+        let guest_pids = platform.guests().into_iter().map(|(pid, _)| pid);
+        for pid in pids.into_iter().chain(guest_pids) {
+            send_signal(pid, Signal::SIGKILL);
+        }
         let result = work();
         send_signal(supervisor, Signal::SIGCONT);
         result
@@ -46,17 +47,19 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         nodes.expect_refused("vm replication set vm --every 59s", "1 minute to 7 days")?;
         nodes.expect_refused("vm replication set vm --to node01", "another node")?;
         nodes.expect_refused("vm replication run vm", "not replicated")?;
+
+        // The first run copies all three disks. Later runs copy only the changed 16 KiB blocks of both
+        // volumes.
         let first = platform.json("vm replication set vm --every 1d --wait")?;
-        ensure!(
-            first["node"] == "node02" && first["last_run"]["transferred_bytes"] == 17 * MIB,
-            "{first}"
-        );
+        ensure!(first["node"] == "node02", "{first}");
+        ensure!(first["last_run"]["transferred_bytes"] == 17 * MIB, "{first}");
         nodes.expect_refused("vm replication failover vm", "is up")?;
         ensure!(nodes.replicate()? == 0);
         for blocks in [4, 64] {
             writer.fill(0..blocks, 8)?;
             ensure!(nodes.replicate()? == 2 * blocks as u64 * (16 << 10));
         }
+
         // The restart drops the dirty bitmaps, so 4 MiB chunks are compared. In each volume one chunk has
         // changed and the other is now all zeros.
         writer.fill(0..1, 9)?;
@@ -88,14 +91,15 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         })?;
         writer.check()?;
         let after = platform.json("vm replication show vm")?;
+        ensure!(after["node"] == "node01", "{after}");
         ensure!(
-            after["node"] == "node01" && after["last_failover"]["replica_age_s"].as_u64() >= Some(15),
+            after["last_failover"]["replica_age_s"].as_u64() >= Some(15),
             "{after}"
         );
 
         // When the old node returns, it receives the new replica and keeps the superseded disks.
-        wait::until("the new replica", 120, || {
-            Ok((platform.json("vm replication show vm")?["ready"] == true).then_some(()))
+        wait::until_true("the new replica", 120, || {
+            Ok(platform.json("vm replication show vm")?["ready"] == true)
         })?;
         // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
         let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
@@ -106,6 +110,8 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
             .expect_text(&["HA is off"])?;
         ensure!(claimed()? == Some(0), "the deleted replica still claims space");
         nodes.run(&["node uncordon node01"])?;
+
+        // The superseded disks hold the writes that the failover lost.
         nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
         nodes.wait_for_disk_dirs(&[
             "agent-node01/vms",
@@ -124,12 +130,9 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         writer.check()?;
 
         // The replica's disks, which are in the trash now, never had the snapshot.
-        wait::until("the snapshot is back, and the swap is reported", 60, || {
+        wait::until_true("the snapshot is back, and the swap is reported", 60, || {
             let is_back = platform.json("vm snapshot list vm")?[0]["state"] == "ready";
-            Ok(
-                (is_back && platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(8 * MIB))
-                    .then_some(()),
-            )
+            Ok(is_back && platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(8 * MIB))
         })?;
         nodes.run(&["vm stop vm --force --wait"])?;
         nodes.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
@@ -249,11 +252,13 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
         let show_replication = || platform.json("vm replication show vm");
         let wait_until_caught_up = || {
-            wait::until("the replication run has finished", 120, || {
-                Ok((show_replication()?["pending"] == false).then_some(()))
+            wait::until_true("the replication run has finished", 120, || {
+                Ok(show_replication()?["pending"] == false)
             })
         };
         nodes.run(&["vm replication set vm --every 1m --wait"])?;
+
+        // Crash the sender or the receiver at each step of a run.
         for (node, point) in [
             ("01", "sent"),
             ("02", "staged"),
@@ -271,6 +276,7 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         writer.write()?;
         nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
         nodes.replicate()?;
+
         // A damaged replica is replaced.
         let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
             .flatten()
@@ -280,11 +286,15 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
         nodes.replicate()?;
         ensure!(nodes.replicate()? == 0);
+
+        // The schedule starts a run without a request.
         let last = show_replication()?["last_run"]["taken_at"].take();
-        wait::until("the scheduled run", 120, || {
-            Ok((show_replication()?["last_run"]["taken_at"] != last).then_some(()))
+        wait::until_true("the scheduled run", 120, || {
+            Ok(show_replication()?["last_run"]["taken_at"] != last)
         })?;
         ensure!(show_replication()?["last_run"]["transferred_bytes"] == 0);
+
+        // Crash the receiver during a failover.
         nodes.with_crash("agent-node02", "agent.replica.promoting", || {
             // Stopping the agent leaves this detach unfinished when the failover starts.
             send_signal(platform.pid("agent-node01")?, Signal::SIGSTOP);
@@ -304,15 +314,19 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
         nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
         writer.check()?;
         wait_until_caught_up()?;
+
+        // A migration to the replica's node reverses the direction.
         writer.write_during(|| nodes.run(&["vm migrate vm --wait"]))?;
         wait_until_caught_up()?;
         ensure!(show_replication()?["node"] == "node02");
+
+        // While both nodes are down, the replica still claims its space.
         let receiver = platform.pid("agent-node02")?;
         nodes.with_power_cut("node01", || {
             send_signal(receiver, Signal::SIGKILL);
-            wait::until("both nodes are down", 120, || {
+            wait::until_true("both nodes are down", 120, || {
                 let node_list = platform.json("node list")?;
-                Ok((node_list[0]["state"] == "down" && node_list[1]["state"] == "down").then_some(()))
+                Ok(node_list[0]["state"] == "down" && node_list[1]["state"] == "down")
             })?;
             let node = platform.json("node cordon node02")?;
             ensure!(
@@ -322,6 +336,7 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
             Ok(())
         })?;
         platform.wait_until_settled("vm", "running", 90)?;
+
         nodes.run(&["vm delete vm --purge --wait"])?;
         nodes.wait_for_disk_dirs(&[
             "agent-node01/vms/.trash",

@@ -1,5 +1,6 @@
 //! Upgrade fixtures that depend on servers or firmware outside the cluster: an LDAP directory, an identity
-//! provider, a bridged VM, an HA VM on Ceph, and a VM with UEFI and a TPM.
+//! provider, a bridged VM, an HA VM on Ceph, and a VM with UEFI and a TPM. The baseline is the earlier release
+//! from which the cluster is upgraded.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -142,12 +143,17 @@ impl<'a> ExternalFixtures<'a> {
         let machine = self.machines.get(node.trim_start_matches("node").parse()?)?;
         let pid = |role: &str| machine.pid(&format!("{role}-{node}"));
         let agents = [pid("agent")?, pid("guard")?];
-        agents.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        for pid in agents {
+            send_signal(pid, Signal::SIGSTOP);
+        }
         let failover_result = wait::until_ok("the HA VM runs on another node", 300, || {
-            ensure!(self.vm_field("ha", "node")? != node && self.vm_field("ha", "state")? == "running");
+            ensure!(self.vm_field("ha", "node")? != node);
+            ensure!(self.vm_field("ha", "state")? == "running");
             Ok(())
         });
-        agents.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+        for pid in agents {
+            send_signal(pid, Signal::SIGCONT);
+        }
         failover_result?;
         wait::until_ok("the node has fenced its guest and is back", 120, || {
             ensure!(!is_running(old_qemu_pid), "the old guest is still running");
@@ -171,7 +177,8 @@ impl<'a> ExternalFixtures<'a> {
         let id = self.vm_field(vm, "id")?;
         let mut processes = self.machines.processes().into_iter();
         let qemu = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(&id));
-        Ok(qemu.with_context(|| format!("`{vm}` is not running"))?.0)
+        let (pid, _) = qemu.with_context(|| format!("`{vm}` is not running"))?;
+        Ok(pid)
     }
 
     /// Runs a function of `external.sh` on a machine.

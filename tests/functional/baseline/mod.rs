@@ -18,6 +18,7 @@ use hearth_tests::{Cmd, Requirement, program, store, tiny_image, wait};
 /// Environment variable that names a directory with one subdirectory per release, each holding that release's
 /// `hearth` and `hearthd`.
 const BASELINE_PROGRAMS_ENV: &str = "HEARTH_BASELINE_PROGRAMS";
+const MIN_SERVERS_PER_MACHINE: usize = 11;
 const ZONE: &str = "default.hearth.internal";
 
 #[test]
@@ -104,6 +105,7 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     drop(console);
     let guest_pid = cluster.guest_pid()?;
 
+    // Upgrade with the baseline's CLI.
     let upgrade = cluster
         .baseline_cli(first, "cluster upgrade")
         .arg(program("hearthd")?);
@@ -122,6 +124,7 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     first.hearth_ok("vm create second --image tiny --memory 96MiB --wait")?;
     Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
+    // A rollback keeps what the new build has written.
     first
         .hearth("status")
         .run()?
@@ -137,6 +140,7 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
         .json()?;
     ensure!(vm["state"] == "running", "{vm}");
 
+    // After finalizing, there is no rollback.
     first
         .hearth("cluster upgrade --finalize")
         .expect_failure()?
@@ -307,7 +311,8 @@ impl Cluster<'_> {
         let id = vm["id"].as_str().context("no id")?;
         let mut processes = self.machines.processes().into_iter();
         let qemu = processes.find(|(_, line)| line.contains("qemu-system") && line.contains(id));
-        Ok(qemu.context("the guest is not running")?.0)
+        let (pid, _) = qemu.context("the guest is not running")?;
+        Ok(pid)
     }
 }
 
@@ -316,7 +321,11 @@ fn check_all_servers_run(machines: &Machines, hearthd: &Path) -> Result<()> {
     let size = fs::metadata(hearthd)?.len();
     let mut servers = machines.processes();
     servers.retain(|(_, line)| line.contains("--own-session"));
-    ensure!(servers.len() >= 3 * 11, "only {} servers run", servers.len());
+    ensure!(
+        servers.len() >= 3 * MIN_SERVERS_PER_MACHINE,
+        "only {} servers run",
+        servers.len()
+    );
     for (pid, line) in servers {
         ensure!(
             fs::metadata(format!("/proc/{pid}/exe"))?.len() == size,

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::{Cmd, Platform, root, send_signal, wait};
+use hearth_tests::{Cmd, Platform, exit_code, root, send_signal, wait};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 
@@ -121,11 +121,12 @@ impl<'a> Mock<'a> {
             "an untrusted server was sent {state}"
         );
 
+        // With a pinned certificate, the password and the system must still be right.
         let pin = format!("--fingerprint {}", certificate.fingerprint);
         let wrong_password = add(MACHINE, &pin, "wrong-password").expect_failure()?;
         wrong_password.expect_text(&["HTTP 401", "The value *** is not valid. Correct the request."])?;
         ensure!(
-            wrong_password.code == Some(8),
+            wrong_password.code == Some(exit_code::FAILED_PRECONDITION),
             "the exit code must differ from that of an expired Hearth login: {wrong_password}"
         );
         ensure!(
@@ -167,15 +168,16 @@ impl<'a> Mock<'a> {
         ensure!(off == json!({"state": "off", "boot_override": null}), "{off}");
         let state = self.state()?;
         ensure!(
-            state["systems"]["Blade2"]["boots"] == json!(["Pxe", "default", "Hdd"])
-                && state["systems"]["Blade1"]["boots"] == json!([])
-                && state["sessions"] == json!({}),
+            state["systems"]["Blade2"]["boots"] == json!(["Pxe", "default", "Hdd"]),
             "{state}"
         );
+        ensure!(state["systems"]["Blade1"]["boots"] == json!([]), "{state}");
+        ensure!(state["sessions"] == json!({}), "{state}");
         Ok(())
     }
 
     fn check_vendor_quirks(&self) -> Result<()> {
+        // A BMC without `ForceRestart` or a graceful shutdown.
         self.set_system("power", json!("On"))?;
         self.set_system("resets", json!(["ForceOn", "ForceOff"]))?;
         self.set_system("action_info", json!(true))?;
@@ -183,6 +185,7 @@ impl<'a> Mock<'a> {
         let graceful = self.metal("power off --graceful").expect_failure()?;
         graceful.expect_text(&["only ForceOn, ForceOff"])?;
 
+        // BMCs that differ in how they accept a boot override.
         self.set_system("weak_etag", json!(true))?;
         self.set_system("settings", json!(true))?;
         self.boot("pxe").ok()?.expect_text(&["Pxe, once"])?;
@@ -248,6 +251,8 @@ impl<'a> Mock<'a> {
         self.metal("power off")
             .expect_failure()?
             .expect_text(&["does not match the pinned"])?;
+
+        // The password is sent only to a server that the given CA vouches for.
         let update = |options: &str, ca: &Certificate| {
             let words = format!("update {MACHINE} {options} --ca-file {}", ca.file.display());
             with_password(self.platform, &words, PASSWORD)

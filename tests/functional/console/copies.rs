@@ -37,6 +37,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
         .hearth("config set --restart plasmavmc.sweep_s 86400")
         .ok()?;
     platform.wait_until_healthy(120)?;
+
+    // Create the real VM, and read its records.
     let name = name_of(ORIGINAL_VM_NUMBER);
     let shard = shard_of(ORIGINAL_VM_NUMBER);
     let create = format!("vm create {name} --image tiny --label shard={shard} --wait");
@@ -50,6 +52,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
         let (key, value) = listing.trim().split_once('\n').context(kind)?;
         records.push((key.to_owned(), value.to_owned()));
     }
+
+    // Write each copy with its own id, name, label and address.
     let numbers: Vec<u32> = (1..=count)
         .filter(|number| *number != ORIGINAL_VM_NUMBER)
         .collect();

@@ -54,7 +54,10 @@ fn check_cluster_works(machine: &Machine, password: &str, clock: &Path, group: &
 }
 
 fn power_off(targets: &[&Machine], machines: &Machines) -> Result<()> {
-    targets.iter().try_for_each(|machine| machine.cut_power(machines))
+    for machine in targets {
+        machine.cut_power(machines)?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -77,6 +80,8 @@ fn majority_starts_after_40_days_and_2_years_and_recovers_from_wrong_clock() -> 
         let password = first.password()?;
         let clock = machines.path().join("clock");
         let runbook = Runbook::open("certificates-and-clock")?;
+
+        // Two of the three control-plane nodes and the worker start with expired certificates.
         for (offset, name) in [("+40d", "after-40-days"), ("+2y", "after-2-years")] {
             power_off(&[first, second, third, worker], machines)?;
             fs::write(&clock, offset)?;
@@ -142,10 +147,8 @@ fn check_removed_machine_is_rejected(removed: &Machine, member: &Machine, clock:
     whoami(member)?.expect_text(&["service/plasmavmc"])?;
     wait::until_ok("the removed machine is refused", 60, || {
         let output = whoami(removed)?;
-        ensure!(
-            output.code != Some(0) && !output.stderr.contains("expired"),
-            "{output}"
-        );
+        ensure!(output.code != Some(0), "{output}");
+        ensure!(!output.stderr.contains("expired"), "{output}");
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! Tests restoring a cluster backup while the original cluster is still running on the same network.
+//! Tests restoring a cluster backup while the original cluster is still running on the same network. A drill
+//! is a trial restore, which must not affect anything outside its own machines.
 //!
 //! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster::restore
 
@@ -9,6 +10,9 @@ use hearth_tests::machines::Machine;
 use hearth_tests::wait;
 
 use super::{join, scenario, with_light_image};
+
+/// TLS ports of the services on a control-plane node.
+const SERVICE_PORTS: [u16; 10] = [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160];
 
 const LIVE_SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
@@ -46,16 +50,15 @@ fn check_no_packets_sent(spare: &Machine) -> Result<()> {
 fn can_connect(client: &Machine, server: &Machine, port: u16) -> Result<bool> {
     let curl =
         "cd $HEARTH_DATA_DIR/pki; curl --silent --noproxy '*' --cacert ca.crt --cert root.crt --key root.key";
-    Ok(client
+    let output = client
         .shell(&format!("{curl} https://{}:{port}/readyz", server.address))
-        .run()?
-        .code
-        == Some(0))
+        .run()?;
+    Ok(output.code == Some(0))
 }
 
 /// Checks that each cluster rejects the other's certificates, and that both have the backed-up data.
 fn check_clusters_are_isolated(live: &Machine, spare: &Machine) -> Result<()> {
-    for port in [2379, 2380, 2389, 8081, 8443, 8444, 8445, 8448, 8450, 20160] {
+    for port in SERVICE_PORTS {
         ensure!(
             can_connect(spare, spare, port)?,
             "port {port} refuses its own cluster"
@@ -84,6 +87,7 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
         live.hearth_ok("cluster backup create --wait")?;
         let storage = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
 
+        // The newest backup has no disks, so the drill must name the earlier one.
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare
             .shell(RESTORE_SCRIPT)
@@ -94,6 +98,8 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             .shell(RESTORE_SCRIPT)
             .expect_failure()?
             .expect_text(&["was started with --drill"])?;
+
+        // The cluster is still a drill after a restart. Its VM and volume are usable.
         spare.shell("hearth down; hearth up").ok()?;
         spare
             .hearth_output("status")?
@@ -105,6 +111,8 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             .ok()?;
         spare.hearth_ok("volume delete data --wait")?;
         spare.hearth_ok(&format!("cluster backup verify {backup}"))?;
+
+        // The drill writes neither to the original's storage nor to the network.
         for write in [
             "backup create web",
             "cluster backup create",
@@ -123,10 +131,8 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
         let links = spare
             .shell("ip -brief link; cat /proc/sys/net/ipv4/conf/eth0/proxy_arp")
             .ok()?;
-        ensure!(
-            !links.stdout.contains("hv") && links.stdout.ends_with("\n0\n"),
-            "{links}"
-        );
+        ensure!(!links.stdout.contains("hv"), "{links}");
+        ensure!(links.stdout.ends_with("\n0\n"), "{links}");
         check_no_packets_sent(spare)?;
         check_clusters_are_isolated(live, spare)?;
 
@@ -137,6 +143,7 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             Ok(())
         })?;
 
+        // The original reports a repository that is no longer mounted.
         fs::rename(machines.path().join("nas"), machines.path().join("unmounted"))?;
         live.hearth("status")
             .expect_failure()?
@@ -217,8 +224,8 @@ fn check_delete_and_cancel_during_backup(machine: &Machine) -> Result<()> {
             "kill -STOP {agent}; hearth cluster backup create --disks"
         ))
         .ok()?;
-    wait::until("the backup reaches the first volume", 60, || {
-        Ok((last_run()?["step"] == "copying volume default/first").then_some(()))
+    wait::until_true("the backup reaches the first volume", 60, || {
+        Ok(last_run()?["step"] == "copying volume default/first")
     })?;
     machine
         .shell(&format!("hearth volume delete second; kill -CONT {agent}"))

@@ -149,6 +149,8 @@ impl Inventory {
             let after = json(machine, words)?;
             ensure!(after == *before, "`hearth {words}` was {before} and is {after}");
         }
+
+        // Databases, DNS, Chainfire, settings, the audit log and passwords.
         check_database(machine, &self.api_key)?;
         machine
             .run("dig")
@@ -169,6 +171,8 @@ impl Inventory {
         machine.shell("HEARTH_CONFIG=$HOME/ada.toml hearth login --url https://127.0.0.1:8440 --ca $HEARTH_DATA_DIR/pki/ca.crt --username ada --password-stdin")
             .stdin("a-long-password")
             .ok()?;
+
+        // The volume, its snapshot and the image all hold the uploaded disk.
         machine.hearth_ok("volume create from-image --project blue --image own --wait")?;
         for volume in ["spare", "monday", "from-image --project blue"] {
             let file = machine.data().with_file_name("download.raw");
@@ -183,6 +187,8 @@ impl Inventory {
             .hearth("volume attach monday web")
             .expect_failure()?
             .expect_text(&["read-only"])?;
+
+        // The VM has its data and its identity.
         let contents = in_guest(machine, "cat /data/note; head -n 1 /dev/vdb")?;
         ensure!(
             contents == "on-the-root-disk\non-the-volume",

@@ -33,30 +33,34 @@ fn json_field(machine: &Machine, command: &str, pointer: &str) -> Result<String>
         .to_owned())
 }
 
-/// Creates a TSIG key and a cluster backup that contains it. Returns the key in `dig -y` format and the ID of
-/// the backup.
+/// A TSIG key, and a cluster backup that contains it.
+struct BackedUpKey {
+    /// The key in the format of `dig -y`.
+    key: String,
+    backup: String,
+}
+
 fn create_key_and_backup(
     machine: &Machine,
     name: &str,
-    previous_backup_id: &str,
-) -> Result<(String, String)> {
+    previous_backup_id: Option<&str>,
+) -> Result<BackedUpKey> {
     let secret = json_field(machine, &format!("dns key create {name} --transfer"), "/secret")?;
     machine.hearth_ok("cluster backup create --wait")?;
     let backups = machine
         .hearth_ok("-o json cluster backup list")?
-        .expect_text(&[previous_backup_id])?
+        .expect_text(previous_backup_id.as_slice())?
         .json()?;
-    let mut ids = backups
+    let new_id = backups
         .as_array()
         .into_iter()
         .flatten()
-        .filter_map(|backup| backup["id"].as_str());
-    Ok((
-        format!("hmac-sha256:{name}:{secret}"),
-        ids.find(|id| *id != previous_backup_id)
-            .context("no new backup")?
-            .to_owned(),
-    ))
+        .filter_map(|backup| backup["id"].as_str())
+        .find(|id| Some(*id) != previous_backup_id);
+    Ok(BackedUpKey {
+        key: format!("hmac-sha256:{name}:{secret}"),
+        backup: new_id.context("no new backup")?.to_owned(),
+    })
 }
 
 fn check_zone_transfer(machine: &Machine, key: &str) -> Result<()> {
@@ -97,6 +101,7 @@ fn count_decryptable_records(sealer: &Sealer, machine: &Machine) -> Result<usize
         .count())
 }
 
+/// Returns the keys with which Aegis and FlashDNS, in that order, encrypt their stored secrets.
 fn keyrings(machine: &Machine) -> Result<[Keyring; 2]> {
     let load = |file| Keyring::load(&machine.data().join("pki").join(file));
     Ok([load("seal.key")?, load("dns-seal.key")?])
@@ -113,8 +118,8 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     let servers = [first.pid("aegis")?, second.pid("aegis")?];
     send_signal(servers[1], Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
-    wait::until("the first node has the new key", 60, || {
-        Ok((keyrings(first)?[0].keys().count() == 2).then_some(()))
+    wait::until_true("the first node has the new key", 60, || {
+        Ok(keyrings(first)?[0].keys().count() == 2)
     })?;
     rotation(first)
         .ok()?
@@ -128,11 +133,12 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     for server in servers {
         send_signal(server, Signal::SIGKILL);
     }
-    [first, second].into_iter().try_for_each(|machine| {
+    for machine in [first, second] {
         wait::until_ok("the rotation has resumed", 120, || {
             rotation(machine).ok()?.expect_text(&["replacing_ca"]).map(drop)
-        })
-    })
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -142,9 +148,11 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         let second = machines.get(2)?;
         let third = machines.get(3)?;
         with_light_image(first.shell(SETUP_SCRIPT))?.ok()?;
-        let before = create_key_and_backup(first, "before", "")?;
+        let before = create_key_and_backup(first, "before", None)?;
         join(second, first, "--roles control-plane")?;
         join(third, first, "--roles control-plane")?;
+
+        // The third machine leaves with a copy of the keys.
         first
             .hearth_ok("node remove node03")?
             .expect_text(&[ROTATION_HINT])?;
@@ -159,6 +167,7 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 .map(drop)
         })?;
 
+        // Collect credentials that depend on the old keys, and show that they work.
         let pki = first.data().join("pki");
         let certificate = machines.path().join("old.pem");
         fs::write(
@@ -174,18 +183,19 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 whoami().arg("--oauth2-bearer").arg(&token),
             ]
         };
-        old_credentials()
-            .into_iter()
-            .try_for_each(|request| request.ok().map(drop))?;
+        for request in old_credentials() {
+            request.ok()?;
+        }
         ensure!(count_decryptable_records(&old_sealer, first)? > 0);
 
+        // After the rotation, they no longer do.
         interrupt_rotation(first, second, &api_key)?;
         Runbook::open("lost-machine")?
             .run("Rotate the keys", first, &[])?
             .expect_text(&["TSIG"])?;
-        old_credentials()
-            .into_iter()
-            .try_for_each(|request| request.expect_failure().map(drop))?;
+        for request in old_credentials() {
+            request.expect_failure()?;
+        }
         ensure!(
             count_decryptable_records(&old_sealer, first)? == 0,
             "the old seal key still decrypts records"
@@ -197,19 +207,21 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 .zip(&old_keys)
                 .all(|(new, old)| new.current() != old.current() && new.keys().count() == 2)
         );
+
         wait::until_ok("status no longer warns", 60, || {
             let status = second.hearth("status").ok()?;
             ensure!(!status.to_string().contains("rotat"), "{status}");
             Ok(())
         })?;
         sign_in(second, &first.password()?)?;
-        let after = create_key_and_backup(second, "after", &before.1)?;
+        let after = create_key_and_backup(second, "after", Some(&before.backup))?;
 
-        for (key, backup) in [&before, &after] {
+        // Backups from both before and after the rotation can be restored.
+        for BackedUpKey { key, backup } in [&before, &after] {
             third.shell(&format!("{RESTORE_SCRIPT} {backup}")).ok()?;
-            [first, second, third]
-                .into_iter()
-                .try_for_each(|machine| check_zone_transfer(machine, key))?;
+            for machine in [first, second, third] {
+                check_zone_transfer(machine, key)?;
+            }
             third.hearth_ok(&format!("cluster backup verify {backup}"))?;
             destroy(third, machines)?;
         }

@@ -14,28 +14,37 @@ use super::inventory::Inventory;
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, wait_for_replicas};
 
-/// The backup directory and the passphrase file.
-struct OffsiteRepository(String, String);
+/// All that survives the loss of the cluster.
+struct OffsiteRepository {
+    directory: String,
+    passphrase_file: String,
+}
 
 impl OffsiteRepository {
     fn new(machines: &Machines) -> Result<Self> {
         let [directory, passphrase] =
             ["offsite", "passphrase"].map(|name| machines.path().join(name).display().to_string());
         fs::write(&passphrase, "correct horse\n")?;
-        Ok(Self(directory, passphrase))
+        Ok(Self {
+            directory,
+            passphrase_file: passphrase,
+        })
     }
 
     /// Renames the repository's directory, because after a disaster it may be mounted at another path.
     fn relocate(self) -> Result<Self> {
-        let directory = format!("{}-moved", self.0);
-        fs::rename(&self.0, &directory)?;
-        Ok(Self(directory, self.1))
+        let directory = format!("{}-moved", self.directory);
+        fs::rename(&self.directory, &directory)?;
+        Ok(Self {
+            directory,
+            passphrase_file: self.passphrase_file,
+        })
     }
 
     fn runbook_variables<'a>(&'a self, first: &'a Machine) -> [(&'a str, &'a str); 3] {
         [
-            ("BACKUPS", &self.0),
-            ("PASSPHRASE_FILE", &self.1),
+            ("BACKUPS", &self.directory),
+            ("PASSPHRASE_FILE", &self.passphrase_file),
             ("ADDRESS", &first.address),
         ]
     }
@@ -43,7 +52,7 @@ impl OffsiteRepository {
     fn restore_command(&self) -> String {
         format!(
             "cluster restore --directory {} --passphrase-file {}",
-            self.0, self.1
+            self.directory, self.passphrase_file
         )
     }
 }
@@ -81,16 +90,16 @@ fn cluster_is_restored_on_another_machine() -> Result<()> {
             .run("Check the result", new, &[])?
             .expect_text(&["daily 02:30"])?;
         inventory.check(new)?;
+
+        // The restored cluster has dropped the pending wipe, and refuses the old machine.
         for words in ["metal list", &format!("metal show {METAL_MACHINE}")] {
             new.hearth_ok(words)?
                 .expect_text(&["discovered"])
                 .context("the backup's wipe is still pending")?;
         }
         let machine_list = new.hearth_ok("-o json node machines")?.stdout;
-        ensure!(
-            machine_list.contains(&new.address) && !machine_list.contains(&old.address),
-            "{machine_list}"
-        );
+        ensure!(machine_list.contains(&new.address), "{machine_list}");
+        ensure!(!machine_list.contains(&old.address), "{machine_list}");
         ensure!(fs::read_to_string(new.data().join("pki/refused-machines"))?.contains("node01-first"));
         check_backup_lifecycle(new, &offsite)
     })
@@ -120,8 +129,12 @@ fn schedule_wipe(machine: &Machine) -> Result<()> {
 fn check_invalid_restores(machine: &Machine, offsite: &OffsiteRepository, machines: &Machines) -> Result<()> {
     let wrong_passphrase_file = machines.path().join("wrong").display().to_string();
     fs::write(&wrong_passphrase_file, "another passphrase\n")?;
+    let with_wrong_passphrase = OffsiteRepository {
+        directory: offsite.directory.clone(),
+        passphrase_file: wrong_passphrase_file,
+    };
     machine
-        .hearth(&OffsiteRepository(offsite.0.clone(), wrong_passphrase_file).restore_command())
+        .hearth(&with_wrong_passphrase.restore_command())
         .expect_failure()?
         .expect_text(&["wrong passphrase"])?;
     machine
@@ -141,15 +154,13 @@ fn check_invalid_restores(machine: &Machine, offsite: &OffsiteRepository, machin
 /// delete it.
 fn check_backup_lifecycle(machine: &Machine, offsite: &OffsiteRepository) -> Result<()> {
     let backups = machine.hearth_ok("-o json cluster backup list")?.json()?;
-    ensure!(
-        backups[0]["state"] == "ok" && backups[0]["disks"] == true,
-        "{backups}"
-    );
+    ensure!(backups[0]["state"] == "ok", "{backups}");
+    ensure!(backups[0]["disks"] == true, "{backups}");
     let id = backups[0]["id"].as_str().context("no id")?;
     machine
         .shell(&format!(
             "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
-            offsite.0
+            offsite.directory
         ))
         .ok()?;
     machine
@@ -185,8 +196,10 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
         let password = old.password()?;
         old.hearth_ok("vm create idle --disk 16MiB --memory 96MiB --node-label place=here --wait")?;
         runbook.run("Before the disaster", old, &offsite.runbook_variables(old))?;
+
         (1..=3).try_for_each(|number| destroy(machines.get(number)?, machines))?;
 
+        // VMs of the other nodes wait for their disks until those nodes have joined.
         let output = runbook.run("Restore the first machine", new, &offsite.runbook_variables(new))?;
         output.expect_text(&["VM default/web", "pending", "--name node02", "--name node03"])?;
         sign_in(new, &password)?;
@@ -197,6 +210,7 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
             .expect_failure()?
             .expect_text(&["waiting for its disks"])?;
         new.hearth_ok("vm stop idle")?;
+
         for (node, number) in [("node02", 5), ("node03", 6)] {
             let token = runbook
                 .run("Create a token for each other machine", new, &[("NODE", node)])?
@@ -209,6 +223,7 @@ fn three_machines_are_restored_at_new_addresses() -> Result<()> {
             ensure!(status["pending"] == serde_json::json!([]), "{status}");
             Ok(())
         })?;
+
         runbook.run("Check the result", new, &[])?;
         inventory.check(new)?;
         wait_for_replicas(new, 3)?;
@@ -233,31 +248,31 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
             .expect_text(&["hearth cluster restore --address"])?;
         old.hearth_ok(&format!(
             "backup target create offsite --directory {} --passphrase-file {}",
-            offsite.0, offsite.1
+            offsite.directory, offsite.passphrase_file
         ))?;
+
+        // Place a VM on node02, which the restored cluster will not have.
         old.hearth_ok("node cordon node01")?;
         old.hearth_ok("vm create blank --disk 16MiB --memory 96MiB --wait")?;
         old.hearth_ok("node uncordon node01")?;
         old.hearth_ok("backup schedule create nightly --schedule yearly --all --keep-last 1")?;
         let vm_backup = old.hearth_ok("-o json backup create blank --wait")?.json()?;
+
         old.hearth("cluster backup schedule set --keep-last 1 --schedule")
             .arg("* * * * *")
             .ok()?;
         wait::until_ok("the second scheduled backup has replaced the first", 300, || {
             let runs = old.hearth_ok("-o json cluster backup status")?.json()?["runs"].take();
             let backups = old.hearth_ok("-o json cluster backup list")?.json()?;
-            ensure!(
-                runs[0]["state"] == "succeeded" && runs[1]["state"] == "succeeded",
-                "{runs}"
-            );
-            ensure!(
-                backups[0]["id"] == runs[0]["backup"] && backups[1].is_null(),
-                "{backups}"
-            );
+            ensure!(runs[0]["state"] == "succeeded", "{runs}");
+            ensure!(runs[1]["state"] == "succeeded", "{runs}");
+            ensure!(backups[0]["id"] == runs[0]["backup"], "{backups}");
+            ensure!(backups[1].is_null(), "{backups}");
             Ok(())
         })?;
         destroy(old, machines)?;
 
+        // An interrupted restore can be repeated.
         let restore = format!("{} --address {}", offsite.restore_command(), new.address);
         interrupt_restore(new, &restore)?;
         new.hearth("up")
@@ -268,6 +283,8 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
             .ok()?
             .expect_text(&["the disks of VM default/blank", "backup schedule nightly"])?;
         ensure!(new.hearth_ok("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+
+        // The VM now belongs to node01, and gets its disk from its own backup.
         let nodes = new.hearth_ok("-o json node list")?.json()?;
         ensure!(nodes[0]["name"] == "node01" && nodes[1].is_null(), "{nodes}");
         let vm = new.hearth_ok("-o json vm show blank")?.json()?;
@@ -289,10 +306,8 @@ fn check_restored_retention(new: &Machine) -> Result<()> {
         let before = newest_run()?;
         wait::until_ok("a scheduled backup succeeds", 300, || {
             let run = newest_run()?;
-            ensure!(
-                run["backup"] != before["backup"] && run["state"] == "succeeded",
-                "{run}"
-            );
+            ensure!(run["backup"] != before["backup"], "{run}");
+            ensure!(run["state"] == "succeeded", "{run}");
             Ok(())
         })?;
         let backups = new.hearth_ok("-o json cluster backup list")?.json()?;

@@ -35,10 +35,12 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         let password = first.password()?;
         wait_for_replicas(first, 3)?;
         join(worker, first, "--name worker --roles compute")?;
+
         for (machine, address) in [(worker, "10.90.0.105"), (first, "10.90.0.101")] {
             change_address(machine, address, first).with_context(|| format!("moving to {address}"))?;
         }
 
+        // Lose the first machine. A survivor can recover an administrator without the operator's key.
         sign_in(second, &password)?;
         destroy(first, machines)?;
         second.wait_for_failover()?;
@@ -54,6 +56,7 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         check_advertises_own_address(second)?;
         replace_lost_machine(machines.get(4)?, second).context("a lost machine")?;
 
+        // Lose all machines but one, and with them the quorum.
         destroy(worker, machines)?;
         destroy(third, machines)?;
         destroy(machines.get(4)?, machines)?;

@@ -64,7 +64,9 @@ pub(super) fn wait_for_replicas(machine: &Machine, count: usize) -> Result<()> {
                 .is_some_and(|stores| stores.len() == count)
         });
         let is_settled = status["planned"].as_array().is_some_and(Vec::is_empty);
-        ensure!(is_placed && is_settled && status["covered"] == true, "{status}");
+        ensure!(is_placed, "{status}");
+        ensure!(is_settled, "{status}");
+        ensure!(status["covered"] == true, "{status}");
         Ok(())
     })
 }

@@ -19,12 +19,11 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         return Ok(());
     }
     Machines::scenario(5, &[CURL, FAKETIME], |machines| {
-        let [first, second, third, worker, laptop] = [1, 2, 3, 4, 5].map(|number| machines.get(number));
-        let first = first?;
-        let second = second?;
-        let third = third?;
-        let worker = worker?;
-        let laptop = laptop?;
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
+        let worker = machines.get(4)?;
+        let laptop = machines.get(5)?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
             .ok()?;
@@ -41,6 +40,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
                 ))
                 .ok()?;
         }
+
         let key = api_key_secret(&first.hearth_ok("-o json iam key create laptop")?)?;
         let login = laptop.hearth(&format!(
             "login --api-key-stdin --url https://{}:8440 --ca",
@@ -50,6 +50,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
             .arg(first.data().join("pki/ca.crt"))
             .stdin(key.clone())
             .ok()?;
+
         let status = || laptop.hearth(STATUS_COMMAND);
         wait_for_findings(status, &[])?;
         wait_for_findings(|| second.hearth(STATUS_COMMAND), &[])?;
@@ -58,6 +59,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         check_worker_logs_and_metrics(machines, &key).context("logs and metrics of a compute-only node")?;
         check_worker_faults(worker, &status).context("faults of a compute-only node")?;
 
+        // One machine cannot reach another's Chainfire member.
         let rule = format!("ip saddr {} tcp dport 2379 reject with tcp reset", first.address);
         set_foreign_firewall(third.run("nft"), "input", &rule)?;
         wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?
@@ -77,6 +79,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
             .ok()?
             .expect_text(&["warning: node03 does not respond"])?;
 
+        // Without a quorum, the status is still served, but logs are not.
         second.cut_power(machines)?;
         let expected = [
             "node-down on node02",
@@ -125,6 +128,7 @@ fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {
 }
 
 fn check_worker_faults(worker: &Machine, status: &dyn Fn() -> Cmd) -> Result<()> {
+    // Block the worker's monitor, and then its connection to Chainfire.
     set_foreign_firewall(
         worker.run("nft"),
         "input",

@@ -31,6 +31,7 @@ fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Outp
         let output = status().run()?;
         let mut findings = BTreeSet::new();
         let mut has_critical = false;
+        // A finding is a line `SEVERITY: NAME: DETAILS`, followed by a line with its fix.
         for (line, next) in output.stderr.lines().zip(output.stderr.lines().skip(1)) {
             if let Some((severity @ ("critical" | "warning"), rest)) = line.split_once(": ") {
                 ensure!(next.starts_with("  fix: "), "no fix: {output}");
@@ -40,8 +41,8 @@ fn wait_for_findings(status: impl Fn() -> Cmd, expected: &[&str]) -> Result<Outp
         }
         // Ignore unexpected disk findings, which depend on the host that runs the tests.
         findings.retain(|finding| {
-            !(finding.starts_with("disk-low") || finding.starts_with("disk-slow"))
-                || expected_findings.contains(finding)
+            let depends_on_host = finding.starts_with("disk-low") || finding.starts_with("disk-slow");
+            !depends_on_host || expected_findings.contains(finding)
         });
         ensure!(findings == expected_findings, "{}", output.stderr);
         ensure!(
@@ -118,5 +119,7 @@ fn get(platform: &Platform, key: &str, url: &str) -> Result<(String, String)> {
         .arg(url)
         .timeout_s(120);
     let mut body = curl.stdin(format!("Authorization: Bearer {key}")).ok()?.stdout;
-    Ok((body.split_off(body.len() - 3), body))
+    // curl appends the three digits of the status to the body.
+    let status = body.split_off(body.len() - 3);
+    Ok((status, body))
 }

@@ -29,6 +29,7 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
         check_invalid_input(platform).context("bad input")?;
         check_permissions(platform, &receiver).context("permissions")?;
 
+        // Cause two DNS findings, of which one is silenced.
         let silence = platform
             .json("notification silence create --duration 1h --node node01 --check dns-zone-unserved")?;
         platform
@@ -37,6 +38,8 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
         platform
             .hearth("dns zone create own.test --notify 127.0.0.1:2553")
             .ok()?;
+
+        // Make backups fail by hiding their repository.
         let repository = backup_target::directory(platform, "nas")?;
         platform
             .hearth("vm create web --image tiny --memory 96MiB --wait")
@@ -77,6 +80,7 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
         receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
         receiver.wait("mail", "resolved: dns-notify-rejected")?;
 
+        // Nothing was repeated or resolved by mistake, and each target's filter was applied.
         receiver.check_count(1, "mail", BACKUP_FAILED)?;
         receiver.check_count(0, "mail", "resolved: backup-failed")?;
         receiver.wait("slack", BACKUP_FAILED)?;
@@ -109,6 +113,7 @@ fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver)
     target("test ntfy").ok()?;
     receiver.check_count(1, "ntfy", &format!("Bearer {SECRET}"))?;
 
+    // The secret part of a URL appears in no error, stored record or listing.
     target(&format!(
         "create closed --kind webhook --enabled false --url http://127.0.0.1:9/{SECRET}"
     ))
@@ -120,10 +125,8 @@ fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver)
         .ok()?;
     stored.expect_text(&[SETTINGS_KEY])?;
     for output in [failure, stored, target("list -o json").ok()?] {
-        ensure!(
-            !output.stdout.contains(SECRET) && !output.stderr.contains(SECRET),
-            "{output}"
-        );
+        ensure!(!output.stdout.contains(SECRET), "{output}");
+        ensure!(!output.stderr.contains(SECRET), "{output}");
     }
     target("delete closed").ok().map(drop)
 }
@@ -216,11 +219,10 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
         return Ok(());
     }
     Machines::scenario(4, &[], |machines| {
-        let [first, second, third, spare] = [1, 2, 3, 4].map(|number| machines.get(number));
-        let first = first?;
-        let second = second?;
-        let third = third?;
-        let spare = spare?;
+        let first = machines.get(1)?;
+        let second = machines.get(2)?;
+        let third = machines.get(3)?;
+        let spare = machines.get(4)?;
         let receiver = NotificationReceiver::start(spare.run(PYTHON), &spare.address, machines.path())?;
         first
             .hearth(&format!("up --no-first-vm --address {}", first.address))
@@ -238,6 +240,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
                 ))
                 .ok()?;
         }
+
         first.hearth_ok("cluster rotate-keys --yes")?;
         wait::until_ok("the settings have the new key", 60, || {
             let sealer = Sealer::load(&third.data().join("pki/seal.key"))?;
@@ -247,6 +250,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
                 .context("the old key")
                 .map(drop)
         })?;
+
         // Block the first node's webhook deliveries, so that another node has to send them.
         super::set_foreign_firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
         first.hearth_ok(&format!(
@@ -264,6 +268,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
             Ok(())
         })?;
 
+        // The last machine notifies without a quorum, and repeats nothing.
         first.cut_power(machines)?;
         second.cut_power(machines)?;
         receiver.wait_for_both(NO_QUORUM, Instant::now())?;

@@ -49,6 +49,7 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
         check_logs(platform).context("logs")?;
         check_support_bundle(platform, &admin).context("the support bundle")?;
 
+        // Status, diagnosis and logs also work while the services are stopped.
         platform.hearth("down").ok()?;
         wait_for_findings(
             || platform.hearth(STATUS_COMMAND),
@@ -64,6 +65,7 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
             .hearth("logs aegis -n 1")
             .ok()?
             .expect_text(&["stopped"])?;
+
         let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
         wait_for_findings(
             status_at_offset("+40d"),
@@ -110,9 +112,11 @@ fn check_faults(platform: &Platform) -> Result<()> {
 
 /// Checks that every process is a scrape target and that every target serves metrics.
 fn check_metrics(platform: &Platform, key: &str) -> Result<()> {
-    let targets: Vec<Value> =
-        serde_json::from_str(&get(platform, key, &format!("{API}/v1/monitoring/targets"))?.1)?;
+    let (_, listing) = get(platform, key, &format!("{API}/v1/monitoring/targets"))?;
+    let targets: Vec<Value> = serde_json::from_str(&listing)?;
     let processes = platform.json("status --local")?;
+
+    // The one extra target serves the health checks.
     ensure!(
         processes.as_array().map(|list| list.len() + 1) == Some(targets.len()),
         "{targets:?}"
@@ -170,6 +174,7 @@ fn check_permissions(platform: &Platform, viewer: &str) -> Result<()> {
 }
 
 fn check_logs(platform: &Platform) -> Result<()> {
+    // Append 17 MiB to force a rotation. The old lines must remain searchable.
     let log = platform.data().join("log/flashdns.log");
     let pid = platform.pid("flashdns")?;
     let mut file = File::options().append(true).open(&log)?;
@@ -182,17 +187,17 @@ fn check_logs(platform: &Platform) -> Result<()> {
         .as_bytes(),
     )?;
     wait::until_ok("the running process writes to a new log", 60, || {
-        ensure!(fs::read_link(format!("/proc/{pid}/fd/2"))? == log && fs::metadata(&log)?.len() < 1 << 20);
+        ensure!(fs::read_link(format!("/proc/{pid}/fd/2"))? == log);
+        ensure!(fs::metadata(&log)?.len() < 1 << 20);
         Ok(())
     })?;
     let rotated_lines = remote_cli(platform, "admin", "logs flashdns -n 1 --grep last").ok()?;
     rotated_lines.expect_text(&["node01/flashdns INFO the last old line"])?;
     fs::remove_file(log.with_extension("log.1"))?;
+
     let starts = platform.json("logs --since 1h --grep starting")?.to_string();
-    ensure!(
-        starts.contains("agent-node01") && starts.contains("aegis"),
-        "{starts}"
-    );
+    ensure!(starts.contains("agent-node01"), "{starts}");
+    ensure!(starts.contains("aegis"), "{starts}");
     remote_cli(platform, "admin", "logs ../pki/ca")
         .expect_failure()?
         .expect_text(&["process `../pki/ca` not found"])?;
@@ -211,6 +216,8 @@ fn check_support_bundle(platform: &Platform, api_key: &str) -> Result<()> {
         .find_map(|line| line.strip_prefix("password: "));
     let password = password.context("no password")?;
     let ca_key = read("pki/ca.key")?;
+
+    // Plant secrets in a log. The bundle must redact them.
     let mut log = File::options()
         .append(true)
         .open(platform.data().join("log/aegis.log"))?;
@@ -231,7 +238,8 @@ fn check_support_bundle(platform: &Platform, api_key: &str) -> Result<()> {
         "metrics/agent-node01.txt",
     ])?;
     let contents = Cmd::new("tar").arg("-xOzf").arg(&file).ok()?.stdout;
-    ensure!(contents.contains("kept line") && contents.contains("leaked [redacted] and [redacted]"));
+    ensure!(contents.contains("kept line"));
+    ensure!(contents.contains("leaked [redacted] and [redacted]"));
     let token = read("pki/bootstrap.token")?;
     for secret in [
         password,

@@ -41,6 +41,7 @@ fn every_panel_and_alert_has_its_series_and_alerts_fire() -> Result<()> {
             .hearth("vm create web --image tiny --memory 96MiB --wait")
             .ok()?;
         platform.hearth("vm pause web --wait").ok()?;
+
         let directory = platform.sandbox().path().join("prometheus");
         configure(platform, &directory, &key)?;
         let mut prometheus = Cmd::new("prometheus")
@@ -75,6 +76,7 @@ fn configure(platform: &Platform, directory: &Path, key: &str) -> Result<()> {
         .words("check config prometheus.yml")
         .dir(directory)
         .ok()?;
+
     let config = read("prometheus.yml")?
         .replace(" 30s", " 8s")
         .replace(" 29s", " 8s");
@@ -131,6 +133,8 @@ fn selectors(expression: &str) -> Vec<&str> {
             Some('{') => length_through('}'),
             _ => word.len(),
         };
+
+        // Any word other than a function, a keyword or a number names a series.
         let is_call = after.starts_with('(') || after.starts_with(" by ");
         let is_keyword = GROUPING.contains(&word) || OPERATORS.contains(&word);
         if !is_call && !is_keyword && !word.starts_with(|c: char| c.is_ascii_digit()) {
@@ -181,10 +185,14 @@ fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
                 // healthy check.
                 let outcome =
                     outcome.and_then(|()| check_has_result(expressions.last().context("no query")?));
-                outcome.or_else(|error| generate_traffic(platform, key).and(Err(error)))
+                if outcome.is_err() {
+                    generate_traffic(platform, key)?;
+                }
+                outcome
             })?;
         }
     }
+
     wait::until_ok("no alert fires", 120, || {
         let mut firing = firing_alerts()?;
         // Ignore alerts that depend on the test host or on the failing queries above.
@@ -234,13 +242,12 @@ fn check_alerts_fire(platform: &Platform, key: &str) -> Result<()> {
     wait::until_ok("failing requests raise alerts", 120, || {
         generate_traffic(platform, key)?;
         let firing = format!("{:?}", firing_alerts()?);
-        ensure!(
-            firing.contains("HearthApiErrors") && firing.contains("HearthDnsErrors"),
-            "{firing}"
-        );
+        ensure!(firing.contains("HearthApiErrors"), "{firing}");
+        ensure!(firing.contains("HearthDnsErrors"), "{firing}");
         Ok(())
     })?;
 
+    // Every series that a rule refers to exists.
     let rules = api("rules", "")?;
     ensure!(items(&rules["groups"][0]["rules"]).count() > 10, "{rules}");
     for rule in items(&rules["groups"][0]["rules"]) {

@@ -33,6 +33,7 @@ fn service_faults_are_reported_and_a_full_disk_is_recoverable() -> Result<()> {
         check_full_disk(platform).context("a full disk")?;
         check_chainfire_quota(platform).context("Chainfire's quota")?;
 
+        // Faults that are detected while the services are stopped.
         platform.hearth("down").ok()?;
         let stopped = "services-stopped on node01";
         wait_for_findings(
@@ -59,6 +60,7 @@ fn check_process_faults(platform: &Platform) -> Result<()> {
     send_signal(collector, Signal::SIGCONT);
     status_result?.expect_text(&["metrics is not ready: timed out"])?;
 
+    // A process that cannot restart.
     let config = platform.data().join("conf/flaredb-1.toml");
     let original = fs::read(&config)?;
     fs::write(&config, "[flaredb\n")?;
@@ -78,6 +80,8 @@ fn check_network_faults(platform: &Platform) -> Result<()> {
     set_foreign_firewall(Cmd::new("nft"), "input", "policy drop; iifname lo accept")?;
     wait_for_findings(status, &["input-drop on node01"])?;
     set_foreign_firewall(Cmd::new("nft"), "input", "policy accept")?;
+
+    // A host network that overlaps the guests' range.
     Cmd::new("ip").words("link add office up type bridge").ok()?;
     Cmd::new("ip").words("address add 10.77.0.9/24 dev office").ok()?;
     platform
@@ -110,6 +114,7 @@ fn check_vm_and_backup_faults(platform: &Platform) -> Result<()> {
         .expect_text(&["default/nightly"])?;
     platform.hearth("backup schedule delete nightly").ok()?;
 
+    // A VM fails because its image is missing, and a schedule fails because its VM is deleted.
     for cached in fs::read_dir(platform.data().join("agent-node01/images"))?.flatten() {
         fs::remove_file(cached.path())?;
     }
@@ -178,9 +183,13 @@ fn check_chainfire_quota(platform: &Platform) -> Result<()> {
             16 * MIB
         ))
         .ok()?;
-    (0..13).try_for_each(|number| put(number).map(drop))?;
+    for number in 0..13 {
+        put(number)?;
+    }
     wait_for_findings(status, &["chainfire-quota"])?;
-    (13..17).try_for_each(|number| put(number).map(drop))?;
+    for number in 13..17 {
+        put(number)?;
+    }
     wait_for_findings(status, &["chainfire-nospace"])?.expect_text(&["quota of 16 MiB"])?;
     etcdctl().words("del --prefix /fill/").ok()?;
     platform.hearth("chainfire compact").ok()?;

@@ -43,6 +43,7 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
         platform.restart(&format!("guard-{node}"), Signal::SIGKILL)?;
         super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
 
+        // Each slow disk is reported by the name of its process.
         let strace = delay_syncs(platform, &["flaredb-2"], "700ms")?;
         wait::until_ok("the store's disk is reported", 120, || {
             platform
@@ -52,6 +53,8 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
                 .map(drop)
         })?;
         drop(strace);
+
+        // A slow Chainfire is not mistaken for a lost quorum, and the HA guest survives it.
         let strace = delay_syncs(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
         let started_at = Instant::now();
         let mut reports = String::new();
@@ -64,25 +67,27 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
         }
         drop(strace);
         println!("{reports}");
-        ensure!(reports.contains("the disk of chainfire-") && !reports.contains("lost-quorum.md"));
+        ensure!(reports.contains("the disk of chainfire-"));
+        ensure!(!reports.contains("lost-quorum.md"));
         super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
         ensure!(is_running(guest), "the HA guest was killed");
 
+        // When the node really fails, the restart waits for the longer fence timeout.
         let receiver = NotificationReceiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
         platform.hearth(&receiver.create_target_command("mail")).ok()?;
         let suspended_pids = [
             platform.pid(&format!("guard-{node}"))?,
             platform.pid(&format!("agent-{node}"))?,
         ];
-        suspended_pids
-            .iter()
-            .for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        for pid in suspended_pids {
+            send_signal(pid, Signal::SIGSTOP);
+        }
         send_signal(guest, Signal::SIGKILL);
         let started_at = Instant::now();
         let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
-        suspended_pids
-            .iter()
-            .for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+        for pid in suspended_pids {
+            send_signal(pid, Signal::SIGCONT);
+        }
         println!("after {:.0?}: {}", started_at.elapsed(), mail?);
         ensure!(
             started_at.elapsed() > Duration::from_secs(74),

@@ -52,10 +52,14 @@ impl Node {
         self.console.type_line(script)?;
         let (output, succeeded) = wait::until(script, STEP_TIMEOUT_S, || {
             let text = self.console.text().split_off(output_start);
-            let completion = text
-                .split_once("node: exit ")
-                .filter(|(_, status)| status.contains(".\n"));
-            Ok(completion.map(|(output, status)| (output.trim().to_owned(), status.starts_with("0."))))
+            // After each line, `node.sh` prints `node: exit CODE.` and a newline.
+            match text.split_once("node: exit ") {
+                Some((output, status)) if status.contains(".\n") => {
+                    let succeeded = status.starts_with("0.");
+                    Ok(Some((output.trim().to_owned(), succeeded)))
+                }
+                _ => Ok(None),
+            }
         })?;
         ensure!(succeeded, "`{script}` failed on the node: {output}");
         Ok(output)

@@ -28,6 +28,8 @@ fn check_passthrough(control: &Machine, node: &mut Node) -> Result<()> {
         .hearth("device scan nested")
         .ok()?
         .expect_text(&["1234:11e8", "QEMU USB Keyboard"])?;
+
+    // Devices that the host uses cannot be passed through.
     for (path, expected_error) in [
         ("block/vda", "the host uses its disk vda"),
         ("net/eth0", "the host uses its interface eth0"),
@@ -38,6 +40,7 @@ fn check_passthrough(control: &Machine, node: &mut Node) -> Result<()> {
             .expect_failure()?
             .expect_text(&[expected_error])?;
     }
+
     control.hearth("device create edu --add nested=00:10.0").ok()?;
     control.hearth("device create keyboard --add nested=1-1").ok()?;
     boot_linux_guest(control, "--device edu --device keyboard").context("booting Linux")?;
@@ -51,6 +54,7 @@ fn check_passthrough(control: &Machine, node: &mut Node) -> Result<()> {
         "the sandbox has {device_nodes}"
     );
 
+    // A device serves one VM at a time.
     let create_second = "vm create second --image tiny --memory 128MiB --device edu --wait-for running";
     control
         .hearth(create_second)

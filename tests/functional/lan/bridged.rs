@@ -31,6 +31,8 @@ fn check_echo(stream: &mut TcpStream) -> Result<()> {
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
+
+    // node03 gets no bridge. A guest on another node gets its address from the LAN's DHCP server.
     lan.control
         .hearth_ok("bridge create lan --uplink eth0 --node-interface node03=eth9")?
         .expect_text(&["the node has no interface `eth9`"])?;
@@ -48,6 +50,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     })?;
     guest::wait_for_echo(web.into(), 120)?;
 
+    // A TCP connection survives the migration to a node that has the bridge.
     let mut connection = TcpStream::connect((web, 7))?;
     check_echo(&mut connection)?;
     lan.control
@@ -64,6 +67,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
         .expect_text(&["still has 1 VMs"])?;
     lan.delete_vms(&["web"])?;
 
+    // With a range, Hearth assigns the addresses.
     let range = format!("--subnet 10.90.0.0/24 --range 10.90.0.100-10.90.0.119 --gateway {ROUTER}");
     lan.control.hearth_ok(&format!("bridge update lan {range}"))?;
     lan.create_vm("fixed", 2, "--network lan")?;

@@ -75,6 +75,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let mut console = lan.console("shared", "shared")?;
     console.run(SERVE_HOSTNAME)?;
 
+    // A floating IP follows its VM through a migration, in either kind of network.
     cli("floating-ip create site --vm shared")?;
     guest::wait_for_echo("10.90.0.200".parse()?, 60)?;
     let stream = connect("10.90.0.200:7")?;
@@ -86,6 +87,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     migrate(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
     cli("floating-ip detach site")?;
 
+    // Port forwards share one address between both VMs.
     cli("floating-ip create ports")?;
     for forward in ["tcp:8001 shared:80", "tcp:8002 private:80", "tcp:7 private"] {
         cli(&format!("port-forward create ports {forward}"))?;
@@ -95,6 +97,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     guest::wait_for_echo("10.90.0.201".parse()?, 60)?;
     migrate(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
 
+    // A load balancer uses only its healthy backends.
     cli("load-balancer create front --selector app=web --listen tcp:80")?;
     wait_for_backend_health(lan, ["healthy", "healthy"])?;
     wait_for_guest_at(BALANCER_ADDRESS, "shared")?;

@@ -5,7 +5,7 @@ use anyhow::Result;
 use hearth_tests::lan::Lan;
 
 use crate::functional::networking::ipv6::configure_ipv6;
-use crate::functional::networking::nics::ping_command;
+use crate::functional::networking::nics::{PING_REPLIED, ping_command};
 use crate::functional::networking::wait_for_output;
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
@@ -18,7 +18,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
         let mut near = lan.console("near", "near")?;
         configure_ipv6(&mut near, &lan.json("vm show near")?)?;
         let far = configure_ipv6(&mut lan.console("far", "far")?, &lan.json("vm show far")?)?;
-        wait_for_output(&mut near, &ping_command(&far), "up-0")?;
+        wait_for_output(&mut near, &ping_command(&far), PING_REPLIED)?;
         wait_for_output(&mut near, "nslookup -type=AAAA far.default.hearth.internal", &far)?;
         wait_for_output(
             &mut near,
@@ -26,7 +26,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
             "far.default.hearth.internal",
         )?;
         lan.control.hearth_ok("vm migrate far --to node03 --wait")?;
-        wait_for_output(&mut near, &ping_command(&far), "up-0")?;
+        wait_for_output(&mut near, &ping_command(&far), PING_REPLIED)?;
         lan.delete_vms(&["near", "far"])?;
     }
     lan.control.hearth_ok("network delete six")?;

@@ -5,7 +5,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::guest::Console;
 use hearth_tests::lan::Lan;
 
-use crate::functional::networking::nics::{DHCP_COMMAND, ping_command};
+use crate::functional::networking::nics::{DHCP_COMMAND, PING_REPLIED, ping_command};
 use crate::functional::networking::wait_for_output;
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
@@ -27,7 +27,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let ping_all = |first_guest: &mut Console| {
         ["10.30.0.6", "10.30.0.100", "10.244.2.7"]
             .iter()
-            .try_for_each(|address| wait_for_output(first_guest, &ping_command(address), "up-0"))
+            .try_for_each(|address| wait_for_output(first_guest, &ping_command(address), PING_REPLIED))
     };
     ping_all(&mut first_guest)?;
 
@@ -44,13 +44,13 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     // The virtual IP fails over to the other machine.
     second_guest.run("ip addr del 10.30.0.100/32 dev eth1")?;
     first_guest.run("ip addr add 10.30.0.100/32 dev eth1")?;
-    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), "up-0")?;
+    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), PING_REPLIED)?;
 
     drop(second_guest);
     cli("vm reboot two --wait")?;
     let mut second_guest = lan.console("two", "two")?;
     wait_for_output(&mut second_guest, DHCP_COMMAND, "got 10.30.0.6/")?;
-    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), "up-0")?;
+    wait_for_output(&mut second_guest, &ping_command("10.30.0.100"), PING_REPLIED)?;
 
     lan.delete_vms(&["one", "two"])?;
     cli("network delete pods")?;

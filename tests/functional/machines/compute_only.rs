@@ -38,7 +38,7 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
                     control.address
                 ))
                 .ok()?;
-            let members = members(control)?;
+            let members_before = members(control)?;
             join(control, compute, NODE_NAME)?;
             let aged_expiry = age_certificate(control, compute)?;
             let details = show_node(control)?;
@@ -54,23 +54,22 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
             check_no_secrets_on_disk(control, compute).context("secrets")?;
             check_secrets_are_denied(control, compute).context("requests with the node's certificate")?;
             wait::until_ok("the certificate is renewed", 90, || {
-                ensure!(
-                    Identity::load(&agent_tls_config(compute))?.validity().1 > aged_expiry,
-                    "not yet"
-                );
+                let (_, expiry) = Identity::load(&agent_tls_config(compute))?.validity();
+                ensure!(expiry > aged_expiry, "the agent still has the aged certificate");
                 Ok(())
             })?;
             check_upgrade(machines, control, compute).context("an upgrade")?;
             ensure!(
-                self::members(control)? == members,
+                members(control)? == members_before,
                 "the join has changed the members"
             );
 
+            // Losing and removing the node leaves Chainfire's membership unchanged.
             compute.cut_power(machines)?;
             etcdctl(control, "put /test/after loss").ok()?;
             control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
             ensure!(
-                self::members(control)? == members,
+                members(control)? == members_before,
                 "the loss has changed the members"
             );
             control.hearth("status --local").ok()?;
@@ -122,7 +121,8 @@ fn agent_tls_config(compute: &Machine) -> TlsConfig {
     }
 }
 
-/// Replaces the agent's certificate with one that is due for renewal, and returns its expiry.
+/// Replaces the agent's certificate with one that is due for renewal, and returns a time shortly after its
+/// expiry.
 fn age_certificate(control: &Machine, compute: &Machine) -> Result<SystemTime> {
     let read = |file: &str| fs::read_to_string(control.data().join("pki").join(file));
     let files = agent_tls_config(compute);
@@ -203,6 +203,8 @@ fn check_no_secrets_on_disk(control: &Machine, compute: &Machine) -> Result<()> 
         ensure!(!has_secret, "{} holds a secret", path.display());
         Ok(())
     })?;
+
+    // Every private key on the node belongs to the node's own identity.
     let mut identities = BTreeSet::new();
     visit_files(&compute.data().join("pki"), &mut |path, _| {
         if path.extension().is_some_and(|extension| extension == "key") {

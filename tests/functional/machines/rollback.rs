@@ -65,6 +65,7 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
                 .expect_text(&["/old-process", "--force"])?;
             rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?;
 
+            // After finalizing, rollbacks are refused and old processes are reported.
             node.hearth_ok("cluster upgrade --finalize --force")?;
             node.hearth_ok("cluster upgrade --finalize")?;
             rollback(PREVIOUS_RELEASE)
@@ -74,6 +75,7 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
             wait_for_finding(node, "build-outdated")?;
             ensure!(node.pid("plasmavmc")? == original_pid, "a process was restarted");
 
+            // Pretend that a later release has finalized the cluster.
             etcdctl(node)
                 .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
                 .ok()?;

@@ -1,4 +1,5 @@
-//! Tests that a cluster of two machines and a witness survives the loss of any one of the three.
+//! Tests that a cluster of two machines and a witness survives the loss of any one of the three. A witness
+//! is a small machine that completes the quorum and runs no VMs.
 //!
 //! Covers: kindling-server, hearth-node, hearth::join
 
@@ -35,7 +36,9 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
                 .ok()?;
         }
         check_database_replication(first)?;
-        ensure!(witness.pid("plasmavmc").is_err() && witness.pid("agent-small").is_err());
+        ensure!(witness.pid("plasmavmc").is_err());
+        ensure!(witness.pid("agent-small").is_err());
+
         // The witness's Aegis must query the other machines' services to learn that the project is not empty.
         first.hearth_ok("project create shop")?;
         first.hearth_ok("--project shop quota show")?;
@@ -65,6 +68,8 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
                 .ok()?
                 .expect_text(&["kept"])?;
         }
+
+        // A witness cannot be left as the only machine.
         wait_until_healthy(witness)?;
         first.hearth_ok("node remove node02 --force")?;
         witness

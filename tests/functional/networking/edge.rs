@@ -46,6 +46,7 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     cli("port-forward create site tcp:8080 a:80")?;
     wait_for_guest_at("192.0.2.10:8080", "a")?;
 
+    // A pool can also share some ports of the node's own address.
     Cmd::new("ip").words("address add 198.51.100.1/32 dev lo").ok()?;
     cli("ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009")?;
     cli("floating-ip create host --pool host")?;
@@ -57,6 +58,7 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
         .words("address delete 198.51.100.1/32 dev lo")
         .ok()?;
 
+    // A load balancer counts against the quota, gets a DNS name, and checks its backends.
     for vm in ["a", "b"] {
         cli(&format!("vm update {vm} --label app=web"))?;
     }

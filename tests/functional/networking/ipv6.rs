@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::Cmd;
 use hearth_tests::guest::{Console, dig};
 
-use super::nics::ping_command;
+use super::nics::{PING_FAILED, PING_REPLIED, ping_command};
 use super::{Guests, wait_for_output};
 
 /// Assigns a tiny guest's IPv6 address to `eth0` and returns it. The tiny image has no DHCPv6 client.
@@ -42,7 +42,11 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
         wait_for_output(
             a,
             &ping_command(&b_address),
-            if verdict == "allowed" { "up-0" } else { "up-1" },
+            if verdict == "allowed" {
+                PING_REPLIED
+            } else {
+                PING_FAILED
+            },
         )
     };
     check_trace_and_ping(

@@ -10,7 +10,10 @@ use super::{Guests, wait_for_output};
 pub(crate) const DHCP_COMMAND: &str = "printf '#!/bin/sh\\n[ $1 = bound ] || exit 0\\nip addr add $ip/$mask dev eth1\\necho got $ip/$mtu/$router/\\n' \
     >/tmp/d; chmod +x /tmp/d; ip link set eth1 up && udhcpc -i eth1 -O mtu -nq -t 3 -T 1 -s /tmp/d";
 
-/// Returns a shell command that prints `up-0` if `address` responds to a ping, and `up-1` otherwise.
+pub(crate) const PING_REPLIED: &str = "up-0";
+pub(crate) const PING_FAILED: &str = "up-1";
+
+/// Returns a shell command that pings `address` and prints [`PING_REPLIED`] or [`PING_FAILED`].
 pub(crate) fn ping_command(address: &str) -> String {
     format!("ping -c 1 -W 1 {address} >/dev/null; echo up-$?")
 }
@@ -26,32 +29,39 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
         "02:00:00:00:20:05",
     )?;
 
+    // Hot-plug a NIC.
     let add_duplicate = platform.hearth("vm nic add b --network back --address 10.20.0.5");
     add_duplicate
         .expect_failure()?
         .expect_text(&["10.20.0.5 is already in use"])?;
     run_and_wait("vm nic add b --network back --address 10.20.0.6 --mtu 1300")?;
     wait_for_output(b, DHCP_COMMAND, "got 10.20.0.6/1300//")?;
-    wait_for_output(a, &ping_command("10.20.0.6"), "up-0")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), PING_REPLIED)?;
     wait_for_output(a, "nslookup 10.20.0.6", "b.default.hearth.internal")?;
 
+    // A NIC's security group does not affect the VM's other NIC.
     platform.hearth("security-group create closed").ok()?;
     run_and_wait("vm nic update b 1 --security-group closed")?;
-    wait_for_output(a, &ping_command("10.20.0.6"), "up-1")?;
-    wait_for_output(a, &ping_command(&platform.address("b")?.to_string()), "up-0")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), PING_FAILED)?;
+    wait_for_output(
+        a,
+        &ping_command(&platform.address("b")?.to_string()),
+        PING_REPLIED,
+    )?;
     let in_use = platform.hearth("security-group delete closed").expect_failure()?;
     ensure!(in_use.stderr.contains("VM"), "{}", in_use.stderr);
 
+    // An additional address works only once it is allowed.
     run_and_wait("vm nic update b 1 --security-group default --egress-limit 10Mbit")?;
     platform.hearth("security-group delete closed").ok()?;
     b.run("ip addr add 10.20.0.100/32 dev eth1")?;
-    wait_for_output(a, &ping_command("10.20.0.6"), "up-0")?;
+    wait_for_output(a, &ping_command("10.20.0.6"), PING_REPLIED)?;
     ensure!(
-        a.run(&ping_command("10.20.0.100"))?.contains("up-1"),
+        a.run(&ping_command("10.20.0.100"))?.contains(PING_FAILED),
         "an address that is not allowed answers"
     );
     run_and_wait("vm nic update b 1 --allow-address 10.20.0.100")?;
-    wait_for_output(a, &ping_command("10.20.0.100"), "up-0")?;
+    wait_for_output(a, &ping_command("10.20.0.100"), PING_REPLIED)?;
     Cmd::new("tc").arg("qdisc").ok()?.expect_text(&["rate 10Mbit"])?;
 
     run_and_wait("vm nic remove b 1")?;
@@ -61,5 +71,5 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
         "vm nic add b --network back --address 10.20.0.100 --ingress-limit 10Mbit --egress-limit 10Mbit",
     )?;
     wait_for_output(b, DHCP_COMMAND, "got 10.20.0.100/1400//")?;
-    wait_for_output(a, &ping_command("10.20.0.100"), "up-0")
+    wait_for_output(a, &ping_command("10.20.0.100"), PING_REPLIED)
 }

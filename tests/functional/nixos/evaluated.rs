@@ -21,14 +21,14 @@ struct Checkouts {
 /// Returns the paths of the nixpkgs and disko checkouts. If they are missing, reports the test as unsupported
 /// and returns `None`.
 fn checkouts() -> Option<Checkouts> {
-    let paths = std::env::var("HEARTH_NIXPKGS")
-        .ok()
-        .zip(std::env::var("HEARTH_DISKO").ok());
-    let paths = paths.filter(|(nixpkgs, _)| Path::new(nixpkgs).join("nixos").is_dir());
-    if paths.is_none() {
-        test_env::unsupported("HEARTH_NIXPKGS and HEARTH_DISKO name no checkouts of nixpkgs and disko");
+    if let Ok(nixpkgs) = std::env::var("HEARTH_NIXPKGS")
+        && let Ok(disko) = std::env::var("HEARTH_DISKO")
+        && Path::new(&nixpkgs).join("nixos").is_dir()
+    {
+        return Some(Checkouts { nixpkgs, disko });
     }
-    paths.map(|(nixpkgs, disko)| Checkouts { nixpkgs, disko })
+    test_env::unsupported("HEARTH_NIXPKGS and HEARTH_DISKO name no checkouts of nixpkgs and disko");
+    None
 }
 
 fn evaluate(checkouts: &Checkouts, attribute: &str) -> Result<Value> {
@@ -62,26 +62,30 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
             );
         }
     }
+
+    // `beta` has a mirrored root and a data disk.
     let mounts = &evaluation["machines"]["beta"]["mounts"];
+    ensure!(mounts["/"] == "/dev/md/beta-root", "{mounts:#}");
     ensure!(
-        mounts["/"] == "/dev/md/beta-root"
-            && mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1"
-            && mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
+        mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1",
         "{mounts:#}"
     );
-    let guests = text(&evaluation, "guestsUnit")?;
     ensure!(
-        guests.contains("X-RestartIfChanged=false") && guests.contains("nftables"),
-        "{guests}"
+        mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
+        "{mounts:#}"
     );
+
+    let guests = text(&evaluation, "guestsUnit")?;
+    ensure!(guests.contains("X-RestartIfChanged=false"), "{guests}");
+    ensure!(guests.contains("nftables"), "{guests}");
     let port = text(
         &evaluation["machines"]["beta"]["networkUnits"],
         "15-bridge-port.network",
     )?;
-    ensure!(
-        port.contains("PermanentMACAddress=") && port.contains("Bridge=vmbr0"),
-        "{port}"
-    );
+    ensure!(port.contains("PermanentMACAddress="), "{port}");
+    ensure!(port.contains("Bridge=vmbr0"), "{port}");
+
+    // `alpha` has one disk, a serial console, and a VLAN on a bond.
     let alpha = &evaluation["machines"]["alpha"];
     ensure!(
         alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",
@@ -267,8 +271,10 @@ fn provisioning_network_serves_a_built_image() -> Result<()> {
             .map(drop)
     })?;
     network("boot http://10.90.0.11:8446/boot.ipxe").ok()?;
-    ensure!(dnsmasq_config()?.contains("10.90.0.11:8446") && sandbox.interfaces()?.len() == 4);
+    ensure!(dnsmasq_config()?.contains("10.90.0.11:8446"));
+    ensure!(sandbox.interfaces()?.len() == 4);
     network("down").ok()?;
-    ensure!(sandbox.interfaces()?.is_empty() && sandbox.processes().is_empty());
+    ensure!(sandbox.interfaces()?.is_empty());
+    ensure!(sandbox.processes().is_empty());
     Ok(())
 }

@@ -62,11 +62,14 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
                 .ok()?;
         }
         log_progress("installed");
+
         let [good, later, broken] = build_update_images(&files, machines.path())?;
         let os = |words: &str| first.hearth("metal os").words(words).timeout_s(2400);
         let update = |image: &Path| os("update --restart-vms").arg(image);
         let running_image = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
         let before = running_image()?;
+
+        // An update needs a signature, and permission to restart the VM.
         update(&good).expect_failure()?.expect_text(&["not a signed"])?;
         for image in [&good, &later, &broken] {
             os("sign --key")
@@ -80,6 +83,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             .expect_text(&["--restart-vms"])?;
         log_progress("staged");
 
+        // Cut the power during the trial boot of the new image.
         std::thread::scope(|scope| {
             let boot_count = |metal: &MetalMachine| metal.console().matches("hearth: node07 at").count();
             let boots_before = boot_count(&metal);
@@ -112,7 +116,8 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         update(&broken)
             .expect_failure()?
             .expect_text(&["fell back", "did not boot"])?;
-        ensure!(running_image()? == after && metal.console().contains("Kernel panic"));
+        ensure!(running_image()? == after);
+        ensure!(metal.console().contains("Kernel panic"));
         log_progress("fell back from a broken image");
         metal.wait_until("the VM runs", || {
             Ok(first.hearth_ok("-o json vm show web")?.json()?["state"] == "running")

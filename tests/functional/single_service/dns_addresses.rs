@@ -169,6 +169,8 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
             &["public_addresses 192.0.2.53", "forward.upstreams 127.0.0.1:1"],
         )?;
         let run = |words: &str| platform.hearth(&format!("dns {words}")).ok();
+
+        // FlashDNS is a secondary of Knot's catalog, and of one zone outside it.
         let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
         wait_for_answer(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
         run("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
@@ -176,6 +178,8 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
         for zone in ["corp.test", "lab.corp.test", "legacy.test"] {
             wait_for_answer(SERVICE_ADDRESS, &format!("www.{zone}"), "192.0.2.80")?;
         }
+
+        // It also produces a catalog, which Knot and BIND follow.
         run("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
         run("zone create early.test")?;
         run(
@@ -215,6 +219,8 @@ fn check_signed_changes_propagate() -> Result<()> {
         ))
         .ok()?;
     wait_for_answer(BIND, "new.corp.test", "198.51.100.2")?;
+
+    // Incremental and full transfers yield the same records as at Knot.
     let transfer = |server: &str, client: &str, kind: &str| -> Result<BTreeSet<String>> {
         Ok(
             dig(server, &format!("-b {client} corp.test {kind} +noall +answer"))?
@@ -252,10 +258,13 @@ fn check_name_servers_are_notified(platform: &Platform) -> Result<()> {
     ] {
         platform.hearth(&format!("dns {words}")).ok()?;
     }
+
+    // The zone's name follows the 12-byte header of the NOTIFY.
     let mut message = [0; 512];
     for socket in secondaries {
         let (_, source) = socket.recv_from(&mut message)?;
-        ensure!(source.ip().to_string() == SERVICE_ADDRESS && message[12..].starts_with(b"\x02ns\x04test\0"));
+        ensure!(source.ip().to_string() == SERVICE_ADDRESS);
+        ensure!(message[12..].starts_with(b"\x02ns\x04test\0"));
     }
     primary.set_nonblocking(true)?;
     ensure!(
@@ -307,6 +316,7 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
         ensure!(dig(SERVICE_ADDRESS, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
         check_batched_response_sources()?;
 
+        // An address that appears after startup is served without a restart.
         add_address("192.0.2.99")?;
         Cmd::new("ip")
             .words("address add 2001:db8::99/128 dev lo nodad")
@@ -330,6 +340,7 @@ fn check_batched_response_sources() -> Result<()> {
     socket.set_read_timeout(Some(Duration::from_secs(60)))?;
     let server = |id: u8| servers[usize::from(id) % servers.len()];
     for id in 0..50 {
+        // An SOA query for `shop.test`. Its id tells which server it was sent to.
         socket.send_to(
             &[
                 &[0, id][..],

@@ -27,6 +27,7 @@ pub(super) fn check_zone_import(platform: &Platform) -> Result<()> {
     ] {
         fs::write(directory.join(name), text)?;
     }
+
     let import = |words: &str| {
         platform
             .hearth(&format!("dns zone import example.net {words}"))
@@ -72,10 +73,8 @@ fn check_transfer(platform: &Platform, directory: &Path) -> Result<()> {
             .json()
     };
     let report = wait::until("BIND transfers the zone", 60, || import_with_key().map(Some))?;
-    ensure!(
-        report["unchanged"] == 3002 && report["transactions"] == 0,
-        "{report}"
-    );
+    ensure!(report["unchanged"] == 3002, "{report}");
+    ensure!(report["transactions"] == 0, "{report}");
     platform
         .hearth(command)
         .expect_failure()?

@@ -41,6 +41,8 @@ fn check(platform: &Platform) -> Result<()> {
         .run()?
         .expect_text(&["timed out"])
         .context("an unlisted proxy")?;
+
+    // Once the proxy is trusted, the rules apply to the client address that it passes on.
     for setting in [
         "forward.upstreams 127.0.0.1:1",
         "forward.networks 127.0.0.0/30",

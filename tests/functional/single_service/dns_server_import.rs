@@ -195,20 +195,28 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
             "--powerdns http://127.0.0.1:5456 --api-key-file api-key {words}"
         ))
     };
+
+    // A dry run creates nothing.
     ensure!(import("--dry-run")? == "copy.created shop.created");
     fixture
         .platform
         .hearth("dns zone show shop.test")
         .expect_failure()?;
     fixture.platform.hearth("dns key show xfr").expect_failure()?;
+
+    // The import keeps the DNSSEC key and each TSIG key's permissions. The serial exceeds the one that
+    // PowerDNS served, which SOA-EDIT has raised.
     ensure!(import("--zones shop.test")? == "shop.created");
     ensure!(import("--zones shop.test")? == "shop.unchanged");
     check_dnssec_validates(fixture, "shop.test", &dnskey)?;
-    ensure!(old_serial > 1000 && serial(FLASHDNS_PORT, "shop.test")? > old_serial);
-    ensure!(can_transfer("xfr", "shop.test")? && !can_transfer("acme", "shop.test")?);
+    ensure!(old_serial > 1000);
+    ensure!(serial(FLASHDNS_PORT, "shop.test")? > old_serial);
+    ensure!(can_transfer("xfr", "shop.test")?);
+    ensure!(!can_transfer("acme", "shop.test")?);
     update(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
     update(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
 
+    // A zone that has changed since is overwritten only with `--replace`.
     ensure!(import("--zones shop.test")? == "shop.failed");
     ensure!(dig(FLASHDNS_PORT, "new.shop.test")? == "192.0.2.9\n");
     ensure!(import("--zones shop.test --replace")? == "shop.replaced");
@@ -222,6 +230,9 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     wait_for(BIND_PORT, "dynamic.test SOA")?;
     update(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
     let old_serial = serial(BIND_PORT, "signed.test")?;
+
+    // `dynamic.test` fails because its journal has unsaved changes, and `office.test` because it restricts
+    // queries.
     let import = |words| fixture.import(&format!("--named-conf named.conf {words}"));
     ensure!(
         import("")?
@@ -237,13 +248,16 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     check_dnssec_validates(fixture, "signed.test", &dnskey)?;
     ensure!(serial(FLASHDNS_PORT, "signed.test")? > old_serial);
     wait_for(FLASHDNS_PORT, "www.copy.test TXT")?;
-    ensure!(can_transfer("xfr", "plain.test")? && can_transfer("xfr", "copy.test")?);
+    ensure!(can_transfer("xfr", "plain.test")?);
+    ensure!(can_transfer("xfr", "copy.test")?);
 
     // BIND writes its zone files when it stops, but leaves the journals in place.
     Cmd::new("kill").arg(named.0.id().to_string()).ok()?;
     named.0.wait()?;
     // Remove the journal, as `rndc sync -clean` would.
     fs::remove_file(fixture.directory.join("signed.signed.jnl"))?;
+
+    // Raise the serial of the signed copy to 5000. The next import must exceed it.
     let dump = fixture
         .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
         .ok()?
@@ -263,12 +277,15 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
             "-q -F raw -o signed.signed signed.test ahead",
         )
         .ok()?;
+
+    // A different key of the same name blocks the zone that needs it.
     fixture
         .platform
         .hearth("dns key create dhcp --listed-only")
         .ok()?;
     ensure!(import("--zones dynamic.test")? == "dynamic.failed");
     fixture.platform.hearth("dns key delete dhcp").ok()?;
+
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);

@@ -2,7 +2,7 @@
 //! files with a BOM or in UTF-16.
 
 use anyhow::{Result, ensure};
-use hearth_tests::Platform;
+use hearth_tests::{Platform, exit_code};
 
 pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result<()> {
     for (command, expected) in [
@@ -59,6 +59,7 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
         .expect_failure()?;
     ensure!(!root.stderr.contains("POST"), "{root}");
 
+    // The exit code is right even if the error cannot be printed.
     let (reader, writer) = std::io::pipe()?;
     drop(reader);
     let status = platform
@@ -66,7 +67,10 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
         .into_command()
         .stderr(writer)
         .status()?;
-    ensure!(status.code() == Some(4), "with a closed pipe: {status}");
+    ensure!(
+        status.code() == Some(exit_code::NOT_FOUND),
+        "with a closed pipe: {status}"
+    );
 
     let secret = "MDEyMzQ1Njc4OWFiY2RlZg==";
     let file_contents = format!("\u{feff}{secret}\r\n");

@@ -24,6 +24,7 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         // Imitate an earlier release, which did not record its stores in this directory.
         let _ = fs::remove_dir_all(data.join("conf/.stores"));
 
+        // An empty mount point: Chainfire waits, and starts once its data appears.
         fs::rename(data.join("chainfire-1"), &moved_dir)?;
         fs::create_dir(data.join("chainfire-1"))?;
         platform
@@ -47,6 +48,7 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         platform.hearth("db get DEFAULT k").ok()?.expect_text(&["kept"])?;
         platform.hearth("down").ok()?;
 
+        // Each missing directory or key is reported.
         for (part, command) in [
             ("chainfire-1/raft", "status"),
             ("chainfire-1/state", "status"),
@@ -66,6 +68,8 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
             ensure!(!data.join(part).exists(), "{part} was created again");
             fs::rename(&moved_dir, data.join(part))?;
         }
+
+        // So is a data directory that is entirely empty.
         fs::rename(data, &moved_dir)?;
         fs::create_dir(data)?;
         platform
@@ -75,11 +79,14 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         fs::rename(&moved_dir, data)?;
 
         recover_from_permanent_loss(platform)?;
+
+        // A reset spares a backup repository in the data directory.
         let backups = data.join("plasmavmc/backups/repository.json");
         fs::create_dir(data.join("plasmavmc/backups"))?;
         fs::write(&backups, "{}")?;
         platform.hearth("reset --yes").ok()?;
-        ensure!(backups.exists() && !data.join("plasmavmc/images").exists());
+        ensure!(backups.exists());
+        ensure!(!data.join("plasmavmc/images").exists());
         Ok(())
     })
 }
@@ -120,6 +127,8 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
                 .stdin(password)
                 .ok()
         };
+
+        // Sign in repeatedly while a thread takes all space that becomes free.
         let chainfire_pid = platform.pid("chainfire-1")?;
         let filler = File::create(platform.data().join("filler"))?;
         let fill = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
@@ -141,6 +150,7 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
             "Chainfire has exited"
         );
 
+        // The node also starts on the full disk.
         platform.hearth("down --guest-timeout 1").ok()?;
         fill();
         platform.up_command("").ok()?;

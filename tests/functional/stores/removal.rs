@@ -20,11 +20,10 @@ fn start(first: &Machine) -> Result<()> {
     first
         .hearth(&format!("up --only control-plane --address {}", first.address))
         .ok()?;
-    MODES.iter().try_for_each(|mode| {
-        first
-            .hearth_ok(&format!("db put DEFAULT k kept --mode {mode}"))
-            .map(drop)
-    })
+    for mode in MODES {
+        first.hearth_ok(&format!("db put DEFAULT k kept --mode {mode}"))?;
+    }
+    Ok(())
 }
 
 fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
@@ -40,6 +39,8 @@ fn join(machine: &Machine, name: &str, member: &Machine) -> Result<()> {
 fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()> {
     wait::until_ok(&format!("every region is on {store_count} stores"), 120, || {
         let status = machine.hearth("-o json db status").ok()?.json()?;
+
+        // Both the cluster's status and each of its regions have a list of stores.
         let mut objects = status["regions"]
             .as_array()
             .into_iter()
@@ -55,12 +56,12 @@ fn wait_for_full_replication(machine: &Machine, store_count: usize) -> Result<()
         );
         machine.hearth("status").ok().map(drop)
     })?;
-    MODES.iter().try_for_each(|mode| {
+    for mode in MODES {
         machine
             .hearth_ok(&format!("db get DEFAULT k --mode {mode}"))?
-            .expect_text(&["kept"])
-            .map(drop)
-    })
+            .expect_text(&["kept"])?;
+    }
+    Ok(())
 }
 
 #[test]
@@ -98,11 +99,15 @@ fn remove_during_a_stall(process: &str, stall: Duration) -> Result<()> {
             // Stop the second placement driver too, or it becomes the leader.
             pids.extend([second.pid("supervisor")?, second.pid(process)?]);
         }
-        pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGSTOP));
+        for pid in &pids {
+            send_signal(*pid, Signal::SIGSTOP);
+        }
         thread::scope(|scope| {
             scope.spawn(|| {
                 thread::sleep(stall);
-                pids.iter().for_each(|pid| send_signal(*pid, Signal::SIGCONT));
+                for pid in &pids {
+                    send_signal(*pid, Signal::SIGCONT);
+                }
             });
             // After this delay, an unresponsive store is considered down.
             thread::sleep(Duration::from_secs(6));
@@ -150,6 +155,7 @@ fn live_and_dead_machines_are_removed_and_one_rejoins() -> Result<()> {
         // Scripts written for earlier releases run this command after a removal, so it must still succeed.
         first.hearth_ok("db recover --store flaredb-1-node03 --yes")?;
 
+        // Losing one of two machines loses the quorum, so Chainfire must be recovered first.
         second.cut_power(machines)?;
         first
             .shell("hearth down; hearth chainfire recover --yes; hearth up || true")

@@ -21,6 +21,7 @@ pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
         test_env::skip("`ansible-inventory` is not on PATH; Debian's package is ansible-core");
         return Ok(());
     }
+
     let home = platform.sandbox().path();
     let script = home.join("hearth.sh");
     let hearth = program("hearth")?;
@@ -41,6 +42,7 @@ pub(super) fn check_inventory(platform: &Platform) -> Result<()> {
             .env("HEARTH_CONFIG", home.join("root.toml"))
             .timeout_s(300)
     };
+
     let output = ansible("ansible-inventory").arg("--list").ok()?;
     ensure!(!output.stderr.contains("WARNING"), "{output}");
     let inventory = output.json()?;

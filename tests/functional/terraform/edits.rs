@@ -20,87 +20,103 @@ pub(super) struct Editor {
 /// An edit's description and the function that applies it.
 pub(super) type Edit = (&'static str, fn(&mut Editor));
 
-/// Edits that the plan must accept.
+/// Edits that the plan must accept. A `#` in a value is replaced with a number that grows with each use.
 pub(super) const VALID_EDITS: &[Edit] = &[
     ("add a VM", Editor::add_vm),
     ("add a volume", Editor::add_volume),
     ("add a record", Editor::add_record),
     ("attach a volume elsewhere", Editor::attach),
-    ("swap a VM for a new one", |e| {
-        e.remove("vm");
-        e.add_vm();
+    ("swap a VM for a new one", |editor| {
+        editor.remove("vm");
+        editor.add_vm();
     }),
-    ("swap a volume for a new one", |e| {
-        e.remove("volume");
-        e.add_volume();
+    ("swap a volume for a new one", |editor| {
+        editor.remove("volume");
+        editor.add_volume();
     }),
-    ("swap a network for a new one", |e| {
-        e.remove("network");
-        e.add_network();
+    ("swap a network for a new one", |editor| {
+        editor.remove("network");
+        editor.add_network();
     }),
-    ("swap a group for a new one", |e| {
-        e.remove("security_group");
-        e.add_group();
+    ("swap a group for a new one", |editor| {
+        editor.remove("security_group");
+        editor.add_group();
     }),
-    ("swap a record for a new one", |e| {
-        e.remove("dns_record");
-        e.add_record();
+    ("swap a record for a new one", |editor| {
+        editor.remove("dns_record");
+        editor.add_record();
     }),
-    ("detach a volume", |e| e.remove("volume_attachment")),
-    ("rename a VM", |e| e.set("vm", "name", "vm#")),
-    ("rename a network", |e| e.set("network", "name", "net#")),
-    ("rename a group", |e| e.set("security_group", "name", "group#")),
-    ("rename a record", |e| e.set("dns_record", "name", "record#")),
-    ("grow a root disk", |e| e.set("vm", "disk_size", "${512 + #}MiB")),
-    ("grow a volume", |e| e.set("volume", "size", "#MiB")),
-    ("share a volume", |e| e.set("volume", "class", "shared")),
-    ("change a subnet", |e| e.change_subnet("id")),
-    ("change a TTL", |e| e.set("dns_record", "ttl", "#")),
-    ("change the rules", |e| {
-        e.random_resource("security_group")["rules"] = e.rules("tcp:#")
+    ("detach a volume", |editor| editor.remove("volume_attachment")),
+    ("rename a VM", |editor| editor.set("vm", "name", "vm#")),
+    ("rename a network", |editor| editor.set("network", "name", "net#")),
+    ("rename a group", |editor| {
+        editor.set("security_group", "name", "group#")
     }),
-    ("change a VM's groups", |e| {
-        e.random_resource("vm")["security_groups"] = json!([e.random_reference("security_group")])
+    ("rename a record", |editor| {
+        editor.set("dns_record", "name", "record#")
     }),
-    ("move a VM to a network", |e| {
-        e.random_resource("vm")["network"] = e.random_reference("network").into()
+    ("grow a root disk", |editor| {
+        editor.set("vm", "disk_size", "${512 + #}MiB")
     }),
-    ("pin a VM to a node", |e| {
-        e.random_resource("vm")["node_selector"] = json!({"rack": e.rng.random_range(1..=3)})
+    ("grow a volume", |editor| editor.set("volume", "size", "#MiB")),
+    ("share a volume", |editor| editor.set("volume", "class", "shared")),
+    ("change a subnet", |editor| editor.change_subnet("id")),
+    ("change a TTL", |editor| editor.set("dns_record", "ttl", "#")),
+    ("change the rules", |editor| {
+        editor.random_resource("security_group")["rules"] = editor.rules("tcp:#")
+    }),
+    ("change a VM's groups", |editor| {
+        editor.random_resource("vm")["security_groups"] = json!([editor.random_reference("security_group")])
+    }),
+    ("move a VM to a network", |editor| {
+        editor.random_resource("vm")["network"] = editor.random_reference("network").into()
+    }),
+    ("pin a VM to a node", |editor| {
+        editor.random_resource("vm")["node_selector"] = json!({"rack": editor.rng.random_range(1..=3)})
     }),
     ("swap names and IDs", Editor::swap_names_and_ids),
-    ("change a subnet that VMs refer to by name", |e| {
-        e.change_subnet("name")
+    ("change a subnet that VMs refer to by name", |editor| {
+        editor.change_subnet("name")
     }),
 ];
 
 /// Edits that the cluster would reject, some only after a resource had already been deleted.
 pub(super) const INVALID_EDITS: &[Edit] = &[
-    ("mistype an image", |e| e.set("vm", "image", "tinyy")),
-    ("mistype a network", |e| e.set("vm", "network", "nowhere")),
-    ("mistype a group", |e| {
-        e.random_resource("vm")["security_groups"] = json!(["nobody"])
+    ("mistype an image", |editor| editor.set("vm", "image", "tinyy")),
+    ("mistype a network", |editor| {
+        editor.set("vm", "network", "nowhere")
     }),
-    ("pin a VM to no node", |e| {
-        e.random_resource("vm")["node_selector"] = json!({"rack": "9"})
+    ("mistype a group", |editor| {
+        editor.random_resource("vm")["security_groups"] = json!(["nobody"])
     }),
-    ("take a foreign address", |e| e.set("vm", "address", "192.0.2.1")),
-    ("shrink a root disk", |e| e.set("vm", "disk_size", "1MiB")),
-    ("shrink a volume", |e| e.set("volume", "size", "1MiB")),
-    ("give a volume a bad name", |e| e.set("volume", "name", "My data")),
-    ("copy a missing volume", |e| e.set("volume", "source", "nothing")),
-    ("make a subnet too small", |e| {
-        e.set("network", "subnet", "10.60.#.0/31")
+    ("pin a VM to no node", |editor| {
+        editor.random_resource("vm")["node_selector"] = json!({"rack": "9"})
     }),
-    ("mistype a port", |e| {
-        e.random_resource("security_group")["rules"] = e.rules("tcp:70000")
+    ("take a foreign address", |editor| {
+        editor.set("vm", "address", "192.0.2.1")
     }),
-    ("give a record the wrong type", |e| {
-        e.set("dns_record", "type", "MX")
+    ("shrink a root disk", |editor| {
+        editor.set("vm", "disk_size", "1MiB")
     }),
-    ("use a VM's name twice", |e| {
-        let copy = e.random_resource("vm").clone();
-        e.resources.insert("vm.copy".into(), copy);
+    ("shrink a volume", |editor| editor.set("volume", "size", "1MiB")),
+    ("give a volume a bad name", |editor| {
+        editor.set("volume", "name", "My data")
+    }),
+    ("copy a missing volume", |editor| {
+        editor.set("volume", "source", "nothing")
+    }),
+    ("make a subnet too small", |editor| {
+        editor.set("network", "subnet", "10.60.#.0/31")
+    }),
+    ("mistype a port", |editor| {
+        editor.random_resource("security_group")["rules"] = editor.rules("tcp:70000")
+    }),
+    ("give a record the wrong type", |editor| {
+        editor.set("dns_record", "type", "MX")
+    }),
+    ("use a VM's name twice", |editor| {
+        let copy = editor.random_resource("vm").clone();
+        editor.resources.insert("vm.copy".into(), copy);
     }),
 ];
 

@@ -54,8 +54,7 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     ];
     check_cli_values_in(platform, "default", &checks)?;
 
-    let changed_vars_file = ("changed.auto.tfvars", "changed = true");
-    first.write(changed_vars_file.0, changed_vars_file.1)?;
+    first.write("changed.auto.tfvars", "changed = true")?;
     let updated = "bridged_network.office vm.voice port_forward.calls ip_pool.host vm_nic.wan";
     check_actions(
         &first.converge()?,
@@ -63,6 +62,7 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     )?;
     check_changes_applied(platform)?;
 
+    // Changes made outside Terraform are reverted.
     platform.hearth("port-forward delete door udp:5000").ok()?;
     platform.hearth("bridge update office --custom-macs false").ok()?;
     let repairs = [
@@ -72,11 +72,12 @@ fn check_lifecycle(platform: &Platform, mirror: &Path) -> Result<()> {
     check_actions(&first.converge()?, &repairs)?;
     check_changes_applied(platform)?;
 
+    // A new state imports every resource.
     let imports = import_blocks(RESOURCES)?;
     let files = [
         ("main.tf", main.as_str()),
         ("imports.tf", &imports),
-        changed_vars_file,
+        ("changed.auto.tfvars", "changed = true"),
     ];
     let second = Tofu::init(platform, mirror, "lan-second", &files)?;
     let mut actions = second.converge()?;

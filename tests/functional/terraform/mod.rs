@@ -96,6 +96,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
             ("images.auto.tfvars.json", variables.as_str()),
         ];
         let first = Tofu::prepare(platform, &mirror, "first", &files)?;
+
         let schemas = first.json("providers schema -json")?;
         check_documented(
             &schemas,
@@ -104,6 +105,7 @@ fn opentofu_applies_changes_repairs_imports_and_destroys() -> Result<()> {
         .context("documentation")?;
         let facts = api_baseline::terraform::describe(&schemas);
         api_baseline::assert_compatible(&api_baseline::breaks("terraform", &facts)?);
+
         create(platform, &first).context("creating")?;
         change(platform, &first).context("changing in place")?;
         ansible::check_inventory(platform).context("Ansible")?;
@@ -330,6 +332,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     ] {
         platform.hearth("--project shop").words(command).ok()?;
     }
+
     // Expire the saved session. The provider must refresh it and save one that the CLI can use.
     let context = platform.sandbox().path().join("root.toml");
     let text = fs::read_to_string(&context)?;
@@ -405,6 +408,7 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     tofu.command("import hearth_dns_record.servers shop.example/@/NS")
         .ok()?;
     tofu.command("destroy -auto-approve").ok()?;
+
     for listing in [
         "project list",
         "image list",
@@ -426,10 +430,8 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
         let remaining = keys_of_project()?;
         let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
-        ensure!(
-            remaining.len() == 3 && remaining.iter().all(is_trash),
-            "{remaining:#?}"
-        );
+        ensure!(remaining.len() == 3, "{remaining:#?}");
+        ensure!(remaining.iter().all(is_trash), "{remaining:#?}");
         Ok(())
     })
 }

@@ -259,6 +259,8 @@ fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> 
         json!({"a": {"network": network}, "b": {"network": network, "depends_on": ["hearth_vm.a"]}, "c": {}}),
     )?
     .check_applies("")?;
+
+    // A new subnet replaces the network. A VM that joins it after the plan was saved must prevent that.
     project.write_network(1)?;
     project.tofu.command("plan -out=saved").ok()?;
     project.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;

@@ -40,16 +40,14 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             contents: BTreeMap::new(),
         };
         run.apply()?;
+
         // Every edit is used once before any is repeated.
         let mut remaining_edits = Vec::new();
         for number in 1..=test_env::size(6, 50) {
             if remaining_edits.is_empty() {
-                remaining_edits.extend(
-                    VALID_EDITS
-                        .iter()
-                        .map(|edit| (edit, true))
-                        .chain(INVALID_EDITS.iter().map(|edit| (edit, false))),
-                );
+                for (edits, is_valid) in [(VALID_EDITS, true), (INVALID_EDITS, false)] {
+                    remaining_edits.extend(edits.iter().map(|edit| (edit, is_valid)));
+                }
                 remaining_edits.shuffle(&mut run.editor.rng);
             }
             let ((name, edit), is_valid) = remaining_edits.pop().context("no edits")?;
@@ -71,6 +69,7 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             }
             run.check_volumes_are_intact().context(*name)?;
         }
+
         run.tofu.command("destroy -auto-approve").ok()?;
         for listing in ["vm list", "volume list", "network list", "security-group list"] {
             let remaining = platform.json(listing)?;

@@ -25,6 +25,8 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
         .expect_failure()?
         .expect_text(&["is empty"])?;
     check_cli_reads_same_variables(platform, secret)?;
+
+    // Every resource of the configuration is refused with its reason, and none enters the state.
     let output = expect_failure(apply().env("HEARTH_API_KEY", secret))?;
     output.expect_text(&[
         "spread may fail",
@@ -36,6 +38,7 @@ pub(super) fn check_error_messages(platform: &Platform, mirror: &Path) -> Result
     ])?;
     let state = tofu.json("show -json")?;
     ensure!(state["values"]["root_module"]["resources"].is_null(), "{state}");
+
     tofu.write(
         "open.tf",
         "resource \"hearth_vm\" \"open\" {\nname = \"open\"\nsecurity_groups = []\n}\n",

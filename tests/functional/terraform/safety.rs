@@ -47,11 +47,14 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
                 json!("shop.shop.example."),
             )],
         )?;
+
         expect_failure(tofu.command("destroy -auto-approve"))?
             .expect_text(&["hearth_vm shop has deletion protection"])?;
         check_vm_is_replaced_with_its_network(&tofu).context("a reference by name")?;
         check_references_converge(platform, &tofu).context("references")?;
         check_mistakes_change_nothing(&tofu).context("mistakes")?;
+
+        // A key that cannot see the resources must not make the provider drop them from the state.
         platform.hearth("project create other").ok()?;
         let key = &platform.create_key("iam key create other --role admin --on project/other")?;
         for command in [
@@ -64,6 +67,7 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         tofu.command("plan -detailed-exitcode")
             .ok()
             .context("the cluster or the state has changed")?;
+
         check_imports_replace_nothing(platform, &tofu).context("imports")?;
         check_sdk_example(platform, &example, key).context("the SDK")
     })
@@ -155,6 +159,8 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
         .hearth("backup target create nas --passphrase-file")
         .arg(tofu.directory.join("passphrase"));
     target.arg("--directory").arg(repository).ok()?;
+
+    // Outside Terraform, create one VM that was renamed and one that was restored from a backup.
     for command in [
         "vm create old --image golden --volume-class shared --wait",
         "vm stop old --force --wait",
@@ -168,6 +174,8 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
         .hearth("vm restore --name restored --wait")
         .arg(backups[0]["id"].as_str().context("no backup")?)
         .ok()?;
+
+    // The restored volume has kept its deletion protection.
     let volume = platform.vm("restored")?["volumes"][0].take();
     let volume = volume.as_str().context("no volume")?;
     platform.hearth("volume detach --wait").arg(volume).ok()?;

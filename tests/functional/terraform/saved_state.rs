@@ -21,6 +21,8 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
     let Some(mirror) = tofu::install()? else {
         return Ok(());
     };
+
+    // Build the released provider from the Git history.
     let sources = Path::new(env!("CARGO_TARGET_TMPDIR")).join("released-provider");
     fs::create_dir_all(&sources)?;
     let git = |words| Cmd::new("git").dir(&root()).words(words);
@@ -39,6 +41,7 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
         .arg(&released_mirror)
         .timeout_s(1100)
         .ok()?;
+
     Platform::light_scenario(&[], |platform| {
         platform.up("--nodes 1 --no-first-vm")?;
         platform.hearth("iam user create ada --no-password").ok()?;
@@ -49,6 +52,8 @@ fn the_state_of_a_released_provider_keeps_working() -> Result<()> {
         ];
         let old = Tofu::init(platform, &released_mirror, "old", &files)?;
         old.converge()?;
+
+        // Each provider must plan no change with the state that the other has saved.
         let new = Tofu::init(platform, &mirror, "new", &files)?;
         let copy_state_and_plan = |from: &Tofu<'_>, to: &Tofu<'_>| {
             fs::copy(

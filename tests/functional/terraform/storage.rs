@@ -38,6 +38,7 @@ fn opentofu_moves_and_replicates_disks() -> Result<()> {
             &[("update", "vm.db volume.data volume.log vm_replication.db")],
         )?;
 
+        // Changes made outside Terraform are reverted.
         platform.hearth("vm replication delete db").ok()?;
         platform.hearth("volume move data --pool default --wait").ok()?;
         check_actions(

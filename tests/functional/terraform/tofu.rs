@@ -123,7 +123,9 @@ impl<'a> Tofu<'a> {
         fs::create_dir(&directory)?;
         let tofu = Self { platform, directory };
         tofu.write("tofurc", &format!("provider_installation {{\n{method}\n}}\n"))?;
-        files.iter().try_for_each(|(name, text)| tofu.write(name, text))?;
+        for (name, text) in files {
+            tofu.write(name, text)?;
+        }
         Ok(tofu)
     }
 

@@ -18,15 +18,17 @@ const MAC: &str = "52:54:00:12:34:56";
 const UUID: &str = "7b10d7af-b932-4c66-b2c3-3996152ec465";
 const BOOT_LIMIT_S: u64 = 600;
 
-struct ImportFixture<'a>(&'a Platform);
+struct ImportFixture<'a> {
+    platform: &'a Platform,
+}
 
 impl ImportFixture<'_> {
     fn directory(&self) -> &Path {
-        self.0.sandbox().path()
+        self.platform.sandbox().path()
     }
 
     fn hearth(&self, words: &str) -> Cmd {
-        self.0
+        self.platform
             .hearth(words)
             .dir(self.directory())
             .env("TMPDIR", self.directory())
@@ -74,7 +76,7 @@ impl ImportFixture<'_> {
 
     fn check_no_leftovers(&self) -> Result<()> {
         for list in ["vm list", "volume list", "trash list"] {
-            ensure!(self.0.json(list)? == json!([]), "`{list}` is not empty");
+            ensure!(self.platform.json(list)? == json!([]), "`{list}` is not empty");
         }
         self.sh("! ls -d hearth-import-*")
     }
@@ -85,7 +87,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
     let image = tiny_image()?;
     Platform::scenario(NEEDS, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
-        let fixture = ImportFixture(platform);
+        let fixture = ImportFixture { platform };
         fixture.sh(&format!(
             r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
             for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
@@ -95,6 +97,8 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         ))?;
         fixture.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
+
+        // Neither a dry run nor a failed import leaves anything behind.
         fixture
             .hearth("vm import web.xml --dry-run")
             .ok()?
@@ -116,6 +120,8 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
             .hearth("vm update web --user-data config.ign --volume-bus scsi,sata,scsi --wait")
             .ok()?;
         fixture.check_boots_with_identity()?;
+
+        // The guest sees its Ignition configuration, and the SCSI disk with its serial number.
         fixture.wait_for_guest_output(
             "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
             &["80068 total"],
@@ -153,18 +159,20 @@ fn check_export(fixture: &ImportFixture<'_>) -> Result<()> {
     fixture.hearth("vm start copy --wait-for running").ok()?;
     fixture.hearth("volume download copy-disk2 copy.raw").ok()?;
     fixture.sh("[ $(head -n 1 copy.raw) = written ]")?;
+
+    // Detaching one volume does not change the bus of the other.
     fixture.hearth("vm stop copy --force --wait").ok()?;
     fixture
         .hearth("vm update copy --volume-bus pvscsi,sata --wait")
         .ok()?;
     fixture.hearth("volume detach copy-disk2 --wait").ok()?;
-    let buses = &fixture.0.json("vm show copy")?["settings"]["volume_buses"];
+    let buses = &fixture.platform.json("vm show copy")?["settings"]["volume_buses"];
     ensure!(*buses == json!(["sata"]), "the other volume has moved: {buses}");
     Ok(())
 }
 
 pub(super) fn check_split_and_preallocated_disk_import(platform: &Platform) -> Result<()> {
-    let fixture = ImportFixture(platform);
+    let fixture = ImportFixture { platform };
     fixture.sh("qemu-img create -f vmdk -o subformat=twoGbMaxExtentSparse split.vmdk 3G; qemu-io -c 'write 2047M 2M' split.vmdk
         qemu-img create -f qcow2 -o preallocation=metadata,cluster_size=2M large.qcow2 100G")?;
     fixture.hearth("image import split.vmdk").ok()?;
@@ -185,7 +193,7 @@ fn a_uefi_debian_boots_with_its_mac_address_and_mounts() -> Result<()> {
     }
     let image = cloud_image("bookworm")?;
     Platform::scenario(NEEDS, |platform| {
-        let fixture = ImportFixture(platform);
+        let fixture = ImportFixture { platform };
         fixture.sh(&format!(
             "{} {} {MAC}",
             root().join("tests/functional/vm_import/debian.sh").display(),

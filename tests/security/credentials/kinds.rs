@@ -292,6 +292,8 @@ fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'
             .stderr(Stdio::null())
             .spawn()?,
     );
+
+    // Keep the connection busy, so that it is not closed for being idle.
     let mut requests = connection.0.stdin.take().context("no stdin")?;
     thread::spawn(move || {
         while requests
@@ -330,9 +332,7 @@ fn invitation<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
             &json!({}),
         )?["url"],
     )?;
-    let route = format!(
-        "GET /account/password?{}",
-        url.split_once('?').context("no token")?.1
-    );
+    let (_, query) = url.split_once('?').context("no token")?;
+    let route = format!("GET /account/password?{query}");
     Ok(Box::new(move || is_accepted(curl(user.node, AEGIS_PORT, &route))))
 }

@@ -37,7 +37,7 @@ fn check_revocation(user: &User<'_>, revocation: Revocation) -> Result<()> {
         for &source in kind.sources {
             let name = format!("{} from {source:?}", kind.name);
             let mut probe = (kind.issue)(user, source).with_context(|| format!("issuing {name}"))?;
-            wait::until(&format!("{name} works"), 30, || Ok(probe()?.then_some(())))?;
+            wait::until_true(&format!("{name} works"), 30, &mut probe)?;
             issued.push((
                 survives_revocation(kind.lifetime, source, revocation),
                 name,
@@ -52,11 +52,7 @@ fn check_revocation(user: &User<'_>, revocation: Revocation) -> Result<()> {
         if survives {
             ensure!(probe()?, "{name} was revoked too");
         } else {
-            wait::until(
-                &format!("{name} is refused"),
-                30,
-                || Ok((!probe()?).then_some(())),
-            )?;
+            wait::until_true(&format!("{name} is refused"), 30, || Ok(!probe()?))?;
         }
     }
     Ok(())

@@ -78,6 +78,7 @@ fn has_credential_field<'a>(
     schema: &'a Value,
     visited_refs: &mut BTreeSet<&'a str>,
 ) -> bool {
+    // Follow each reference only once, because schemas can be recursive.
     let target = schema["$ref"].as_str().filter(|name| visited_refs.insert(name));
     let target = target.and_then(|name| document.pointer(name.trim_start_matches('#')));
     let mut children = entries(schema)

@@ -104,6 +104,8 @@ impl<'a> User<'a> {
         )?;
         let binding = json!({"subject": format!("user/{name}"), "role": "admin", "on": "root"});
         let binding = text(&call(node, admin_key, AEGIS_PORT, "POST /v1/bindings", &binding)?["id"])?;
+
+        // The CLI session, and the tokens for creating credentials that derive from it.
         let sign_in = json!({"username": name, "password": PASSWORD}).to_string();
         let session = curl(node, AEGIS_PORT, "POST /v1/sessions")
             .arg("--json")
@@ -119,6 +121,8 @@ impl<'a> User<'a> {
             "POST /v1/keys",
             &json!({"name": "own"}),
         )?;
+
+        // The browser session.
         let page = curl(node, AEGIS_PORT, "POST /sign-in")
             .words(&format!(
                 "-i -d then=/account -d username={name} -d password={PASSWORD}"

@@ -53,6 +53,7 @@ fn every_route_is_audited_and_bounded() -> Result<()> {
         run_script(platform, &key, "audit.py")?;
         run_script(platform, &key, "limits.py")?;
 
+        // Requests made while Aegis is frozen are recorded exactly once, even if both services then crash.
         send_signal(platform.pid("aegis")?, Signal::SIGSTOP);
         run_script(platform, &key, "audit.py without-aegis")?;
         send_signal(platform.pid("plasmavmc")?, Signal::SIGKILL);

@@ -177,12 +177,9 @@ fn every_creating_route_has_a_kind() -> Result<()> {
                     "plasmavmc" => path.contains("{project}"),
                     _ => true,
                 };
-                routes.extend(
-                    operation["operationId"]
-                        .as_str()
-                        .filter(|_| is_for_tenants)
-                        .map(str::to_owned),
-                );
+                if is_for_tenants && let Some(id) = operation["operationId"].as_str() {
+                    routes.insert(id.to_owned());
+                }
             }
         }
     }

@@ -38,6 +38,8 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         ensure!(status == "204", "a plain DELETE gets {status}");
         wait_for_project_dns("shop", false)?;
         wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), false)?;
+
+        // A new project takes the name. The old one's resources are reported, and block its purge.
         let new = Tenant::new(platform, "shop", "bob")?;
         check_inherits_nothing(new).context("a reused name")?;
         old.hearth("vm list").expect_failure()?;
@@ -50,6 +52,7 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
             .expect_failure()?
             .expect_text(&["still has VMs", "volumes (1)"])?;
 
+        // Under another name, the old project gets everything back.
         platform
             .hearth("project undelete shop")
             .expect_failure()?
@@ -133,6 +136,8 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
         }
         let backup = platform.data().join("early.backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
+
+        // After the backup, the projects are deleted, purged or renamed, and new ones take their names.
         let deleted = project_id(platform, "deleted")?;
         let purged = project_id(platform, "purged")?;
         run("dns record delete purged.hearth.internal www A")?;
@@ -173,9 +178,10 @@ fn project_id(platform: &Platform, name: &str) -> Result<String> {
 }
 
 fn wait_for_project_dns(project: &str, should_resolve: bool) -> Result<()> {
-    DNS_NAMES
-        .iter()
-        .try_for_each(|name| wait_for_dns(&format!("{name}.{project}"), should_resolve))
+    for name in DNS_NAMES {
+        wait_for_dns(&format!("{name}.{project}"), should_resolve)?;
+    }
+    Ok(())
 }
 
 /// Restarts Aegis with `address` as the address of these services, or with their real addresses if it is
@@ -183,10 +189,10 @@ fn wait_for_project_dns(project: &str, should_resolve: bool) -> Result<()> {
 fn redirect_services(platform: &Platform, roles: &[&str], address: Option<&str>) -> Result<()> {
     for role in roles {
         let key = format!("aegis.project_services.{role}");
-        let change = address.map_or_else(
-            || format!("config unset {key}"),
-            |address| format!("config set {key} [\"{address}\"]"),
-        );
+        let change = match address {
+            Some(address) => format!("config set {key} [\"{address}\"]"),
+            None => format!("config unset {key}"),
+        };
         platform.hearth(&change).ok()?;
     }
     platform.restart("aegis", Signal::SIGTERM)
@@ -254,10 +260,10 @@ fn check_deletion_is_refused(tenant: Tenant<'_>, id: &str) -> Result<()> {
 
 fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
     for (kind, quota) in tenant.quotas()? {
-        ensure!(
-            quota["used"] == u64::from(kind == "role_bindings") && quota["is_default"] == true,
-            "{quota}"
-        );
+        // The only resource is the binding of the project's own administrator.
+        let expected_usage = if kind == "role_bindings" { 1 } else { 0 };
+        ensure!(quota["used"] == expected_usage, "{quota}");
+        ensure!(quota["is_default"] == true, "{quota}");
     }
     let history = tenant
         .hearth("dns history {project}.hearth.internal")
@@ -265,10 +271,8 @@ fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
         .stdout;
     ensure!(!history.contains("ada"), "{history}");
     let zones = tenant.as_root().json("dns zones")?.to_string();
-    ensure!(
-        zones.contains("zone1.test") && !zones.contains("@shop"),
-        "{zones}"
-    );
+    ensure!(zones.contains("zone1.test"), "{zones}");
+    ensure!(!zones.contains("@shop"), "{zones}");
     wait_for_project_dns(tenant.project, false)
 }
 
@@ -290,10 +294,8 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     // The successor may rely on the records that it has inherited.
     wait::until_ok("the history is handed over", 30, || {
         let history = successor.hearth("dns history mart.hearth.internal").ok()?.stdout;
-        ensure!(
-            history.contains(" eve ") && !history.contains(" ada "),
-            "{history}"
-        );
+        ensure!(history.contains(" eve "), "{history}");
+        ensure!(!history.contains(" ada "), "{history}");
         Ok(())
     })?;
     for (name, should_resolve) in [
@@ -356,8 +358,9 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
             .split("\"Key\" : ")
             .filter(|entry| entry.contains(id) || entry.contains("last.hearth"));
         let remaining_keys: Vec<_> = entries.filter_map(|entry| entry.lines().next()).collect();
+        ensure!(!remaining_keys.is_empty(), "{remaining_keys:#?}");
         ensure!(
-            !remaining_keys.is_empty() && remaining_keys.iter().all(|key| is_history(key)),
+            remaining_keys.iter().all(|key| is_history(key)),
             "{remaining_keys:#?}"
         );
         let files = Cmd::new("find")

@@ -12,7 +12,8 @@ use hearth_tests::Platform;
 use super::kinds::{AMOUNT_QUOTAS, KINDS, ResourceKind};
 use super::{NEEDS, Tenant, start};
 
-const IMAGE_DISK_BYTES: u64 = 64 << 20;
+const MIB: u64 = 1 << 20;
+const IMAGE_DISK_BYTES: u64 = 64 * MIB;
 
 #[test]
 fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
@@ -23,10 +24,12 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
         start(platform)?;
         let greedy = Tenant::new(platform, "shop", "ada")?;
         let other = Tenant::new(platform, "blog", "bob")?;
+
+        // Every quota that has a default limit must be tested here.
         let tested = KINDS
             .iter()
             .map(|kind| kind.name)
-            .chain(AMOUNT_QUOTAS.iter().map(|amount| amount.0));
+            .chain(AMOUNT_QUOTAS.iter().map(|(name, ..)| *name));
         // Devices need hardware, which plasmavmc-server's tests simulate.
         let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
         let quotas = greedy.quotas()?;
@@ -100,6 +103,8 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         let quota = &quotas[kind.name];
         ensure!(quota["used"] == quota["limit"], "{quota}");
     }
+
+    // A full trash refuses a deletion, but not a purge.
     other
         .as_root()
         .hearth("quota set --volumes none --trash-items 1")
@@ -194,7 +199,9 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let platform = greedy.platform;
     greedy.as_root().hearth("quota set --images none").ok()?;
     let space = nix::sys::statvfs::statvfs(&platform.data().join("plasmavmc/images"))?;
-    let size = (space.blocks_available() * space.fragment_size() - IMAGE_DISK_BYTES / 8) >> 20 << 20;
+    let free_bytes = space.blocks_available() * space.fragment_size();
+    // Leave an eighth of the disk free, and round down to whole MiB.
+    let size = (free_bytes - IMAGE_DISK_BYTES / 8) / MIB * MIB;
     let large = platform.sandbox().path().join("large.raw");
     fs::write(&large, vec![7; usize::try_from(size)?])?;
     hearth_tests::Cmd::new("gzip")
@@ -211,7 +218,7 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let large = platform.sandbox().path().join("greedy.raw");
     fs::write(
         &large,
-        vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - (2 << 20))?],
+        vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - 2 * MIB)?],
     )?;
     // Without a quota, one project can use nearly all the space outside the reserve.
     greedy.hearth("image import --format raw").arg(large).ok()?;
@@ -220,6 +227,7 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
 }
 
 fn check_lowered_default(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
+    // Lowering the default does not take away what a project already used.
     greedy.as_root().hearth("quota default set --networks 0").ok()?;
     other.hearth("network delete net1").ok()?;
     other.create(kind_by_name("networks")?, 1).ok()?;

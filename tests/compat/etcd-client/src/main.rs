@@ -23,7 +23,7 @@ use etcd_client::{
 use servers::Servers;
 
 const PREFIX: &str = "/compat/etcd-client/";
-const STEP: Duration = Duration::from_secs(40);
+const STEP_TIMEOUT: Duration = Duration::from_secs(40);
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -31,17 +31,17 @@ async fn main() -> Result<()> {
     let endpoints = arguments
         .first()
         .context("give the endpoints: HOST:PORT[,HOST:PORT...]")?;
-    let whole = arguments.get(1).is_some_and(|word| word == "all");
+    let run_all_steps = arguments.get(1).is_some_and(|word| word == "all");
     let files = arguments.get(2..).unwrap_or_default();
     let mut servers = Servers::new(endpoints, files)?;
     let secure = !files.is_empty();
     if secure {
-        step("authentication on", users::switch_on(&mut servers)).await?;
+        step("authentication on", users::enable_authentication(&mut servers)).await?;
     }
     let mut client = servers.connect().await.context("connect")?;
-    let all = Some(DeleteOptions::new().with_prefix());
+    let whole_prefix = Some(DeleteOptions::new().with_prefix());
     client
-        .delete(PREFIX, all.clone())
+        .delete(PREFIX, whole_prefix.clone())
         .await
         .context("clean up before")?;
 
@@ -60,32 +60,35 @@ async fn main() -> Result<()> {
         members(&mut client, servers.endpoints.len()),
     )
     .await?;
-    step("range in pieces", pieces(&mut client)).await?;
+    step("range in pieces", streamed_range(&mut client)).await?;
     step("lock", concurrency::lock(&mut client)).await?;
     step("election", concurrency::election(&mut client)).await?;
     step("alarms", maintenance::alarms(&mut client)).await?;
     step("hashes and defragmentation", maintenance::hashes(&mut client)).await?;
     step("snapshot", maintenance::snapshot(&mut client)).await?;
-    if whole {
+    if run_all_steps {
         step("move the leader", maintenance::move_leader(&servers)).await?;
         step("add, update and remove a member", maintenance::members(&servers)).await?;
         step("roles", users::roles(&mut client)).await?;
         step("users", users::users(&mut client)).await?;
         if !secure {
-            step("authentication on", users::switch_on(&mut servers)).await?;
+            step("authentication on", users::enable_authentication(&mut servers)).await?;
         }
         step("authentication", users::authentication(&mut servers)).await?;
         client = servers.connect().await?;
     }
 
-    client.delete(PREFIX, all).await.context("clean up after")?;
+    client
+        .delete(PREFIX, whole_prefix)
+        .await
+        .context("clean up after")?;
     Ok(())
 }
 
 async fn step(name: &str, work: impl Future<Output = Result<()>>) -> Result<()> {
-    tokio::time::timeout(STEP, work)
+    tokio::time::timeout(STEP_TIMEOUT, work)
         .await
-        .with_context(|| format!("{name}: no end after {STEP:?}"))?
+        .with_context(|| format!("{name}: no end after {STEP_TIMEOUT:?}"))?
         .context(name.to_owned())?;
     println!("ok {name}");
     Ok(())
@@ -102,14 +105,14 @@ async fn put_and_get(client: &mut Client) -> Result<()> {
         .put(key("a"), "2", Some(PutOptions::new().with_prev_key()))
         .await?;
     ensure!(previous.prev_key().context("no previous value")?.value() == b"1");
-    let got = client.get(key("a"), None).await?;
-    let kv = got.kvs().first().context("the key does not exist")?;
+    let received = client.get(key("a"), None).await?;
+    let kv = received.kvs().first().context("the key does not exist")?;
     ensure!(kv.value() == b"2" && kv.create_revision() == revision && kv.mod_revision() == revision + 1);
     ensure!(kv.version() == 2, "version is {}", kv.version());
-    let gone = client
+    let deleted = client
         .delete(key("a"), Some(DeleteOptions::new().with_prev_key()))
         .await?;
-    ensure!(gone.deleted() == 1 && gone.prev_kvs().len() == 1);
+    ensure!(deleted.deleted() == 1 && deleted.prev_kvs().len() == 1);
     ensure!(client.get(key("a"), None).await?.kvs().is_empty());
     Ok(())
 }
@@ -189,21 +192,22 @@ async fn watch(client: &mut Client) -> Result<()> {
         .with_prev_key()
         .with_start_revision(first);
     let mut stream = client.watch(key("w/"), Some(options)).await?;
-    let mut seen = Vec::new();
-    while seen.len() < 3 {
+    let mut events = Vec::new();
+    while events.len() < 3 {
         let message = stream.message().await?.context("the stream ended")?;
         for event in message.events() {
             let previous = event.prev_kv().map(|kv| kv.value().to_vec());
-            seen.push((event.event_type(), previous));
+            events.push((event.event_type(), previous));
         }
     }
     ensure!(
-        seen == [
-            (EventType::Put, None),
-            (EventType::Put, Some(b"1".to_vec())),
-            (EventType::Delete, Some(b"2".to_vec())),
-        ],
-        "{seen:?}"
+        events
+            == [
+                (EventType::Put, None),
+                (EventType::Put, Some(b"1".to_vec())),
+                (EventType::Delete, Some(b"2".to_vec())),
+            ],
+        "{events:?}"
     );
     Ok(())
 }
@@ -213,11 +217,11 @@ async fn lease(client: &mut Client) -> Result<()> {
     client
         .put(key("l"), "x", Some(PutOptions::new().with_lease(id)))
         .await?;
-    let (mut keeper, mut answers) = client.lease_keep_alive(id).await?;
+    let (mut keeper, mut responses) = client.lease_keep_alive(id).await?;
     keeper.keep_alive().await?;
-    ensure!(answers.message().await?.context("no answer")?.ttl() == 60);
-    let left = client.lease_time_to_live(id, None).await?;
-    ensure!((50..=60).contains(&left.ttl()), "{} s left", left.ttl());
+    ensure!(responses.message().await?.context("no answer")?.ttl() == 60);
+    let remaining = client.lease_time_to_live(id, None).await?;
+    ensure!((50..=60).contains(&remaining.ttl()), "{} s left", remaining.ttl());
     client.lease_revoke(id).await?;
     ensure!(
         client.get(key("l"), None).await?.kvs().is_empty(),
@@ -284,7 +288,7 @@ async fn members(client: &mut Client, expected: usize) -> Result<()> {
     Ok(())
 }
 
-async fn pieces(client: &mut Client) -> Result<()> {
+async fn streamed_range(client: &mut Client) -> Result<()> {
     for n in 0..30 {
         client
             .put(key(&format!("p/{n:02}")), "x".repeat(100_000), None)
@@ -292,15 +296,18 @@ async fn pieces(client: &mut Client) -> Result<()> {
     }
     let options = GetOptions::new().with_prefix().with_limit(20);
     let mut stream = client.kv_client().get_stream(key("p/"), Some(options)).await?;
-    let mut got = 0;
-    let mut answers = 0;
+    let mut received = 0;
+    let mut responses = 0;
     let mut last = None;
-    while let Some(answer) = stream.message().await? {
-        got += answer.kvs().len();
-        answers += 1;
-        last = Some((answer.count(), answer.more()));
+    while let Some(response) = stream.message().await? {
+        received += response.kvs().len();
+        responses += 1;
+        last = Some((response.count(), response.more()));
     }
-    ensure!(got == 20 && answers > 1, "{got} keys in {answers} answers");
+    ensure!(
+        received == 20 && responses > 1,
+        "{received} keys in {responses} answers"
+    );
     ensure!(last == Some((30, true)), "{last:?}");
     Ok(())
 }

@@ -43,43 +43,43 @@ pub(crate) async fn hashes(client: &mut Client) -> Result<()> {
 
 pub(crate) async fn snapshot(client: &mut Client) -> Result<()> {
     let mut stream = client.snapshot().await?;
-    let mut got = 0;
+    let mut received_bytes = 0;
     let mut before = None;
-    while let Some(piece) = stream.message().await? {
-        ensure!(!piece.blob().is_empty(), "an empty chunk");
-        got += piece.blob().len() as u64;
-        let left = piece.remaining_bytes();
-        if let Some(before) = before.replace(left + got) {
+    while let Some(chunk) = stream.message().await? {
+        ensure!(!chunk.blob().is_empty(), "an empty chunk");
+        received_bytes += chunk.blob().len() as u64;
+        let remaining_bytes = chunk.remaining_bytes();
+        if let Some(before) = before.replace(remaining_bytes + received_bytes) {
             ensure!(
-                before == left + got,
+                before == remaining_bytes + received_bytes,
                 "the total size changed from {before} to {}",
-                left + got
+                remaining_bytes + received_bytes
             );
         }
-        if left == 0 {
+        if remaining_bytes == 0 {
             return Ok(());
         }
     }
-    bail!("the stream ended early, after {got} bytes")
+    bail!("the stream ended early, after {received_bytes} bytes")
 }
 
 /// Transfers leadership to a follower, and waits until that member reports itself as the leader. Only the
 /// current leader accepts the request.
 pub(crate) async fn move_leader(servers: &Servers) -> Result<()> {
-    let mut ids = Vec::new();
-    let mut leading = None;
+    let mut followers = Vec::new();
+    let mut leader = None;
     for endpoint in servers.endpoints.chunks(1) {
         let mut client = servers.connect_to(endpoint).await?;
         let status = client.status().await?;
         let id = status.header().context("no header")?.member_id();
         if status.leader() == id {
-            leading = Some(client);
+            leader = Some(client);
         } else {
-            ids.push((id, endpoint));
+            followers.push((id, endpoint));
         }
     }
-    let (next, endpoint) = *ids.first().context("one member only")?;
-    leading.context("no leader")?.move_leader(next).await?;
+    let (next, endpoint) = *followers.first().context("one member only")?;
+    leader.context("no leader")?.move_leader(next).await?;
     let mut follower = servers.connect_to(endpoint).await?;
     while follower.status().await?.leader() != next {
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -90,8 +90,8 @@ pub(crate) async fn move_leader(servers: &Servers) -> Result<()> {
 /// Adds, updates and removes a learner that never starts. The crate's member list is not linearizable, so all
 /// requests go to one server.
 pub(crate) async fn members(servers: &Servers) -> Result<()> {
-    let one = servers.endpoints.get(..1).context("no endpoint")?;
-    let client = &mut servers.connect_to(one).await?;
+    let first_endpoint = servers.endpoints.get(..1).context("no endpoint")?;
+    let client = &mut servers.connect_to(first_endpoint).await?;
     let before = client.member_list().await?.members().len();
     let url = "https://127.0.0.1:9";
     let learner = MemberAddOptions::new().with_is_learner();
@@ -101,16 +101,18 @@ pub(crate) async fn members(servers: &Servers) -> Result<()> {
     let added = loop {
         match client.member_add([url], Some(learner.clone())).await {
             Err(error) if error.to_string().contains("unhealthy cluster") && tries < 100 => tries += 1,
-            answer => break answer?,
+            result => break result?,
         }
         tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     };
     let id = added.member().context("no member")?.id();
     ensure!(added.member_list().len() == before + 1);
-    let Err(early) = client.member_promote(id).await else {
+
+    let Err(error) = client.member_promote(id).await else {
         bail!("a member that never started was promoted")
     };
-    ensure!(early.to_string().contains("in sync with leader"), "{early}");
+    ensure!(error.to_string().contains("in sync with leader"), "{error}");
+
     client
         .member_update(id, ["https://127.0.0.1:10".to_owned()])
         .await?;

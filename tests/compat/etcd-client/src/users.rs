@@ -8,7 +8,7 @@ use etcd_client::{Client, Permission, PermissionType, RoleRevokePermissionOption
 use crate::{key, servers::Servers};
 
 /// A wait that is longer than a token's lifetime.
-const TOKEN_GONE: Duration = Duration::from_secs(5);
+const TOKEN_EXPIRY_WAIT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn roles(client: &mut Client) -> Result<()> {
     client.role_add("role1").await?;
@@ -18,20 +18,22 @@ pub(crate) async fn roles(client: &mut Client) -> Result<()> {
         bail!("a deleted role still exists")
     };
     ensure!(error.to_string().contains("role name not found"), "{error}");
+
+    // Grant a permission for each kind of key range, and revoke them again.
     client.role_add("role2").await?;
     ensure!(client.role_list().await?.roles().contains(&"role2".to_owned()));
-    let given = [
+    let granted = [
         Permission::read("123"),
         Permission::write("abc").with_from_key(),
         Permission::read_write("hi").with_range_end("hjj"),
         Permission::new(PermissionType::Write, "pp").with_prefix(),
         Permission::new(PermissionType::Read, "xyz").with_all_keys(),
     ];
-    for permission in &given {
+    for permission in &granted {
         client.role_grant_permission("role2", permission.clone()).await?;
     }
     let found = client.role_get("role2").await?.permissions();
-    for permission in &given {
+    for permission in &granted {
         ensure!(
             found.contains(permission),
             "{permission:?} is not among {found:?}"
@@ -47,8 +49,8 @@ pub(crate) async fn roles(client: &mut Client) -> Result<()> {
     for (key, options) in revoked {
         client.role_revoke_permission("role2", key, Some(options)).await?;
     }
-    let left = client.role_get("role2").await?.permissions();
-    ensure!(left.is_empty(), "{left:?}");
+    let remaining = client.role_get("role2").await?.permissions();
+    ensure!(remaining.is_empty(), "{remaining:?}");
     client.role_delete("role2").await?;
     Ok(())
 }
@@ -61,13 +63,14 @@ pub(crate) async fn users(client: &mut Client) -> Result<()> {
     client.user_add("usr2", "", Some(no_password)).await?;
     client.user_add("usr3", "pwd3", None).await?;
     let users = client.user_list().await?;
-    let made: Vec<&String> = users.users().iter().filter(|name| *name != "root").collect();
-    ensure!(made == ["usr1", "usr2", "usr3"], "{made:?}");
+    let created: Vec<&String> = users.users().iter().filter(|name| *name != "root").collect();
+    ensure!(created == ["usr1", "usr2", "usr3"], "{created:?}");
     client.user_delete("usr2").await?;
     let Err(error) = client.user_get("usr2").await else {
         bail!("a deleted user still exists")
     };
     ensure!(error.to_string().contains("user name not found"), "{error}");
+
     client.user_change_password("usr1", "pwd2").await?;
     client.role_add("role1").await?;
     client.user_grant_role("usr1", "role1").await?;
@@ -82,7 +85,7 @@ pub(crate) async fn users(client: &mut Client) -> Result<()> {
 }
 
 /// Enables authentication. All later connections authenticate as `root`.
-pub(crate) async fn switch_on(servers: &mut Servers) -> Result<()> {
+pub(crate) async fn enable_authentication(servers: &mut Servers) -> Result<()> {
     let mut client = servers.connect().await?;
     client.user_add("root", "rootpwd", None).await?;
     client.role_add("root").await?;
@@ -113,7 +116,7 @@ pub(crate) async fn authentication(servers: &mut Servers) -> Result<()> {
     let user = servers.options().with_user("root", "rootpwd");
     let mut stale = Client::connect(endpoints, Some(user)).await?;
     stale.put(key("auth"), "2", None).await?;
-    tokio::time::sleep(TOKEN_GONE).await;
+    tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
     let Err(error) = stale.get(key("auth"), None).await else {
         bail!("an expired token was accepted")
     };
@@ -122,13 +125,14 @@ pub(crate) async fn authentication(servers: &mut Servers) -> Result<()> {
     // The crate authenticates again when it recognises the expired-token error. The lock API reports that
     // error differently from the other APIs.
     let mut root = servers.connect().await?;
-    tokio::time::sleep(TOKEN_GONE).await;
+    tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
     ensure!(root.get(key("auth"), None).await?.kvs().len() == 1);
-    tokio::time::sleep(TOKEN_GONE).await;
+    tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
     let held = root.lock(key("auth-lock"), None).await?;
     root.unlock(held.key()).await?;
-    tokio::time::sleep(TOKEN_GONE).await;
+    tokio::time::sleep(TOKEN_EXPIRY_WAIT).await;
     root.user_list().await?;
+
     root.auth_disable().await?;
     servers.user = None;
     let mut client = servers.connect().await?;

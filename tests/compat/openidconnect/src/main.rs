@@ -54,18 +54,20 @@ fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> 
         .map(|mut input| input.write_all(request.body()))
         .transpose()?;
     let output = child.wait_with_output()?;
-    let wrong = || std::io::Error::other("curl got no answer");
+
+    // Split the output into the status line, the headers and the body.
+    let no_response = || std::io::Error::other("curl got no answer");
     let end = output
         .stdout
         .windows(4)
         .position(|four| four == b"\r\n\r\n")
-        .ok_or_else(wrong)?;
+        .ok_or_else(no_response)?;
     let head = String::from_utf8_lossy(&output.stdout[..end]).into_owned();
     let mut lines = head.lines();
     let status = lines
         .next()
         .and_then(|line| line.split(' ').nth(1))
-        .ok_or_else(wrong)?;
+        .ok_or_else(no_response)?;
     let mut response = http::Response::builder().status(status);
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         response = response.header(name, value);
@@ -76,7 +78,7 @@ fn curl(ca: &str, request: HttpRequest) -> Result<HttpResponse, std::io::Error> 
 }
 
 /// Prints a URL for the user to open, and reads the URL at which the browser ended up.
-fn person(url: &str) -> Result<String> {
+fn open_in_browser(url: &str) -> Result<String> {
     println!("{url}");
     let mut line = String::new();
     std::io::stdin().lock().read_line(&mut line)?;
@@ -85,7 +87,7 @@ fn person(url: &str) -> Result<String> {
 
 fn main() -> Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [issuer, ca, secret, robot, robot_secret] = arguments.as_slice() else {
+    let [issuer, ca, secret, account_id, account_secret] = arguments.as_slice() else {
         return Err(anyhow!("five arguments"));
     };
     let http = |request: HttpRequest| curl(ca, request);
@@ -109,9 +111,9 @@ fn main() -> Result<()> {
         .add_scope(Scope::new("profile".to_owned()))
         .set_pkce_challenge(challenge)
         .url();
-    let back: http::Uri = person(url.as_str())?.parse()?;
+    let callback: http::Uri = open_in_browser(url.as_str())?.parse()?;
     let value = |name: &str| {
-        let pairs = back
+        let pairs = callback
             .query()
             .unwrap_or_default()
             .split('&')
@@ -123,36 +125,46 @@ fn main() -> Result<()> {
     };
     ensure!(
         value("state").as_ref() == Some(state.secret()),
-        "wrong state: {back}"
+        "wrong state: {callback}"
     );
+
     let code = AuthorizationCode::new(value("code").context("no code")?);
     let tokens = client
         .exchange_code(code)?
         .set_pkce_verifier(verifier)
         .request(&http)?;
-    let id = tokens.id_token().context("no ID token")?;
-    let known = client.id_token_verifier();
-    let claims = id.claims(&known, &nonce)?;
-    let hash =
-        AccessTokenHash::from_token(tokens.access_token(), id.signing_alg()?, id.signing_key(&known)?)?;
+    let id_token = tokens.id_token().context("no ID token")?;
+    let token_verifier = client.id_token_verifier();
+    let claims = id_token.claims(&token_verifier, &nonce)?;
+    let hash = AccessTokenHash::from_token(
+        tokens.access_token(),
+        id_token.signing_alg()?,
+        id_token.signing_key(&token_verifier)?,
+    )?;
     ensure!(
         claims.access_token_hash() == Some(&hash),
         "wrong access token hash"
     );
-    let who: CoreUserInfoClaims = client
+
+    let user_info: CoreUserInfoClaims = client
         .user_info(tokens.access_token().clone(), Some(claims.subject().clone()))?
         .request(&http)?;
     ensure!(
-        who.preferred_username().map(|name| name.as_str()) == Some("root"),
-        "{who:?}"
+        user_info.preferred_username().map(|name| name.as_str()) == Some("root"),
+        "{user_info:?}"
     );
+
     let refresh = tokens.refresh_token().context("no refresh token")?;
-    let next = client.exchange_refresh_token(refresh)?.request(&http)?;
-    let again = next
+    let refreshed = client.exchange_refresh_token(refresh)?.request(&http)?;
+    let refreshed_claims = refreshed
         .id_token()
         .context("no ID token")?
-        .claims(&known, |_: Option<&Nonce>| Ok(()))?;
-    ensure!(again.subject() == claims.subject(), "the subject changed");
+        .claims(&token_verifier, |_: Option<&Nonce>| Ok(()))?;
+    ensure!(
+        refreshed_claims.subject() == claims.subject(),
+        "the subject changed"
+    );
+
     // A client that lost the response may repeat the request, until it has used the successor.
     let retried = client.exchange_refresh_token(refresh)?.request(&http)?;
     let successor = retried.refresh_token().context("no refresh token")?;
@@ -171,8 +183,8 @@ fn main() -> Result<()> {
     // Client credentials flow for a service account.
     let account = CoreClient::from_provider_metadata(
         provider.clone(),
-        ClientId::new(robot.clone()),
-        Some(ClientSecret::new(robot_secret.clone())),
+        ClientId::new(account_id.clone()),
+        Some(ClientSecret::new(account_secret.clone())),
     );
     let tokens = account.exchange_client_credentials()?.request(&http)?;
     ensure!(
@@ -185,12 +197,18 @@ fn main() -> Result<()> {
         .set_device_authorization_url(DeviceAuthorizationUrl::new(format!(
             "{issuer}/oauth2/device_authorization"
         ))?);
-    let begun: openidconnect::core::CoreDeviceAuthorizationResponse =
+    let authorization: openidconnect::core::CoreDeviceAuthorizationResponse =
         device.exchange_device_code().request(&http)?;
-    person(begun.verification_uri_complete().context("no address")?.secret())?;
-    let tokens = device
-        .exchange_device_access_token(&begun)?
-        .request(&http, std::thread::sleep, None)?;
+    open_in_browser(
+        authorization
+            .verification_uri_complete()
+            .context("no address")?
+            .secret(),
+    )?;
+    let tokens =
+        device
+            .exchange_device_access_token(&authorization)?
+            .request(&http, std::thread::sleep, None)?;
     ensure!(tokens.refresh_token().is_some(), "no refresh token");
     println!("done");
     Ok(())
