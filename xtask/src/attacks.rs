@@ -17,6 +17,8 @@ use crate::workspace::{copy_dir, root};
 const AEGIS_DIR: &str = "crates/aegis";
 /// Environment variable that holds the number of the group whose defence is disabled.
 const DISABLED_GROUP_ENV: &str = "AEGIS_WITHOUT";
+/// Groups count from 1, so this value leaves every defence enabled.
+const NO_GROUP: u32 = 0;
 
 #[derive(Deserialize)]
 struct Defences {
@@ -50,7 +52,7 @@ impl Defence {
         let match_count = text.matches(&self.code).count();
         ensure!(
             match_count == 1,
-            "defence {} has {match_count} places in {}; mend its entry",
+            "defence {} matches {match_count} places in {}; update its entry",
             self.group,
             self.file
         );
@@ -91,7 +93,7 @@ pub(crate) fn run() -> Result<()> {
                 .output()
                 .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
         };
-        let output_enabled = run_test(0)?;
+        let output_enabled = run_test(NO_GROUP)?;
         let output_disabled = run_test(*group)?;
         ensure!(
             output_enabled.contains("ok. 1 passed"),

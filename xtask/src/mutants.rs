@@ -88,10 +88,10 @@ const BUGS: &[Bug] = &[
 /// Runs the differential test on the original code, and then once with each bug.
 pub(crate) fn run() -> Result<()> {
     let dir = root().join("target/mutants");
-    let original = run_differential_test(&dir, None)?;
-    ensure!(original.0, "the comparison fails without a bug:\n{}", original.1);
+    let (passed, output) = run_differential_test(&dir, None)?;
+    ensure!(passed, "the comparison fails without a bug:\n{output}");
     ensure!(
-        original.1.contains(COMPARISON_MARKER),
+        output.contains(COMPARISON_MARKER),
         "nothing was compared; install nsd, knot or bind9"
     );
     let mut missed = Vec::new();

@@ -189,7 +189,10 @@ impl System {
 pub(crate) fn run(args: &Args) -> Result<()> {
     let system = args.system;
     let planted_bug = args.plant.as_deref().map(|name| system.bug(name)).transpose()?;
-    if let (Some(seed), None, false) = (args.seed, args.seeds, args.nightly) {
+    if let Some(seed) = args.seed
+        && args.seeds.is_none()
+        && !args.nightly
+    {
         return run_single_seed(system, seed, args.members.unwrap_or(3), planted_bug);
     }
     let seeds = if args.nightly {
@@ -265,12 +268,7 @@ fn find_planted_bug(bug: Bug, first_seed: u64, seeds: u64, members: u64) -> Resu
 const MAX_LINE_CHARS: usize = 200;
 
 fn first_line(text: &str) -> String {
-    text.lines()
-        .next()
-        .unwrap_or(text)
-        .chars()
-        .take(MAX_LINE_CHARS)
-        .collect()
+    hearth_text::format::truncate(text.lines().next().unwrap_or(text), MAX_LINE_CHARS)
 }
 
 fn run_seed_range(
@@ -283,10 +281,11 @@ fn run_seed_range(
     let started_at = Instant::now();
     // The fencing simulation always has three members.
     let members = if system.has_members() { members } else { Some(3) };
-    let three_member_seeds = members.map_or(
-        seeds * THREE_MEMBER_TENTHS / 10,
-        |m| if m == 3 { seeds } else { 0 },
-    );
+    let three_member_seeds = match members {
+        None => seeds * THREE_MEMBER_TENTHS / 10,
+        Some(3) => seeds,
+        Some(_) => 0,
+    };
     let mut summary = Summary::default();
     for (from, count, members) in [
         (first_seed, three_member_seeds, 3),
@@ -320,14 +319,7 @@ fn run_seed_range(
         summary.unknown_outcomes,
         started_at.elapsed().as_secs_f64()
     );
-    let faults = system.faults().into_iter();
-    let faults = faults.filter(|fault| summary.faults.count(*fault) == 0);
-    let mut missing: Vec<String> = faults.map(|fault| format!("{fault:?}")).collect();
-    let missing_kinds = system
-        .required_event_kinds()
-        .iter()
-        .filter(|kind| summary.faults.service_event_count(kind) == 0);
-    missing.extend(missing_kinds.map(|kind| (*kind).to_owned()));
+    let missing = missing_faults(&summary.faults, system);
     if seeds >= SEEDS_FOR_ALL_FAULTS && !missing.is_empty() {
         bail!(
             "these kinds of fault never happened, so nothing is known about them: {}",
@@ -340,6 +332,22 @@ fn run_seed_range(
     }
     println!("planted bugs found: {n} of {n}", n = bugs.len());
     Ok(())
+}
+
+/// Returns the names of the required faults and events that never occurred.
+fn missing_faults(faults: &Faults, system: System) -> Vec<String> {
+    let mut missing = Vec::new();
+    for fault in system.faults() {
+        if faults.count(fault) == 0 {
+            missing.push(format!("{fault:?}"));
+        }
+    }
+    for kind in system.required_event_kinds() {
+        if faults.service_event_count(kind) == 0 {
+            missing.push((*kind).to_owned());
+        }
+    }
+    missing
 }
 
 /// Searches for every planted bug, with up to `jobs` searches in parallel.

@@ -66,7 +66,11 @@ fn main() -> Result<ExitCode> {
         driver.run_steps(&options, driver.log_dir())?
     };
     driver.print_summary(&results, started.elapsed())?;
-    Ok(ExitCode::from(u8::from(total(&results).failed > 0)))
+    Ok(if total(&results).failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 fn enter_workspace() -> Result<()> {

@@ -54,9 +54,10 @@ impl Options {
         let mut options = Options::default();
         let mut args = args.peekable();
         while let Some(arg) = args.next() {
-            let (flag, inline) = arg
-                .split_once('=')
-                .map_or((arg.as_str(), None), |(f, v)| (f, Some(v)));
+            let (flag, inline) = match arg.split_once('=') {
+                Some((flag, value)) => (flag, Some(value)),
+                None => (arg.as_str(), None),
+            };
             let mut value = || {
                 let value = inline.map(str::to_owned).or_else(|| args.next());
                 value.with_context(|| format!("`{flag}` needs a value"))

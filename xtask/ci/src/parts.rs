@@ -211,10 +211,10 @@ impl Part {
                     None => *pattern == package,
                 })
         };
-        matches(self)
-            && !self
-                .earlier_parts()
-                .any(|part| part.test_names.is_none() && matches(part))
+        let is_taken_earlier = self
+            .earlier_parts()
+            .any(|part| part.test_names.is_none() && matches(part));
+        matches(self) && !is_taken_earlier
     }
 
     fn has_scenarios_of(&self, module: &str) -> bool {

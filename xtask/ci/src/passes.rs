@@ -50,8 +50,10 @@ pub(crate) fn stale<'a>(parts: &[&'a Part]) -> Result<Vec<&'a Part>> {
 /// Records the result of a part. `None` means that it failed, and removes its last pass.
 pub(crate) fn record(part: &Part, pass: Option<Pass>) -> Result<()> {
     let mut passes = load()?;
-    passes.remove(part.name);
-    passes.extend(pass.map(|pass| (part.name.to_owned(), pass)));
+    match pass {
+        Some(pass) => passes.insert(part.name.to_owned(), pass),
+        None => passes.remove(part.name),
+    };
     let mut text = HEADER.to_owned();
     for (name, pass) in passes {
         writeln!(text, "{name} {} {}", pass.input_digest, pass.skipped)?;

@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use anyhow::{Context, Result};
+use roxmltree::Node;
 
 use crate::skips::{self, ExpectedSkips, Skip};
 
@@ -62,7 +63,36 @@ struct Check {
     flaky_output: Option<String>,
 }
 
+fn child_with_tag<'a>(element: Node<'a, 'a>, tags: [&str; 2]) -> Option<Node<'a, 'a>> {
+    element
+        .children()
+        .find(|child| tags.contains(&child.tag_name().name()))
+}
+
+/// Returns the standard output and standard error that a JUnit element holds.
+fn captured_output(element: Node<'_, '_>) -> String {
+    let streams = element
+        .children()
+        .filter(|child| matches!(child.tag_name().name(), "system-out" | "system-err"));
+    streams
+        .filter_map(|stream| stream.text())
+        .collect::<Vec<_>>()
+        .join("\n")
+}
+
 impl Check {
+    fn from_test_case(case: Node<'_, '_>) -> Check {
+        let attribute = |name| case.attribute(name).unwrap_or_default();
+        Check {
+            name: format!("{} {}", attribute("classname"), attribute("name")),
+            seconds: attribute("time").parse().unwrap_or_default(),
+            succeeded: child_with_tag(case, ["failure", "error"]).is_none(),
+            output: captured_output(case),
+            flaky_output: child_with_tag(case, ["flakyFailure", "flakyError"]).map(captured_output),
+        }
+    }
+
+    /// Returns the reason of each skip that the check has printed.
     fn skips(&self) -> impl Iterator<Item = &str> {
         // libtest may have written `test NAME ... ` on the same line.
         self.output
@@ -81,6 +111,7 @@ impl Check {
     }
 }
 
+/// The checks of one step, the slowest first.
 pub(crate) struct Results(Vec<Check>);
 
 impl Results {
@@ -100,31 +131,7 @@ impl Results {
         let cases = document
             .descendants()
             .filter(|node| node.has_tag_name("testcase"));
-        let checks = cases.map(|case| {
-            let attribute = |name| case.attribute(name).unwrap_or_default();
-            let children = |tags: [&'static str; 2]| {
-                case.children()
-                    .filter(move |child| tags.contains(&child.tag_name().name()))
-            };
-            let output = children(["system-out", "system-err"]).filter_map(|node| node.text());
-            let flaky = children(["flakyFailure", "flakyError"]).next().map(|attempt| {
-                let streams = attempt
-                    .children()
-                    .filter(|node| node.tag_name().name().starts_with("system-"));
-                streams
-                    .filter_map(|node| node.text())
-                    .collect::<Vec<_>>()
-                    .join("\n")
-            });
-            Check {
-                flaky_output: flaky,
-                name: format!("{} {}", attribute("classname"), attribute("name")),
-                seconds: attribute("time").parse().unwrap_or_default(),
-                succeeded: children(["failure", "error"]).next().is_none(),
-                output: output.collect::<Vec<_>>().join("\n"),
-            }
-        });
-        let mut checks: Vec<Check> = checks.collect();
+        let mut checks: Vec<Check> = cases.map(Check::from_test_case).collect();
         checks.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         Ok(Results(checks))
     }

@@ -1,4 +1,4 @@
-//! Runs the steps of each lane and counts their results.
+//! Runs the steps of each lane and counts their results. A lane is a group of steps that run in sequence.
 
 use std::path::PathBuf;
 use std::process::Command;

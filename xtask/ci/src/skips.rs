@@ -47,6 +47,7 @@ impl ExpectedSkips {
 
     pub(crate) fn parse(text: &str, level: Level, has_micromamba: bool) -> Result<Self> {
         let mut expected = vec![];
+        // Whether the current section applies to this run, or `None` before the first section.
         let mut applies = None;
         let mut untested = None;
         let lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
@@ -89,12 +90,13 @@ impl ExpectedSkips {
             .iter()
             .filter_map(|skip| self.find(&skip.reason)?.untested.as_deref());
         let untested = Vec::from_iter(untested.collect::<BTreeSet<_>>());
-        (!untested.is_empty()).then(|| {
-            format!(
-                "NOT TESTED: {}. To add them, {HOW_TO_ADD_TOOLS}.",
-                untested.join("; ")
-            )
-        })
+        if untested.is_empty() {
+            return None;
+        }
+        Some(format!(
+            "NOT TESTED: {}. To add them, {HOW_TO_ADD_TOOLS}.",
+            untested.join("; ")
+        ))
     }
 }
 

@@ -33,7 +33,11 @@ pub(crate) fn run(command: &[OsString]) -> Result<ExitCode> {
     kill_descendants()?;
     let usage = getrusage(UsageWho::RUSAGE_CHILDREN)?;
     println!("{}", (usage.user_time() + usage.system_time()).num_milliseconds());
-    Ok(ExitCode::from(u8::from(!has_succeeded?)))
+    Ok(if has_succeeded? {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
+    })
 }
 
 /// Reaps orphans until the command exits or a termination signal arrives. Returns whether the command

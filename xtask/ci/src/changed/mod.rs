@@ -2,7 +2,7 @@
 //!
 //! There is no manual list of tests. The selection is derived from cargo's dependency graph, from the
 //! scenarios' `Covers:` headers, and from the paths that appear in source files. A file with no known reader
-//! selects every check.
+//! selects every check. A scenario is a file of end-to-end tests.
 
 use anyhow::{Context, Result};
 use hearth_ci::{SCENARIO_DIRECTORIES, Subject};
@@ -112,7 +112,11 @@ impl Workspace {
                 references: tree.references(path, &text),
                 subjects: hearth_ci::subjects(&text),
                 is_scenario: hearth_ci::is_scenario(path, &text),
-                imports: scenario_group(path).map(|_| imports(&text)).unwrap_or_default(),
+                imports: if scenario_group(path).is_some() {
+                    imports(&text)
+                } else {
+                    vec![]
+                },
             });
         }
         Ok(Workspace {
@@ -134,7 +138,7 @@ impl Workspace {
             let is_input = |file: &String| match file.as_str() {
                 "docs/benchmarks.md" => step == "speed",
                 "xtask/defences.toml" => step == "attacks",
-                _ => is_within(file, "xtask/src") || step == "speed" && is_in_server_program(file),
+                _ => is_within(file, "xtask/src") || (step == "speed" && is_in_server_program(file)),
             };
             let is_step_edited = files.iter().any(is_input);
             if is_step_edited || crates.iter().any(|name| selection.packages.contains(*name)) {
@@ -196,7 +200,7 @@ impl Workspace {
             // A reference to a directory does not cover the harness and scenario sources in it. Those must be
             // referenced individually.
             let names_file = |reference: &&Reference| {
-                reference.path == file || !is_harness_or_scenario(file) && is_within(file, &reference.path)
+                reference.path == file || (!is_harness_or_scenario(file) && is_within(file, &reference.path))
             };
             for reference in source.references.iter().filter(names_file) {
                 let Some(reader) = self.packages.owner(&source.path) else {

@@ -1,6 +1,5 @@
 //! Client workloads of the Chainfire benchmark, and their latency measurement.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -105,6 +104,7 @@ async fn run_clients(channels: &[Channel], case: BenchCase, duration: Duration) 
         // Each client is spawned as a separate task, so that the load generator can use every core.
         async move {
             let mut latencies_us = Vec::new();
+            // A prime stride makes the clients start at different keys.
             let mut n = worker * 7919;
             while Instant::now() < deadline {
                 let sent_at = Instant::now();
@@ -150,7 +150,7 @@ async fn send_request(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Resul
                 return Err(tonic::Status::internal("a range of 1000 keys had another length"));
             }
         }
-        // Measured by `watch`.
+        // Measured by `run_watchers`.
         Load::Watch => {}
     }
     Ok(())
@@ -187,10 +187,10 @@ async fn run_watchers(
     const PREFIX: &[u8] = b"watched/";
     let epoch = Instant::now();
     let watches_created = tokio::sync::Barrier::new(watchers + 1);
-    let written = AtomicBool::new(false);
+
     // The number of events that each watcher must receive. The writer sets it when it has finished.
     let expected_events = tokio::sync::watch::Sender::new(usize::MAX);
-    let listen = (0..watchers).map(|n| {
+    let listeners = (0..watchers).map(|n| {
         let mut client = WatchClient::new(channels[n % channels.len()].clone());
         let watches_created = &watches_created;
         let mut expected_events = expected_events.subscribe();
@@ -217,10 +217,9 @@ async fn run_watchers(
                 };
                 let Some(message) = message else { break };
                 for event in message.events {
-                    let sent_at: Option<[u8; 8]> = event
-                        .kv
-                        .and_then(|kv| kv.value.get(..8).and_then(|v| v.try_into().ok()));
-                    let sent_at = sent_at.map_or(0, u64::from_le_bytes);
+                    // The writer stores the time of sending at the start of the value.
+                    let timestamp = event.kv.and_then(|kv| kv.value.first_chunk().copied());
+                    let sent_at = timestamp.map_or(0, u64::from_le_bytes);
                     let now = u64::try_from(epoch.elapsed().as_micros()).unwrap_or(u64::MAX);
                     latencies_us.push(u32::try_from(now.saturating_sub(sent_at)).unwrap_or(u32::MAX));
                 }
@@ -246,11 +245,10 @@ async fn run_watchers(
             count += 1;
         }
         expected_events.send_replace(count);
-        written.store(true, Ordering::Relaxed);
         anyhow::Ok(started)
     };
     let listen = async {
-        let all = futures::future::try_join_all(listen).await?;
+        let all = futures::future::try_join_all(listeners).await?;
         anyhow::Ok(all.into_iter().flatten().collect::<Vec<u32>>())
     };
     let both = async { futures::future::try_join(listen, write).await };

@@ -30,17 +30,17 @@ pub(super) enum Load {
     /// Queries for names that do not exist, over UDP.
     Missing,
     /// Address queries for existing names, over TCP.
-    Stream,
+    FoundOverTcp,
 }
 
 impl Load {
-    pub(super) const ALL: [Self; 3] = [Self::Found, Self::Missing, Self::Stream];
+    pub(super) const ALL: [Self; 3] = [Self::Found, Self::Missing, Self::FoundOverTcp];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Found => "names, UDP",
             Self::Missing => "no names, UDP",
-            Self::Stream => "names, TCP",
+            Self::FoundOverTcp => "names, TCP",
         }
     }
 }
@@ -104,7 +104,7 @@ fn dnsperf(
         .arg("-d")
         .arg(query_file)
         .args(extra_args);
-    if load == Load::Stream {
+    if load == Load::FoundOverTcp {
         command.args(["-m", "tcp", "-c", TCP_CONNECTIONS]);
     }
     let out = command.output().context("cannot run dnsperf")?;
@@ -146,7 +146,7 @@ pub(super) fn completed_queries(report: &str, code: &str) -> Result<f64> {
             .find_map(|line| Some(line.split_once(label)?.1.trim()))
     };
     let completed = line(" completed:").and_then(|rest| rest.split(' ').next());
-    let completed = completed.context("dnsperf says nothing of its queries")?;
+    let completed = completed.context("dnsperf's report has no query count")?;
     let codes = line("Response codes:").unwrap_or_default();
     ensure!(
         codes.starts_with(&format!("{code} {completed} (")),
@@ -201,9 +201,12 @@ impl<'a> Editor<'a> {
         runtime: &'a Runtime,
         records: Option<usize>,
     ) -> Result<Option<Self>> {
-        let Some(records) = records.filter(|_| server.product.accepts_edits()) else {
+        let Some(records) = records else {
             return Ok(None);
         };
+        if !server.product.accepts_edits() {
+            return Ok(None);
+        }
         if server.product == Product::FlashDns {
             let store = env.chainfire_client()?;
             return Ok(Some(Self::VmNames { store, runtime }));

@@ -35,7 +35,7 @@ use crate::bench::cluster::{self, Cluster};
 use crate::bench::measurement::median;
 use crate::bench::procfs::load_average;
 use crate::bench::programs::{Programs, resolve_programs};
-use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 
 /// Default zone sizes, in records.
 const ZONE_SIZES: [usize; 3] = [1_000, 100_000, 1_000_000];
@@ -52,8 +52,14 @@ const REQUIRED_PROGRAMS: [(&str, &str); 5] = [
     ("/usr/sbin/knotd", "knot"),
 ];
 
-/// The parameters of one measurement: the zone size, the kind of query, and whether edits run concurrently.
-type BenchCase = (usize, Load, bool);
+/// The parameters of one measurement.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct BenchCase {
+    records: usize,
+    load: Load,
+    /// Whether the zone is edited during the queries.
+    is_edited: bool,
+}
 
 #[derive(Default)]
 struct Measurements {
@@ -108,9 +114,14 @@ pub(super) fn summarize(
             std::thread::sleep(SETTLE_TIME);
             let mut add = |metric: &str, sample| {
                 let name = format!("FlashDNS, {records} records: {metric}");
-                table.add(&name, product == Product::FlashDns, sample);
+                let side = if product == Product::FlashDns {
+                    Side::Hearth
+                } else {
+                    Side::Peer
+                };
+                table.add(&name, side, sample);
             };
-            for (metric, load) in [("UDP query", Load::Found), ("TCP query", Load::Stream)] {
+            for (metric, load) in [("UDP query", Load::Found), ("TCP query", Load::FoundOverTcp)] {
                 let rate = load::measure_throughput(&server, &env.query_file(records, load), load, duration)?;
                 add(metric, Sample::rate(rate.per_cpu_second, None));
             }
@@ -143,11 +154,6 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let env = DnsEnv::new(&store, &programs, &sizes)?;
     servers::copy_zones(&env, &runtime)?;
 
-    let edited_size = sizes
-        .iter()
-        .copied()
-        .filter(|size| *size <= MAX_EDITED_ZONE_RECORDS)
-        .max();
     let duration = Duration::from_secs(args.seconds());
     let mut measurements = Measurements::default();
     for round in 1..=args.rounds() {
@@ -164,32 +170,53 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
                 .entry(product)
                 .or_default()
                 .push(startup_cost);
-            for size in &sizes {
-                for load in Load::ALL {
-                    let mut measure = |is_edited: bool| -> Result<()> {
-                        let query_file = env.query_file(*size, load);
-                        // The editor is dropped after each case, which discards the edits that the server has
-                        // not processed yet.
-                        let mut editor =
-                            Editor::new(&server, &env, &runtime, edited_size.filter(|_| is_edited))?;
-                        let (rate, latency) =
-                            load::measure(&server, &query_file, load, duration, editor.as_mut())
-                                .with_context(|| format!("{product:?}, {size} records, {load:?}"))?;
-                        let case = ((*size, load, is_edited), product);
-                        measurements.rates.entry(case).or_default().push(rate);
-                        measurements.latencies.entry(case).or_default().push(latency);
-                        Ok(())
-                    };
-                    measure(false)?;
-                    if edited_size == Some(*size) && product.accepts_edits() {
-                        measure(true)?;
-                    }
-                }
+            for case in cases(product, &sizes) {
+                let BenchCase {
+                    records,
+                    load,
+                    is_edited,
+                } = case;
+                let query_file = env.query_file(records, load);
+                // The editor is dropped after each case, which discards the edits that the server has not
+                // processed yet.
+                let mut editor = Editor::new(&server, &env, &runtime, is_edited.then_some(records))?;
+                let (rate, latency) = load::measure(&server, &query_file, load, duration, editor.as_mut())
+                    .with_context(|| format!("{product:?}, {records} records, {load:?}"))?;
+                let key = (case, product);
+                measurements.rates.entry(key).or_default().push(rate);
+                measurements.latencies.entry(key).or_default().push(latency);
             }
         }
     }
     print(&measurements, args);
     Ok(())
+}
+
+/// Returns the cases to measure on `product`, for zones of the given sizes.
+fn cases(product: Product, sizes: &[usize]) -> Vec<BenchCase> {
+    let edited_size = sizes
+        .iter()
+        .copied()
+        .filter(|size| *size <= MAX_EDITED_ZONE_RECORDS)
+        .max();
+    let mut cases = Vec::new();
+    for &records in sizes {
+        for load in Load::ALL {
+            let case = BenchCase {
+                records,
+                load,
+                is_edited: false,
+            };
+            cases.push(case);
+            if edited_size == Some(records) && product.accepts_edits() {
+                cases.push(BenchCase {
+                    is_edited: true,
+                    ..case
+                });
+            }
+        }
+    }
+    cases
 }
 
 fn print(measurements: &Measurements, args: &BenchArgs) {
@@ -217,7 +244,7 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
             let rates = measurements.rates.get(&(case, product))?;
             Some(median(rates, |rate| rate.per_cpu_second / 1000.0))
         };
-        let (records, load, _) = case;
+        let BenchCase { records, load, .. } = case;
         let edits = Product::ALL.into_iter().filter_map(|product| {
             let rates = measurements.rates.get(&(case, product))?;
             Some(median(rates, |rate| rate.edits_per_second))

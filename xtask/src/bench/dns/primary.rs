@@ -119,10 +119,10 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
 
 /// Waits until a server has finished its background work.
 fn wait_until_idle(pid: u32) -> Result<()> {
-    wait::until("the server is idle", 300, || {
+    wait::until_true("the server is idle", 300, || {
         let before = process_cpu_time(pid)?;
         std::thread::sleep(Duration::from_millis(500));
-        Ok((process_cpu_time(pid)?.saturating_sub(before) < Duration::from_millis(15)).then_some(()))
+        Ok(process_cpu_time(pid)?.saturating_sub(before) < Duration::from_millis(15))
     })
 }
 
@@ -249,7 +249,11 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
                     .map(|(port, pid)| measure(port, pid, zone, load, &file, args.seconds()).context(name));
                 rates.push((flashdns_value?, knot_value?));
             }
-            print(name, median(&rates, |rate| rate.0), median(&rates, |rate| rate.1));
+            print(
+                name,
+                median(&rates, |(flashdns, _)| *flashdns),
+                median(&rates, |(_, knot)| *knot),
+            );
         }
         let rounds = args.rounds();
         let seconds = args.seconds();

@@ -316,6 +316,7 @@ impl Server {
 
 /// Whether the server answers the query with NOERROR and exactly one record.
 fn has_record(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
+    // The header: id 1, no flags, one question.
     let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).unwrap_or(0));
@@ -324,7 +325,9 @@ fn has_record(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
     query.extend([0, rtype, 0, 1]);
     let mut reply = [0; 512];
     let result = socket.send(&query).and_then(|_| socket.recv(&mut reply));
-    result.is_ok() && reply.get(3).is_some_and(|flags| flags & 0xf == 0) && reply.get(7) == Some(&1)
+    let rcode = reply[3] & 0xf;
+    let answer_count = reply[7];
+    result.is_ok() && rcode == 0 && answer_count == 1
 }
 
 /// Makes FlashDNS transfer the zones from Knot, so that it later starts from local files as the other servers

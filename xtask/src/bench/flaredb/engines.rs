@@ -32,17 +32,18 @@ pub(super) fn run(dir: &Path, rounds: usize) -> Result<()> {
         return Ok(());
     }
     let temp_dir = || tempfile::Builder::new().prefix("bench-").tempdir_in(dir);
-    let round = |_| {
-        Ok((
-            measure_rocksdb(temp_dir()?.path())?,
-            measure_engine(temp_dir()?.path())?,
-        ))
-    };
-    let rounds: Vec<(Rates, Rates)> = (0..rounds).map(round).collect::<Result<_>>()?;
+    let mut rocksdb_rounds = Vec::new();
+    let mut engine_rounds = Vec::new();
+    for _ in 0..rounds {
+        let rocksdb_dir = temp_dir()?;
+        rocksdb_rounds.push(measure_rocksdb(rocksdb_dir.path())?);
+        let engine_dir = temp_dir()?;
+        engine_rounds.push(measure_engine(engine_dir.path())?);
+    }
     println!("\n| load | RocksDB op/s | the engine op/s | ratio |\n|---|---|---|---|");
     for (index, load) in LOADS.iter().enumerate() {
-        let rocksdb_rate = median(&rounds, |round| round.0[index]);
-        let engine_rate = median(&rounds, |round| round.1[index]);
+        let rocksdb_rate = median(&rocksdb_rounds, |rates| rates[index]);
+        let engine_rate = median(&engine_rounds, |rates| rates[index]);
         println!(
             "| {load} | {rocksdb_rate:.0} | {engine_rate:.0} | {:.2} |",
             engine_rate / rocksdb_rate
@@ -84,7 +85,7 @@ fn measure_rocksdb(dir: &Path) -> Result<Rates> {
             .ok()
     };
     let rates: Option<Rates> = LOADS.iter().map(rate).collect();
-    rates.with_context(|| format!("db_bench says something else: {report}"))
+    rates.with_context(|| format!("cannot parse db_bench's report: {report}"))
 }
 
 fn measure_engine(dir: &Path) -> Result<Rates> {
@@ -98,22 +99,21 @@ fn measure_engine(dir: &Path) -> Result<Rates> {
         (0..count).try_for_each(|_| operation(&u128::from(rng.random_range(0..KEY_COUNT)).to_be_bytes()))?;
         anyhow::Ok(f64::from(count) / started_at.elapsed().as_secs_f64())
     };
-    Ok(vec![
-        rate(KEY_COUNT, &mut |key| {
-            let mut batch = Batch::new();
-            batch.put(
-                &keyspace,
-                key.to_vec(),
-                values.next().unwrap_or_default().to_vec(),
-            );
-            Ok(engine.write(batch)?)
-        })?,
-        rate(READ_COUNT, &mut |key| Ok(engine.get(&keyspace, key).map(drop)?))?,
-        rate(READ_COUNT, &mut |key| {
-            let pairs = engine
-                .snapshot()?
-                .range(&keyspace, (Bound::Included(key), Bound::Unbounded))?;
-            Ok(pairs.take(PAIRS_PER_SEEK).try_for_each(|pair| pair.map(drop))?)
-        })?,
-    ])
+    let fill_rate = rate(KEY_COUNT, &mut |key| {
+        let mut batch = Batch::new();
+        batch.put(
+            &keyspace,
+            key.to_vec(),
+            values.next().unwrap_or_default().to_vec(),
+        );
+        Ok(engine.write(batch)?)
+    })?;
+    let read_rate = rate(READ_COUNT, &mut |key| Ok(engine.get(&keyspace, key).map(drop)?))?;
+    let seek_rate = rate(READ_COUNT, &mut |key| {
+        let pairs = engine
+            .snapshot()?
+            .range(&keyspace, (Bound::Included(key), Bound::Unbounded))?;
+        Ok(pairs.take(PAIRS_PER_SEEK).try_for_each(|pair| pair.map(drop))?)
+    })?;
+    Ok(vec![fill_rate, read_rate, seek_rate])
 }

@@ -26,7 +26,7 @@ use crate::bench::cluster::{Cluster, Product};
 use crate::bench::measurement::{Measurement, median};
 use crate::bench::procfs::load_average;
 use crate::bench::programs::Programs;
-use crate::bench::summary::table::{Sample, Table};
+use crate::bench::summary::table::{Sample, Side, Table};
 
 /// Default number of concurrent clients.
 const DEFAULT_CLIENTS: usize = 64;
@@ -117,25 +117,25 @@ pub(super) fn summarize(
 ) -> Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         let mut systems = Vec::new();
-        for system in [System::Etcd, System::ThreeStores] {
+        for (system, side) in [(System::Etcd, Side::Peer), (System::ThreeStores, Side::Hearth)] {
             let (database, servers) = start(system, programs).await?;
             ycsb::fill(&database).await.context("filling")?;
-            systems.push((system == System::ThreeStores, database, servers));
+            systems.push((side, database, servers));
         }
         for workload in std::iter::repeat_n([Workload::A, Workload::F], rounds).flatten() {
-            for (is_flaredb, database, servers) in &systems {
+            for (side, database, servers) in &systems {
                 let measurement =
                     ycsb::measure(database, servers.as_ref(), workload, DEFAULT_CLIENTS, duration).await?;
                 let title = format!("FlareDB, 3 stores: YCSB {workload:?}");
                 let p99_ms = f64::from(measurement.p99_us) / 1000.0;
                 table.add(
                     &title,
-                    *is_flaredb,
+                    *side,
                     Sample::rate(1e6 / measurement.cpu_us, Some(p99_ms)),
                 );
                 table.add(
                     &format!("{title}, a second"),
-                    *is_flaredb,
+                    *side,
                     Sample::rate(measurement.per_second, None),
                 );
             }

@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use crate::bench::cluster::{Cluster, Product};
 use crate::bench::programs::Programs;
-use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 
 /// Number of keys written before the workloads start.
 const KEY_COUNT: usize = 20_000;
@@ -31,56 +31,47 @@ struct Load {
     operations_per_request: usize,
 }
 
-const fn load(
-    name: &'static str,
-    arguments: &'static str,
-    initial_requests: usize,
-    operations_per_request: usize,
-) -> Load {
-    Load {
-        name,
-        arguments,
-        initial_requests,
-        operations_per_request,
-    }
-}
-
-const GET: Load = load("get", "range key/0000000 --total", 3000, 1);
+const GET: Load = Load {
+    name: "get",
+    arguments: "range key/0000000 --total",
+    initial_requests: 3000,
+    operations_per_request: 1,
+};
 const READS: [Load; 3] = [
     GET,
-    load(
-        "serializable get",
-        "range key/0000000 --consistency s --total",
-        3000,
-        1,
-    ),
-    load(
-        "range of 1000 keys",
-        "range key/0000000 key/0001000 --total",
-        100,
-        1,
-    ),
+    Load {
+        name: "serializable get",
+        arguments: "range key/0000000 --consistency s --total",
+        initial_requests: 3000,
+        operations_per_request: 1,
+    },
+    Load {
+        name: "range of 1000 keys",
+        arguments: "range key/0000000 key/0001000 --total",
+        initial_requests: 100,
+        operations_per_request: 1,
+    },
 ];
 const WATCHES: [Load; 2] = [
-    load(
-        "watch event, 1000 watchers on 10 streams",
-        "watch-latency --streams 10 --watchers-per-stream 100 --val-size 256 --put-rate 100000 --put-total",
-        50,
-        WATCHERS,
-    ),
-    load(
-        "watch event, 1000 watchers on 1000 streams",
-        "watch-latency --streams 1000 --watchers-per-stream 1 --val-size 256 --put-rate 100000 --put-total",
-        50,
-        WATCHERS,
-    ),
+    Load {
+        name: "watch event, 1000 watchers on 10 streams",
+        arguments: "watch-latency --streams 10 --watchers-per-stream 100 --val-size 256 --put-rate 100000 --put-total",
+        initial_requests: 50,
+        operations_per_request: WATCHERS,
+    },
+    Load {
+        name: "watch event, 1000 watchers on 1000 streams",
+        arguments: "watch-latency --streams 1000 --watchers-per-stream 1 --val-size 256 --put-rate 100000 --put-total",
+        initial_requests: 50,
+        operations_per_request: WATCHERS,
+    },
 ];
-const PUT: Load = load(
-    "put",
-    "put --key-size 8 --val-size 256 --key-space-size 100000 --total",
-    2000,
-    1,
-);
+const PUT: Load = Load {
+    name: "put",
+    arguments: "put --key-size 8 --val-size 256 --key-space-size 100000 --total",
+    initial_requests: 2000,
+    operations_per_request: 1,
+};
 
 pub(super) fn measure(
     table: &mut Table,
@@ -101,13 +92,11 @@ pub(super) fn measure(
             let cluster = Cluster::start(product, members, programs)?;
             let channel = runtime.block_on(cluster.connect())?.swap_remove(0);
             runtime.block_on(fill(channel.clone(), keys))?;
-            let mut add = |metric: &str, sample| {
-                table.add(
-                    &format!("{title}: {metric}"),
-                    product == Product::Chainfire,
-                    sample,
-                )
+            let side = match product {
+                Product::Chainfire => Side::Hearth,
+                Product::Etcd => Side::Peer,
             };
+            let mut add = |metric: &str, sample| table.add(&format!("{title}: {metric}"), side, sample);
             let run = |load: &Load| {
                 run_benchmark(benchmark, &cluster, load, duration)
                     .with_context(|| format!("{product:?}, {}", load.name))
@@ -124,8 +113,10 @@ pub(super) fn measure(
             // Measure memory before the writes, because the faster server would complete more of them and so
             // hold more data.
             add("memory, MiB", Sample::cost(cluster.usage()?.memory_mib));
-            for load in WATCHES.iter().filter(|_| (members, keys) == (1, KEY_COUNT)) {
-                add(load.name, run(load)?);
+            if members == 1 && keys == KEY_COUNT {
+                for load in &WATCHES {
+                    add(load.name, run(load)?);
+                }
             }
             add(PUT.name, run(&PUT)?);
         }
@@ -152,7 +143,8 @@ fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Dur
     let mut total_requests = 0;
     let mut next_requests = load.initial_requests;
     // The request count and p99 latency of the largest run, whose latency is the one reported.
-    let mut largest_run = (0, 0.0);
+    let mut largest_run_requests = 0;
+    let mut largest_run_p99_ms = 0.0;
     loop {
         let output = Command::new(benchmark)
             .args([
@@ -172,24 +164,22 @@ fn run_benchmark(benchmark: &Path, cluster: &Cluster, load: &Load, duration: Dur
             "benchmark failed: {report}{}",
             String::from_utf8_lossy(&output.stderr)
         );
-        if next_requests > largest_run.0 {
-            largest_run = (
-                next_requests,
-                p99_ms(&report).with_context(|| format!("no p99 in {report}"))?,
-            );
+        if next_requests > largest_run_requests {
+            largest_run_requests = next_requests;
+            largest_run_p99_ms = p99_ms(&report).with_context(|| format!("no p99 in {report}"))?;
         }
         total_requests += next_requests;
         let Some(remaining) = duration.checked_sub(started.elapsed()) else {
             break;
         };
-        next_requests = load
-            .initial_requests
-            .max((total_requests as f64 * remaining.div_duration_f64(started.elapsed())) as usize);
+        // Size the next run so that it fills the remaining time at the rate so far.
+        let estimate = total_requests as f64 * remaining.div_duration_f64(started.elapsed());
+        next_requests = load.initial_requests.max(estimate as usize);
     }
     let cpu = cluster.usage()?.cpu.saturating_sub(cpu_before);
     Ok(Sample::rate(
         (total_requests * load.operations_per_request) as f64 / cpu.as_secs_f64(),
-        Some(largest_run.1),
+        Some(largest_run_p99_ms),
     ))
 }
 
@@ -231,10 +221,10 @@ async fn measure_paged_list(
         loop {
             let page = kv.range(request.clone()).await?.into_inner();
             key_count += page.kvs.len();
-            let Some(last) = page.kvs.last().filter(|_| page.more) else {
-                break;
-            };
-            request.key = [&last.key[..], &[0]].concat().into();
+            match page.kvs.last() {
+                Some(last) if page.more => request.key = [&last.key[..], &[0]].concat().into(),
+                _ => break,
+            }
         }
         ensure!(key_count == keys, "a list had {key_count} of {keys} keys");
         lists += 1;

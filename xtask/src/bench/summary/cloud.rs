@@ -21,7 +21,7 @@ use super::agent::{self, Progress};
 use crate::bench::cluster::write_certificate;
 use crate::bench::procfs::{proc_field_mib, process_cpu_time};
 use crate::bench::programs::Programs;
-use crate::bench::summary::table::{Sample, Table};
+use crate::bench::summary::table::{Sample, Side, Table};
 
 const AGENTS: usize = 1000;
 /// Number of agents that connect concurrently.
@@ -53,12 +53,12 @@ pub(super) fn measure(
                 .div_duration_f64(duration);
             table.add(
                 "idle one-node cloud: % of a core",
-                true,
+                Side::Hearth,
                 Sample::cost(100.0 * share),
             );
             table.add(
                 "idle one-node cloud: memory, MiB",
-                true,
+                Side::Hearth,
                 Sample::cost(memory_mib(platform)?),
             );
         }
@@ -111,17 +111,17 @@ async fn measure_vm_creation(
         };
         let sample = create_vms(&client, projects, created_count).await?;
         created_count += VMS_PER_ROUND;
-        table.add(&format!("VMs created a second, {shape}"), true, sample);
+        table.add(&format!("VMs created a second, {shape}"), Side::Hearth, sample);
         agents
             .wait_until(|progress| progress.assignments.load(Ordering::Relaxed) >= created_count)
             .await?;
         wait_until_published(&chainfire, created_count).await?;
         if round == 0 || round + 1 == 2 * rounds {
             let title = format!("{AGENTS} nodes, {created_count} VMs");
-            table.add(&format!("{title}: VMs created a second"), true, sample);
+            table.add(&format!("{title}: VMs created a second"), Side::Hearth, sample);
             table.add(
                 &format!("{title}: memory, MiB"),
-                true,
+                Side::Hearth,
                 Sample::cost(memory_mib(platform)?),
             );
         }

@@ -13,7 +13,7 @@ use uuid::Uuid;
 
 use crate::bench::measurement::median;
 use crate::bench::procfs::proc_field_mib;
-use crate::bench::summary::table::{SCALE_FACTOR, Sample, Table};
+use crate::bench::summary::table::{SCALE_FACTOR, Sample, Side, Table};
 
 const BINDINGS: usize = 10_000;
 /// Number of decisions in one round.
@@ -21,6 +21,10 @@ const DECISIONS: usize = 200_000;
 /// Number of access tokens that the decisions cycle through.
 const ACTORS: usize = 2000;
 const ORGANISATIONS: usize = 10;
+/// Binding `n` is on project `n * PROJECT_STRIDE`, modulo the number of projects.
+const PROJECT_STRIDE: usize = 7;
+/// Token `n` belongs to user `n * USER_STRIDE`, modulo the number of users.
+const USER_STRIDE: usize = 13;
 const ISSUER: &str = "https://aegis.test";
 
 /// A generated policy with one user per four bindings and one project per ten.
@@ -29,6 +33,7 @@ struct Policy {
     bindings: usize,
 }
 
+/// Returns a deterministic id. Each type of entity passes another `kind`, so that their ids differ.
 fn id(kind: u128, n: usize) -> Uuid {
     Uuid::from_u128(kind << 64 | n as u128)
 }
@@ -80,7 +85,7 @@ impl Policy {
                 role: Role::ALL[n % 3].into(),
                 node: match n % 10 {
                     0 => Node::Organisation(organisation(n / 10)),
-                    _ => Node::Project(self.project(n * 7)),
+                    _ => Node::Project(self.project(n * PROJECT_STRIDE)),
                 },
                 condition: None,
             });
@@ -128,13 +133,13 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
             let micros = median_decision_us(&authorizer, policy, &key)?;
             table.add(
                 &format!("Aegis, {bindings} bindings: a decision, us"),
-                true,
+                Side::Hearth,
                 Sample::cost(micros),
             );
         }
         table.add(
             &format!("Aegis, {bindings} bindings: memory, MiB"),
-            true,
+            Side::Hearth,
             Sample::cost(memory),
         );
         authorizers.push(authorizer);
@@ -146,22 +151,24 @@ pub(super) fn measure(table: &mut Table, rounds: usize) -> Result<()> {
 fn median_decision_us(authorizer: &Authorizer, policy: Policy, key: &SigningKey) -> Result<f64> {
     let mut actors = Vec::new();
     for n in 0..ACTORS {
-        actors.push(authorizer.authenticate(&policy.token(n * 13, key)?, SystemTime::now())?);
+        actors.push(authorizer.authenticate(&policy.token(n * USER_STRIDE, key)?, SystemTime::now())?);
     }
     let mut times = Vec::with_capacity(DECISIONS);
     let mut allowed = 0;
     for n in 0..DECISIONS {
         // Every second request targets a project on which the user has a binding.
-        let binding = n % ACTORS * 13 % (policy.bindings / 4);
+        let binding = n % ACTORS * USER_STRIDE % (policy.bindings / 4);
         let vm = ResourceRef::Child {
-            project: policy.project(if n % 2 == 0 { binding * 7 } else { n }),
+            project: policy.project(if n % 2 == 0 { binding * PROJECT_STRIDE } else { n }),
             kind: "vm",
             id: "one".to_owned(),
         };
         let started = Instant::now();
         let decision = authorizer.check(&actors[n % ACTORS], "vmc.vm.get", &vm);
         times.push(started.elapsed());
-        allowed += usize::from(decision.is_ok());
+        if decision.is_ok() {
+            allowed += 1;
+        }
     }
     ensure!(
         (DECISIONS / 4..DECISIONS * 3 / 4).contains(&allowed),

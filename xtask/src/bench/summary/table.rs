@@ -12,6 +12,14 @@ const REGRESSION_THRESHOLD: f64 = 0.75;
 /// Index of the ratio among a row's cells.
 const RATIO_CELL: usize = 3;
 
+/// The product that a sample was measured on.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::bench) enum Side {
+    Hearth,
+    /// The product that Hearth is compared with, such as etcd.
+    Peer,
+}
+
 /// One round's result.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::bench) struct Sample {
@@ -63,7 +71,11 @@ impl Row {
 
 /// Formats a value with three significant digits, or as an integer if it has more.
 fn format_number(value: f64) -> String {
-    let decimals = usize::from(value < 100.0) + usize::from(value < 10.0);
+    let decimals = match value {
+        ..10.0 => 2,
+        10.0..100.0 => 1,
+        _ => 0,
+    };
     format!("{value:.decimals$}")
 }
 
@@ -96,7 +108,7 @@ pub(in crate::bench) struct Table(Vec<Row>);
 
 impl Table {
     /// Adds one round's sample for Hearth or for the peer.
-    pub(in crate::bench) fn add(&mut self, name: &str, is_hearth: bool, sample: Sample) {
+    pub(in crate::bench) fn add(&mut self, name: &str, side: Side, sample: Sample) {
         let index = self
             .0
             .iter()
@@ -110,7 +122,10 @@ impl Table {
             });
         }
         let row = &mut self.0[index];
-        if is_hearth { &mut row.hearth } else { &mut row.peer }.push(sample);
+        match side {
+            Side::Hearth => row.hearth.push(sample),
+            Side::Peer => row.peer.push(sample),
+        }
     }
 
     /// Returns a message for each row whose ratio is more than a quarter below its ratio in `document`, or
@@ -118,7 +133,10 @@ impl Table {
     /// one round because they are too noisy.
     pub(super) fn regressions(&self, document: &str) -> Vec<String> {
         let regression = |row: &Row| {
-            let ratios = Some(row.ratios()).filter(|ratios| ratios.len() > 1)?;
+            let ratios = row.ratios();
+            if ratios.len() < 2 {
+                return None;
+            }
             let name = &row.name;
             let ratio = median(&ratios, |ratio| *ratio);
             let line = document
@@ -173,11 +191,11 @@ mod tests {
     fn table(puts: f64, memory: f64) -> Table {
         let mut table = Table::default();
         for noise in [0.1, 1.0, 1.5] {
-            table.add("put", true, Sample::rate(puts * noise, Some(2.0)));
-            table.add("put", false, Sample::rate(100.0, Some(30.0)));
-            table.add("memory", true, Sample::cost(memory));
-            table.add("memory", false, Sample::cost(100.0));
-            table.add("idle", true, Sample::cost(memory));
+            table.add("put", Side::Hearth, Sample::rate(puts * noise, Some(2.0)));
+            table.add("put", Side::Peer, Sample::rate(100.0, Some(30.0)));
+            table.add("memory", Side::Hearth, Sample::cost(memory));
+            table.add("memory", Side::Peer, Sample::cost(100.0));
+            table.add("idle", Side::Hearth, Sample::cost(memory));
         }
         table
     }

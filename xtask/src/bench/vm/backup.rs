@@ -151,7 +151,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     let mut measurements = Measurements::new();
     let command = |args: String| hearth.command(&args).dir(directory);
     write_data(&directory.join("disk"), gib)?;
-    let restic_seconds = measure_restic(directory)?;
+    let [restic_backup, restic_restore] = measure_restic(directory)?;
 
     fs::write(directory.join("passphrase"), PASSPHRASE)?;
     command(format!(
@@ -191,11 +191,15 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
             measurements.push((format!("replication of {mib} MiB, s"), replicate("run")?));
         }
     }
-    drop((vm, volume));
+
+    // Delete the VM and its volume, and restore them from the full backup.
+    drop(vm);
+    drop(volume);
     evict_page_cache(directory)?;
     let restore = time_command(
         command("vm restore --wait".to_owned()).arg(list()?[0]["id"].as_str().context("no backup")?),
     )?;
+    // On return, these guards delete the restored VM and then its volume.
     let _restored = (
         Vm {
             hearth,
@@ -203,10 +207,10 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         },
         CleanupGuard::volume(hearth),
     );
-    for ((label, hearth_seconds), restic_seconds) in [("full backup", backup), ("restore", restore)]
-        .into_iter()
-        .zip(restic_seconds)
-    {
+    for (label, hearth_seconds, restic_seconds) in [
+        ("full backup", backup, restic_backup),
+        ("restore", restore, restic_restore),
+    ] {
         measurements.extend([
             (format!("{label}, s"), hearth_seconds),
             (format!("{label} by restic, s"), restic_seconds),
@@ -216,11 +220,8 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
             ),
         ]);
     }
-    measurements.extend(
-        ["server", "agent"]
-            .map(|process| format!("peak memory of the {process}, MiB"))
-            .into_iter()
-            .zip(peak_memory(hearth)?),
-    );
+    let [server_mib, agent_mib] = peak_memory(hearth)?;
+    measurements.push(("peak memory of the server, MiB".to_owned(), server_mib));
+    measurements.push(("peak memory of the agent, MiB".to_owned(), agent_mib));
     Ok(measurements)
 }

@@ -14,7 +14,8 @@ use super::cli::Hearth;
 use crate::bench::measurement::percentile;
 
 pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize) -> Result<()> {
-    let (mut hearth_ms, mut bare_ms): (Vec<Vec<f64>>, Vec<f64>) = Default::default();
+    let mut hearth_ms = Vec::new();
+    let mut bare_ms = Vec::new();
     for _ in 0..rounds {
         bare_ms.push(bare.time_start()?);
         let vm = hearth.create_vm()?;

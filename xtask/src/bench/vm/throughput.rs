@@ -161,17 +161,20 @@ fn compare(
 ) -> Result<()> {
     println!("\n{title:<29} Hearth     bare   ratio (least to most)");
     for &(label, load) in loads {
-        let pairs = (0..rounds).map(|_| Ok((load(hearth_side)?, load(bare_side)?)));
-        let (hearth_side, bare_side): (Vec<f64>, Vec<f64>) = pairs.collect::<Result<_>>().context(label)?;
-        let ratios: Vec<f64> = hearth_side
-            .iter()
-            .zip(&bare_side)
-            .map(|(hearth_side, bare_side)| hearth_side / bare_side)
-            .collect();
+        let mut hearth_rates = Vec::new();
+        let mut bare_rates = Vec::new();
+        let mut ratios = Vec::new();
+        for _ in 0..rounds {
+            let hearth_rate = load(hearth_side).context(label)?;
+            let bare_rate = load(bare_side).context(label)?;
+            hearth_rates.push(hearth_rate);
+            bare_rates.push(bare_rate);
+            ratios.push(hearth_rate / bare_rate);
+        }
         println!(
             "{label:<28} {:>7.0} {:>8.0} {:>7.2} ({:.2} to {:.2})",
-            percentile(&hearth_side, 50),
-            percentile(&bare_side, 50),
+            percentile(&hearth_rates, 50),
+            percentile(&bare_rates, 50),
             percentile(&ratios, 50),
             percentile(&ratios, 0),
             percentile(&ratios, 100),
