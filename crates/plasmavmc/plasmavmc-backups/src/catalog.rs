@@ -18,11 +18,12 @@ use plasmavmc_store::backups::TargetRecord;
 use plasmavmc_store::time::rfc3339;
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::error::{describe_error, precondition};
 use uuid::Uuid;
 
 use crate::metadata::{Metadata, ROOT_FILE};
 use crate::repositories::{api_error, with_target_timeout};
-use crate::{Backups, cluster, describe_error, precondition, targets};
+use crate::{Backups, cluster, target_lookup};
 
 /// The backups that a caller can access from a project.
 pub(super) struct Catalog<'a> {
@@ -53,7 +54,9 @@ impl LocatedBackup {
 
 impl<'a> Catalog<'a> {
     pub(super) fn new(app: &'a Backups, ctx: &'a OpContext, scope: &'a Scope<'a>) -> Self {
-        let is_admin = ctx.check(targets::MANAGE_PERMISSION, &ResourceRef::Root).is_ok();
+        let is_admin = ctx
+            .check(target_lookup::MANAGE_PERMISSION, &ResourceRef::Root)
+            .is_ok();
         Self {
             app,
             scope,
@@ -69,7 +72,7 @@ impl<'a> Catalog<'a> {
                 && name.is_none_or(|name| target.name.as_str() == name)
         });
         match name {
-            Some(name) if targets.is_empty() => Err(targets::target_not_found(name)),
+            Some(name) if targets.is_empty() => Err(target_lookup::target_not_found(name)),
             _ => Ok(targets),
         }
     }
@@ -112,8 +115,9 @@ impl<'a> Catalog<'a> {
             .hint("list backups with `hearth backup list`; a cluster backup needs --from-vm")
         };
         if locator.from_vm.is_some() {
-            self.app.in_cluster(self.ctx, targets::MANAGE_PERMISSION)?;
-            self.app.in_cluster(self.ctx, cluster::api::CREATE_PERMISSION)?;
+            self.app.in_cluster(self.ctx, target_lookup::MANAGE_PERMISSION)?;
+            self.app
+                .in_cluster(self.ctx, cluster::permissions::CREATE_PERMISSION)?;
         }
         let id = id.parse::<Uuid>().map_err(|_| not_found())?.to_string();
         let targets = self.targets(locator.target.as_deref()).await?;
@@ -261,7 +265,7 @@ pub async fn list(
 ) -> Result<BackupList, ApiError> {
     let scope = app.in_project(ctx, "vmc.backup.list", project)?;
     if filter.all_projects {
-        app.in_cluster(ctx, targets::MANAGE_PERMISSION)?;
+        app.in_cluster(ctx, target_lookup::MANAGE_PERMISSION)?;
     }
     let catalog = Catalog::new(app, ctx, &scope);
     let targets = catalog.targets(filter.target.as_deref()).await?;

@@ -1,47 +1,16 @@
 //! Downloads of disks and databases from a backup. The server sends raw bytes, and never parses a guest's
 //! file system.
 
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
-
 use axum::body::Body;
 use futures::StreamExt;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::ProjectId;
 use iam_client::{OpContext, ResourceRef};
 use plasmavmc_client::backups::{BackupDownload, BackupLocator};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::catalog::Catalog;
 use crate::metadata::{DATABASE_PREFIX, ROOT_FILE, VOLUME_PREFIX};
 use crate::repositories::{api_error, with_target_timeout};
 use crate::{Backups, database};
-
-/// Maximum number of concurrent downloads per project on one server. Each download holds a few chunks in
-/// memory.
-const MAX_DOWNLOADS: usize = 8;
-
-/// Limits the concurrent downloads of each project to [`MAX_DOWNLOADS`].
-#[derive(Debug, Default)]
-pub(crate) struct DownloadLimiter(Mutex<BTreeMap<ProjectId, Arc<Semaphore>>>);
-
-impl DownloadLimiter {
-    fn try_acquire(&self, project: ProjectId) -> Result<OwnedSemaphorePermit, ApiError> {
-        let mut semaphores = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drop the semaphores of projects that have no download in progress.
-        semaphores.retain(|_, semaphore| semaphore.available_permits() < MAX_DOWNLOADS);
-        let semaphore = semaphores
-            .entry(project)
-            .or_insert_with(|| Arc::new(Semaphore::new(MAX_DOWNLOADS)));
-        semaphore.clone().try_acquire_owned().map_err(|_| {
-            ApiError::new(
-                ErrorKind::ResourceExhausted,
-                format!("the project already has {MAX_DOWNLOADS} downloads from backups"),
-            )
-            .hint("wait for one to finish")
-        })
-    }
-}
 
 /// Streams a byte range of one disk or database in a backup. Returns the length of the range and the response
 /// body. The body ends with an error if it reaches a damaged chunk.

@@ -20,12 +20,12 @@ use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
 use plasmavmc_store::jobs::{JobRecord, Task};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::app::idempotency::IdempotentRequest;
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 
-use crate::jobs::attempt::Job;
+use crate::jobs::context::Job;
 use crate::metadata::{DATABASE_PREFIX, Metadata};
 use crate::repositories::api_error;
-use crate::{Backups, cluster, jobs, precondition, targets};
+use crate::{Backups, cluster, jobs, target_lookup};
 
 /// The databases of one project, and the FlareDB connection with which to read them.
 pub(crate) struct Databases {
@@ -48,7 +48,7 @@ impl Databases {
     #[hearth_service::boxed]
     pub(crate) async fn load(app: &Backups, project: ProjectId) -> Result<Self, ApiError> {
         let layout = cluster::node::layout(app)?;
-        let identity = cluster::take::load_identity(&layout, layout.database_operator())?;
+        let identity = cluster::node::load_identity(&layout, layout.database_operator())?;
         let pd = Pd::connect(&layout.placement_drivers(), Some(identity.clone()))
             .map_err(|error| unavailable(&error))?;
         let mut databases = pd.databases().await.map_err(|error| unavailable(&error))?;
@@ -134,7 +134,9 @@ pub(crate) async fn queue_backup(
     }
     let database = Databases::load(app, scope.project.id).await?.find(name)?;
     authorize(ctx, scope.project.id, &database)?;
-    let target = targets::choose(scope, request.target.as_deref()).await?.value;
+    let target = target_lookup::choose(scope, request.target.as_deref())
+        .await?
+        .value;
     jobs::check_queue_capacity(scope).await?;
     crate::quota::precheck(app, &target, scope.project.id).await?;
     let task = BackupTask {

@@ -18,9 +18,10 @@ use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::jobs::{BACKUP_JOBS, JOBS, Task};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Store, Stored, WriteSet, encode, unchanged, while_doing};
+use plasmavmc_vms::error::describe_error;
 
 use crate::repositories::api_error;
-use crate::{Backups, describe_error, targets};
+use crate::{Backups, target_lookup};
 
 /// Maximum delay before a retry, after a namespace was locked or the target was unreachable.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -106,7 +107,7 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
         let collected = async {
             let repository = app
                 .repositories
-                .open(&targets::find(store, name.as_str()).await?.value)
+                .open(&target_lookup::find(store, name.as_str()).await?.value)
                 .await?;
             repository.collect_garbage(&namespace).await.map_err(api_error)
         };

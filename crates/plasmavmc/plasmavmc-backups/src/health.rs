@@ -1,14 +1,12 @@
 //! Checks for the cluster monitor that each target's repository is reachable and has not disappeared.
 
-use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures::future::join_all;
 use hearth_backup::BackupError;
 use hearth_service::error::ApiError;
 use hearth_service::tasks::Kind;
-use hearth_types::Name;
 use plasmavmc_store::backups::TargetRecord;
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -18,9 +16,6 @@ use crate::repositories::{api_error, repository_location};
 
 /// How long a report waits for the check of a target. The monitor waits 8 seconds for the whole report.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
-
-/// The checks in progress, by target. Reports share them, so that a hung file system blocks only one thread.
-pub(super) type RunningChecks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
 /// Returns the health of each target, as JSON for the monitor.
 #[hearth_service::boxed]

@@ -5,11 +5,11 @@ use hearth_service::error::ApiError;
 use hearth_service::volatile::{Volatility, resolve};
 use plasmavmc_store::backups::{BACKUPS_PREFIX, TargetLocation, TargetRecord};
 use plasmavmc_store::{Stored, while_doing};
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 use sha2::{Digest, Sha256};
 
 use crate::repositories::{Secrets, api_error, repository_location, run_blocking};
-use crate::{Backups, precondition, rescue};
+use crate::{Backups, rescue};
 
 pub(super) fn display_location(target_location: &TargetLocation) -> String {
     match target_location {

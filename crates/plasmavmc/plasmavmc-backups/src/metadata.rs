@@ -10,16 +10,16 @@ use hearth_types::{Name, VmId};
 use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::{DEFAULT_GROUP, Hypervisor, SecurityRule};
-use plasmavmc_hub::transfer::Export;
+use plasmavmc_hub::transfer::{Export, Item};
 use plasmavmc_store::Store;
 use plasmavmc_store::jobs::backup::{BackupTask, SavedDatabase};
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::identity::Identity;
+use plasmavmc_vms::error::{contended, precondition};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::precondition;
 use crate::repositories::api_error;
 
 pub(super) const VERSION: u32 = 1;
@@ -30,6 +30,18 @@ pub(super) const ROOT_FILE: &str = "root";
 pub(super) const VOLUME_PREFIX: &str = "volume/";
 pub(super) const STATE_PREFIX: &str = "state/";
 pub(super) const DATABASE_PREFIX: &str = "database/";
+
+/// Returns the name of the file that holds a disk or state file in a VM's backup.
+pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
+    Ok(match item {
+        Item::Root => ROOT_FILE.to_owned(),
+        Item::State(name) => format!("{STATE_PREFIX}{name}"),
+        Item::Volume(id) => {
+            let volume = vm.volumes.iter().find(|volume| volume.id == *id);
+            format!("{VOLUME_PREFIX}{}", volume.ok_or_else(contended)?.name)
+        }
+    })
+}
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Metadata {

@@ -14,10 +14,9 @@ use hearth_service::error::ApiError;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::PROBES;
 use plasmavmc_store::{Store, StoreError, keys, while_doing};
+use plasmavmc_vms::error::precondition;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
-
-use crate::precondition;
 
 /// Lifetime of the lease on a probe's keys, which removes them if the probing server dies.
 const LEASE_TTL_S: i64 = 30;

@@ -7,9 +7,10 @@ use hearth_types::ProjectId;
 use iam_client::projects::ResourceKind;
 use iam_client::projects::service::{FormerName, ProjectResources};
 use iam_client::projects::wire::ResourceQuota;
+use plasmavmc_vms::error::precondition;
 
 use crate::repositories::api_error;
-use crate::{Backups, precondition, quota};
+use crate::{Backups, quota};
 
 impl ProjectResources for Backups {
     async fn owners(&self) -> Result<BTreeSet<ProjectId>, ApiError> {

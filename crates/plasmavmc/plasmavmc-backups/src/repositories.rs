@@ -14,15 +14,22 @@ use hearth_types::Name;
 use plasmavmc_client::backups::cluster::format::NAMESPACE_PREFIX;
 use plasmavmc_client::backups::{BackupS3Credentials, BackupSecret};
 use plasmavmc_store::backups::{TargetLocation, TargetRecord};
+use plasmavmc_vms::error::precondition;
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 
-use crate::precondition;
+use crate::download_limiter::DownloadLimiter;
 
 const DRILL_READ_ONLY_MESSAGE: &str =
     "this cluster is a restore drill, which writes to no backup repository; use the original cluster";
 /// How long a request waits for a repository; clients give up after 30 seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(25);
+
+/// The health checks in progress, by target. Health reports share them, so that a hung file system blocks
+/// only one thread.
+pub(super) type RunningChecks = Mutex<BTreeMap<Name, watch::Receiver<Value>>>;
 
 /// The secrets of a target. They are stored sealed in its record.
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,8 +44,8 @@ pub struct Repositories {
     seal_key_file: Option<PathBuf>,
     pub(super) data_dir: PathBuf,
     incarnation: Option<Incarnation>,
-    pub(super) checks: crate::health::RunningChecks,
-    pub(super) downloads: crate::contents::DownloadLimiter,
+    pub(super) checks: RunningChecks,
+    pub(super) downloads: DownloadLimiter,
     address: OnceLock<SocketAddr>,
     /// Cache of open repositories, because opening one runs the key derivation. An entry is replaced when its
     /// target's repository id, location or secrets change.

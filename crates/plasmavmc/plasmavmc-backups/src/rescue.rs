@@ -14,9 +14,10 @@ use hearth_text::format::rounded_size;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
 use plasmavmc_store::backups::{TARGETS, TargetLocation, TargetRecord, target_key};
 use plasmavmc_store::{Stored, WriteSet, encode, unchanged};
+use plasmavmc_vms::error::{contended, precondition};
 
 use crate::repositories::{api_error, run_blocking};
-use crate::{Backups, Repositories, contended, precondition};
+use crate::{Backups, Repositories};
 
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Disk space that a copy must leave free for Chainfire and the guests.

@@ -21,9 +21,10 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{Stored, WriteSet, encode, keys, unchanged};
 use plasmavmc_vms::Scope;
+use plasmavmc_vms::error::describe_error;
 
 use crate::database::{self, Databases};
-use crate::{Backups, describe_error, jobs, snapshots, targets};
+use crate::{Backups, jobs, schedule_settings, snapshots, target_lookup};
 
 /// Finds a VM that a schedule selects by name. The id is tried first, which follows a rename. Otherwise the
 /// VM that now has the name is used, as after a restore.
@@ -101,7 +102,7 @@ async fn advance(
             change = change.and(step);
             schedule.run = Some(run);
         }
-        None if crate::schedules::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
+        None if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
             schedule.handled_at_ms = now_ms()
         }
         None => {
@@ -193,7 +194,7 @@ async fn find_target(
     schedule: &ScheduleRecord,
     run: &mut ScheduleRun,
 ) -> Result<Option<TargetRecord>, ApiError> {
-    match targets::choose(scope, schedule.target.as_ref().map(Name::as_str)).await {
+    match target_lookup::choose(scope, schedule.target.as_ref().map(Name::as_str)).await {
         Err(error) if error.kind == ErrorKind::NotFound => {
             run.record_failure(&describe_error(&error));
             run.finished = true;

@@ -12,7 +12,7 @@ use plasmavmc_client::backups::{
     BackupRetention, BackupSchedule, BackupScheduleCreate, BackupScheduleRun, BackupScheduleUpdate,
     BackupSelection,
 };
-use plasmavmc_core::backup::{Cron, CronError, MAX_KEEP, Retention};
+use plasmavmc_core::backup::{Cron, Retention};
 use plasmavmc_store::backups::{ScheduleRecord, ScheduleRun, Selection, target_key};
 use plasmavmc_store::db::codec::VERSION;
 use plasmavmc_store::records::VmRecord;
@@ -20,12 +20,14 @@ use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Stored, encode, unchanged};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 use plasmavmc_vms::lookup::{find_vm, find_volume};
 
 use crate::database::{self, Databases};
+use crate::name::parse_name;
 use crate::retention::RestoreHold;
-use crate::{Backups, parse_name, precondition, scheduler, snapshots, targets};
+use crate::schedule_settings::{merge_retention, normalize_cron, retention_view};
+use crate::{Backups, scheduler, snapshots, target_lookup};
 
 /// Maximum number of VMs, databases or excluded volumes that a schedule can name.
 const MAX_NAMES: usize = 500;
@@ -48,19 +50,6 @@ async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, A
         .backup_schedule(scope.project.id, &name)
         .await?
         .ok_or_else(not_found)
-}
-
-/// Whether a recorded time is more than an hour ahead, which means that the clock was wrong. Without this
-/// check, a schedule would not run again until that time.
-pub(super) const fn is_far_in_future(recorded_ms: i64, now_ms: i64) -> bool {
-    recorded_ms > now_ms + 3_600_000
-}
-
-/// Validates a cron expression and normalizes its whitespace.
-pub(super) fn normalize_cron(text: &str) -> Result<String, ApiError> {
-    text.parse::<Cron>()
-        .map_err(|error: CronError| invalid(error.to_string()))?;
-    Ok(Vec::from_iter(text.split_whitespace()).join(" "))
 }
 
 async fn resolve_selection(
@@ -135,24 +124,6 @@ async fn validate_excluded_volumes(
     Ok(names)
 }
 
-/// Applies the requested `--keep-*` options to a retention policy. Omitted options keep their value.
-pub(super) fn merge_retention(requested: BackupRetention, current: Retention) -> Result<Retention, ApiError> {
-    let merge = |requested: Option<u32>, current| match requested {
-        Some(count) if count > MAX_KEEP => Err(invalid(format!(
-            "a retention option can be at most {MAX_KEEP}, not {count}"
-        ))),
-        requested => Ok(requested.unwrap_or(current)),
-    };
-    Ok(Retention {
-        last: merge(requested.keep_last, current.last)?,
-        hourly: merge(requested.keep_hourly, current.hourly)?,
-        daily: merge(requested.keep_daily, current.daily)?,
-        weekly: merge(requested.keep_weekly, current.weekly)?,
-        monthly: merge(requested.keep_monthly, current.monthly)?,
-        yearly: merge(requested.keep_yearly, current.yearly)?,
-    })
-}
-
 fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError> {
     let project = ResourceRef::Project(schedule.project_id);
     if schedule.target.is_none() {
@@ -168,26 +139,6 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
         ctx.check("vmc.backup.verify", &project)?;
     }
     Ok(())
-}
-
-pub(super) fn retention_view(retention: Retention) -> BackupRetention {
-    let mut view = BackupRetention::default();
-    let nonzero = |count| Some(count).filter(|count| *count > 0);
-    let Retention {
-        last,
-        hourly,
-        daily,
-        weekly,
-        monthly,
-        yearly,
-    } = retention;
-    view.keep_last = nonzero(last);
-    view.keep_hourly = nonzero(hourly);
-    view.keep_daily = nonzero(daily);
-    view.keep_weekly = nonzero(weekly);
-    view.keep_monthly = nonzero(monthly);
-    view.keep_yearly = nonzero(yearly);
-    view
 }
 
 fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
@@ -317,7 +268,7 @@ pub async fn create(
                 target: match (request.snapshot, request.target.as_deref()) {
                     (true, None) => None,
                     (true, Some(_)) => return Err(snapshots::target_not_allowed_error()),
-                    (false, target) => Some(targets::choose(&scope, target).await?.value.name),
+                    (false, target) => Some(target_lookup::choose(&scope, target).await?.value.name),
                 },
                 excluded_volumes: validate_excluded_volumes(
                     &scope,
@@ -386,7 +337,7 @@ pub async fn update(
                     .target
                     .as_mut()
                     .ok_or_else(snapshots::target_not_allowed_error)?;
-                *current_target = targets::choose(&scope, Some(target)).await?.value.name;
+                *current_target = target_lookup::choose(&scope, Some(target)).await?.value.name;
             }
             if let Some(names) = &update.exclude_volumes {
                 schedule.excluded_volumes =

@@ -10,6 +10,7 @@
 
 #![allow(missing_debug_implementations, reason = "internal to plasmavmc-server")]
 
+mod agent_service;
 pub mod config;
 pub mod console;
 pub mod convert;
@@ -28,6 +29,7 @@ pub mod metrics;
 pub mod node_cache;
 pub mod platform;
 pub mod ports;
+mod routes;
 pub mod service;
 pub mod session;
 mod storage;
@@ -48,11 +50,6 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tasks::Tasks;
 use hearth_types::Name;
 use iam_client::Authorizer;
-use plasmavmc_client::agent::agent_hub_server::AgentHubServer;
-use plasmavmc_client::agent::disk_transfer_server::DiskTransferServer;
-use plasmavmc_client::agent::dns_relay_server::DnsRelayServer;
-use plasmavmc_client::agent::node_disks_server::NodeDisksServer;
-use plasmavmc_client::agent::node_holdings_server::NodeHoldingsServer;
 use plasmavmc_client::agent::{HubMessage, hub_message};
 use plasmavmc_store::Store;
 use tokio::sync::mpsc;
@@ -74,10 +71,6 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(20);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of an agent message; large enough for an inventory of thousands of VMs.
 const MAX_MESSAGE_BYTES: usize = 8 << 20;
-/// Maximum size of a node's holdings report; large enough for a thousand orphans with their user data.
-const MAX_HOLDINGS_BYTES: usize = 64 << 20;
-/// Maximum size of a relayed DNS query: a full TCP message and its PROXY header.
-const MAX_DNS_BYTES: usize = 65 << 10;
 
 type AgentSender = mpsc::Sender<Result<HubMessage, Status>>;
 
@@ -167,26 +160,6 @@ impl Hub {
             transfers: Mutex::default(),
             guest_calls: Mutex::default(),
         }))
-    }
-
-    /// Returns the gRPC services as routes to merge into the REST router.
-    pub fn routes(&self) -> axum::Router {
-        let service = AgentHubServer::new(service::Service(self.clone()))
-            .max_decoding_message_size(MAX_MESSAGE_BYTES)
-            .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let holdings = NodeHoldingsServer::new(service::Service(self.clone()))
-            .max_decoding_message_size(MAX_HOLDINGS_BYTES);
-        let dns =
-            DnsRelayServer::new(service::Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
-        let transfers = DiskTransferServer::new(service::Service(self.clone()))
-            .max_decoding_message_size(MAX_MESSAGE_BYTES);
-        tonic::service::Routes::new(service)
-            .add_service(dns)
-            .add_service(guest::service(self))
-            .add_service(holdings)
-            .add_service(NodeDisksServer::new(service::Service(self.clone())))
-            .add_service(transfers)
-            .into_axum_router()
     }
 
     pub fn metrics(&self) -> &Metrics {

@@ -2,7 +2,7 @@
 
 use futures::future::BoxFuture;
 use hearth_service::error::ApiError;
-use plasmavmc_backups::jobs::attempt::Job as BackupJob;
+use plasmavmc_backups::jobs::context::Job as BackupJob;
 use plasmavmc_backups::{Backups, cluster};
 use plasmavmc_hub::edge::placement;
 use plasmavmc_hub::image_replication::ImageReplicator;

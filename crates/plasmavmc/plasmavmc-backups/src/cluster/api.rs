@@ -4,7 +4,6 @@ use hearth_backup::{BackupError, Manifest, Repository};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::OpContext;
-use plasmavmc_client::backups::cluster::format::Metadata;
 use plasmavmc_client::backups::cluster::{
     ClusterBackup, ClusterBackupCreate, ClusterBackupList, ClusterBackupRun, ClusterBackupSchedule,
     ClusterBackupStatus,
@@ -12,22 +11,16 @@ use plasmavmc_client::backups::cluster::{
 use plasmavmc_core::backup::Retention;
 use plasmavmc_store::Store;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{describe_error, invalid, precondition};
 
+use super::manifest::parse_metadata;
+use super::permissions::{CREATE_PERMISSION, DELETE_PERMISSION, LIST_PERMISSION, SET_PERMISSION};
 use super::state::{self, Outcome, Run, Schedule, Task};
 use super::{node, restore};
 use crate::repositories::{api_error, with_target_timeout};
-use crate::{Backups, describe_error, precondition, schedules, targets};
+use crate::{Backups, schedule_settings, target_lookup};
 
-pub(crate) const CREATE_PERMISSION: &str = "cluster.backup.create";
-const DELETE_PERMISSION: &str = "cluster.backup.delete";
-pub(super) const LIST_PERMISSION: &str = "cluster.backup.list";
-const SET_PERMISSION: &str = "cluster.backup.set";
 const MAX_DESCRIPTION_CHARS: usize = 1024;
-
-pub(super) fn parse_metadata(backup: &Manifest) -> Result<Metadata, ApiError> {
-    Metadata::parse(&backup.id, &backup.metadata).map_err(|error| precondition(error.to_string()))
-}
 
 fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> {
     let mut view = parse_metadata(backup)?.summary(
@@ -42,7 +35,7 @@ fn summary(target: &Name, backup: &Manifest) -> Result<ClusterBackup, ApiError> 
 /// Returns the named target, or the cluster's only target if no name is given.
 async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiError> {
     if let Some(name) = name {
-        return Ok(targets::find(store, name).await?.value.name);
+        return Ok(target_lookup::find(store, name).await?.value.name);
     }
     match store.backup_targets().await?.as_slice() {
         [target] => Ok(target.value.name.clone()),
@@ -219,8 +212,8 @@ pub async fn set_schedule(
     let store = app.in_cluster(ctx, SET_PERMISSION)?;
     app.in_cluster(ctx, CREATE_PERMISSION)?;
     let schedule = Schedule {
-        cron: schedules::normalize_cron(&request.schedule)?,
-        retention: schedules::merge_retention(request.retention, Retention::default())?,
+        cron: schedule_settings::normalize_cron(&request.schedule)?,
+        retention: schedule_settings::merge_retention(request.retention, Retention::default())?,
         confirmed_restore_ms: store.restored_at_ms().await?,
         target: choose_target(store, request.target.as_deref()).await?,
         disks: request.disks,

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use hearth_backup::BackupWriter;
 use hearth_service::error::{ApiError, ErrorKind};
-use hearth_types::{VmId, VolumeId};
 use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Export, ExportOptions, Extent, Item};
 use plasmavmc_store::jobs::backup::BackupTask;
@@ -16,36 +15,21 @@ use plasmavmc_store::keys;
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::change::admission::check_transferable;
+use plasmavmc_vms::error::precondition;
 use plasmavmc_vms::volume::contents::{Opener, open};
 use tokio::time::{Instant, sleep};
 
 use super::job::Attempt;
+use super::manifest::{item_file, volume_file};
 use super::restore;
 use super::single_vm::{VmEntry, entry_file};
+use crate::Backups;
 use crate::metadata::Metadata;
 use crate::repositories::api_error;
-use crate::{Backups, precondition};
 
 /// How long to wait for a VM whose disks another backup or a migration is using.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(1800);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_secs(2);
-
-pub(super) fn volume_file(volume: VolumeId) -> String {
-    format!("volume/{volume}")
-}
-
-pub(super) fn state_prefix(vm: VmId) -> String {
-    format!("vm/{vm}/state/")
-}
-
-pub(super) fn item_file(vm: &VmRecord, item: &Item) -> String {
-    match (item, vm.boot_volume()) {
-        (Item::Root, None) => format!("vm/{}/root", vm.id),
-        (Item::Root, Some(volume)) => volume_file(volume.id),
-        (Item::Volume(id), _) => volume_file(*id),
-        (Item::State(name), _) => format!("{}{name}", state_prefix(vm.id)),
-    }
-}
 
 pub(super) fn vm_label(vm: &VmRecord) -> String {
     format!("VM {}/{}", vm.project, vm.name)

@@ -10,13 +10,15 @@ use plasmavmc_client::backups::cluster::format::Metadata;
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult, Term};
 use plasmavmc_store::jobs::{CLUSTER, stop_job_writes};
 use plasmavmc_store::time::now_ms;
+use plasmavmc_vms::error::precondition;
 use plasmavmc_vms::jobs::Job;
 
+use super::manifest::parse_metadata;
 use super::state::{self, Outcome, Run, StateRecord, Task};
-use super::{api, restore, take};
+use super::{restore, take};
 use crate::repositories::api_error;
 use crate::retention::{Candidate, RestoreHold, expired, file_names};
-use crate::{Backups, precondition, scheduler, targets};
+use crate::{Backups, scheduler, target_lookup};
 
 /// Maximum length of an error message in the state record.
 const MAX_MESSAGE_CHARS: usize = 4000;
@@ -139,7 +141,7 @@ impl Attempt<'_> {
     /// scheduled. Returns the descriptions of what a new backup omits.
     async fn execute(&self) -> Result<Vec<String>, ApiError> {
         let repositories = &self.app.repositories;
-        let target = targets::find(self.app.store(), self.run.target.as_str()).await?;
+        let target = target_lookup::find(self.app.store(), self.run.target.as_str()).await?;
         let repository = repositories.open(&target.value).await?;
         let namespace = repositories.cluster_namespace().await?;
         let id = self.run.backup_id();
@@ -170,7 +172,7 @@ impl Attempt<'_> {
             self.prune(&repository, &namespace).await?;
         }
         Ok(match self.run.task {
-            Task::Backup { .. } => api::parse_metadata(&backup)?.omitted,
+            Task::Backup { .. } => parse_metadata(&backup)?.omitted,
             Task::Verify { .. } => Vec::new(),
         })
     }
@@ -178,7 +180,7 @@ impl Attempt<'_> {
     /// Reads back the whole backup, and records the result in its metadata if the repository is writable.
     /// Fails if the backup is corrupt.
     async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
-        api::parse_metadata(backup)?;
+        parse_metadata(backup)?;
         self.step(state::VERIFYING).await?;
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
@@ -215,7 +217,7 @@ impl Attempt<'_> {
         let readable = listing
             .backups
             .iter()
-            .filter_map(|backup| Some((backup, api::parse_metadata(backup).ok()?)));
+            .filter_map(|backup| Some((backup, parse_metadata(backup).ok()?)));
         let (backups, candidates): (Vec<_>, Vec<_>) = readable
             .filter(|(_, metadata)| metadata.scheduled && !metadata.is_corrupt())
             .map(|(backup, metadata)| {

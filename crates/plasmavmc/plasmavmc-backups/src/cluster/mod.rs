@@ -12,7 +12,9 @@
 pub mod api;
 pub mod disks;
 pub mod job;
+mod manifest;
 pub mod node;
+pub(crate) mod permissions;
 pub mod restore;
 pub(crate) mod single_vm;
 pub mod state;

@@ -11,12 +11,14 @@ use hearth_backup::BackupWriter;
 use hearth_node::{Layout, NodeError, Source, SpecFile};
 use hearth_service::error::ApiError;
 use hearth_service::tasks::chain;
+use hearth_service::tls::Identity;
 use plasmavmc_client::backups::cluster::format::{NODE_FILE_PREFIX, PUBLIC_CERTIFICATE_FILES};
 use plasmavmc_store::background::{BackgroundTask, Next};
 use plasmavmc_store::while_doing;
+use plasmavmc_vms::error::precondition;
 
+use crate::Backups;
 use crate::repositories::api_error;
-use crate::{Backups, precondition};
 
 /// Key prefix for the text of each node's spec. The text carries its own format version.
 const SPECS_PREFIX: &str = "/plasmavmc/v1/nodespecs/";
@@ -46,6 +48,10 @@ pub(crate) fn layout(app: &Backups) -> Result<Layout, ApiError> {
         .hint("`plasmavmc.seal_key_file` must be `pki/seal.key` in a node's data directory"));
     };
     Layout::load(directory).map_err(|error| unreadable_spec_error(&error))
+}
+
+pub(crate) fn load_identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
+    Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
 }
 
 /// The node's spec, with the edits in `conf/NAME.toml` as overrides.

@@ -6,14 +6,12 @@ use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::backups::BackupLocator;
 use plasmavmc_hub::transfer::Export;
 use plasmavmc_store::records::VmRecord;
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::{api, disks};
-use crate::jobs::take::file_name;
-use crate::metadata::Metadata;
-use crate::precondition;
+use super::manifest::{item_file, parse_metadata};
+use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
 
 /// Prefix of the files that hold an [`VmEntry`]. It is followed by the VM's `PROJECT/NAME`.
@@ -37,7 +35,7 @@ impl VmEntry {
         let files = export
             .items
             .iter()
-            .map(|item| Ok((disks::item_file(vm, &item.item), file_name(vm, &item.item)?)));
+            .map(|item| Ok((item_file(vm, &item.item), file_name(vm, &item.item)?)));
         Ok(Self {
             metadata: json!(metadata),
             files: files.collect::<Result<_, ApiError>>()?,
@@ -71,7 +69,7 @@ pub(crate) async fn select_vm(
     mut backup: Manifest,
     vm: &str,
 ) -> Result<Manifest, ApiError> {
-    let has_disks = api::parse_metadata(&backup)?.disks;
+    let has_disks = parse_metadata(&backup)?.disks;
     let name = format!("{VM_ENTRY_PREFIX}{vm}");
     if backup.file(&name).is_none() {
         let hint = match (has_disks, vm_names(&backup).is_empty()) {

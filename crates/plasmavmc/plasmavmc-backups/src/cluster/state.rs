@@ -12,12 +12,13 @@ use plasmavmc_store::db::codec::{Record, VERSION};
 use plasmavmc_store::jobs::{self, JobRecord};
 use plasmavmc_store::time::{now_ms, rfc3339};
 use plasmavmc_store::{Store, Stored, WriteSet, encode, retry, unchanged};
+use plasmavmc_vms::error::precondition;
 use plasmavmc_vms::jobs::{cluster_project, new_job};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::retention::RestoreHold;
-use crate::{precondition, schedules};
+use crate::schedule_settings;
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
 /// The step of a run once its backup has been stored.
@@ -230,7 +231,7 @@ impl StateRecord {
         let Some(schedule) = self.schedule.as_mut().filter(|_| !is_busy) else {
             return Ok(());
         };
-        if schedules::is_far_in_future(schedule.handled_at_ms, now_ms) {
+        if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms) {
             schedule.handled_at_ms = now_ms;
         }
         let cron = schedule.cron.parse::<Cron>().ok();
@@ -339,7 +340,7 @@ pub async fn status(store: &Store) -> Result<ClusterBackupStatus, ApiError> {
         view.schedule = schedule.cron.clone();
         view.target = Some(schedule.target.to_string());
         view.disks = schedule.disks;
-        view.retention = schedules::retention_view(schedule.retention);
+        view.retention = schedule_settings::retention_view(schedule.retention);
         status.schedule = Some(view);
         status.keep_all_before = RestoreHold::load(store, schedule.confirmed_restore_ms)
             .await?

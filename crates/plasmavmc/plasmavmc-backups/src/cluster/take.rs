@@ -22,25 +22,18 @@ use plasmavmc_core::StorageClass;
 use plasmavmc_store::records::VolumeRecord;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::{keys, while_doing};
+use plasmavmc_vms::error::precondition;
 
 use super::job::Attempt;
+use super::manifest::image_file;
 use super::{disks, node};
-use crate::precondition;
 use crate::repositories::api_error;
 
 /// How long Chainfire may take to stream its state.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 
-pub(super) fn image_file(sha256: &str) -> String {
-    format!("image/{sha256}")
-}
-
 fn create_scratch_file(layout: &Layout) -> Result<File, ApiError> {
     scratch_file(&layout.state_dir("plasmavmc")).map_err(api_error)
-}
-
-pub(crate) fn load_identity(layout: &Layout, name: &str) -> Result<Identity, ApiError> {
-    Identity::load(&layout.tls(name)).map_err(|error| precondition(chain(&error)))
 }
 
 pub(super) async fn write(
@@ -63,7 +56,10 @@ pub(super) async fn write(
             .take(1)
             .collect::<Vec<_>>(),
     );
-    let chainfire = Client::connect(&local_member, Some(load_identity(&layout, &layout.operator())?));
+    let chainfire = Client::connect(
+        &local_member,
+        Some(node::load_identity(&layout, &layout.operator())?),
+    );
     let chainfire = chainfire.map_err(while_doing("connecting"))?;
     // These reads are linearizable, so afterwards the member's snapshot contains every write that was
     // acknowledged before them.
@@ -152,7 +148,7 @@ async fn add_databases(
     writer: &mut BackupWriter,
     metadata: &mut Metadata,
 ) -> Result<(), ApiError> {
-    let identity = load_identity(layout, layout.database_operator())?;
+    let identity = node::load_identity(layout, layout.database_operator())?;
     let (pd, databases) = match list_databases(layout, &identity).await {
         Ok(listing) => listing,
         Err(error) => {

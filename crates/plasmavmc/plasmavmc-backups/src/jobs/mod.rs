@@ -1,6 +1,7 @@
 //! The jobs that back up, verify and restore VMs.
 
 pub mod attempt;
+pub mod context;
 pub mod take;
 pub mod verify;
 
@@ -26,7 +27,7 @@ use plasmavmc_vms::error::invalid;
 use plasmavmc_vms::jobs::{self, MAX_JOBS};
 use plasmavmc_vms::lookup::find_vm;
 
-use crate::{Backups, targets};
+use crate::{Backups, target_lookup};
 
 const MAX_DESCRIPTION_CHARS: usize = 1024;
 
@@ -137,7 +138,7 @@ pub async fn create_backup(
             .await?;
             admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
             let vm = view.record.value;
-            let target = targets::choose(&scope, request.target.as_deref()).await?;
+            let target = target_lookup::choose(&scope, request.target.as_deref()).await?;
             check_queue_capacity(&scope).await?;
             crate::quota::precheck(app, &target.value, scope.project.id).await?;
             let task = BackupTask {

@@ -13,14 +13,15 @@ use plasmavmc_store::jobs::Task;
 use plasmavmc_store::jobs::backup::BackupTask;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::time::now_ms;
+use plasmavmc_vms::error::precondition;
 use uuid::Uuid;
 
-use super::attempt::Job;
+use super::context::Job;
 use super::verify;
-use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
+use crate::cluster;
+use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
 use crate::retention::{self, Candidate, RestoreHold};
-use crate::{cluster, contended, precondition};
 
 /// Runs a backup job. If an earlier attempt has already committed the backup, only the verification and
 /// pruning are repeated.
@@ -197,17 +198,6 @@ async fn write_vm(
     )
     .await?;
     Ok(metadata)
-}
-
-pub(crate) fn file_name(vm: &VmRecord, item: &Item) -> Result<String, ApiError> {
-    Ok(match item {
-        Item::Root => ROOT_FILE.to_owned(),
-        Item::State(name) => format!("{STATE_PREFIX}{name}"),
-        Item::Volume(id) => {
-            let volume = vm.volumes.iter().find(|volume| volume.id == *id);
-            format!("{VOLUME_PREFIX}{}", volume.ok_or_else(contended)?.name)
-        }
-    })
 }
 
 /// Writes the exported disks to the backup, skipping `excluded` volumes. Returns the number of data bytes

@@ -9,7 +9,7 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_vms::app::idempotency::IdempotencyKey;
 use plasmavmc_vms::error::invalid;
 
-use super::attempt::Job;
+use super::context::Job;
 use super::{accepted_response, check_queue_capacity, new_job, queue};
 use crate::catalog::Catalog;
 use crate::metadata::Verification;

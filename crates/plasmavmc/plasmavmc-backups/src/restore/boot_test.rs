@@ -19,13 +19,14 @@ use plasmavmc_store::records::{SecurityGroupRecord, vm_rewrite};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::{Stored, WriteSet};
+use plasmavmc_vms::error::{contended, precondition};
 use uuid::Uuid;
 
 use super::job::start;
 use super::{RestorePlan, RestoreRequest};
-use crate::jobs::attempt::Job;
+use crate::jobs::context::Job;
 use crate::metadata::Verification;
-use crate::{contended, parse_name, precondition};
+use crate::name::parse_name;
 
 /// The feature of nodes whose agent can run a guest without network access.
 const ISOLATION_FEATURE: &str = "isolated_guests";

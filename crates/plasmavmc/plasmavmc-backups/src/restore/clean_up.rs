@@ -8,7 +8,7 @@ use plasmavmc_store::records::vm_rewrite;
 
 use super::job::{POLL_INTERVAL, request_power, start};
 use super::{boot_test, volumes};
-use crate::jobs::attempt::Job;
+use crate::jobs::context::Job;
 
 /// Cleans up after a restore job, and returns once everything is removed. If an in-place restore failed,
 /// appends the VM's resulting state to the error.

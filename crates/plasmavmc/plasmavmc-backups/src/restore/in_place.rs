@@ -15,7 +15,7 @@ use plasmavmc_store::{Store, WriteSet};
 use plasmavmc_vms::change::Subject;
 use plasmavmc_vms::change::admission::Admission;
 use plasmavmc_vms::change::operation::begin_with_id;
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{invalid, precondition};
 use plasmavmc_vms::network::draft;
 use plasmavmc_vms::network::saved_addresses::restore_nics;
 use plasmavmc_vms::vm::settings::check_unprotected;
@@ -25,7 +25,6 @@ use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 use uuid::Uuid;
 
 use super::{RestorePlan, RestoreRequest, volumes};
-use crate::precondition;
 
 /// Returns a backup's settings with the disk size set to the actual size of its root disk.
 pub(super) fn with_root_disk_size(mut config: VmConfig, root_bytes: u64) -> VmConfig {

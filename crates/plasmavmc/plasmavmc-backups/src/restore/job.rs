@@ -17,6 +17,7 @@ use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_vms::change::operation::begin;
+use plasmavmc_vms::error::precondition;
 use plasmavmc_vms::jobs::Success;
 use plasmavmc_vms::vm::identity;
 use plasmavmc_vms::vm::power::claim_for_start;
@@ -25,10 +26,9 @@ use plasmavmc_vms::volume::protection;
 use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 
 use super::{boot_test, in_place, volumes};
-use crate::jobs::attempt::Job;
+use crate::jobs::context::Job;
 use crate::jobs::verify;
 use crate::metadata::{Metadata, ROOT_FILE, STATE_PREFIX, VOLUME_PREFIX};
-use crate::precondition;
 use crate::repositories::api_error;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(250);

@@ -25,10 +25,12 @@ use plasmavmc_store::records::{StartHold, VmRecord};
 use plasmavmc_store::vm::identity::Identity;
 use plasmavmc_vms::Scope;
 use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
+use plasmavmc_vms::error::precondition;
 
 use crate::catalog::{Catalog, LocatedBackup};
 use crate::metadata::{Metadata, ROOT_FILE};
-use crate::{Backups, jobs, parse_name, precondition};
+use crate::name::parse_name;
+use crate::{Backups, jobs};
 
 /// Validates a restore request and queues its job.
 pub async fn request(

@@ -16,12 +16,11 @@ use plasmavmc_store::jobs::backup::Purpose;
 use plasmavmc_store::node::volume_feature;
 use plasmavmc_store::records::VmRecord;
 use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
-use plasmavmc_vms::error::invalid;
+use plasmavmc_vms::error::{contended, invalid, precondition};
 use plasmavmc_vms::network::{copy, lookup};
 use plasmavmc_vms::vm::create::{self, CreationExtension};
 
 use super::{RestorePlan, RestoreRequest, volumes};
-use crate::{contended, precondition};
 
 impl RestoreRequest<'_> {
     pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {

@@ -14,16 +14,16 @@ use plasmavmc_store::jobs::backup::RestoredVolume;
 use plasmavmc_store::records::{VmRecord, VmVolume, VolumeRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::volume::VolumeChange;
-use plasmavmc_vms::error::volume_error;
+use plasmavmc_vms::error::{precondition, volume_error};
 use plasmavmc_vms::placement::pools;
 use plasmavmc_vms::volume::actions::check_attachable;
 use plasmavmc_vms::volume::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
 use plasmavmc_vms::volume::{new_volume_id, next_vm_generation};
 
 use super::RestoreRequest;
-use crate::jobs::attempt::Job;
+use crate::jobs::context::Job;
 use crate::metadata::{SavedVolume, VOLUME_PREFIX};
-use crate::{parse_name, precondition};
+use crate::name::parse_name;
 
 /// Limit on the alternative names that are tried for a volume whose original name is taken.
 const MAX_NAME_ATTEMPTS: u32 = 100;

@@ -16,6 +16,7 @@ use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::{Store, Stored, WriteSet, encode, keys, unchanged};
+use plasmavmc_vms::error::{contended, describe_error, precondition};
 use plasmavmc_vms::jobs::{Job, cluster_project, new_job};
 use plasmavmc_vms::volume::contents::Opener;
 use uuid::Uuid;
@@ -23,10 +24,10 @@ use uuid::Uuid;
 use super::{
     ITEMS_PREFIX, ItemRecord, PendingImport, RESTORE_KEY, ROOT_OPERATOR, RestoreRecord, item_key, load_items,
 };
-use crate::cluster::disks::{item_file, open_volume, state_prefix, volume_file};
-use crate::cluster::take::image_file;
+use crate::cluster::disks::open_volume;
+use crate::cluster::manifest::{image_file, item_file, state_prefix, volume_file};
 use crate::repositories::api_error;
-use crate::{Backups, contended, describe_error, precondition, targets};
+use crate::{Backups, target_lookup};
 
 const MIN_PASS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -176,7 +177,7 @@ impl Importer<'_> {
     async fn open_backup(&self) -> Result<(Repository, Manifest), ApiError> {
         let repositories = &self.app.repositories;
         let repository = repositories
-            .open(&targets::find(self.app.store(), self.source.0).await?.value)
+            .open(&target_lookup::find(self.app.store(), self.source.0).await?.value)
             .await?;
         let backup = repository
             .manifest(&repositories.cluster_namespace().await?, self.source.1)

@@ -19,10 +19,11 @@ use plasmavmc_client::backups::cluster::{ClusterRestore, PendingRestore};
 use plasmavmc_store::Store;
 use plasmavmc_store::db::codec::Record;
 use plasmavmc_store::records::VmRecord;
+use plasmavmc_vms::error::precondition;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
-use crate::{Backups, precondition};
+use crate::Backups;
 
 pub use self::prepare::prepare;
 
@@ -121,7 +122,7 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
     // `hearth cluster restore` polls the progress with the operator certificate, before any user has signed
     // in.
     if ctx.actor().workload().is_none() || ctx.actor().name() != ROOT_OPERATOR {
-        app.in_cluster(ctx, super::api::LIST_PERMISSION)?;
+        app.in_cluster(ctx, super::permissions::LIST_PERMISSION)?;
     }
     let not_found = || {
         ApiError::new(

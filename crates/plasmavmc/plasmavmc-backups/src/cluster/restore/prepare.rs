@@ -21,15 +21,18 @@ use plasmavmc_store::vm::migration::group_membership_writes;
 use plasmavmc_store::vm::power::DesiredState;
 use plasmavmc_store::vm::snapshot;
 use plasmavmc_store::{Store, Stored, WriteSet, encode, keys};
+use plasmavmc_vms::error::{contended, precondition};
 use uuid::Uuid;
 
 use super::{
     IMAGES_ITEM_ID, ITEMS_PREFIX, ItemRecord, PendingImport, RESTORE_HOLD_ID, RESTORE_KEY, RestoreRecord,
     item_key, load_items,
 };
-use crate::cluster::disks::{item_file, state_prefix, vm_label, volume_file, volume_label};
+use crate::cluster::disks::{vm_label, volume_label};
+use crate::cluster::manifest::{item_file, state_prefix, volume_file};
 use crate::cluster::state::{self, Outcome};
-use crate::{Repositories, contended, parse_name, precondition, targets};
+use crate::name::parse_name;
+use crate::{Repositories, targets};
 
 const MIB: u64 = 1 << 20;
 const INTERRUPTED: &str = "interrupted by a cluster restore";
