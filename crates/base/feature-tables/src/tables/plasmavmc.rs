@@ -16,6 +16,17 @@ pub(super) const TABLE: &[Feature] = &[
         ],
     },
     Feature {
+        id: "typed-restore-losses",
+        level: FeatureLevel::PREVIOUS,
+        summary: "whether a cluster restore lost data, as a stored field instead of messages",
+        note: "",
+        stored: &[
+            "plasmavmc-backups::ItemRecord.data_missing",
+            "plasmavmc-backups::RestoreRecord.data_missing",
+            "plasmavmc-client::Handover.data_missing",
+        ],
+    },
+    Feature {
         id: "whole-shared-pools",
         level: FeatureLevel::PREVIOUS,
         summary: "a project's share of IP pools and of the disk for images",

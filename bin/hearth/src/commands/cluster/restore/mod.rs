@@ -172,6 +172,7 @@ fn hand_over(
     handover.move_to = choices.single_node.then(|| layout.spec.name.to_string());
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
+    handover.data_missing = Some(!lost.is_empty());
     handover.not_restored = [choices.not_restored.clone(), lost].concat();
 
     // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation

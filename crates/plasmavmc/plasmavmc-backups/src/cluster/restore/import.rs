@@ -153,24 +153,27 @@ impl Importer<'_> {
     }
 
     async fn finish_as_deleted(&self) -> Result<(), ApiError> {
-        let item = ItemRecord {
-            pending: None,
-            error: Some(format!("{} was deleted", self.item.name)),
-            ..self.item.clone()
-        };
+        let item = self.finished_item(Some(format!("{} was deleted", self.item.name)));
         self.commit(self.put_item(&item)?).await
     }
 
-    /// Returns the write that marks the item as finished. The first entry of `not_restored` becomes its
-    /// error.
-    fn finish_item(&self, not_restored: impl IntoIterator<Item = String>) -> Result<WriteSet, ApiError> {
-        let not_restored = Vec::from_iter(not_restored);
-        let mut item = ItemRecord {
+    /// Returns the item, marked as finished with `error`.
+    fn finished_item(&self, error: Option<String>) -> ItemRecord {
+        ItemRecord {
             pending: None,
-            error: not_restored.first().cloned(),
+            error,
+            data_missing: Some(self.item.is_data_missing()),
             ..self.item.clone()
-        };
-        item.not_restored.extend(not_restored);
+        }
+    }
+
+    /// Returns the write that finishes the item of a VM or volume. `not_restored` is the reason why its data
+    /// was not imported, if it was not.
+    fn finish_disks(&self, not_restored: Option<String>) -> Result<WriteSet, ApiError> {
+        let mut item = self.finished_item(not_restored.clone());
+        if let Some(message) = not_restored {
+            item.report_missing_data(message);
+        }
         self.put_item(&item)
     }
 
@@ -237,7 +240,10 @@ impl Importer<'_> {
                 Err(reason) => return Err(precondition(format!("image {}: {reason}", image.name))),
             }
         }
-        self.commit(self.finish_item(not_restored)?).await
+        // A lost image does not count as missing data, which covers only VMs, volumes and databases.
+        let mut item = self.finished_item(not_restored.first().cloned());
+        item.not_restored.extend(not_restored);
+        self.commit(self.put_item(&item)?).await
     }
 
     /// Streams `files` into `import` and commits it. Returns a `not_restored` message if the backup is
@@ -353,7 +359,7 @@ impl Importer<'_> {
         };
         released.hold = None;
         store
-            .change_desired(&current, &released, self.finish_item(not_restored)?)
+            .change_desired(&current, &released, self.finish_disks(not_restored)?)
             .await?
             .then_some(())
             .ok_or_else(contended)
@@ -378,7 +384,7 @@ impl Importer<'_> {
         current.value.volume.frozen = read_only;
         current.value.volume.last_error = not_restored.clone();
         let key = keys::volume(project, id);
-        let mut change = self.finish_item(not_restored)?;
+        let mut change = self.finish_disks(not_restored)?;
         change.guards.push(unchanged(&key, current.revision));
         change.writes.push(encode(&key, &current.value)?);
         self.commit(change).await

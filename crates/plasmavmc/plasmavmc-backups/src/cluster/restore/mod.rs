@@ -33,8 +33,6 @@ const ITEMS_PREFIX: &str = "/plasmavmc/v1/clusterrestore/items/";
 const RESTORE_HOLD_ID: Uuid = Uuid::nil();
 /// The id of the single item that covers all images.
 const IMAGES_ITEM_ID: Uuid = Uuid::nil();
-/// Prefixes of the stored `not_restored` messages that report lost user data.
-const MISSING_DATA_PREFIXES: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
 const ROOT_OPERATOR: &str = "operator/root";
 
 /// The most recent cluster restore, and the backup that it reads from.
@@ -45,6 +43,9 @@ struct RestoreRecord {
     target: Name,
     backup: String,
     not_restored: Vec<String>,
+    /// Whether the contents of a database were lost. `None` if release 42771329 wrote this record or the
+    /// handover file.
+    data_missing: Option<bool>,
 }
 
 /// The progress of restoring one VM, one volume, or all images.
@@ -58,6 +59,8 @@ struct ItemRecord {
     pending: Option<PendingImport>,
     error: Option<String>,
     not_restored: Vec<String>,
+    /// Whether the contents of a disk were not restored. `None` if release 42771329 wrote this record.
+    data_missing: Option<bool>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -80,6 +83,34 @@ enum PendingImport {
 impl Record for RestoreRecord {}
 
 impl Record for ItemRecord {}
+
+impl RestoreRecord {
+    fn is_data_missing(&self) -> bool {
+        self.data_missing
+            .unwrap_or_else(|| legacy_data_missing(&self.not_restored))
+    }
+}
+
+impl ItemRecord {
+    fn is_data_missing(&self) -> bool {
+        self.data_missing
+            .unwrap_or_else(|| legacy_data_missing(&self.not_restored))
+    }
+
+    /// Records that the contents of a disk were not restored.
+    fn report_missing_data(&mut self, message: String) {
+        self.data_missing = Some(true);
+        self.not_restored.push(message);
+    }
+}
+
+/// Derives `data_missing` for a record of release 42771329, which stored only the messages.
+fn legacy_data_missing(not_restored: &[String]) -> bool {
+    const PREFIXES: [&str; 3] = ["the data of ", "the disks of ", "the keys of "];
+    not_restored
+        .iter()
+        .any(|message| PREFIXES.iter().any(|prefix| message.starts_with(prefix)))
+}
 
 fn item_key(id: Uuid) -> String {
     format!("{ITEMS_PREFIX}{id}")
@@ -136,10 +167,15 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
         .await?
         .ok_or_else(not_found)?
         .value;
+    Ok(restore_view(restore, load_items(app.store()).await?))
+}
+
+fn restore_view(restore: RestoreRecord, items: Vec<ItemRecord>) -> ClusterRestore {
     let mut response = ClusterRestore::default();
+    response.data_missing = restore.is_data_missing() || items.iter().any(ItemRecord::is_data_missing);
     response.backup = restore.backup;
     response.not_restored = restore.not_restored;
-    for item in load_items(app.store()).await? {
+    for item in items {
         response.not_restored.extend(item.not_restored);
         if item.pending.is_some() {
             let mut pending = PendingRestore::default();
@@ -149,10 +185,62 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
             response.pending.push(pending);
         }
     }
-    response.data_missing = response.not_restored.iter().any(|message| {
-        MISSING_DATA_PREFIXES
-            .iter()
-            .any(|prefix| message.starts_with(prefix))
-    });
-    Ok(response)
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, from_value, json};
+
+    use super::*;
+
+    /// Returns a restore record as release 42771329 stored it.
+    fn legacy_restore(not_restored: &[&str]) -> Value {
+        json!({"version": 1, "id": "1", "target": "nas", "backup": "2", "not_restored": not_restored})
+    }
+
+    /// Returns an item record as release 42771329 stored it.
+    fn legacy_item(not_restored: &[&str]) -> Value {
+        json!({"version": 1, "id": Uuid::nil(), "name": "VM shop/web", "not_restored": not_restored})
+    }
+
+    fn data_missing(restore: Value, item: Value) -> bool {
+        restore_view(from_value(restore).unwrap(), vec![from_value(item).unwrap()]).data_missing
+    }
+
+    #[test]
+    fn legacy_records_are_read_by_their_messages() {
+        for (message, expected) in [
+            ("the data of volume shop/db: it is not in the backup", true),
+            ("the disks of VM shop/web: they are not all in the backup", true),
+            ("the keys of database orders: damaged", true),
+            ("image debian: it is not in the backup", false),
+            ("the replication of VM shop/web: there is no second node", false),
+        ] {
+            let in_restore = data_missing(legacy_restore(&[message]), legacy_item(&[]));
+            assert_eq!(in_restore, expected, "{message}");
+            let in_item = data_missing(legacy_restore(&[]), legacy_item(&[message]));
+            assert_eq!(in_item, expected, "{message}");
+        }
+    }
+
+    #[test]
+    fn new_records_are_read_by_their_field() {
+        for (message, is_missing) in [("any wording", true), ("the data of no user", false)] {
+            let mut restore = legacy_restore(&[message]);
+            restore["data_missing"] = is_missing.into();
+            assert_eq!(data_missing(restore, legacy_item(&[])), is_missing);
+
+            let mut item = legacy_item(&[message]);
+            item["data_missing"] = is_missing.into();
+            assert_eq!(data_missing(legacy_restore(&[]), item), is_missing);
+        }
+    }
+
+    #[test]
+    fn a_loss_that_is_added_to_a_legacy_item_is_stored_as_a_field() {
+        let mut item: ItemRecord = from_value(legacy_item(&[])).unwrap();
+        item.report_missing_data("any wording".to_owned());
+        assert!(data_missing(legacy_restore(&[]), json!(item)));
+    }
 }

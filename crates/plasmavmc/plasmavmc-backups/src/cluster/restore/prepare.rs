@@ -85,6 +85,7 @@ fn new_item(id: Uuid, name: String) -> ItemRecord {
         pending: None,
         error: None,
         not_restored: Vec::new(),
+        data_missing: Some(false),
     }
 }
 
@@ -120,6 +121,7 @@ impl Preparation<'_> {
                 target,
                 backup: self.handover.backup.clone(),
                 not_restored: self.handover.not_restored.clone(),
+                data_missing: self.handover.data_missing,
             };
             self.write(vec![
                 Op::delete_prefix(ITEMS_PREFIX),
@@ -233,7 +235,7 @@ impl Preparation<'_> {
         if !self.has_surviving_data(volume.class) && !volume.deleting {
             volume.size_bytes = self.required_size(&file, volume.size_bytes);
             if !self.handover.files.contains_key(&file) && volume.provisioned {
-                item.not_restored.push(format!(
+                item.report_missing_data(format!(
                     "the data of {}: it is not in the backup, so the volume is missing; upload its data with `hearth volume upload`, or delete it",
                     item.name
                 ));
@@ -332,7 +334,7 @@ impl Preparation<'_> {
             ));
         }
         if exists && lacks_disks {
-            item.not_restored.push(format!(
+            item.report_missing_data(format!(
                 "the disks of {}: they are not all in the backup, so the VM is stopped; restore them with `hearth vm restore BACKUP --overwrite`",
                 item.name
             ));

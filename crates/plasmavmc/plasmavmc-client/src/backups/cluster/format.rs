@@ -145,4 +145,6 @@ pub struct Handover {
     pub drill_node: Option<String>,
     /// Items that `hearth cluster restore` itself could not restore.
     pub not_restored: Vec<String>,
+    /// Whether the contents of a database were lost. `None` if release 42771329 wrote this file.
+    pub data_missing: Option<bool>,
 }
