@@ -73,6 +73,7 @@ impl RestoreRequest<'_> {
             identity: Some(identity),
             volumes,
             warnings: Vec::new(),
+            reported_losses: Vec::new(),
         };
         self.create(&config, &plan, Some(ISOLATION_FEATURE)).await
     }

@@ -9,7 +9,7 @@ use plasmavmc_store::records::VmRecord;
 use plasmavmc_store::vm::identity::{Identity, is_in_use};
 use uuid::Uuid;
 
-use super::{RestorePlan, RestoreRequest};
+use super::{LostAddress, RestorePlan, RestoreRequest};
 use crate::metadata::VOLUME_PREFIX;
 
 const NEW_MAC_WARNING: &str = "a guest that expects its old MAC address has no network until you change that on its console, or restore with --new-identity";
@@ -110,23 +110,21 @@ impl RestorePlan {
             let Some(saved) = nics.find(|saved| saved.matches(&port)) else {
                 continue;
             };
-            let address = saved
-                .address
-                .filter(|address| *address != port.address && saved.is_in_network_of(&port));
-            let lost_addresses = [
-                address.map(|address| ("address", format!("{address} is not available"))),
-                (saved.mac != port.mac()).then(|| {
-                    (
-                        "MAC address",
-                        format!("{} is not available; {NEW_MAC_WARNING}", saved.mac),
-                    )
-                }),
-            ];
-            for (kind, reason) in lost_addresses.into_iter().flatten() {
-                let prefix = format!("NIC {} does not keep its {kind}", port.index);
-                if !warnings.iter().any(|warning| warning.starts_with(&prefix)) {
-                    warnings.push(format!("{prefix}: {reason}"));
-                }
+            let index = port.index;
+            if let Some(address) = saved.address
+                && address != port.address
+                && saved.is_in_network_of(&port)
+                && !self.reported_losses.contains(&LostAddress::Ip(index))
+            {
+                warnings.push(format!(
+                    "NIC {index} does not keep its address: {address} is not available"
+                ));
+            }
+            if saved.mac != port.mac() && !self.reported_losses.contains(&LostAddress::Mac(index)) {
+                warnings.push(format!(
+                    "NIC {index} does not keep its MAC address: {} is not available; {NEW_MAC_WARNING}",
+                    saved.mac
+                ));
             }
         }
         warnings

@@ -136,6 +136,7 @@ impl RestoreRequest<'_> {
             start,
             volumes,
             warnings,
+            reported_losses: Vec::new(),
         };
         let (response, hold, change) = self.queue(&plan, &restored)?;
         let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;

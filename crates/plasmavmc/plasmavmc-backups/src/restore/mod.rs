@@ -104,6 +104,15 @@ struct RestorePlan {
     identity: Option<Identity>,
     volumes: Vec<RestoredVolume>,
     warnings: Vec<String>,
+    /// The lost addresses that `warnings` already mentions.
+    reported_losses: Vec<LostAddress>,
+}
+
+/// An address that the NIC with this index had in the backup, but does not get back.
+#[derive(Debug, PartialEq, Eq)]
+enum LostAddress {
+    Ip(u8),
+    Mac(u8),
 }
 
 impl<'a> RestoreRequest<'a> {

@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Labels, Name};
 use plasmavmc_client::backups::{BackupJob, BackupRestore};
+use plasmavmc_client::nics::NicCreate;
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::nic::MacAddress;
 use plasmavmc_core::{DEFAULT_GROUP, StorageClass};
@@ -20,7 +21,7 @@ use plasmavmc_vms::error::{contended, invalid, precondition};
 use plasmavmc_vms::network::{copy, lookup};
 use plasmavmc_vms::vm::create::{self, CreationExtension};
 
-use super::{RestorePlan, RestoreRequest, volumes};
+use super::{LostAddress, RestorePlan, RestoreRequest, volumes};
 
 impl RestoreRequest<'_> {
     pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {
@@ -47,7 +48,9 @@ impl RestoreRequest<'_> {
                 .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
             nic.address.take_if(|_| options.new_identity);
         }
+        let requested_nics = config.nics.clone();
         copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
+        let reported_losses = dropped_addresses(&requested_nics, &config.nics);
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
         let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
@@ -74,6 +77,7 @@ impl RestoreRequest<'_> {
             start: options.start.unwrap_or(false),
             volumes,
             warnings,
+            reported_losses,
         };
         self.create(&config, &plan, None).await
     }
@@ -270,6 +274,26 @@ impl RestoreRequest<'_> {
             Err(error) => self.idempotent.stored_response().await?.ok_or(error),
         }
     }
+}
+
+/// Returns the addresses that [`copy::adapt_restored`] has dropped, each with a warning, from the NICs that
+/// it kept.
+fn dropped_addresses(requested: &[NicCreate], adapted: &[NicCreate]) -> Vec<LostAddress> {
+    let mut dropped = Vec::new();
+    for after in adapted {
+        let Some(before) = requested.iter().find(|nic| nic.index == after.index) else {
+            continue;
+        };
+        // As in `adapt_restored`, a NIC without an index is the first secondary NIC.
+        let index = after.index.unwrap_or(1);
+        if after.address != before.address {
+            dropped.push(LostAddress::Ip(index));
+        }
+        if after.mac != before.mac {
+            dropped.push(LostAddress::Mac(index));
+        }
+    }
+    dropped
 }
 
 fn clear_node_constraints(config: &mut VmConfig) {
