@@ -21,7 +21,7 @@ type Lease = (u16, MacAddress, Ipv4Addr);
 pub(super) struct StoredLeases(BTreeSet<Lease>);
 
 fn truncate_non_empty(text: &str) -> Option<String> {
-    (!text.is_empty()).then(|| text.chars().take(MAX_TEXT_CHARS).collect())
+    (!text.is_empty()).then(|| hearth_text::format::truncate(text, MAX_TEXT_CHARS))
 }
 
 pub(super) fn node_network(status: &HostNetworkStatus) -> NodeNetwork {

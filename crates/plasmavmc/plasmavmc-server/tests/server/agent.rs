@@ -232,16 +232,17 @@ impl SimAgent {
                 for hub in hubs.iter().cycle() {
                     let hub = channel(hub, Some(&identity), &ChannelOptions::default()).unwrap();
                     let (to_hub, messages) = mpsc::channel(256);
+                    let mut features = profile.features.to_vec();
+                    if profile.is_supported {
+                        features.extend(BASE_FEATURES);
+                    }
                     let connection = HubConnection {
                         hub,
                         state: agent_state.clone(),
                         seq: seq.clone(),
                         tasks: tasks.clone(),
                         to_hub,
-                        features: (profile.features.iter().copied())
-                            .chain(BASE_FEATURES.into_iter().filter(|_| profile.is_supported))
-                            .map(str::to_owned)
-                            .collect(),
+                        features: features.into_iter().map(str::to_owned).collect(),
                     };
                     if let Err(status) = connection.run_session(&node, profile, messages).await
                         && status.code() == tonic::Code::InvalidArgument
@@ -267,7 +268,7 @@ impl SimAgent {
 
     /// Stops the agent but leaves the node's session key in the store.
     pub(crate) async fn disconnect(&self) {
-        self.tasks.stop("the test hangs up");
+        self.tasks.stop("the test disconnects the agent");
         assert!(self.tasks.finished(crate::harness::WAIT_TIMEOUT).await);
     }
 
@@ -417,9 +418,10 @@ impl HubConnection {
             volumes: volume_reports(guest, state),
             volumes_known: matches!(state, VmState::Running | VmState::Stopped),
             passage: migration_progress(guest),
-            platform: (guest.assignment.spec.as_ref())
-                .filter(|_| state == VmState::Running)
-                .and_then(|spec| crate::platform::running_platform(&self.features, spec)),
+            platform: match (&guest.assignment.spec, state) {
+                (Some(spec), VmState::Running) => crate::platform::running_platform(&self.features, spec),
+                _ => None,
+            },
             snapshots: crate::snapshots::snapshot_report(&guest.assignment),
             disks: None,
             running: (state == VmState::Running
@@ -534,68 +536,74 @@ impl HubConnection {
         }
     }
 
+    /// Stores an assignment in its guest, creating the guest if needed. Returns the state that it continues from.
+    fn store_assignment(&self, assignment: &Assignment) -> VmState {
+        let vm = &assignment.vm_id;
+        let mut agent_state = self.state.lock().unwrap();
+        let new_guest = Guest {
+            assignment: assignment.clone(),
+            state: VmState::Unspecified,
+            starts: 0,
+            resets: assignment.resets,
+            paused: false,
+            unreleased_volumes: Vec::new(),
+            migration_state: GuestMigrationState::Local,
+            running_config: RunningConfig::default(),
+            boot_generation: assignment.generation,
+            migration_behavior: MigrationBehavior::Succeed,
+        };
+        let agent_state = &mut *agent_state;
+        let guest = agent_state.guests.entry(vm.clone()).or_insert(new_guest);
+        guest.migration_state = next_migration_state(guest, assignment, agent_state.migration_behavior);
+        guest.migration_behavior = agent_state.migration_behavior;
+        if agent_state.refuses_detach {
+            let attached = guest
+                .assignment
+                .spec
+                .as_ref()
+                .map(|spec| spec.volumes.clone())
+                .unwrap_or_default();
+            let desired = assignment
+                .spec
+                .as_ref()
+                .map(|spec| spec.volumes.clone())
+                .unwrap_or_default();
+            let is_detached = |v: &&Volume| desired.iter().all(|w| w.volume_id != v.volume_id);
+            guest.unreleased_volumes = attached.iter().filter(is_detached).cloned().collect();
+        } else {
+            guest.unreleased_volumes.clear();
+        }
+        guest.assignment = assignment.clone();
+        if guest.state == VmState::Running {
+            guest.resets = guest.resets.max(assignment.resets);
+        }
+        guest.paused = assignment.paused;
+
+        // A newer boot generation requests a reboot.
+        if guest.state == VmState::Running && guest.boot_generation < assignment.boot_generation {
+            guest.state = VmState::Stopping;
+        }
+        let spec = assignment.spec.clone().unwrap_or_default();
+        if guest.state != VmState::Running {
+            guest.boot_generation = assignment.generation;
+            guest.running_config = RunningConfig {
+                memory_bytes: spec.memory_bytes,
+                settings_json: spec.settings_json,
+                name: spec.name,
+                guest_data_revision: spec.guest_data_revision,
+                ..RunningConfig::default()
+            };
+        }
+        guest.running_config.vcpus = guest.running_config.vcpus.max(spec.vcpus);
+        guest.running_config.disk_bytes = spec.disk_bytes;
+        guest.running_config.movable = spec.movable;
+        guest.state
+    }
+
     /// Applies an assignment to its guest and reports each state that the guest passes through.
     async fn apply(&self, assignment: Assignment) {
         let vm = assignment.vm_id.clone();
-        let previous_state = {
-            let mut agent_state = self.state.lock().unwrap();
-            let new_guest = Guest {
-                assignment: assignment.clone(),
-                state: VmState::Unspecified,
-                starts: 0,
-                resets: assignment.resets,
-                paused: false,
-                unreleased_volumes: Vec::new(),
-                migration_state: GuestMigrationState::Local,
-                running_config: RunningConfig::default(),
-                boot_generation: assignment.generation,
-                migration_behavior: MigrationBehavior::Succeed,
-            };
-            let agent_state = &mut *agent_state;
-            let guest = agent_state.guests.entry(vm.clone()).or_insert(new_guest);
-            guest.migration_state = next_migration_state(guest, &assignment, agent_state.migration_behavior);
-            guest.migration_behavior = agent_state.migration_behavior;
-            if agent_state.refuses_detach {
-                let attached = guest
-                    .assignment
-                    .spec
-                    .as_ref()
-                    .map(|spec| spec.volumes.clone())
-                    .unwrap_or_default();
-                let desired = assignment
-                    .spec
-                    .as_ref()
-                    .map(|spec| spec.volumes.clone())
-                    .unwrap_or_default();
-                let is_detached = |v: &&Volume| desired.iter().all(|w| w.volume_id != v.volume_id);
-                guest.unreleased_volumes = attached.iter().filter(is_detached).cloned().collect();
-            } else {
-                guest.unreleased_volumes.clear();
-            }
-            guest.assignment = assignment.clone();
-            if guest.state == VmState::Running {
-                guest.resets = guest.resets.max(assignment.resets);
-            }
-            guest.paused = assignment.paused;
-            if guest.state == VmState::Running && guest.boot_generation < assignment.boot_generation {
-                guest.state = VmState::Stopping;
-            }
-            let spec = assignment.spec.clone().unwrap_or_default();
-            if guest.state != VmState::Running {
-                guest.boot_generation = assignment.generation;
-                guest.running_config = RunningConfig {
-                    memory_bytes: spec.memory_bytes,
-                    settings_json: spec.settings_json,
-                    name: spec.name,
-                    guest_data_revision: spec.guest_data_revision,
-                    ..RunningConfig::default()
-                };
-            }
-            guest.running_config.vcpus = guest.running_config.vcpus.max(spec.vcpus);
-            guest.running_config.disk_bytes = spec.disk_bytes;
-            guest.running_config.movable = spec.movable;
-            guest.state
-        };
+        let previous_state = self.store_assignment(&assignment);
         let power = Power::try_from(assignment.power).unwrap();
         let hung_state = self.state.lock().unwrap().hung_shutdown;
         let steps: &[VmState] = match (assignment.delete, power, previous_state) {
@@ -613,7 +621,9 @@ impl HubConnection {
                 let Some(guest) = agent_state.guests.get_mut(&vm) else {
                     return;
                 };
-                guest.starts += u32::from(*state == VmState::Starting);
+                if *state == VmState::Starting {
+                    guest.starts += 1;
+                }
                 guest.state = match guest.migration_state {
                     // An incoming guest counts as running here, although it is reported as `Preparing`.
                     GuestMigrationState::Incoming(_) if !assignment.delete => VmState::Running,
@@ -692,7 +702,7 @@ fn next_migration_state(
 fn migration_progress(guest: &Guest) -> Option<Passage> {
     let assignment = &guest.assignment;
     let error = if guest.migration_behavior == MigrationBehavior::Fail {
-        "it slipped"
+        "simulated migration failure"
     } else {
         ""
     };
@@ -715,15 +725,12 @@ fn migration_progress(guest: &Guest) -> Option<Passage> {
             stood_ms: 90,
             ..Passage::default()
         }),
-        GuestMigrationState::Local => assignment
-            .migrate_out
-            .as_ref()
-            .filter(|_| guest.migration_behavior == MigrationBehavior::Fail)
-            .map(|out| Passage {
-                epoch: out.epoch,
-                trouble: error.to_owned(),
-                ..Passage::default()
-            }),
+        GuestMigrationState::Local if guest.migration_behavior != MigrationBehavior::Fail => None,
+        GuestMigrationState::Local => assignment.migrate_out.as_ref().map(|out| Passage {
+            epoch: out.epoch,
+            trouble: error.to_owned(),
+            ..Passage::default()
+        }),
     }
 }
 

@@ -73,12 +73,14 @@ pub(crate) fn respond(agent_state: &mut SimAgentState, call: GuestCall) -> Guest
                 cpu_ms: Some(1500),
                 ..UsageCounters::default()
             }));
-            reply
-                .counters
-                .extend(query.vm_ids.is_empty().then(|| UsageCounters {
+
+            // A query for all VMs also returns the node's own counters.
+            if query.vm_ids.is_empty() {
+                reply.counters.push(UsageCounters {
                     cpus: Some(8),
                     ..UsageCounters::default()
-                }));
+                });
+            }
         }
         Request::History(query) => {
             let point = UsagePoint {

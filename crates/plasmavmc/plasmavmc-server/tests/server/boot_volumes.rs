@@ -6,6 +6,7 @@ use plasmavmc_client::types::{VmCreate, VolumeCreate, VolumeState};
 use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::migration::wait_for_nodes;
 use crate::volumes::wait_for_volume_state;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,10 +15,9 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
     let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
     let _old = SimAgent::start(&cluster, "old", hub.clone(), SMALL).await;
-    wait_until("the old node registers", async || {
-        (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 1).await;
+
+    // A node without volume support cannot take the VM.
     let request = VmCreate {
         volume_class: Some("shared".to_owned()),
         ha: true,
@@ -28,35 +28,35 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         rejection.to_string().contains("it lacks the feature"),
         "{rejection}"
     );
+
+    // On a capable node, the boot volume is created with the VM.
     let agent = SimAgent::start(&cluster, "node1", hub, WITH_VOLUMES).await;
-    wait_until("the second node registers", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
     let created = client.create_vm(&project, &request, Some("web")).await.unwrap();
     assert_eq!(
         client.create_vm(&project, &request, Some("web")).await.unwrap(),
         created
     );
     let web = wait_until_settled(&client, &project, "web").await;
-    assert_eq!(
-        (web.node.as_deref(), web.boot_volume.as_deref()),
-        (Some("node1"), Some("web"))
-    );
+    assert_eq!(web.node.as_deref(), Some("node1"));
+    assert_eq!(web.boot_volume.as_deref(), Some("web"));
     let volume = wait_for_volume_state(&client, &project, "web", VolumeState::Attached).await;
-    assert_eq!(
-        (volume.class.as_str(), volume.image.as_deref(), volume.size_bytes),
-        ("shared", Some("tiny"), 1 << 20)
-    );
+    assert_eq!(volume.class.as_str(), "shared");
+    assert_eq!(volume.image.as_deref(), Some("tiny"));
+    assert_eq!(volume.size_bytes, 1 << 20);
     let spec = agent.guests()[0].assignment.spec.clone().unwrap();
     let boot = spec.boot_volume.unwrap();
-    assert_eq!((boot.volume_id, boot.epoch), (volume.id.to_string(), 1));
+    assert_eq!(boot.volume_id, volume.id.to_string());
+    assert_eq!(boot.epoch, 1);
     assert!(spec.volumes.is_empty() && spec.movable);
+
+    // The root disk is charged as a volume.
     let quota = client.get_quota(&project).await.unwrap();
-    assert_eq!(
-        (quota.disk_bytes_used, quota.volumes_used, quota.volume_bytes_used),
-        (0, 1, 1 << 20)
-    );
+    assert_eq!(quota.disk_bytes_used, 0);
+    assert_eq!(quota.volumes_used, 1);
+    assert_eq!(quota.volume_bytes_used, 1 << 20);
+
+    // It cannot be detached, and is deleted with the VM.
     let rejection = client.detach_volume(&project, &name("web")).await.unwrap_err();
     assert!(
         rejection.to_string().contains("is the VM's boot volume"),
@@ -70,6 +70,7 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
     })
     .await;
 
+    // An existing local volume cannot be combined with HA or with an image.
     let root = VolumeCreate {
         name: "root".to_owned(),
         image: Some("tiny".to_owned()),
@@ -100,6 +101,8 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         .await
         .unwrap_err();
     assert_eq!(rejection.kind(), Some(ErrorKind::InvalidArgument), "{rejection}");
+
+    // It boots one VM at a time, and outlives each.
     for vm in ["a", "b"] {
         client
             .create_vm(&project, &boot_from_root(vm, false), None)

@@ -11,7 +11,7 @@ use plasmavmc_client::{PlasmaClient, names};
 use serde_json::{Value, json};
 
 use crate::agent::{NETWORKED, NodeProfile, SimAgent, SimAgentState};
-use crate::harness::{Cluster, Server, name, wait_until};
+use crate::harness::{Cluster, Server, assert_refused, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
 
 async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
@@ -97,12 +97,6 @@ async fn create_ready_lan(client: &PlasmaClient, agent: &SimAgent, fields: Value
     .await;
 }
 
-#[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, plasmavmc_client::ClientError>, reason: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(reason), "{error}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     let cluster = Cluster::start().await;
@@ -117,11 +111,10 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     )
     .await;
 
+    // Only the listed project may use the network, and it cannot choose its own addresses.
     let other = name("other");
-    assert_refused(
-        client.create_vm_from(&other, &bridged_vm("a", json!({}))).await,
-        "network `lan` not found",
-    );
+    let result = client.create_vm_from(&other, &bridged_vm("a", json!({}))).await;
+    assert_refused(result, "network `lan` not found");
     assert!(
         client
             .list_bridged_networks(Some(&other))
@@ -146,22 +139,19 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
             "the LAN's DHCP server assigns",
         ),
     ] {
-        assert_refused(
-            client.create_vm_from(&project, &bridged_vm("a", nic)).await,
-            reason,
-        );
+        let result = client.create_vm_from(&project, &bridged_vm("a", nic)).await;
+        assert_refused(result, reason);
     }
 
+    // VMs are placed on the node that has the LAN, and have no address until they get a lease.
     let mut macs = Vec::new();
     for vm_name in ["a", "b", "c"] {
         let created = client
             .create_vm_from(&project, &bridged_vm(vm_name, json!({})))
             .await
             .unwrap();
-        assert_eq!(
-            (created.vm.node.as_deref(), created.vm.address),
-            (Some("node02"), None)
-        );
+        assert_eq!(created.vm.node.as_deref(), Some("node02"));
+        assert_eq!(created.vm.address, None);
         macs.push(created.nics[0].mac.clone());
     }
     let number = wait_for_host_networks(&node_without_lan, |networks| {
@@ -179,6 +169,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
         let entry = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
         entry.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
     };
+
     // Only leases reported by the VM's own node are accepted, and no address is assigned to two VMs.
     node_without_lan
         .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
@@ -187,10 +178,8 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
         .report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
         .await;
     let record = wait_until("the lease is published", async || dns_record("a").await).await;
-    assert_eq!(
-        (record.addresses[0].to_string().as_str(), record.network),
-        ("192.0.2.50", 0)
-    );
+    assert_eq!(record.addresses[0].to_string().as_str(), "192.0.2.50");
+    assert_eq!(record.network, 0);
     node_with_lan
         .report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
         .await;
@@ -212,6 +201,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     })
     .await;
 
+    // The network can be neither changed nor deleted while it has VMs.
     let lan = name("lan");
     assert_eq!(
         client.get_bridged_network(&lan).await.unwrap().vms,
@@ -219,10 +209,8 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     );
     assert_refused(client.delete_bridged_network(&lan).await, "still has 3 VMs");
     let tagged = config(json!({"bridge": "vmbr0", "vlan": 9}));
-    assert_refused(
-        client.update_bridged_network(&lan, &tagged).await,
-        "cannot change",
-    );
+    let result = client.update_bridged_network(&lan, &tagged).await;
+    assert_refused(result, "cannot change");
     for vm in ["a", "b", "c"] {
         client.delete_vm(&project, &name(vm)).await.unwrap();
         wait_until_deleted(&client, &project, vm).await;
@@ -253,20 +241,17 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
         (json!({"uplink": "eth1"}), "`lan` already uses `eth1`"),
         (with_range("192.0.2.10-192.0.3.10"), "not a host address"),
     ] {
-        assert_refused(
-            client
-                .create_bridged_network(&network_request("other", fields))
-                .await,
-            reason,
-        );
+        let result = client
+            .create_bridged_network(&network_request("other", fields))
+            .await;
+        assert_refused(result, reason);
     }
 
+    // Exhaust the range of two addresses, and then grow it.
     let create =
         async |vm_name: &str, nic: Value| client.create_vm_from(&project, &bridged_vm(vm_name, nic)).await;
-    assert_refused(
-        create("a", json!({"address": "192.0.2.1"})).await,
-        "outside the range",
-    );
+    let result = create("a", json!({"address": "192.0.2.1"})).await;
+    assert_refused(result, "outside the range");
     create("a", json!({"address": "192.0.2.10"})).await.unwrap();
     assert_eq!(
         create("b", json!({})).await.unwrap().vm.address,
@@ -294,19 +279,20 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     let first = start_node(&cluster, &server, "node01", "192.0.2.1/24").await;
     let wait_for_overlay = async |peers: usize, multicast: bool| {
         let predicate = |networks: &HostNetworks| {
-            networks.overlay.iter().any(|wait_for_overlay| {
-                (wait_for_overlay.peers.len(), wait_for_overlay.multicast) == (peers, multicast)
-            })
+            networks
+                .overlay
+                .iter()
+                .any(|overlay| overlay.peers.len() == peers && overlay.multicast == multicast)
         };
         wait_for_host_networks(&first, predicate).await.overlay.unwrap()
     };
     assert!(!wait_for_overlay(1, true).await.tunnel_shared);
+
+    // Encryption is refused while any node lacks WireGuard or has an older agent.
     let mut encrypt = OverlayUpdate::default();
     encrypt.encrypted = Some(true);
-    assert_refused(
-        client.update_overlay(&encrypt).await,
-        "node01 cannot encrypt: the kernel has no WireGuard",
-    );
+    let result = client.update_overlay(&encrypt).await;
+    assert_refused(result, "node01 cannot encrypt: the kernel has no WireGuard");
     let with_key = |status: &mut HostNetworkStatus| {
         status.public_key = "key".to_owned();
         status.wireguard_missing = String::new();
@@ -316,13 +302,11 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
         networks
             .overlay
             .iter()
-            .any(|wait_for_overlay| wait_for_overlay.peers[0].public_key == "key")
+            .any(|overlay| overlay.peers[0].public_key == "key")
     })
     .await;
-    assert_refused(
-        client.update_overlay(&encrypt).await,
-        "node02 cannot encrypt: its agent is too old",
-    );
+    let result = client.update_overlay(&encrypt).await;
+    assert_refused(result, "node02 cannot encrypt: its agent is too old");
     assert!(
         !older
             .state
@@ -332,6 +316,7 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
             .contains(&"host networks")
     );
 
+    // Upgrade the older agent.
     older.disconnect().await;
     let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
     assert!(wait_for_overlay(2, false).await.tunnel_shared);
@@ -341,10 +326,7 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     })
     .await;
     wait_for_host_networks(&second, |networks| {
-        networks
-            .overlay
-            .iter()
-            .any(|wait_for_overlay| wait_for_overlay.encrypted)
+        networks.overlay.iter().any(|overlay| overlay.encrypted)
     })
     .await;
 
@@ -354,7 +336,8 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     wait_for_overlay(3, false).await;
     assert!(older.state.lock().unwrap().received_messages.is_empty());
     let nodes = client.get_overlay().await.unwrap().nodes;
-    assert_eq!((nodes.len(), nodes[2].transport.as_str()), (3, "blocked"));
+    assert_eq!(nodes.len(), 3);
+    assert_eq!(nodes[2].transport.as_str(), "blocked");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -388,13 +371,13 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             "cannot have trunks",
         ),
     ] {
-        assert_refused(
-            client
-                .create_bridged_network(&network_request("bad", fields))
-                .await,
-            reason,
-        );
+        let result = client
+            .create_bridged_network(&network_request("bad", fields))
+            .await;
+        assert_refused(result, reason);
     }
+
+    // The trusted project may use all grants.
     let other = name("other");
     let router = name("router");
     let untrusted_error = "may not have unfiltered or trunk NICs";
@@ -405,10 +388,11 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         .unwrap()
         .nics
         .remove(0);
-    assert_eq!(
-        (nic.unfiltered, nic.trunk_vlans, nic.ipv6_address),
-        (true, vec![10], "2001:db8::10".parse().ok())
-    );
+    assert!(nic.unfiltered);
+    assert_eq!(nic.trunk_vlans, vec![10]);
+    assert_eq!(nic.ipv6_address, "2001:db8::10".parse().ok());
+
+    // The other project may not, and cannot take addresses that are in use.
     for (nic, reason) in [
         (json!({"unfiltered": true}), untrusted_error),
         (json!({"trunk_vlans": [10]}), untrusted_error),
@@ -424,33 +408,27 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         (json!({"address": "192.0.2.10"}), "already in use"),
         (json!({"ipv6_address": "2001:db8::10"}), "already in use"),
     ] {
-        assert_refused(
-            client.create_vm_from(&other, &bridged_vm("web", nic)).await,
-            reason,
-        );
+        let result = client.create_vm_from(&other, &bridged_vm("web", nic)).await;
+        assert_refused(result, reason);
     }
     client
         .create_vm_from(&other, &bridged_vm("web", json!({})))
         .await
         .unwrap();
+
+    // The same rules apply to changes of an existing VM.
     let update_nic = async |project, vm: &str, fields| {
         client
             .update_nic(project, &name(vm), 0, &serde_json::from_value(fields).unwrap())
             .await
     };
-    assert_refused(
-        update_nic(&other, "web", json!({"unfiltered": true})).await,
-        untrusted_error,
-    );
-    assert_refused(
-        update_nic(&project, "router", json!({"trunk_vlans": [20]})).await,
-        "does not offer VLAN 20",
-    );
+    let result = update_nic(&other, "web", json!({"unfiltered": true})).await;
+    assert_refused(result, untrusted_error);
+    let result = update_nic(&project, "router", json!({"trunk_vlans": [20]})).await;
+    assert_refused(result, "does not offer VLAN 20");
     let routed = serde_json::from_value(json!({"unfiltered": true})).unwrap();
-    assert_refused(
-        client.add_nic(&project, &router, &routed).await,
-        "only a bridged NIC",
-    );
+    let result = client.add_nic(&project, &router, &routed).await;
+    assert_refused(result, "only a bridged NIC");
     assert_eq!(
         wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2)
             .await
@@ -461,10 +439,8 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
 
     // An older client neither sees the grants in `config` nor removes them.
     let lan = client.get_bridged_network(&name("lan")).await.unwrap();
-    assert_eq!(
-        (&lan.config.grants, lan.grants.trusted_projects.len()),
-        (&None, 1)
-    );
+    assert_eq!(lan.config.grants, None);
+    assert_eq!(lan.grants.trusted_projects.len(), 1);
     assert_eq!(
         client
             .update_bridged_network(&name("lan"), &lan.config)
@@ -480,6 +456,7 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     };
     assert_refused(update("192.0.2.11").await, "which VM default/router has");
     update("192.0.2.10").await.unwrap();
+
     // The project is no longer trusted, so the node filters the NIC regardless of what the VM's record or a
     // snapshot contains.
     wait_for_host_networks(&agent, |networks| networks.bridges[0].trusted_macs.is_empty()).await;

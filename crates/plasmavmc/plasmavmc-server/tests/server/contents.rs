@@ -47,13 +47,13 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
         .await
         .unwrap();
     wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
+
+    // Send all requests to a server that the agent is not connected to.
     let hub = format!(r#"{{"version":1,"address":"{}"}}"#, hub_server.address);
     cluster.store.put("/plasmavmc/v1/hubs/node01", hub).await.unwrap();
     let other_server = cluster.start_server("vmc-2").await;
 
-    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
-    let http = http.build().unwrap();
+    let http = cluster.http_client();
     let token = cluster.user_token("olga", Role::Admin, Node::Root);
     let url = format!(
         "https://{}/v1/projects/default/volumes/data/contents",
@@ -80,10 +80,13 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
             .unwrap()
     };
 
+    // An upload that is shorter than the volume is padded with zeros.
     let truncated = sparse_disk()[..6 * MIB + 3].to_vec();
     let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&truncated)));
     assert_eq!(put(&sha256, truncated).await.0, 200);
     assert!(get().await == sparse_disk());
+
+    // Refused uploads leave the volume unchanged.
     let fixed_vhd = [vec![1; MIB - 100], b"conectix".to_vec(), vec![0; 504]].concat();
     for (query, body, expected_message) in [
         (sha256.as_str(), vec![1; MIB], "SHA-256 is"),
@@ -104,6 +107,8 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
         );
     }
     assert!(get().await == sparse_disk());
+
+    // With `raw`, the qcow2 magic is stored as data.
     assert_eq!(put("raw=true", b"QFI\xfb".to_vec()).await.0, 200);
     assert!(get().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
     let incoming = cluster.data_dir_of("vmc-2").join("images/incoming");
@@ -154,6 +159,7 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
     let error = client.create_image(&project, &golden, "web").await.unwrap_err();
     assert!(error.to_string().contains("already exists"), "{error}");
 
+    // QEMU finds the file valid, and equal to the disk.
     let file = cluster.data_dir_of("vmc-1").join("images").join(&image.sha256);
     let raw = file.with_file_name("expected");
     std::fs::write(&raw, sparse_disk()).unwrap();
@@ -171,6 +177,7 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
         .status();
     assert!(compare.unwrap().success());
 
+    // An upload into the volume of a running VM is refused.
     client
         .create_volume(&project, &volume_request("data", "local", 9))
         .await

@@ -11,12 +11,6 @@ use serde_json::{Value, json};
 use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 
-pub(crate) fn http_client(cluster: &Cluster) -> reqwest::Client {
-    let tls = tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let builder = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
-    builder.no_proxy().build().unwrap()
-}
-
 #[test]
 fn every_list_takes_a_limit_and_a_page_token() {
     let document: Value = serde_json::from_str(&plasmavmc_server::openapi_json()).unwrap();
@@ -58,7 +52,7 @@ fn every_list_takes_a_limit_and_a_page_token() {
 async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
     let cluster = Cluster::start().await;
     let (_server, client, project) = cluster.start_default_server().await;
-    let http = http_client(&cluster);
+    let http = cluster.http_client();
     let token = cluster.user_token("rita", Role::Admin, Node::Root);
     let request = |method, path: &str| {
         let url = format!("{}/v1/projects/default/{path}", client.base_url());
@@ -72,6 +66,8 @@ async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
         };
         client.create_group(&project, &group).await.unwrap();
     }
+
+    // Returns the concatenated names on a page, and the token of the next page.
     let page = async |query: &str| {
         let page: Value = request(Method::GET, &format!("groups?{query}"))
             .send()
@@ -98,6 +94,7 @@ async fn lists_are_paged_and_a_stale_if_match_changes_nothing() {
         ("c".to_owned(), None)
     );
 
+    // The first update makes the ETag stale.
     let etag = request(Method::GET, "quota").send().await.unwrap().headers()["etag"].clone();
     for (vms, status) in [(5, 200), (6, 412)] {
         let update = request(Method::PUT, "quota")
@@ -117,6 +114,7 @@ async fn calls_uploads_and_consoles_fail_over_to_the_endpoint_that_responds() {
     let urls = format!("https://127.0.0.1:{}, {}", closed_port.port(), direct.base_url());
     let token = Arc::new(StaticToken(cluster.user_token("rita", Role::Admin, Node::Root)));
     let tls = tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
+
     // A new client each time, so that each call starts at the dead endpoint.
     let client = || PlasmaClient::new(&urls, tls.clone(), token.clone()).unwrap();
 

@@ -70,6 +70,7 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
     cluster.iam.project("default").unwrap();
     let token = cluster.user_token("root", Role::Admin, Node::Root);
     let project = name("default");
+
     // This server is never killed. It starts first and wins the election for the sweep, so a killed server is
     // never the leader.
     let survivor = cluster.start_server("vmc-steady").await;
@@ -109,6 +110,8 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
             ..VmCreate::new(&vm, "tiny")
         };
         let key = format!("create-{number}");
+
+        // Send the request, and kill the server when it reaches the fail point.
         let created: Vm;
         if action == "create" {
             let reached = victim.fail_points.arm(point);
@@ -152,7 +155,8 @@ async fn assert_created_once_then_delete(
         let vms = client.all_vms(&project, 10).await.unwrap();
         assert_eq!(vms.len(), 1, "{vms:?}");
         let guests = agent.guests();
-        assert_eq!((guests.len(), guests[0].starts), (1, 1));
+        assert_eq!(guests.len(), 1);
+        assert_eq!(guests[0].starts, 1);
     }
     let idempotent_client = client.with_idempotency_key(&format!("delete-{number}"));
     let deleted = retry_while_unavailable("the deletion", async || {

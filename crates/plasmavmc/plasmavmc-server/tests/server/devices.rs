@@ -2,14 +2,12 @@
 //! time.
 
 use iam_client::{Node, Role};
-use plasmavmc_client::ClientError;
 use plasmavmc_client::agent::HostDevice;
 use plasmavmc_client::types::{OperationState, VmMigrate, VmStop};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
-use crate::harness::{Cluster, name, wait_until};
+use crate::harness::{Cluster, assert_refused, body, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 use crate::migration::{wait_for_nodes, wait_for_operation};
 
@@ -52,16 +50,6 @@ pub(crate) fn host_devices() -> Vec<HostDevice> {
     .into()
 }
 
-fn body<T: DeserializeOwned>(json: Value) -> T {
-    serde_json::from_value(json).unwrap()
-}
-
-#[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(expected), "{error}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
     let cluster = Cluster::start().await;
@@ -77,37 +65,30 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
         )
     };
     let vm = |name: &str| body(json!({"name": name, "image": "tiny", "settings": {"devices": ["gpu"]}}));
+
+    // A mapping needs a whole IOMMU group that neither the host nor another mapping uses.
     let gpu = name("gpu");
-    assert_refused(
-        client.create_device_mapping(&gpu, config(&[DISK])).await,
-        "the host uses its disk",
-    );
-    assert_refused(
-        client.create_device_mapping(&gpu, config(&GPU[..1])).await,
-        "must be listed with it",
-    );
+    let result = client.create_device_mapping(&gpu, config(&[DISK])).await;
+    assert_refused(result, "the host uses its disk");
+    let result = client.create_device_mapping(&gpu, config(&GPU[..1])).await;
+    assert_refused(result, "must be listed with it");
     client.create_device_mapping(&gpu, config(&GPU)).await.unwrap();
-    assert_refused(
-        client.create_device_mapping(&name("stick"), config(&GPU)).await,
-        "already in a mapping",
-    );
+    let result = client.create_device_mapping(&name("stick"), config(&GPU)).await;
+    assert_refused(result, "already in a mapping");
     client
         .create_device_mapping(&name("stick"), config(&["1-2"]))
         .await
         .unwrap();
-    assert_refused(
-        client.create_device_mapping(&name("usb"), config(&[XHCI])).await,
-        "already in a mapping",
-    );
+    let result = client.create_device_mapping(&name("usb"), config(&[XHCI])).await;
+    assert_refused(result, "already in a mapping");
 
+    // Another project cannot see the mapping. The allowed project sees only the number of free devices.
     let other = Node::Project(cluster.iam.project("other").unwrap());
     let other_project_client = cluster.client(&server, &cluster.user_token("sam", Role::Admin, other));
-    assert_refused(
-        other_project_client
-            .create_vm_from(&name("other"), &vm("web"))
-            .await,
-        "no device `gpu` is offered",
-    );
+    let result = other_project_client
+        .create_vm_from(&name("other"), &vm("web"))
+        .await;
+    assert_refused(result, "no device `gpu` is offered");
     assert!(
         other_project_client
             .list_device_mappings(Some(&name("other")))
@@ -122,10 +103,9 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
         .unwrap()
         .items
         .remove(0);
-    assert_eq!(
-        (offered.free, offered.config.devices.len(), offered.states.len()),
-        (2, 0, 0)
-    );
+    assert_eq!(offered.free, 2);
+    assert_eq!(offered.config.devices.len(), 0);
+    assert_eq!(offered.states.len(), 0);
 
     // Three requests on two servers race for two devices.
     let second_server = cluster.start_server("vmc-2").await;
@@ -146,16 +126,14 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
         .collect();
     placed.sort();
     assert_eq!(Vec::from_iter(placed.iter().map(|(node, _)| node)), ["n1", "n2"]);
-    let first = &placed[0].1;
-    let last = &placed[1].1;
+    let (_, first) = &placed[0];
+    let (_, last) = &placed[1];
     for vm in [first, last] {
         wait_until_settled(&client, &project, vm.as_str()).await;
     }
     assert_refused(client.delete_device_mapping(&gpu).await, "has a device `gpu`");
-    assert_refused(
-        client.migrate_vm(&project, first, &VmMigrate::default()).await,
-        "passthrough devices",
-    );
+    let result = client.migrate_vm(&project, first, &VmMigrate::default()).await;
+    assert_refused(result, "passthrough devices");
 
     let set_devices = async |vm, devices: Value| {
         client
@@ -167,28 +145,28 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
             )
             .await
     };
+
+    // Devices count against a quota.
     let quota = json!({"v": 1, "limits": {"devices": 2}, "floors": {}}).to_string();
     cluster
         .store
         .put(iam_client::projects::DEFAULT_QUOTA_KEY, quota)
         .await
         .unwrap();
-    assert_refused(
-        set_devices(last, json!(["gpu", "stick"])).await,
-        "passthrough devices",
-    );
+    let result = set_devices(last, json!(["gpu", "stick"])).await;
+    assert_refused(result, "passthrough devices");
 
     // A running guest keeps a removed device until it stops.
     let removed = set_devices(last, json!(null)).await.unwrap();
     wait_for_operation(&client, &project, &removed).await;
-    assert_refused(
-        client.create_vm_from(&project, &vm("late")).await,
-        "n2: it has no free device `gpu`",
-    );
+    let result = client.create_vm_from(&project, &vm("late")).await;
+    assert_refused(result, "n2: it has no free device `gpu`");
     for vm in [first, last] {
         let stopping = client.stop_vm(&project, vm, &VmStop::default()).await.unwrap();
         wait_for_operation(&client, &project, &stopping).await;
     }
+
+    // A stopped VM can migrate, and swaps its device for that of the new node.
     let migrating = client
         .migrate_vm(&project, first, &VmMigrate::default())
         .await

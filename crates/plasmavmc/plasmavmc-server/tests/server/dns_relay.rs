@@ -41,6 +41,7 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
         gateway: "10.77.0.1".parse().unwrap(),
     };
 
+    // Over UDP. A query needs the header that names its guest, and a node's certificate.
     let datagram = [&origin.header(false)[..], b"query"].concat();
     assert_eq!(
         resolve("node/a", b"no header", false).await,
@@ -59,6 +60,7 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let (response, ()) = tokio::join!(resolve("node/a", &datagram, false), respond);
     assert_eq!(response.unwrap(), b"response");
 
+    // Over TCP, where each message is preceded by its length.
     let framed = [&origin.header(true)[..], b"\0\x05query"].concat();
     let respond = async {
         let (mut stream, _) = tcp.accept().await.unwrap();
@@ -70,6 +72,7 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let (response, ()) = tokio::join!(resolve("node/a", &framed, true), respond);
     assert_eq!(response.unwrap(), b"\0\x02ok");
 
+    // Without a resolver.
     drop((udp, tcp));
     assert_eq!(resolve("node/a", &datagram, false).await, Err(Code::Unavailable));
 }

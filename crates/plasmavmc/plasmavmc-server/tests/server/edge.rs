@@ -3,29 +3,18 @@
 use std::collections::BTreeSet;
 
 use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::edge::{IpPoolCreate, NetworkQuotaLimits, TransportProtocol};
 use plasmavmc_client::types::VmCreate;
-use plasmavmc_client::{ClientError, PlasmaClient};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
-use crate::harness::{Cluster, name, wait_until};
+use crate::harness::{Cluster, assert_refused, body, name, wait_until};
 
 const WITH_EDGE: NodeProfile = NodeProfile {
     features: &["pause", "resets", "edge", "node_addresses"],
     ..SMALL
 };
-
-fn body<T: DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
-}
-
-#[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(expected), "{error}");
-}
 
 fn pool(name: &str, range: &str) -> IpPoolCreate {
     body(json!({"name": name, "ranges": [range], "projects": ["default"]}))
@@ -57,19 +46,16 @@ async fn pools_and_private_networks_do_not_overlap() {
         .await
         .unwrap();
     for range in ["10.0.255.0-10.1.0.1", "fd01::10-fd01::20"] {
-        assert_refused(
-            client.create_ip_pool(&pool("bad", range)).await,
-            "overlaps network `a`",
-        );
+        let result = client.create_ip_pool(&pool("bad", range)).await;
+        assert_refused(result, "overlaps network `a`");
     }
     for (pool_name, range) in [("four", "10.2.0.10-10.2.0.20"), ("six", "fd02::/120")] {
         client.create_ip_pool(&pool(pool_name, range)).await.unwrap();
     }
     let wider = body(json!({"ranges": ["10.0.0.0/14"]}));
-    assert_refused(
-        client.update_ip_pool(&name("four"), &wider).await,
-        "of project `other`",
-    );
+    let result = client.update_ip_pool(&name("four"), &wider).await;
+    assert_refused(result, "of project `other`");
+
     // The overlap is refused although the pools are not offered to this project, because the network's
     // gateway would still take an address on the nodes.
     for request in [
@@ -79,6 +65,7 @@ async fn pools_and_private_networks_do_not_overlap() {
         assert_refused(network(request).await, "of an IP pool");
     }
 
+    // When an overlapping pool and network are created concurrently, exactly one succeeds.
     for round in 10..14 {
         let subnet = format!("10.{round}.0.0/24");
         let pool = pool(&format!("p{round}"), &subnet);
@@ -98,10 +85,8 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     cluster.iam.project("other").unwrap();
     let allocate =
         async |project: &str, request: Value| client.create_floating_ip(&name(project), &body(request)).await;
-    assert_refused(
-        allocate("default", json!({"name": "a"})).await,
-        "no IP pool is offered",
-    );
+    let result = allocate("default", json!({"name": "a"})).await;
+    assert_refused(result, "no IP pool is offered");
     for (range, expected) in [
         ("192.0.2.9-192.0.2.1", "ends before"),
         ("127.0.0.0/24", "loopback"),
@@ -114,33 +99,33 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
         client.create_ip_pool(&public).await.unwrap(),
         client.create_ip_pool(&public).await.unwrap()
     );
-    assert_refused(
-        client
-            .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
-            .await,
-        "overlap",
-    );
-    assert_refused(
-        allocate("other", json!({"name": "a", "pool": "public"})).await,
-        "not found",
-    );
+    let result = client
+        .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
+        .await;
+    assert_refused(result, "overlap");
+    let result = allocate("other", json!({"name": "a", "pool": "public"})).await;
+    assert_refused(result, "not found");
     let public = name("public");
     client
         .update_ip_pool(&public, &body(json!({"all_projects": true})))
         .await
         .unwrap();
 
+    // Eight requests from two projects race for six addresses.
     let racing = (0..8).map(|n| allocate(["default", "other"][n % 2], json!({"name": format!("ip{n}")})));
     let (succeeded, failed): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
         .await
         .into_iter()
         .partition(Result::is_ok);
     let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
-    assert_eq!((addresses.len(), failed.len()), (6, 2));
+    assert_eq!(addresses.len(), 6);
+    assert_eq!(failed.len(), 2);
     failed
         .into_iter()
         .for_each(|result| assert_refused(result, "no free address"));
     assert_eq!(keys(&cluster, "/plasmavmc/v1/names/").await.len(), 6);
+
+    // Allocated addresses keep the pool from shrinking and from being deleted.
     let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
     assert_refused(client.update_ip_pool(&public, &shrink).await, "omit 192.0.2.6");
     assert_refused(client.delete_ip_pool(&public).await, "still has 6");
@@ -158,6 +143,7 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
             .unwrap();
     }
 
+    // With several pools, a request that names none needs a default pool.
     client
         .create_ip_pool(&pool("six", "2001:db8::/64"))
         .await
@@ -177,6 +163,7 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     );
     assert_refused(allocate("default", json!({"name": "b"})).await, "its quota is 1");
 
+    // Deleting everything leaves no keys.
     let idempotent_client = client.with_idempotency_key("release");
     for _ in 0..2 {
         idempotent_client
@@ -208,22 +195,14 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
         .unwrap();
     let create = async |request: Value| client.create_floating_ip(&project, &body(request)).await;
     let ip = create(json!({"name": "a", "vm": "web"})).await.unwrap();
-    assert_eq!(
-        (ip.vm.as_deref(), ip.dns_name.as_str()),
-        (Some("web"), "a.ip.default.hearth.test")
-    );
-    assert_refused(
-        create(json!({"name": "b", "vm": "web"})).await,
-        "already has floating IP `a`",
-    );
-    assert_refused(
-        create(json!({"name": "b", "vm": "web", "nic": 1})).await,
-        "no routed NIC 1",
-    );
-    assert_refused(
-        create(json!({"name": "b", "address": ip.address})).await,
-        "already allocated",
-    );
+    assert_eq!(ip.vm.as_deref(), Some("web"));
+    assert_eq!(ip.dns_name.as_str(), "a.ip.default.hearth.test");
+    let result = create(json!({"name": "b", "vm": "web"})).await;
+    assert_refused(result, "already has floating IP `a`");
+    let result = create(json!({"name": "b", "vm": "web", "nic": 1})).await;
+    assert_refused(result, "no routed NIC 1");
+    let result = create(json!({"name": "b", "address": ip.address})).await;
+    assert_refused(result, "already allocated");
 
     let a = name("a");
     let forward = async |request: Value| client.create_port_forward(&project, &a, &body(request)).await;
@@ -232,16 +211,16 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
             .attach_floating_ip(&project, &a, &body(json!({"vm": vm})))
             .await
     };
+
+    // An address is either attached or has port forwards, never both.
     let range = json!({"protocol": "tcp", "port": 80, "last_port": 90, "vm": "web"});
     assert_refused(forward(range.clone()).await, "is attached");
     assert_refused(client.delete_floating_ip(&project, &a).await, "is attached");
     assert_eq!(attach("db").await.unwrap().vm.as_deref(), Some("db"));
     client.detach_floating_ip(&project, &a).await.unwrap();
     forward(range).await.unwrap();
-    assert_refused(
-        forward(json!({"protocol": "tcp", "port": 90, "vm": "db"})).await,
-        "already forwarded",
-    );
+    let result = forward(json!({"protocol": "tcp", "port": 90, "vm": "db"})).await;
+    assert_refused(result, "already forwarded");
     forward(json!({"protocol": "udp", "port": 90, "vm": "db", "target_port": 53}))
         .await
         .unwrap();
@@ -254,9 +233,12 @@ async fn a_floating_ip_is_attached_or_forwarded_and_outlives_its_vms() {
         client.list_port_forwards(&project, &a).await.unwrap().items.len(),
         1
     );
+
+    // Deleting a VM removes its forwards.
     client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(client.get_floating_ip(&project, &a).await.unwrap().forwards, []);
 
+    // A node without the feature blocks new attachments.
     let _old = SimAgent::start(&cluster, "node02", vec![server.endpoint()], SMALL).await;
     wait_until("the node registers", async || {
         client.list_nodes().await.unwrap().items.into_iter().nth(1)
@@ -304,10 +286,9 @@ async fn a_load_balancer_is_validated_and_fails_over_from_a_dead_node() {
     }
     let balancer = create("health_check", json!({"protocol": "http"})).await.unwrap();
     let check = &balancer.health_check;
-    assert_eq!(
-        (check.port, check.path.as_deref(), balancer.backends.len()),
-        (Some(80), Some("/"), 1)
-    );
+    assert_eq!(check.port, Some(80));
+    assert_eq!(check.path.as_deref(), Some("/"));
+    assert_eq!(balancer.backends.len(), 1);
 
     let is_on = async |node: &str| {
         let listing = cluster.store.list("/plasmavmc/v1/edge/projects/").await.unwrap();
@@ -325,7 +306,8 @@ async fn a_load_balancer_is_validated_and_fails_over_from_a_dead_node() {
         .update_load_balancer(&project, &front, &update)
         .await
         .unwrap();
-    assert_eq!((updated.backends.len(), updated.address), (0, balancer.address));
+    assert_eq!(updated.backends.len(), 0);
+    assert_eq!(updated.address, balancer.address);
     client.delete_load_balancer(&project, &front).await.unwrap();
     assert_eq!(client.get_ip_pool(&name("public")).await.unwrap().allocated, 0);
 }
@@ -355,31 +337,27 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
         assert_refused(create("node01", "192.0.2.1", &[ports]).await, expected);
     }
     assert_refused(create("node01", "192.0.2.1", &[]).await, "need each other");
-    assert_refused(
-        create("node01", "192.0.2.0/29", &["80"]).await,
-        "one IPv4 address",
-    );
+    let result = create("node01", "192.0.2.0/29", &["80"]).await;
+    assert_refused(result, "one IPv4 address");
     assert_refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
     create("node01", "192.0.2.1", &["80-82", "40000"]).await.unwrap();
 
-    assert_refused(
-        client
-            .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
-            .await,
-        "only port forwards",
-    );
+    let result = client
+        .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
+        .await;
+    assert_refused(result, "only port forwards");
     let balancer =
         json!({"name": "lb", "selector": {"app": "web"}, "listeners": [{"protocol": "tcp", "port": 80}]});
-    assert_refused(
-        client.create_load_balancer(&project, &body(balancer)).await,
-        "only port forwards",
-    );
+    let result = client.create_load_balancer(&project, &body(balancer)).await;
+    assert_refused(result, "only port forwards");
     for project in [&project, &other] {
         client
             .create_floating_ip(project, &body(json!({"name": "host"})))
             .await
             .unwrap();
     }
+
+    // Both projects hold the address, but each granted port goes to only one of them.
     let forward = async |project: &Name, port: u16| {
         client
             .create_port_forward(
@@ -395,12 +373,10 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     assert_ne!(first.is_ok(), second.is_ok(), "{first:?} {second:?}");
     forward(&other, 80).await.unwrap();
     assert_refused(forward(&project, 80).await, "taken by another project");
-    assert_refused(
-        client
-            .update_ip_pool(&host, &body(json!({"ports": ["81"]})))
-            .await,
-        "the ports omit 80",
-    );
+    let result = client
+        .update_ip_pool(&host, &body(json!({"ports": ["81"]})))
+        .await;
+    assert_refused(result, "the ports omit 80");
     client.delete_vm(&other, &name("web")).await.unwrap();
     forward(&project, 80).await.unwrap();
 

@@ -11,6 +11,16 @@ use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
+/// A VM's usage, summed over all months.
+struct TotalUsage {
+    is_deleted: bool,
+    cpu_s: u64,
+    received_bytes: u64,
+    sent_bytes: u64,
+    running_s: u64,
+    existed_s: u64,
+}
+
 /// Reads events and appends a summary of each to `history`, until it contains `expected` as a subsequence.
 async fn wait_for_events(events: &mut Events, history: &mut Vec<String>, expected: &[&str]) {
     let read_events = async {
@@ -52,6 +62,7 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
         .create_vm(&project, &VmCreate::new("first", "tiny"), None)
         .await
         .unwrap();
+
     // Subscribe from the first revision, so that the stream includes the existing VM.
     let mut events = client.events(&project, Some("1".to_owned()));
     let mut history = Vec::new();
@@ -82,6 +93,7 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
         &["create done", "stop done", "delete done", &gone_event],
     )
     .await;
+
     // Events carry the current state, so the deletion may be reported before the stream has reached the last
     // change.
     let last_revision = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
@@ -135,19 +147,25 @@ async fn usage_is_still_reported_after_a_vm_is_deleted() {
     })
     .await;
     wait_until_settled(&client, &project, "web").await;
-    // Returns (is deleted, (CPU seconds, bytes received, bytes sent), seconds running, seconds in existence).
     let usage = async || {
         let mut items = client.vm_usage(&project).await.unwrap();
         assert_eq!(items.len(), 1);
         let vm = items.remove(0);
+
         // A test that runs across the end of a month has usage in two months.
         let sum =
             |part: fn(&plasmavmc_client::types::MonthUsage) -> u64| vm.months.iter().map(part).sum::<u64>();
-        let counters = (sum(|m| m.cpu_s), sum(|m| m.received_bytes), sum(|m| m.sent_bytes));
-        (vm.gone_at.is_some(), counters, sum(|m| m.on_s), sum(|m| m.here_s))
+        TotalUsage {
+            is_deleted: vm.gone_at.is_some(),
+            cpu_s: sum(|month| month.cpu_s),
+            received_bytes: sum(|month| month.received_bytes),
+            sent_bytes: sum(|month| month.sent_bytes),
+            running_s: sum(|month| month.on_s),
+            existed_s: sum(|month| month.here_s),
+        }
     };
     wait_until("the VM has run for a second", async || {
-        (usage().await.2 >= 1).then_some(())
+        (usage().await.running_s >= 1).then_some(())
     })
     .await;
     client
@@ -155,18 +173,27 @@ async fn usage_is_still_reported_after_a_vm_is_deleted() {
         .await
         .unwrap();
     wait_until_settled(&client, &project, "web").await;
-    let (_, counters, running_s, existed_s) = usage().await;
-    assert_eq!(counters, (5, 70, 30), "repeated reports are counted once");
-    assert!(existed_s >= running_s);
+
+    // The agent has reported the same counters several times. They are counted once.
+    let stopped = usage().await;
+    assert_eq!(stopped.cpu_s, 5);
+    assert_eq!(stopped.received_bytes, 70);
+    assert_eq!(stopped.sent_bytes, 30);
+    assert!(stopped.existed_s >= stopped.running_s);
     wait_until("the stopped VM is charged only for its disk", async || {
-        (usage().await.3 > existed_s).then_some(())
+        (usage().await.existed_s > stopped.existed_s).then_some(())
     })
     .await;
-    assert_eq!(usage().await.2, running_s);
+    assert_eq!(usage().await.running_s, stopped.running_s);
 
     client.delete_vm(&project, &name("web")).await.unwrap();
     wait_until_deleted(&client, &project, "web").await;
     let after = usage().await;
+
     // The node's final report, which adds one CPU second, is counted too.
-    assert_eq!((after.0, after.1, after.2), (true, (6, 70, 30), running_s));
+    assert_eq!(after.cpu_s, 6);
+    assert_eq!(after.received_bytes, 70);
+    assert_eq!(after.sent_bytes, 30);
+    assert_eq!(after.running_s, stopped.running_s);
+    assert!(after.is_deleted);
 }

@@ -81,6 +81,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     let cluster = Cluster::start_on_chainfire().await;
     let ServerGroup { servers, clients } = start_three_servers(&cluster).await;
     cluster.iam.project("limited").unwrap();
+
     // Record the cluster id, as an agent's first session would. If the nodes were older than the id, the
     // server would wait for them as it does after a restore.
     clients[0].list_orphans().await.unwrap();
@@ -103,6 +104,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     clients[0].set_quota(&limited, &limits).await.unwrap();
 
     let started_at = Instant::now();
+
     // Every fifth request goes to the project with a quota. In total, the requests exceed the capacity.
     let requests = (0..creates).map(|number| {
         let project = if number % 5 == 0 { &limited } else { &unlimited };
@@ -169,9 +171,10 @@ async fn assert_store_matches_responses(
 ) {
     let ids: BTreeSet<_> = placed.iter().map(|vm| vm.id).collect();
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
+    assert_eq!(ids.len(), placed.len(), "an id or address was assigned twice");
     assert_eq!(
-        (ids.len(), addresses.len()),
-        (placed.len(), placed.len()),
+        addresses.len(),
+        placed.len(),
         "an id or address was assigned twice"
     );
     let mut by_node: BTreeMap<&str, u32> = BTreeMap::new();
@@ -193,8 +196,13 @@ async fn assert_store_matches_responses(
     }
     for (project, vms) in by_project {
         let quota = client.get_quota(project).await.unwrap();
-        let used = (quota.vms_used, quota.vcpus_used, quota.memory_bytes_used);
-        assert_eq!(used, (*vms, *vms, u64::from(*vms) * (256 << 20)), "{project}");
+        assert_eq!(quota.vms_used, *vms, "{project}");
+        assert_eq!(quota.vcpus_used, *vms, "{project}");
+        assert_eq!(
+            quota.memory_bytes_used,
+            u64::from(*vms) * (256 << 20),
+            "{project}"
+        );
     }
     for prefix in ["vms", "vmnames", "addresses", "assign"] {
         let listing = cluster

@@ -44,6 +44,7 @@ async fn any_server_reaches_the_guest() {
         GuestAgentState::Connected
     );
 
+    // A command starts once per idempotency key. The simulated guest echoes its input.
     let mut exec = ExecCreate::default();
     let error = client.start_exec(&project, &web, &exec).await.unwrap_err();
     assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
@@ -65,15 +66,14 @@ async fn any_server_reaches_the_guest() {
     );
     assert_ne!(client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
     let finished_exec = client.get_exec(&project, &web, pid, 0).await.unwrap();
-    assert_eq!(
-        (finished_exec.exit_code, &finished_exec.stdout_base64),
-        (Some(3), &exec.stdin_base64)
-    );
+    assert_eq!(finished_exec.exit_code, Some(3));
+    assert_eq!(finished_exec.stdout_base64, exec.stdin_base64);
     assert_eq!(
         BASE64.decode(finished_exec.stderr_base64).unwrap().len(),
         MAX_OUTPUT_BYTES
     );
 
+    // Files of several chunks, of exactly one, and of none are copied intact.
     for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
         let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));
         let reader = Box::new(std::io::Cursor::new(contents.clone()));
@@ -97,7 +97,8 @@ async fn any_server_reaches_the_guest() {
         .unwrap()
         .points
         .remove(0);
-    assert_eq!((point.cpus_used, point.cpus), (Some(0.25), None));
+    assert_eq!(point.cpus_used, Some(0.25));
+    assert_eq!(point.cpus, None);
 
     // Only servers may forward calls.
     let node = cluster.identity("node/node02");
@@ -117,17 +118,9 @@ async fn a_projects_metrics_exclude_other_projects() {
     let token = cluster.user_token("sam", Role::Operator, Node::Project(other));
     create_running_vm(&client, &project, "web").await;
     create_running_vm(&cluster.client(&server, &token), &name("other"), "shop").await;
-    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let http = reqwest::Client::builder().tls_backend_preconfigured(rustls::ClientConfig::clone(&tls));
+    let http = cluster.http_client();
     let url = format!("https://{}/v1/projects/other/metrics", server.address);
-    let response = http
-        .build()
-        .unwrap()
-        .get(url)
-        .bearer_auth(token)
-        .send()
-        .await
-        .unwrap();
+    let response = http.get(url).bearer_auth(token).send().await.unwrap();
     let text = response.text().await.unwrap();
     let samples = Vec::from_iter(text.lines().filter(|line| !line.starts_with('#')));
     let [up, cpu] = samples[..] else { panic!("{text}") };

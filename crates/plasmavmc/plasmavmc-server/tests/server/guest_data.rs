@@ -21,11 +21,7 @@ async fn keys_and_user_data_are_validated_and_reach_the_agent_normalized() {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
-    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let http = reqwest::Client::builder()
-        .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
-        .build()
-        .unwrap();
+    let http = cluster.http_client();
     let token = cluster.user_token("creator", Role::Admin, Node::Root);
     let post = async |mut body: Value| {
         body["name"] = "web".into();

@@ -112,9 +112,11 @@ async fn cds_reach_the_node_and_protect_their_images() {
         assert!(error.to_string().contains(expected_message), "{error}");
     }
 
+    // A VM that installs from a CD has an empty root disk.
     let request = vm_config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
     let created = client.create_vm_from(&project, &request).await.unwrap();
-    assert_eq!((created.image.as_str(), created.memory_bytes), ("", 2 << 30));
+    assert_eq!(created.image.as_str(), "");
+    assert_eq!(created.memory_bytes, 2 << 30);
     wait_until_settled(&client, &project, "pc").await;
     let wait_for_drives = async |expected: &[u32]| {
         wait_until("the node has the CDs", async || {
@@ -134,6 +136,8 @@ async fn cds_reach_the_node_and_protect_their_images() {
     wait_for_drives(&[2]).await;
     let error = client.insert_cdrom(&project, &pc, 3, "cd").await.unwrap_err();
     assert!(error.to_string().contains("no CD-ROM drive `3`"), "{error}");
+
+    // The image cannot be deleted until it is ejected.
     let error = client.delete_project_image(&project, &cd.name).await.unwrap_err();
     assert!(error.to_string().contains("in use by VM `pc`"), "{error}");
     client.eject_cdrom(&project, &pc, 2).await.unwrap();
@@ -157,16 +161,17 @@ async fn a_vm_from_an_appliance_has_its_size_firmware_and_disks() {
         .create_vm_from(&project, &vm_config(json!({ "image": "box-1.0" })))
         .await
         .unwrap();
-    assert_eq!(
-        (vm.vcpus, vm.memory_bytes, vm.disk_bytes, vm.settings.firmware),
-        (3, 640 << 20, 1 << 20, Some(Firmware::Uefi))
-    );
+    assert_eq!(vm.vcpus, 3);
+    assert_eq!(vm.memory_bytes, 640 << 20);
+    assert_eq!(vm.disk_bytes, 1 << 20);
+    assert_eq!(vm.settings.firmware, Some(Firmware::Uefi));
     for (volume, source, size_bytes) in [
         ("pc-disk2", Some("box-1.0-disk2"), 2 << 20),
         ("pc-disk3", None, 3 << 20),
     ] {
         let volume = wait_for_volume_state(&client, &project, volume, VolumeState::Attached).await;
-        assert_eq!((volume.image.as_deref(), volume.size_bytes), (source, size_bytes));
+        assert_eq!(volume.image.as_deref(), source);
+        assert_eq!(volume.size_bytes, size_bytes);
     }
     assert_eq!(
         client.get_quota(&project).await.unwrap().volume_bytes_used,

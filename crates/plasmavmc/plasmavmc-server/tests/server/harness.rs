@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 use chainfire_client::{Client, ClientConfig};
 use futures::future::BoxFuture;
 use hearth_service::fail_points::FailPoints;
+use hearth_service::http_client::direct_with_tls;
 use hearth_service::server::Listener;
 use hearth_service::tasks::{Kind, Tasks};
 use hearth_service::tls::Identity;
 use hearth_types::{Name, PrincipalId};
 use iam_client::testing::{DOMAIN, TestWorld};
 use iam_client::{Node, Role};
-use plasmavmc_client::{PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
+use plasmavmc_client::{ClientError, PlasmaClient, StaticToken, TokenProvider, tls_from_ca};
 use plasmavmc_server::{PlasmaConfig, ServerParts, serve};
 use test_cluster::{Chainfire, Pki, free_address};
 use test_env::wait;
@@ -202,6 +203,7 @@ impl Cluster {
         let (address_tx, address_rx) = tokio::sync::oneshot::channel();
         let server_tasks = tasks.clone();
         let runtime_guard = runtime.enter();
+
         // The client is created inside the server's runtime, so that its connections close when the server is
         // killed.
         let chainfire = self.backend.client("service/plasmavmc");
@@ -255,7 +257,7 @@ impl Cluster {
         self.backend.pki().dir.path().join(format!("data-{server}"))
     }
 
-    /// Returns the data directory of the server that [`Self::ready`] starts.
+    /// Returns the data directory of the server that [`Self::start_default_server`] starts.
     pub(crate) fn data_dir(&self) -> PathBuf {
         self.data_dir_of("vmc-1")
     }
@@ -280,6 +282,18 @@ impl Cluster {
             world: self.iam.clone(),
             user,
         })
+    }
+
+    /// Returns a plain HTTP client that trusts the cluster's CA.
+    pub(crate) fn http_client(&self) -> reqwest::Client {
+        let tls = tls_from_ca(self.ca_pem().as_bytes()).unwrap();
+        direct_with_tls(&tls).build().unwrap()
+    }
+
+    /// Like [`Self::http_client`], with the certificate of a service or node.
+    pub(crate) fn http_client_as(&self, caller: &str) -> reqwest::Client {
+        let tls = self.identity(caller).client_config();
+        direct_with_tls(&tls).build().unwrap()
     }
 
     pub(crate) fn client(&self, server: &Server, token: &str) -> PlasmaClient {
@@ -346,6 +360,18 @@ impl Cluster {
 
 pub(crate) fn name(text: &str) -> Name {
     text.parse().unwrap()
+}
+
+/// Deserializes a request body from JSON.
+pub(crate) fn body<T: serde::de::DeserializeOwned>(json: serde_json::Value) -> T {
+    serde_json::from_value(json).unwrap()
+}
+
+/// Asserts that a request failed with a message that contains `expected`.
+#[track_caller]
+pub(crate) fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains(expected), "{error}");
 }
 
 /// Polls `check` until it returns `Some`. Panics after [`WAIT_TIMEOUT`].

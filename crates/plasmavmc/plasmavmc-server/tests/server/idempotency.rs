@@ -133,6 +133,12 @@ const fn with_other_path(method: &'static str, path: &'static str, other_path: &
     }
 }
 
+#[derive(Debug, PartialEq)]
+struct RawResponse {
+    status: u16,
+    body: Value,
+}
+
 struct RawClient<'a> {
     http: reqwest::Client,
     server: &'a Server,
@@ -140,7 +146,7 @@ struct RawClient<'a> {
 }
 
 impl RawClient<'_> {
-    async fn send(&self, method: &str, path: &str, body: &'static str, key: &str) -> (u16, Value) {
+    async fn send(&self, method: &str, path: &str, body: &'static str, key: &str) -> RawResponse {
         let query = if method == "PUT" && path.contains("/images/") {
             ABC_UPLOAD_QUERY
         } else {
@@ -162,7 +168,7 @@ impl RawClient<'_> {
         } else {
             serde_json::from_slice(&body).unwrap()
         };
-        (status, body)
+        RawResponse { status, body }
     }
 }
 
@@ -197,11 +203,7 @@ async fn every_mutation_runs_once_per_idempotency_key() {
     })
     .await;
     let token = cluster.user_token("rita", iam_client::Role::Admin, iam_client::Node::Root);
-    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let http = reqwest::Client::builder()
-        .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
-        .build()
-        .unwrap();
+    let http = cluster.http_client();
     let raw_client = RawClient {
         http,
         server: &server,
@@ -212,7 +214,7 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         let path = mutation.path;
         let key = format!("key-{number}");
         let first = raw_client.send(method, path, mutation.body, &key).await;
-        assert!((200..300).contains(&first.0), "{method} {path}: {first:?}");
+        assert!((200..300).contains(&first.status), "{method} {path}: {first:?}");
         match mutation.expected_state {
             Some("gone") => crate::lifecycle::wait_until_deleted(&client, &project, "web").await,
             Some(state) => {
@@ -226,12 +228,12 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         let conflicting = raw_client
             .send(method, mutation.other_path, mutation.other_body, &key)
             .await;
-        assert_eq!(conflicting.0, 409, "{method} {path}: {conflicting:?}");
-        let message = conflicting.1["error"]["message"].as_str().unwrap();
+        assert_eq!(conflicting.status, 409, "{method} {path}: {conflicting:?}");
+        let message = conflicting.body["error"]["message"].as_str().unwrap();
         assert!(message.contains("used for a different request"), "{message}");
         let invalid_key_response = raw_client.send(method, path, mutation.body, "a b").await;
         assert_eq!(
-            invalid_key_response.0, 400,
+            invalid_key_response.status, 400,
             "{method} {path}: {invalid_key_response:?}"
         );
     }
@@ -259,6 +261,7 @@ async fn a_late_retry_does_not_undo_a_newer_change() {
     })
     .await;
     wait_until_settled(&clients[0], &project, "web").await;
+
     // Send the same stop request twelve times concurrently, spread over all servers.
     let idempotent_clients: Vec<_> = clients
         .iter()
@@ -280,7 +283,8 @@ async fn a_late_retry_does_not_undo_a_newer_change() {
     wait_until_settled(&clients[0], &project, "web").await;
     assert_eq!(stop(&idempotent_clients[2]).await, responses[0]);
     let vm = clients[0].get_vm(&project, &web).await.unwrap();
-    assert_eq!((vm.desired_power, vm.generation), (Power::On, 3));
+    assert_eq!(vm.desired_power, Power::On);
+    assert_eq!(vm.generation, 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -293,6 +297,7 @@ async fn idempotency_records_expire() {
         let prefix = "/plasmavmc/v1/requests/";
         cluster.store.list(prefix).await.unwrap().kvs.len()
     };
+
     // One record is for the quota and one for the image upload.
     assert_eq!(record_count().await, 2);
     server.stop().await;

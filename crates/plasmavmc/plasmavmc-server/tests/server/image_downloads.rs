@@ -42,20 +42,15 @@ async fn check_imports(mirror: &str) {
     let project_id = cluster.iam.authorizer().project(&name("default")).unwrap().id;
     let admin = cluster.user_token("rita", Role::Admin, Node::Root);
     let tenant = cluster.user_token("olga", Role::Admin, Node::Project(project_id));
-    let tls = plasmavmc_client::tls_from_ca(cluster.ca_pem().as_bytes()).unwrap();
-    let http = reqwest::Client::builder()
-        .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
-        .build()
-        .unwrap();
+    let http = cluster.http_client();
     let base = format!("https://{}/v1/projects/default", server.address);
     let assert_download = async |token: &str, body: Value, status: u16, text: &str| {
         let request = http.post(format!("{base}/image-downloads")).bearer_auth(token);
         let response = request.json(&body).send().await.unwrap();
-        let actual = (response.status().as_u16(), response.text().await.unwrap());
-        assert!(
-            actual.0 == status && actual.1.contains(text),
-            "{body}: {actual:?}"
-        );
+        let actual_status = response.status().as_u16();
+        let actual_text = response.text().await.unwrap();
+        assert_eq!(actual_status, status, "{body}: {actual_text}");
+        assert!(actual_text.contains(text), "{body}: {actual_text}");
     };
     let url = format!("{mirror}{DEBIAN_IMAGE_DIR}/debian-13-generic-amd64.qcow2");
     let sums = format!("{mirror}{DEBIAN_IMAGE_DIR}/SHA512SUMS");
@@ -67,6 +62,7 @@ async fn check_imports(mirror: &str) {
         assert_download(&tenant, body.clone(), 403, "vmc.image.import").await;
         assert_download(&admin, body, 201, &sha256).await;
     }
+
     // A custom checksum URL needs the same permission as a custom image URL.
     let custom_checksum_url = json!({"name": "x", "catalog": "rocky-9", "checksum": sums});
     assert_download(&tenant, custom_checksum_url, 403, "vmc.image.import").await;

@@ -63,6 +63,7 @@ async fn hostile_and_broken_uploads_are_refused_and_leave_nothing() {
         "invalid_argument: `abc` is not a SHA-256 digest"
     );
 
+    // A qcow2 version 3 header whose backing file offset (bytes 8 to 15) is not zero.
     let mut backing = vec![0_u8; 512];
     backing[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
     backing[15] = 1;
@@ -158,10 +159,8 @@ async fn only_agents_can_fetch_images_and_they_can_start_at_any_offset() {
         .await
         .unwrap();
     assert_eq!(progress.load(std::sync::atomic::Ordering::Relaxed), 1_000_000);
-    assert_eq!(
-        (image.size_bytes, image.virtual_size_bytes),
-        (1_000_000, 1_000_448)
-    );
+    assert_eq!(image.size_bytes, 1_000_000);
+    assert_eq!(image.virtual_size_bytes, 1_000_448);
 
     let node = cluster.identity("node/node01");
     let hub = server.endpoint();
@@ -238,6 +237,7 @@ async fn a_damaged_copy_does_not_block_replication_of_an_intact_one() {
     };
     let _second = cluster.start_server("vmc-2").await;
     let intact = wait_for_copy("vmc-2").await;
+
     // The order in which peers are tried depends on their ports, so damage each copy in turn.
     for (damaged, new_server) in [("vmc-1", "vmc-3"), ("vmc-2", "vmc-4")] {
         std::fs::write(file(damaged), "damaged").unwrap();

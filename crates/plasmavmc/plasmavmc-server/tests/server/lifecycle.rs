@@ -8,6 +8,7 @@ use hearth_types::{ErrorKind, Name};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
+use crate::migration::wait_for_nodes;
 
 pub(crate) const SSH_KEY: &str =
     "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIGCSLepQd+6TnlADzy7nZI9VNQmvkSViPRrMFuj5UiRP ada@laptop";
@@ -53,27 +54,28 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     })
     .await;
 
+    // Create the VM.
     let mut request = VmCreate::new("web", "tiny");
     request.ssh_keys = vec![SSH_KEY.to_owned()];
     let vm = client.create_vm(&project, &request, None).await.unwrap();
-    assert_eq!(
-        (vm.state, vm.generation, vm.observed_generation),
-        (VmState::Scheduled, 1, 0)
-    );
+    assert_eq!(vm.state, VmState::Scheduled);
+    assert_eq!(vm.generation, 1);
+    assert_eq!(vm.observed_generation, 0);
     assert_eq!(vm.node.as_deref(), Some("node01"));
     assert_eq!(vm.dns_name, "web.default.hearth.test");
     let vm = wait_until_settled(&client, &project, "web").await;
-    assert_eq!(
-        (vm.state, vm.accelerator.as_deref()),
-        (VmState::Running, Some("tcg"))
-    );
+    assert_eq!(vm.state, VmState::Running);
+    assert_eq!(vm.accelerator.as_deref(), Some("tcg"));
 
+    // The node has received its settings, and its DNS name is published.
     let guest = agent.guests().pop().unwrap();
     let spec = guest.assignment.spec.unwrap();
-    assert_eq!((spec.hostname.as_str(), spec.ssh_keys.len()), ("web", 1));
+    assert_eq!(spec.hostname.as_str(), "web");
+    assert_eq!(spec.ssh_keys.len(), 1);
     let nic = spec.nic.unwrap();
     assert_eq!(Some(nic.address.parse().unwrap()), vm.address);
-    assert_eq!((nic.gateway.as_str(), nic.prefix_length), ("10.77.0.1", 16));
+    assert_eq!(nic.gateway.as_str(), "10.77.0.1");
+    assert_eq!(nic.prefix_length, 16);
     let key = names::key(&project, &name("web"));
     let dns_record = cluster
         .store
@@ -82,16 +84,16 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
         .unwrap()
         .expect("a running VM has a DNS record");
     let dns_record = names::parse(&dns_record.key, &dns_record.value).unwrap();
-    assert_eq!(
-        (dns_record.vm, dns_record.addresses),
-        (vm.id, vec![vm.address.unwrap()])
-    );
+    assert_eq!(dns_record.vm, vm.id);
+    assert_eq!(dns_record.addresses, vec![vm.address.unwrap()]);
 
+    // Stop it.
     let stopping = client
         .stop_vm(&project, &name("web"), &VmStop::default())
         .await
         .unwrap();
-    assert_eq!((stopping.desired_power, stopping.generation), (Power::Off, 2));
+    assert_eq!(stopping.desired_power, Power::Off);
+    assert_eq!(stopping.generation, 2);
     let stopped = wait_until_settled(&client, &project, "web").await;
     assert_eq!(stopped.state, VmState::Stopped);
     assert!(
@@ -104,13 +106,16 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
         .unwrap();
     assert_eq!(repeated.generation, 2, "a second stop changes nothing");
 
+    // Start and reset it.
     client.start_vm(&project, &name("web")).await.unwrap();
     let vm = wait_until_settled(&client, &project, "web").await;
-    assert_eq!((vm.state, vm.generation), (VmState::Running, 3));
+    assert_eq!(vm.state, VmState::Running);
+    assert_eq!(vm.generation, 3);
     client.reset_vm(&project, &name("web")).await.unwrap();
     wait_until_settled(&client, &project, "web").await;
     assert_eq!(agent.guests()[0].resets, 1);
 
+    // Delete it.
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
     wait_until_deleted(&client, &project, "web").await;
@@ -210,7 +215,8 @@ async fn the_same_idempotency_key_returns_the_same_vm() {
     let create = async |request: &VmCreate, key| client.create_vm(&project, request, Some(key)).await;
     let first = wait_until("the VM is placed", async || create(&request, "key-1").await.ok()).await;
     let (a, b) = tokio::join!(create(&request, "key-1"), create(&request, "key-1"));
-    assert_eq!((a.unwrap().id, b.unwrap().id), (first.id, first.id));
+    assert_eq!(a.unwrap().id, first.id);
+    assert_eq!(b.unwrap().id, first.id);
     let reused_key_error = create(&VmCreate::new("db", "tiny"), "key-1").await.unwrap_err();
     assert_eq!(error_kind(&reused_key_error), ErrorKind::Conflict);
     let duplicate_name_error = create(&request, "key-2").await.unwrap_err();
@@ -221,6 +227,7 @@ async fn the_same_idempotency_key_returns_the_same_vm() {
     client.delete_vm(&project, &name("web")).await.unwrap();
     wait_until_deleted(&client, &project, "web").await;
     assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
+
     // A retry that arrives after the deletion does not create a second VM.
     assert_eq!(create(&request, "key-1").await.unwrap().id, first.id);
     assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
@@ -237,10 +244,7 @@ async fn a_vms_address_comes_from_the_range_of_its_nodes_network_mode() {
     let hub = || vec![server.endpoint()];
     let _routed = SimAgent::start(&cluster, "node01", hub(), SMALL).await;
     let agent = SimAgent::start(&cluster, "node02", hub(), user_mode).await;
-    wait_until("both nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
     let request = VmCreate {
         network_mode: Some("user".to_owned()),
         ..VmCreate::new("web", "tiny")
@@ -262,7 +266,8 @@ async fn a_vms_address_comes_from_the_range_of_its_nodes_network_mode() {
         .unwrap()
         .nic
         .unwrap();
-    assert_eq!((nic.gateway.as_str(), nic.resolvers.len()), ("", 0));
+    assert_eq!(nic.gateway.as_str(), "");
+    assert_eq!(nic.resolvers.len(), 0);
     let rack_selector = serde_json::from_value(serde_json::json!({"rack": "node01"})).unwrap();
     let request = VmCreate {
         node_selector: rack_selector,
@@ -300,6 +305,7 @@ async fn a_deleted_vms_resources_are_not_freed_while_its_node_is_down() {
     assert!(error.to_string().contains("its agent is unreachable"), "{error}");
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     assert_eq!(deleting.state, VmState::Deleting);
+
     // Wait for two sweeps, which must not free anything.
     tokio::time::sleep(std::time::Duration::from_millis(2500)).await;
     assert_eq!(cluster.vm_keys().await, before);
@@ -363,6 +369,7 @@ async fn a_node_full_of_large_vms_can_connect_again() {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
+
     // Together, these assignments exceed the 4 MiB limit of a gRPC message.
     let creations = (0..VMS).map(|number| {
         let client = &client;

@@ -96,7 +96,8 @@ async fn wait_for_single_copy(cluster: &Cluster, client: &PlasmaClient, agents: 
             && current.moving_to.is_none()
             && claimed == [assigned_node.clone()]
             && running == [assigned_node]
-            && (copies, evicted) == (1, 0);
+            && copies == 1
+            && evicted == 0;
         has_converged.then_some(current)
     })
     .await
@@ -126,23 +127,23 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     let agent2 = SimAgent::start(&cluster, "node2", hub, WITH_MIGRATION).await;
     wait_for_nodes(&client, 2).await;
 
+    // Migrate the VM. It and its volume get a new epoch, the number that tells owners apart.
     let idempotent_client = client.with_idempotency_key("away");
     let migrating = idempotent_client
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
     let operation = wait_for_operation(&client, &project, &migrating).await;
-    assert_eq!(
-        (operation.kind.as_str(), operation.state),
-        ("migrate", OperationState::Done),
-        "{operation:?}"
-    );
+    assert_eq!(operation.kind.as_str(), "migrate", "{operation:?}");
+    assert_eq!(operation.state, OperationState::Done, "{operation:?}");
     let detail = operation.detail.unwrap();
     assert_eq!(detail, "migrated from node1 to node2 with 90 ms of downtime");
     let agents = [&agent1, &agent2];
     let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
-    assert_eq!((migrated.node.as_deref(), migrated.epoch), (Some("node2"), 2));
-    assert_eq!((migrated.address, migrated.id), (web.address, web.id));
+    assert_eq!(migrated.node.as_deref(), Some("node2"));
+    assert_eq!(migrated.epoch, 2);
+    assert_eq!(migrated.address, web.address);
+    assert_eq!(migrated.id, web.id);
     assert_eq!(
         wait_for_volume_state(&client, &project, "web", VolumeState::Attached)
             .await
@@ -176,6 +177,7 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     })
     .await;
 
+    // Invalid targets are refused.
     for (request, kind, expected_message) in [
         (
             migrate_to("node1"),
@@ -224,6 +226,7 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     wait_for_nodes(&client, 2).await;
     let agents = [&agent1, &agent2];
 
+    // The source fails the migration, and then the target does.
     for failing_agent in agents {
         failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Fail;
         let migrating = client
@@ -231,9 +234,10 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
             .await
             .unwrap();
         let failed = wait_for_operation(&client, &project, &migrating).await;
-        assert_eq!(failed.error.as_deref(), Some("it slipped"));
+        assert_eq!(failed.error.as_deref(), Some("simulated migration failure"));
         let unmoved = wait_for_single_copy(&cluster, &client, &agents, &web).await;
-        assert_eq!((unmoved.node, unmoved.epoch), (web.node.clone(), 1));
+        assert_eq!(unmoved.node, web.node.clone());
+        assert_eq!(unmoved.epoch, 1);
         failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
     }
 
@@ -267,6 +271,8 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
         .migrate_vm(&project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
+
+    // A stalled migration can be cancelled, but not by a viewer.
     let id = migrating.operation.as_ref().unwrap();
     let viewer = cluster.client(&server, &cluster.user_token("vera", Role::Viewer, Node::Root));
     let denied = viewer.cancel_operation(Some(&project), id).await.unwrap_err();
@@ -303,7 +309,8 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
         OperationState::Done
     );
     let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
-    assert_eq!((migrated.node.as_deref(), migrated.epoch), (Some("node2"), 7));
+    assert_eq!(migrated.node.as_deref(), Some("node2"));
+    assert_eq!(migrated.epoch, 7);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -351,6 +358,8 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
         let vm = web.clone().unwrap();
         let agent_refs = [&agents[0], &agents[1]];
         let before = wait_for_single_copy(&cluster, &survivor_client, &agent_refs, &vm).await;
+
+        // Kill the server at the fail point.
         let idempotent_client = cluster
             .client(&victim, &token)
             .with_idempotency_key(&format!("go-{number}"));
@@ -362,6 +371,8 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
         )
         .await;
         victim.kill();
+
+        // Repeat the request on the surviving server.
         let idempotent_client = survivor_client.with_idempotency_key(&format!("go-{number}"));
         let migrating = retry_while_unavailable(point, async || {
             idempotent_client
@@ -410,7 +421,8 @@ async fn a_drained_node_keeps_only_the_vms_that_cannot_move() {
         let reason = vm.stays.as_deref().unwrap_or_default();
         reason == "there is no other node"
     });
-    assert_eq!((blocked.len(), without_target.count()), (4, 4), "{blocked:?}");
+    assert_eq!(blocked.len(), 4, "{blocked:?}");
+    assert_eq!(without_target.count(), 4, "{blocked:?}");
 
     // The drain continues when a node with free capacity joins.
     let _agent2 = SimAgent::start(&cluster, "node2", hub, WITH_MIGRATION).await;
@@ -469,6 +481,7 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
 
     client.set_maintenance(&node1, true).await.unwrap();
     wait_until("the node is empty", node_is_empty).await;
+
     // Repeating the request keeps the record of the VMs that must return.
     let repeated = client.set_maintenance(&node1, true).await.unwrap();
     assert_eq!(repeated, Maintenance::new(MaintenanceState::On, 4));
@@ -502,6 +515,7 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
     client.update_node(&node1, &schedulable(true)).await.unwrap();
     wait_until("maintenance is over", maintenance_has_ended).await;
     assert_eq!(node_is_empty().await, Some(()));
+
     // Disabling maintenance on a node that is not in maintenance does not lift its cordon.
     client.update_node(&node1, &schedulable(false)).await.unwrap();
     client.set_maintenance(&node1, false).await.unwrap();
@@ -533,6 +547,8 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
         })
         .await
     };
+
+    // Without another node the drain waits. Cancelling it leaves the node cordoned.
     client.update_node(&name("node1"), &drain).await.unwrap();
     let stuck = wait_for_drain(OperationState::Running).await;
     assert_eq!(
@@ -547,6 +563,7 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     let node = client.list_nodes().await.unwrap().items.remove(0);
     assert!(!node.draining && !node.schedulable);
 
+    // A second drain is finished by the next server, once a node has joined.
     client.update_node(&name("node1"), &drain).await.unwrap();
     let running = wait_for_drain(OperationState::Running).await;
     let server = cluster
@@ -554,7 +571,8 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
         .await;
     let agent2 = SimAgent::start(&cluster, "node2", vec![server.endpoint()], WITH_MIGRATION).await;
     let finished = wait_for_drain(OperationState::Done).await;
-    assert_eq!((finished.id, finished.who.as_str()), (running.id, "root"));
+    assert_eq!(finished.id, running.id);
+    assert_eq!(finished.who.as_str(), "root");
     wait_for_single_copy(
         &cluster,
         &client,

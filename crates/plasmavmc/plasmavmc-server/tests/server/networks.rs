@@ -8,6 +8,7 @@ use plasmavmc_client::types::{NetworkCreate, VmCreate};
 use crate::agent::{NETWORKED, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
+use crate::migration::wait_for_nodes;
 
 fn network_request(name: &str, subnet: &str) -> NetworkCreate {
     NetworkCreate {
@@ -24,10 +25,8 @@ async fn two_projects_can_use_the_same_subnet() {
     let hubs = vec![server.endpoint()];
     let old_agent = SimAgent::start(&cluster, "node01", hubs.clone(), SMALL).await;
     let new_agent = SimAgent::start(&cluster, "node02", hubs, NETWORKED).await;
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
+
     // Five of the eight addresses in a /29 are available to VMs.
     let mut addresses = Vec::new();
     for project in ["default", "other"] {
@@ -52,10 +51,9 @@ async fn two_projects_can_use_the_same_subnet() {
     }
     let (default_addresses, other_addresses) = addresses.split_at(5);
     let to_set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
-    assert_eq!(
-        (to_set(default_addresses).len(), to_set(default_addresses)),
-        (5, to_set(other_addresses))
-    );
+    assert_eq!(to_set(default_addresses).len(), 5);
+    assert_eq!(to_set(default_addresses), to_set(other_addresses));
+
     // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
     assert_eq!(old_agent.guests().len(), 0);
     wait_until("the node has all VMs", async || {
@@ -64,29 +62,21 @@ async fn two_projects_can_use_the_same_subnet() {
     .await;
     let numbers = new_agent.guests().into_iter().map(|guest| {
         let nic = guest.assignment.spec.unwrap().nic.unwrap();
-        assert_eq!((nic.gateway.as_str(), nic.prefix_length), ("10.0.0.1", 29));
+        assert_eq!(nic.gateway.as_str(), "10.0.0.1");
+        assert_eq!(nic.prefix_length, 29);
         nic.network
     });
     assert_eq!(numbers.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
 
+    // Collect the errors of invalid requests.
     let mut errors = Vec::new();
     let mut sixth = VmCreate::new("sixth", "tiny");
     sixth.network = Some("back".to_owned());
-    errors.push(
-        client
-            .create_vm(&project, &sixth, None)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
+    let result = client.create_vm(&project, &sixth, None).await;
+    errors.push(result.unwrap_err().to_string());
     sixth.network = Some("ghost".to_owned());
-    errors.push(
-        client
-            .create_vm(&project, &sixth, None)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
+    let result = client.create_vm(&project, &sixth, None).await;
+    errors.push(result.unwrap_err().to_string());
     for (network_name, subnet) in [
         ("X", "10.1.0.0/24"),
         ("a", "10.1.0.0/30"),
@@ -100,13 +90,8 @@ async fn two_projects_can_use_the_same_subnet() {
             .await;
         errors.push(result.unwrap_err().to_string());
     }
-    errors.push(
-        client
-            .delete_network(&project, &name("back"))
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
+    let result = client.delete_network(&project, &name("back")).await;
+    errors.push(result.unwrap_err().to_string());
     expect_test::expect![[r#"
         no free address is left in 10.0.0.0/29; delete unused VMs or configure a larger network
         network `ghost` not found in project `default`; list networks with `hearth network list` and `hearth bridge list`, or create one with `hearth network create`
@@ -119,6 +104,7 @@ async fn two_projects_can_use_the_same_subnet() {
         network `back` still has 5 VMs; delete them or their NICs first; `hearth network show back` lists them
     "#]].assert_eq(&(errors.join("\n") + "\n"));
 
+    // Deleting the VMs and networks leaves no keys.
     for project in ["default", "other"] {
         let project = name(project);
         for vm in 0..5 {

@@ -5,21 +5,16 @@ use hearth_types::Name;
 use plasmavmc_client::settings::VmDetails;
 use plasmavmc_client::snapshots::VmClone;
 use plasmavmc_client::{ClientError, PlasmaClient};
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::agent::{NETWORKED, NodeProfile, SimAgent};
-use crate::harness::{Cluster, Server, name, wait_until};
+use crate::harness::{Cluster, Server, body, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 const WITH_NICS: NodeProfile = NodeProfile {
     features: &["security_groups", "networks", "vm_update", "snapshots", "nics"],
     ..NETWORKED
 };
-
-fn body<T: DeserializeOwned>(json: Value) -> T {
-    serde_json::from_value(json).unwrap()
-}
 
 /// A cluster with one node, and the project `default` with the network `back`.
 struct Fixture {
@@ -86,6 +81,8 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
         {"network": "back", "allowed_addresses": allow("10.244.1.0/24")},
     ]);
     fixture.create_vm("default", "web", nics).await.unwrap();
+
+    // Collect the errors of requests that are invalid or conflict with the addresses of `web`.
     let mut errors = Vec::new();
     for (project, nics) in [
         ("other", json!([{"index": 0, "address": "10.77.0.5"}])),
@@ -135,47 +132,22 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
         ("default", json!([{"index": 0}, {"index": 0}])),
         ("default", json!([{}])),
     ] {
-        errors.push(
-            fixture
-                .create_vm(project, "new", nics)
-                .await
-                .unwrap_err()
-                .to_string(),
-        );
+        let result = fixture.create_vm(project, "new", nics).await;
+        errors.push(result.unwrap_err().to_string());
     }
     let client = &fixture.client;
     let project = &fixture.project;
     let back = name("back");
     let no_ranges = body(json!({"secondary_ranges": []}));
-    errors.push(
-        client
-            .update_network(project, &back, &no_ranges)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
+    let result = client.update_network(project, &back, &no_ranges).await;
+    errors.push(result.unwrap_err().to_string());
     let shared_range = body(json!({"secondary_ranges": ["10.77.0.0/24"]}));
-    errors.push(
-        client
-            .update_network(project, &back, &shared_range)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
-    errors.push(
-        client
-            .remove_nic(project, &name("web"), 0)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
-    errors.push(
-        client
-            .delete_network(project, &back)
-            .await
-            .unwrap_err()
-            .to_string(),
-    );
+    let result = client.update_network(project, &back, &shared_range).await;
+    errors.push(result.unwrap_err().to_string());
+    let result = client.remove_nic(project, &name("web"), 0).await;
+    errors.push(result.unwrap_err().to_string());
+    let result = client.delete_network(project, &back).await;
+    errors.push(result.unwrap_err().to_string());
     let messages = errors.iter().map(|text| text.split("; ").next().unwrap());
     expect_test::expect![[r"
         10.77.0.5 is already in use in that network
@@ -231,6 +203,8 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .await
         .unwrap();
     wait_until_settled(client, project, "web").await;
+
+    // The node and the DNS record both have the new NIC.
     let assigned = fixture
         .agent
         .guests()
@@ -256,6 +230,7 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         json!([{"network": 1, "addresses": ["10.0.0.5"]}])
     );
 
+    // A clone's NIC is in the same network, with its own addresses.
     let clone = client
         .clone_vm(project, &web, &VmClone::new("copy"))
         .await
@@ -270,10 +245,13 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     wait_until_settled(client, project, "copy").await;
     fixture.delete_vm("copy").await;
 
+    // While the agent is disconnected, the removed NIC's addresses stay claimed.
     fixture.agent.disconnect().await;
     assert_eq!(client.remove_nic(project, &web, 1).await.unwrap().nics.len(), 1);
     assert!(fixture.is_claimed("10.0.0.5").await && fixture.is_claimed("02:00:00:00:00:05").await);
     client.delete_network(project, &name("back")).await.unwrap_err();
+
+    // They are released once the agent is back.
     fixture.agent.kill().await;
     let _agent = SimAgent::start_with(
         &fixture.cluster,

@@ -43,15 +43,11 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     let mut ids = Vec::new();
     let mut assert_done = async |kind: &str, vm: Vm| {
         let operation = wait_until_ended(&client, &project, &vm).await;
-        assert_eq!(
-            (
-                operation.kind.as_str(),
-                operation.state,
-                operation.error.as_deref()
-            ),
-            (kind, OperationState::Done, None)
-        );
-        assert_eq!((operation.who.as_str(), operation.vm.as_str()), ("root", "web"));
+        assert_eq!(operation.kind.as_str(), kind);
+        assert_eq!(operation.state, OperationState::Done);
+        assert_eq!(operation.error.as_deref(), None);
+        assert_eq!(operation.who.as_str(), "root");
+        assert_eq!(operation.vm.as_str(), "web");
         assert_eq!(step_names(&operation).first(), Some(&"accepted"));
         assert_eq!(step_names(&operation).last(), Some(&"done"));
         ids.push(operation.id);
@@ -66,6 +62,7 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
     )
     .await;
     assert_done("start", client.start_vm(&project, &web).await.unwrap()).await;
+
     // Starting a running VM changes nothing, so its operation is done immediately.
     let redundant_start = client.start_vm(&project, &web).await.unwrap();
     assert_eq!(
@@ -84,7 +81,8 @@ async fn every_request_to_a_vm_has_an_operation_that_ends() {
         page_token: None,
     };
     let first = client.list_operations(&project, &page).await.unwrap();
-    assert_eq!((first.items.len(), first.next_page_token.is_some()), (3, true));
+    assert_eq!(first.items.len(), 3);
+    assert!(first.next_page_token.is_some());
     for unknown in ["0190d0c0-0000-7000-8000-000000000001", "../vms/web", "x"] {
         let error = client.get_operation(&project, unknown).await.unwrap_err();
         assert!(error.is_not_found(), "{unknown}: {error}");
@@ -100,6 +98,7 @@ async fn an_operation_survives_its_server_and_can_be_superseded() {
         client.list_nodes().await.unwrap().items.pop()
     })
     .await;
+
     // Disconnect the agent but keep its node's lease, so that operations stay pending.
     agent.disconnect().await;
     let pending = client
@@ -124,6 +123,7 @@ async fn an_operation_survives_its_server_and_can_be_superseded() {
     );
     server.kill();
 
+    // Another server takes over, and the operations finish once the agent is back.
     let token = cluster.user_token("ada", Role::Admin, Node::Root);
     let server = cluster.start_server("vmc-2").await;
     let client = cluster.client(&server, &token);
@@ -157,6 +157,7 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
         .create_vm(&project, &VmCreate::new("web", "tiny"), None)
         .await
         .unwrap();
+
     // Store an operation whose VM no longer exists, as an older server can leave behind.
     let id = pending.operation.clone().unwrap();
     let key = format!("/plasmavmc/v1/operations/{}/{id}", pending.project_id);
@@ -179,6 +180,7 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     );
     server.stop().await;
 
+    // An operation fails after its time limit.
     let mut config = Cluster::default_config();
     config.operation_limit_s = 1;
     let token = cluster.user_token("ada", Role::Admin, Node::Root);
@@ -189,6 +191,7 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     assert!(message.contains("still retrying"), "{message}");
     short_timeout_server.stop().await;
 
+    // Ended operations are deleted after their retention.
     let mut config = Cluster::default_config();
     config.operation_memory_s = 1;
     let short_retention_server = cluster.start_server_with("vmc-3", config).await;
@@ -199,6 +202,7 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     })
     .await;
     tokio::time::sleep(Duration::from_millis(10)).await;
+
     // A pending operation does not expire.
     let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
     tokio::time::sleep(Duration::from_millis(2500)).await;

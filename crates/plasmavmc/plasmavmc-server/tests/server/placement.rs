@@ -9,6 +9,7 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use crate::agent::{SMALL, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
+use crate::migration::wait_for_nodes;
 
 async fn start_nodes(
     cluster: &Cluster,
@@ -21,10 +22,7 @@ async fn start_nodes(
         let node = format!("node{number:02}");
         agents.push(SimAgent::start(cluster, &node, vec![server.endpoint()], SMALL).await);
     }
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == count).then_some(())
-    })
-    .await;
+    wait_for_nodes(client, count).await;
     agents
 }
 
@@ -60,6 +58,7 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
             Err(error) => drop(errors.insert(format_error(&error))),
         }
     }
+
     // Four VMs of 256 MiB exhaust the memory quota before the limit of five VMs is reached.
     assert_eq!(placed.len(), 4);
     expect_test::expect![[r#"
@@ -69,15 +68,10 @@ async fn a_quota_holds_under_parallel_creates_and_its_usage_is_exact() {
     "#]]
     .assert_debug_eq(&errors);
     let quota = client.get_quota(&project).await.unwrap();
-    assert_eq!(
-        (
-            quota.limits,
-            quota.vms_used,
-            quota.vcpus_used,
-            quota.memory_bytes_used
-        ),
-        (limits, 4, 4, 1 << 30)
-    );
+    assert_eq!(quota.limits, limits);
+    assert_eq!(quota.vms_used, 4);
+    assert_eq!(quota.vcpus_used, 4);
+    assert_eq!(quota.memory_bytes_used, 1 << 30);
     let explanation = client
         .explain_creation(&project, &VmCreate::new("x", "tiny"))
         .await
@@ -110,6 +104,7 @@ async fn vms_that_predate_quotas_are_counted() {
             .await
             .unwrap();
     }
+
     // Simulate the state that an older server leaves: VMs without a usage record.
     let quotas = cluster.store.list("/plasmavmc/v1/quotas/").await.unwrap();
     assert_eq!(quotas.kvs.len(), 1);
@@ -123,6 +118,7 @@ async fn vms_that_predate_quotas_are_counted() {
         ..QuotaLimits::default()
     };
     cluster.store.delete(&quotas.kvs[0].key).await.unwrap();
+
     // Setting a limit recounts the usage immediately.
     assert_eq!(client.set_quota(&project, &limits).await.unwrap().vms_used, 2);
     let error = client
@@ -202,19 +198,18 @@ async fn groups_keep_vms_apart_and_together() {
     assert_eq!(app_nodes.len(), 1, "all on one node");
 
     let db_group = client.get_group(&project, &name("db")).await.unwrap();
-    assert_eq!((db_group.vms, db_group.members.len()), (3, 3));
+    assert_eq!(db_group.vms, 3);
+    assert_eq!(db_group.members.len(), 3);
     let vm = db_group.members[0].clone();
     let explanation = client.explain_vm(&project, &vm.name).await.unwrap();
+
     // The explanation ignores the VM itself, so its own node is the only one that fits.
     let fitting_nodes: Vec<_> = explanation.nodes.iter().filter(|node| node.fits).collect();
-    assert_eq!(
-        (
-            fitting_nodes.len(),
-            fitting_nodes[0].current,
-            fitting_nodes[0].node == vm.node
-        ),
-        (1, true, true)
-    );
+    assert_eq!(fitting_nodes.len(), 1);
+    assert!(fitting_nodes[0].current);
+    assert_eq!(fitting_nodes[0].node, vm.node);
+
+    // Deleting a member frees its node for another.
     let in_use = client.delete_group(&project, &name("db")).await.unwrap_err();
     assert_eq!(in_use.kind(), Some(ErrorKind::FailedPrecondition));
     client.delete_vm(&project, &vm.name).await.unwrap();
@@ -283,6 +278,8 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
         labels: BTreeMap::from([("tier".to_owned(), value.map(str::to_owned))]),
         ..NodeUpdate::default()
     };
+
+    // A cordoned node gets no new VMs.
     assert!(!update_node("node01", with_schedulable(false)).await.schedulable);
     for number in 0..3 {
         let vm = client
@@ -291,11 +288,11 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
             .unwrap();
         assert_eq!(vm.node.as_deref(), Some("node02"));
     }
+
+    // It does not even get a VM whose selector matches no other node.
     let labelled = update_node("node01", label(Some("gold"))).await;
-    assert_eq!(
-        (labelled.labels.get("tier"), labelled.labels.get("rack")),
-        (Some("gold"), Some("node01"))
-    );
+    assert_eq!(labelled.labels.get("tier"), Some("gold"));
+    assert_eq!(labelled.labels.get("rack"), Some("node01"));
     let mut request = VmCreate::new("golden", "tiny");
     request.node_selector =
         Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())])).unwrap();
@@ -332,6 +329,8 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
     let vm = client.create_vm(&project, &request, None).await.unwrap();
     assert_eq!(vm.node.as_deref(), Some("node01"));
     assert_eq!(update_node("node01", label(None)).await.labels.get("tier"), None);
+
+    // Invalid updates are refused.
     let unknown_node_error = client
         .update_node(&name("ghost"), &with_schedulable(false))
         .await

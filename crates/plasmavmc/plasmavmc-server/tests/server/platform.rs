@@ -87,14 +87,10 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     wait_for_nodes(&client, 2).await;
 
     let host = client.get_node_host(&name("new")).await.unwrap();
-    assert_eq!(
-        (&*host.qemu_version, &*host.cluster_cpu_baseline),
-        ("10.0.0", "x86-64-v2")
-    );
-    assert_eq!(
-        (host.features[0].available, &*host.features[0].reason),
-        (false, "no such device")
-    );
+    assert_eq!(host.qemu_version, "10.0.0");
+    assert_eq!(host.cluster_cpu_baseline, "x86-64-v2");
+    assert!(!host.features[0].available);
+    assert_eq!(host.features[0].reason, "no such device");
 
     // The newer node receives the machine type with which the VM first ran.
     let web = name("web");
@@ -106,12 +102,14 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     );
     let spec = new_agent.guests()[0].assignment.spec.clone().unwrap();
     assert_eq!(spec.pinned_machine_type.as_deref(), Some("pc-q35-7.2"));
-    wait_until("the new node reports the guest", async || {
+    let platform = wait_until("the new node reports the guest", async || {
         let platform = client.get_vm_details(&project, &web).await.unwrap().platform;
-        (platform.qemu_version == "10.0.0").then(|| assert_eq!(platform.machine_type, "pc-q35-7.2"))
+        (platform.qemu_version == "10.0.0").then_some(platform)
     })
     .await;
+    assert_eq!(platform.machine_type, "pc-q35-7.2");
 
+    // The guest now runs on the newer host, so it cannot migrate back.
     let error = client
         .migrate_vm(&project, &web, &any_node)
         .await
@@ -133,6 +131,7 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
         );
     }
 
+    // `baseline` and `latest` resolve to what all nodes support.
     let baseline_config = vm_config(
         "db",
         "old",
@@ -145,6 +144,8 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
         .settings;
     assert_eq!(settings.cpu_model.as_deref(), Some("x86-64-v2"));
     assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
+
+    // Settings that the node cannot run are refused.
     let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
     let error = client
         .update_vm(&project, &name("db"), &change, None)

@@ -31,22 +31,28 @@ async fn a_guest_is_paused_resumed_and_reset() {
     let agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let web = name("web");
     create_running_vm(&client, &project).await;
+
     // A repeated pause does not create a new generation.
     for generation in [2, 2] {
         let accepted = client.pause_vm(&project, &web).await.unwrap();
-        assert_eq!((accepted.desired_paused, accepted.generation), (true, generation));
+        assert!(accepted.desired_paused);
+        assert_eq!(accepted.generation, generation);
         let paused = wait_until_settled(&client, &project, "web").await;
-        assert_eq!((paused.state, paused.paused), (VmState::Running, true));
+        assert_eq!(paused.state, VmState::Running);
+        assert!(paused.paused);
     }
     assert!(agent.guests()[0].paused);
     client.reset_vm(&project, &web).await.unwrap();
     let reset = wait_until_settled(&client, &project, "web").await;
-    assert_eq!((reset.paused, agent.guests()[0].resets), (true, 1));
+    assert!(reset.paused);
+    assert_eq!(agent.guests()[0].resets, 1);
     client.resume_vm(&project, &web).await.unwrap();
     let resumed = wait_until_settled(&client, &project, "web").await;
-    assert_eq!((resumed.paused, resumed.generation), (false, 4));
+    assert!(!resumed.paused);
+    assert_eq!(resumed.generation, 4);
     assert_eq!(client.resume_vm(&project, &web).await.unwrap().generation, 4);
     assert!(!agent.guests()[0].paused);
+
     // Starting a paused guest resumes it. Stopping it clears the pause.
     client.pause_vm(&project, &web).await.unwrap();
     assert!(wait_until_settled(&client, &project, "web").await.paused);
@@ -55,10 +61,9 @@ async fn a_guest_is_paused_resumed_and_reset() {
     client.pause_vm(&project, &web).await.unwrap();
     client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
     let stopped = wait_until_settled(&client, &project, "web").await;
-    assert_eq!(
-        (stopped.state, stopped.paused, stopped.desired_paused),
-        (VmState::Stopped, false, false)
-    );
+    assert_eq!(stopped.state, VmState::Stopped);
+    assert!(!stopped.paused);
+    assert!(!stopped.desired_paused);
     for outcome in [
         client.pause_vm(&project, &web).await,
         client.resume_vm(&project, &web).await,
@@ -66,7 +71,8 @@ async fn a_guest_is_paused_resumed_and_reset() {
     ] {
         assert!(precondition_error(outcome).contains("is not running"));
     }
-    assert_eq!((agent.guests()[0].resets, agent.guests()[0].starts), (1, 1));
+    assert_eq!(agent.guests()[0].resets, 1);
+    assert_eq!(agent.guests()[0].starts, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -125,6 +131,7 @@ async fn a_node_can_request_tokens_only_for_its_own_guests() {
     let (server, client, project) = cluster.start_default_server().await;
     let _agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
     let vm = create_running_vm(&client, &project).await;
+
     // The VM's own node passes the check and gets `Unavailable`, because this test runs no Aegis server.
     for (caller, code) in [
         ("node/node02", Code::NotFound),

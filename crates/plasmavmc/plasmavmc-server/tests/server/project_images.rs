@@ -4,12 +4,12 @@ use std::process::Command;
 
 use hearth_types::ErrorKind;
 use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::images::{ImageImport, ImageName};
 use plasmavmc_client::types::{ImageFormat, VmCreate, VmRescue, VolumeCreate};
-use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SimAgent, WITH_VOLUMES, fetch_image};
-use crate::harness::{Cluster, Server, name, wait_until};
+use crate::harness::{Cluster, Server, assert_refused, name, wait_until};
 
 fn parse_image_name(text: &str) -> ImageName {
     text.parse().unwrap()
@@ -30,8 +30,8 @@ fn disk_import(cluster: &Cluster, image_name: &str, content: &str) -> ImageImpor
     }
 }
 
-/// Returns clients for an operator of the project `default_id` and for an administrator of the new project
-/// `other_id`.
+/// Returns clients for an operator of the project `default` and for an administrator of the new project
+/// `other`.
 fn tenant_clients(cluster: &Cluster, server: &Server) -> (PlasmaClient, PlasmaClient) {
     let default_id = cluster.iam.authorizer().project(&name("default")).unwrap().id;
     let other_id = cluster.iam.project("other").unwrap();
@@ -57,12 +57,6 @@ async fn image_names(client: &PlasmaClient, project: &str) -> Vec<String> {
         .collect()
 }
 
-#[track_caller]
-fn assert_fails<T: std::fmt::Debug>(outcome: Result<T, ClientError>, expected: &str) {
-    let message = outcome.unwrap_err().to_string();
-    assert!(message.contains(expected), "{message}");
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_private_image_is_hidden_from_other_projects_until_it_is_published() {
     let cluster = Cluster::start().await;
@@ -82,39 +76,37 @@ async fn a_private_image_is_hidden_from_other_projects_until_it_is_published() {
         olga.create_vm(&default, &request, None).await.ok()
     })
     .await;
-    assert_eq!((vm.image.as_str(), vm.image_id), ("web-1.2", imported.id));
+    assert_eq!(vm.image.as_str(), "web-1.2");
+    assert_eq!(vm.image_id, imported.id);
 
     eve.create_vm(&other, &VmCreate::new("own", "tiny"), None)
         .await
         .unwrap();
+
+    // Checks that Eve's project cannot reach the image by any route, name or id.
     let assert_hidden = async || {
         assert_eq!(image_names(&eve, "other").await, ["tiny"]);
         assert_eq!(eve.list_images().await.unwrap().items.len(), 1);
-        assert_fails(eve.list_project_images(&default).await, "no project");
-        assert_fails(eve.get_project_image(&default, &secret).await, "no project");
-        assert_fails(eve.get_project_image(&other, &secret).await, "list images with");
-        assert_fails(eve.get_image(secret.label()).await, "list images with");
-        assert_fails(
-            eve.delete_project_image(&other, &secret).await,
-            "list images with",
-        );
+        assert_refused(eve.list_project_images(&default).await, "no project");
+        assert_refused(eve.get_project_image(&default, &secret).await, "no project");
+        assert_refused(eve.get_project_image(&other, &secret).await, "list images with");
+        assert_refused(eve.get_image(secret.label()).await, "list images with");
+        let result = eve.delete_project_image(&other, &secret).await;
+        assert_refused(result, "list images with");
         let id = imported.id.to_string();
         for image in ["web-1.2", "web-1-2", &id, "default/web-1.2"] {
-            assert_fails(
-                eve.create_vm(&other, &VmCreate::new("spy", image), None).await,
-                "list images with",
-            );
+            let result = eve.create_vm(&other, &VmCreate::new("spy", image), None).await;
+            assert_refused(result, "list images with");
             let rescue = VmRescue {
                 image: image.to_owned(),
             };
-            assert_fails(
-                eve.rescue_vm(&other, &name("own"), &rescue).await,
-                "list images with",
-            );
+            let result = eve.rescue_vm(&other, &name("own"), &rescue).await;
+            assert_refused(result, "list images with");
             let volume: VolumeCreate =
                 serde_json::from_value(serde_json::json!({"name": "spy", "image": image})).unwrap();
-            assert_fails(eve.create_volume(&other, &volume).await, "list images with");
+            assert_refused(eve.create_volume(&other, &volume).await, "list images with");
         }
+
         // A server that predates private images reads these prefixes, so they must hold only the public
         // image.
         for prefix in ["/plasmavmc/v1/images/", "/plasmavmc/v1/imagenames/"] {
@@ -123,13 +115,13 @@ async fn a_private_image_is_hidden_from_other_projects_until_it_is_published() {
     };
     assert_hidden().await;
 
-    assert_fails(
-        olga.publish_image(&default, &secret).await,
-        "may not do `vmc.image.publish`",
-    );
+    // Once a cluster administrator has published it, every project can use it, but none can change it.
+    let result = olga.publish_image(&default, &secret).await;
+    assert_refused(result, "may not do `vmc.image.publish`");
     for _ in 0..2 {
         let published = root.publish_image(&default, &secret).await.unwrap();
-        assert_eq!((published.id, published.public), (imported.id, true));
+        assert_eq!(published.id, imported.id);
+        assert!(published.public);
     }
     assert_eq!(image_names(&eve, "other").await, ["tiny", "web-1.2"]);
     assert_eq!(
@@ -139,23 +131,18 @@ async fn a_private_image_is_hidden_from_other_projects_until_it_is_published() {
     eve.create_vm(&other, &VmCreate::new("peek", "web-1.2"), None)
         .await
         .unwrap();
-    assert_fails(
-        eve.unpublish_image(&other, &secret).await,
-        "may not do `vmc.image.publish`",
-    );
-    assert_fails(
-        olga.delete_project_image(&default, &secret).await,
-        "list images with",
-    );
+    let result = eve.unpublish_image(&other, &secret).await;
+    assert_refused(result, "may not do `vmc.image.publish`");
+    let result = olga.delete_project_image(&default, &secret).await;
+    assert_refused(result, "list images with");
 
+    // Unpublishing hides it again. Eve's VM still blocks its deletion.
     assert!(!root.unpublish_image(&default, &secret).await.unwrap().public);
     assert_hidden().await;
     olga.delete_vm(&default, &name("web")).await.unwrap();
     crate::lifecycle::wait_until_deleted(&olga, &default, "web").await;
-    assert_fails(
-        olga.delete_project_image(&default, &secret).await,
-        "in use by a VM of another project;",
-    );
+    let result = olga.delete_project_image(&default, &secret).await;
+    assert_refused(result, "in use by a VM of another project;");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -166,6 +153,7 @@ async fn projects_share_image_names_and_files_without_interference() {
     let other = name("other");
     let tiny = parse_image_name("tiny");
     let upload = disk_import(&cluster, "tiny", "ours");
+
     // Idempotency keys are scoped to a project, so these are two separate requests.
     let olga_with_key = olga.with_idempotency_key("k");
     let eve_with_key = eve.with_idempotency_key("k");
@@ -183,16 +171,13 @@ async fn projects_share_image_names_and_files_without_interference() {
         olga.get_project_image(&default, &tiny).await.unwrap(),
         default_image
     );
-    assert_fails(
-        root.publish_image(&default, &tiny).await,
-        "both as a public image",
-    );
+    let result = root.publish_image(&default, &tiny).await;
+    assert_refused(result, "both as a public image");
     let different = disk_import(&cluster, "tiny", "different");
-    assert_fails(
-        olga.import_project_image(&default, &different, |_, _| {}).await,
-        "a different image named",
-    );
+    let result = olga.import_project_image(&default, &different, |_, _| {}).await;
+    assert_refused(result, "a different image named");
 
+    // The size limit refuses a new image, but not a repeated import.
     let mut config = Cluster::default_config();
     config.max_project_image_bytes = 1000;
     let second_server = cluster.start_server_with("vmc-2", config).await;
@@ -223,6 +208,7 @@ async fn projects_share_image_names_and_files_without_interference() {
         .await;
     assert_eq!(result.unwrap_err().kind(), Some(ErrorKind::ResourceExhausted));
 
+    // The file is deleted with the last image that has these bytes.
     olga.delete_project_image(&default, &tiny).await.unwrap();
     assert!(olga.get_project_image(&default, &tiny).await.unwrap().public);
     assert!(file("vmc-1").exists(), "the other project still has these bytes");
@@ -251,10 +237,8 @@ async fn the_server_unpacks_and_converts_on_both_routes() {
         .import_project_image(&project, &upload, |_, _| {})
         .await
         .unwrap();
-    assert_eq!(
-        (imported.format, imported.virtual_size_bytes),
-        (ImageFormat::Qcow2, 512)
-    );
+    assert_eq!(imported.format, ImageFormat::Qcow2);
+    assert_eq!(imported.virtual_size_bytes, 512);
     let source = imported.source.clone().unwrap();
     assert_eq!(source.formats, ["xz", "vmdk"]);
     assert_ne!(source.sha256, imported.sha256);
@@ -274,15 +258,11 @@ async fn the_server_unpacks_and_converts_on_both_routes() {
     // Older clients declare every format other than qcow2 as raw.
     upload.format = Some(ImageFormat::Raw);
     let public = client.import_public_image(&upload, |_, _| {}).await.unwrap();
-    assert_eq!(
-        (public.format, public.sha256),
-        (ImageFormat::Qcow2, imported.sha256)
-    );
+    assert_eq!(public.format, ImageFormat::Qcow2);
+    assert_eq!(public.sha256, imported.sha256);
     std::fs::write(&upload.path, "<html>404</html>").unwrap();
-    assert_fails(
-        client.import_public_image(&upload, |_, _| {}).await,
-        "an HTML page",
-    );
+    let result = client.import_public_image(&upload, |_, _| {}).await;
+    assert_refused(result, "an HTML page");
     let incoming = std::fs::read_dir(cluster.data_dir().join("images/incoming")).unwrap();
     assert_eq!(incoming.count(), 0);
 }

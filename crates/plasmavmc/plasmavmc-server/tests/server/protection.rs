@@ -53,10 +53,8 @@ async fn a_deferred_deletion_waits_for_the_last_user() {
         400 POST vms {"name": "b", "image": "tiny"}
         200 GET vms/a"#,
     ).await;
-    assert_eq!(
-        (&vm["security_groups"], &vm["description"]),
-        (&json!(["kept", "web"]), &json!("Notes"))
-    );
+    assert_eq!(vm["security_groups"], json!(["kept", "web"]));
+    assert_eq!(vm["description"], json!("Notes"));
     assert_eq!(
         rest.run("200 GET /v1/images").await["items"][0]["id"],
         vm["image_id"]

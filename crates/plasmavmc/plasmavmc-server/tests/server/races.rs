@@ -9,6 +9,7 @@ use plasmavmc_client::types::{Vm, VmCreate};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, name, wait_until};
+use crate::migration::wait_for_nodes;
 
 pub(crate) const SERVERS: usize = 3;
 
@@ -141,6 +142,7 @@ async fn a_small_network_is_used_to_its_last_address() {
     cluster.iam.project("default").unwrap();
     let token = cluster.user_token("root", Role::Admin, Node::Root);
     let mut config = Cluster::default_config();
+
     // Thirteen of the sixteen addresses are usable: all but the network's, the gateway's and the one that
     // ends in 255.
     config.routed_network = "10.77.9.240/28".parse().unwrap();
@@ -161,7 +163,8 @@ async fn a_small_network_is_used_to_its_last_address() {
     let names: Vec<_> = (0..16).map(|number| format!("vm-{number}")).collect();
     let (placed, errors) = create_all(&[client], &names).await;
     let addresses: BTreeSet<_> = placed.iter().map(|vm| vm.address.unwrap()).collect();
-    assert_eq!((placed.len(), addresses.len()), (13, 13));
+    assert_eq!(placed.len(), 13);
+    assert_eq!(addresses.len(), 13);
     assert_eq!(errors, vec![ErrorKind::ResourceExhausted; 3]);
 }
 
@@ -177,10 +180,8 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
         agents
             .push(SimAgent::start(&cluster, &format!("node{node}"), vec![server.endpoint()], profile).await);
     }
-    wait_until("all nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == NODES).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, NODES).await;
+
     // Send each request twice, as a client would after a broken connection.
     let requests = (0..2 * VMS)
         .map(|number| crate::fill::create_with_retries(&client, &project, format!("vm-{}", number / 2)));

@@ -24,21 +24,16 @@ use plasmavmc_hub::images::ImageFiles;
 use plasmavmc_store::network::overlay::{OVERLAY, OverlayRecord};
 use plasmavmc_store::records::{Replication, Rollback, VmRecord};
 use plasmavmc_store::{Store, keys};
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 use uuid::Uuid;
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
-use crate::harness::{Cluster, WAIT_TIMEOUT, name};
+use crate::harness::{Cluster, WAIT_TIMEOUT, body, name};
 use crate::lifecycle::wait_until_settled;
 use crate::migration::wait_for_nodes;
-
-fn body<T: DeserializeOwned>(value: Value) -> T {
-    serde_json::from_value(value).unwrap()
-}
 
 /// Invokes every hub RPC with an empty request. Returns those that did not fail with `PermissionDenied`.
 async fn admitted_calls(hub: Channel) -> Vec<&'static str> {
@@ -228,12 +223,9 @@ async fn only_an_operator_certificate_can_read_the_restore_status_without_a_perm
         ("node/root", false),
         ("service/root", false),
     ] {
-        let tls = cluster.identity(caller).client_config().as_ref().clone();
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(tls);
+        let http = cluster.http_client_as(caller);
         let url = format!("https://{}/v1/cluster/restore", server.address);
-        let response = http.build().unwrap().get(url).send().await.unwrap();
+        let response = http.get(url).send().await.unwrap();
         let text = response.text().await.unwrap();
         assert_eq!(text.contains("was not restored"), is_admitted, "{caller}: {text}");
     }
@@ -264,6 +256,8 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
     let read_record = async || store.get::<VmRecord>(&key).await.unwrap().unwrap().value;
     let owner = name("node01");
     let target = name("node02");
+
+    // Give the second node an assignment, as the target of a migration has.
     let assignment = cluster
         .store
         .list(&keys::assign(&owner, vm))
@@ -277,6 +271,7 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         .await
         .unwrap();
 
+    // Give the VM a rollback and a replication in progress, and prepare a report on each.
     let rollback = Rollback {
         operation: Uuid::now_v7(),
         snapshot: Uuid::now_v7(),

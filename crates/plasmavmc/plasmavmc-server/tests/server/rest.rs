@@ -50,7 +50,7 @@ impl RestFixture {
         let mut rest = Self {
             nodes: Vec::new(),
             token: cluster.user_token("rita", Role::Admin, Node::Root),
-            http: crate::conventions::http_client(&cluster),
+            http: cluster.http_client(),
             url: client.base_url().to_string(),
             server,
             cluster,

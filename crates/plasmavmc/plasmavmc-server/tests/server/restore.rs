@@ -42,6 +42,14 @@ pub(crate) async fn mark_as_restored(cluster: &Cluster) {
     cluster.store.put(CLUSTER_KEY, cluster_info).await.unwrap();
 }
 
+/// The kind of release that took a backup of the store.
+#[derive(Clone, Copy, PartialEq)]
+enum BackupFormat {
+    Current,
+    /// The release did not record the id of its Chainfire cluster.
+    Legacy,
+}
+
 struct Fixture {
     cluster: Cluster,
     server: Server,
@@ -90,10 +98,8 @@ impl Fixture {
         all.into_iter().filter(|kv| !is_server_key(kv)).collect()
     }
 
-    /// Replaces the store's contents with `backup` and restarts the server. The backup appears to come from
-    /// another Chainfire cluster or, if `is_legacy` is set, from a release that did not record its cluster
-    /// id.
-    async fn restore(self, backup: &[KeyValue], is_legacy: bool) -> Fixture {
+    /// Replaces the store's contents with `backup` and restarts the server.
+    async fn restore(self, backup: &[KeyValue], format: BackupFormat) -> Fixture {
         let cluster = self.cluster;
         let mut config = Cluster::default_config();
         config.listen = self.server.address;
@@ -104,7 +110,7 @@ impl Fixture {
         for kv in backup.iter().filter(|kv| kv.key != CLUSTER_KEY.as_bytes()) {
             cluster.store.put(&kv.key, kv.value.clone()).await.unwrap();
         }
-        if !is_legacy {
+        if format == BackupFormat::Current {
             mark_as_restored(&cluster).await;
         }
         Fixture {
@@ -265,6 +271,8 @@ fn adopt_as(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_deleted() {
     let (fixture, agent) = Fixture::start().await;
+
+    // Back up the empty cluster, and then create VMs and volumes.
     let backup = fixture.backup().await;
     let project = fixture.project.clone();
     let vm_to_adopt = fixture.create_vm(&project, "web", None).await;
@@ -284,7 +292,8 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     let node_before = fixture.client.get_node(&name("n1")).await.unwrap();
     let journal = power_off(agent).await;
 
-    let fixture = fixture.restore(&backup, true).await;
+    // After the restore they are orphans: they have no project, but keep their capacity and addresses.
+    let fixture = fixture.restore(&backup, BackupFormat::Legacy).await;
     let client = &fixture.client;
     assert_eq!(
         fixture.report_holdings("n1", &journal, &volumes).await,
@@ -293,14 +302,10 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     let agent = fixture.start_agent("n1").await;
     fixture.wait_for_sweep().await;
     let listed = client.list_orphans().await.unwrap();
-    assert_eq!((listed.items.len(), listed.awaited_nodes.len()), (5, 0));
-    assert_eq!(
-        (
-            listed.items[0].address.map(Into::into),
-            listed.items[0].project_exists
-        ),
-        (vm_to_adopt.address, true)
-    );
+    assert_eq!(listed.items.len(), 5);
+    assert_eq!(listed.awaited_nodes.len(), 0);
+    assert_eq!(listed.items[0].address.map(Into::into), vm_to_adopt.address);
+    assert!(listed.items[0].project_exists);
     assert_eq!(
         client.get_node(&name("n1")).await.unwrap(),
         node_before,
@@ -319,6 +324,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         Some(ErrorKind::PermissionDenied)
     );
 
+    // Invalid adoptions are refused. The VM's old name is now taken.
     fixture.create_vm(&project, "web", None).await;
     let id = vm_to_adopt.id.to_string();
     for (orphan, request, kind) in [
@@ -338,15 +344,15 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         let error = client.adopt_orphan(orphan, &request).await.unwrap_err();
         assert_eq!(error.kind(), Some(kind), "{error}");
     }
+
+    // The adopted VM keeps its id and address.
     client
         .adopt_orphan(&id, &adopt_as(None, Some("old-web")))
         .await
         .unwrap();
     let adopted = wait_until_settled(client, &project, "old-web").await;
-    assert_eq!(
-        (adopted.id, adopted.address),
-        (vm_to_adopt.id, vm_to_adopt.address)
-    );
+    assert_eq!(adopted.id, vm_to_adopt.id);
+    assert_eq!(adopted.address, vm_to_adopt.address);
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
     let current: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
     let original = find(&journal);
@@ -357,6 +363,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     current.generation -= 1;
     assert_eq!(current, original, "only the name changes for the node");
 
+    // Adopt one volume and delete the remaining orphans, which frees their claims.
     let adoption = adopt_as(Some("default"), Some("found"));
     client
         .adopt_orphan(&volumes[1].volume_id, &adoption)
@@ -382,7 +389,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_address_or_network_number_is_allocated_until_every_node_has_reported() {
-    for is_legacy_backup in [true, false] {
+    for format in [BackupFormat::Legacy, BackupFormat::Current] {
         let (fixture, agent) = Fixture::start().await;
         let backup = fixture.backup().await;
         let blue = fixture.project.clone();
@@ -390,7 +397,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         let orphan = fixture.create_vm(&blue, "db", Some("back")).await;
         let journal = power_off(agent).await;
 
-        let fixture = fixture.restore(&backup, is_legacy_backup).await;
+        let fixture = fixture.restore(&backup, format).await;
         let client = &fixture.client;
         assert_eq!(client.list_orphans().await.unwrap().awaited_nodes, [name("n1")]);
         let result = client.create_vm(&blue, &VmCreate::new("new", "tiny"), None).await;
@@ -401,6 +408,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
                 .contains("have not reported since")
         );
 
+        // After the report, another project's new network must not get the number of the orphan's network.
         fixture.report_holdings("n1", &journal, &[]).await;
         let agent = fixture.start_agent("n1").await;
         fixture.cluster.iam.project("red").unwrap();
@@ -432,7 +440,7 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let orphan_id = fixture.create_vm(&project, "late", None).await.id.to_string();
     let mut journal = power_off(agent).await;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     let cordon = NodeUpdate {
         schedulable: Some(false),
         ..NodeUpdate::default()
@@ -442,6 +450,7 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let address = fixture.create_vm(&project, "new", None).await.address.unwrap();
     let spec = journal[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
+
     // The orphan's project is also newer than the backup. The restored `default` has the same name but a
     // different id.
     spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
@@ -478,13 +487,15 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let mut volume = fixture.create_volume("data").await;
     let backup = fixture.backup().await;
     let mut journal = power_off(agent).await;
+
+    // After the backup, the VM moved to n2 and the volume grew.
     journal[0].epoch = 4;
     journal[0].generation = 9;
     journal[0].resets = 2;
     volume.epoch = 7;
     volume.size_bytes = 16 << 20;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     fixture.report_holdings("n2", &journal, &[]).await;
     fixture
         .report_holdings("n1", &[], std::slice::from_ref(&volume))
@@ -493,10 +504,9 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     let new_owner = fixture.start_agent("n2").await;
     wait_until_settled(&fixture.client, &project, "moved").await;
     let assignment = &new_owner.guests()[0].assignment;
-    assert_eq!(
-        (assignment.epoch, assignment.generation, assignment.resets),
-        (4, 10, 2)
-    );
+    assert_eq!(assignment.epoch, 4);
+    assert_eq!(assignment.generation, 10);
+    assert_eq!(assignment.resets, 2);
     assert!(
         previous_owner
             .guests()
@@ -505,6 +515,7 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     );
     assert_eq!(fixture.client.list_orphans().await.unwrap().items, []);
 
+    // A new attachment continues from the volume's reported epoch and size.
     let request = VmCreate {
         node_selector: serde_json::from_str(r#"{"rack": "n1"}"#).unwrap(),
         ..VmCreate::new("user", "tiny")
@@ -535,7 +546,8 @@ async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
     let mut journal = power_off(agent).await;
     journal[0].epoch += 1;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
+
     // The record moves to n3 in this epoch, as in a failover, before the other nodes report their copies. By
     // then n1 has already been evicted, in the epoch of the backup.
     for node in ["n3", "n2", "n1", "n3"] {
@@ -562,6 +574,7 @@ async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_ite
     let client = fixture.client.clone();
     let project = fixture.project.clone();
     let vm = fixture.create_vm(&project, "web", None).await;
+
     // Register n2, because a purged item is kept pending only for registered nodes.
     power_off(fixture.start_agent("n2").await).await;
     let backup = fixture.backup().await;
@@ -569,7 +582,7 @@ async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_ite
     let mut new_journal = old_journal.clone();
     new_journal[0].epoch += 1;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     fixture.report_holdings("n3", &new_journal, &[]).await;
     fixture.report_holdings("n2", &old_journal, &[]).await;
     let purged = fixture.superseded_entry("n2", &vm).await;
@@ -619,11 +632,13 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
         deletions.push(client.delete_vm(&project, &name(vm)).await.unwrap().operation);
     }
     let backup = fixture.backup().await;
+
+    // After the backup, the first VM and the first volume were deleted and restored from the trash.
     journal[0].generation += 3;
     journal[0].epoch += 1;
     volumes[0].epoch += 3;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     fixture.report_holdings("n1", &journal, &volumes).await;
     let _agent = fixture.start_agent("n1").await;
     let mut states = Vec::new();
@@ -656,7 +671,9 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     let backup = fixture.backup().await;
     power_off(agent).await;
 
-    let fixture = fixture.restore(&backup, false).await;
+    let fixture = fixture.restore(&backup, BackupFormat::Current).await;
+
+    // The purge waits for the node's report, and then spares the orphan's snapshot.
     client.purge_trash_item(&project, &item.id).await.unwrap();
     assert_eq!(fixture.purge_orders().await, []);
     fixture.report_holdings("n1", &[restored], &[]).await;
@@ -665,6 +682,7 @@ async fn purging_an_old_trash_item_keeps_the_snapshots_of_its_restored_vm() {
     let records = fixture.cluster.store.list("/plasmavmc/v1/snapshots/").await;
     assert_eq!(records.unwrap().kvs.len(), 1);
 
+    // The snapshot is purged only once the adopted VM is gone too.
     fixture.cluster.iam.project("other").unwrap();
     let adoption: OrphanAdopt = serde_json::from_str(r#"{"project": "other"}"#).unwrap();
     client.adopt_orphan(&item.resource_id, &adoption).await.unwrap();

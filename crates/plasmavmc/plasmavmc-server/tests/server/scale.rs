@@ -79,6 +79,8 @@ async fn many_agents_converge_while_servers_are_killed() {
         memory_mib: 256 * (scale.vms / scale.agents + 5) as u64,
         ..SMALL
     };
+
+    // Start the agents, spread over the servers.
     let started_at = Instant::now();
     let agent_starts = (0..scale.agents).map(|number| {
         let cluster = &cluster;
@@ -101,6 +103,7 @@ async fn many_agents_converge_while_servers_are_killed() {
         started_at.elapsed()
     );
 
+    // Create the VMs and wait until they run, while servers are killed.
     let load_started_at = Instant::now();
     let running = async {
         let requests = (0..scale.vms).map(|number| {
@@ -127,6 +130,7 @@ async fn many_agents_converge_while_servers_are_killed() {
             latencies[vm_count / 2],
             latencies[vm_count * 99 / 100]
         );
+
         // Count the guests on the agents, because polling the API for all VMs would add load of its own.
         wait::until_async("all guests run", remaining(), async || {
             agents.iter().map(|agent| agent.guests().len()).sum::<usize>() >= vm_count
@@ -143,6 +147,7 @@ async fn many_agents_converge_while_servers_are_killed() {
         running.await;
         drop(done_tx);
     };
+
     // The loop ends only between kills, so every killed server is replaced. Its clients keep sending requests
     // to that address.
     let kill_servers = async {
@@ -157,6 +162,7 @@ async fn many_agents_converge_while_servers_are_killed() {
         }
     };
     tokio::join!(running, kill_servers);
+
     // Kill one more server, so that agents resend the reports that the previous ones missed.
     let last = servers.remove(0);
     servers.push(cluster.replace_server(last, "vmc-last", config.clone()).await);
@@ -174,6 +180,8 @@ async fn many_agents_converge_while_servers_are_killed() {
         "{kills} servers killed; all VMs are known to run {:.1?} after the last kill",
         last_kill_at.elapsed()
     );
+
+    // Every VM was created once and started once.
     let restarted_guests = agents
         .iter()
         .flat_map(SimAgent::guests)

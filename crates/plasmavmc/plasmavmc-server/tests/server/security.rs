@@ -10,6 +10,7 @@ use plasmavmc_client::types::{
 
 use crate::agent::{SMALL, SimAgent, WITH_SECURITY_GROUPS};
 use crate::harness::{Cluster, name, wait_until};
+use crate::migration::wait_for_nodes;
 
 /// Parses a rule of the form `DIRECTION TRAFFIC PEER`, such as `ingress tcp:80 web`.
 fn rule(text: &str) -> SecurityRule {
@@ -92,10 +93,8 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     let hubs = vec![server.endpoint()];
     let agent1 = SimAgent::start(&cluster, "node01", hubs.clone(), WITH_SECURITY_GROUPS).await;
     let agent2 = SimAgent::start(&cluster, "node02", hubs.clone(), WITH_SECURITY_GROUPS).await;
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
+
     // A VM that names no group joins the `default` group of its own project.
     let ann = create_vm_on(&client, "default", &agent1, "ann", &[]).await;
     let bob = create_vm_on(&client, "default", &agent2, "bob", &[]).await;
@@ -159,10 +158,7 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let old_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], SMALL).await;
-    wait_until("the node registers", async || {
-        (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 1).await;
     let mut errors = Vec::new();
     for invalid_group in [
         group("X", &[]),
@@ -179,18 +175,14 @@ async fn invalid_security_group_requests_are_refused_with_a_reason() {
             .unwrap_err();
         errors.push(rejection.to_string());
     }
+
     // The node's agent predates security groups.
     let bob = create_vm_on(&client, "default", &old_agent, "bob", &[]).await;
     let mut request = VmCreate::new("ann", "tiny");
     for group_name in ["ghost", "a b", "default"] {
         request.security_groups = vec![group_name.to_owned()];
-        errors.push(
-            client
-                .create_vm(&project, &request, None)
-                .await
-                .unwrap_err()
-                .to_string(),
-        );
+        let result = client.create_vm(&project, &request, None).await;
+        errors.push(result.unwrap_err().to_string());
         let groups = VmSecurityGroups {
             groups: vec![group_name.to_owned()],
         };
@@ -242,10 +234,7 @@ async fn no_vm_is_created_in_a_deleted_group() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let _node = SimAgent::start(&cluster, "node01", vec![server.endpoint()], WITH_SECURITY_GROUPS).await;
-    wait_until("the node registers", async || {
-        (client.list_nodes().await.unwrap().items.len() == 1).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 1).await;
     let mut outcomes = BTreeSet::new();
     for round in 0..12 {
         let group_name = format!("g{round}");

@@ -151,27 +151,25 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
     let project = &fixture.project;
     let web = &fixture.web;
     fixture.attach_new_volume("data").await;
+
+    // A snapshot is charged to the quota, and keeps its volumes attached.
     let used_before = fixture.storage_used().await;
     assert_eq!(fixture.take_snapshot("first").await.kind, "create_snapshot");
     let first = client
         .get_vm_snapshot(project, web, &name("first"))
         .await
         .unwrap();
-    assert_eq!((first.volumes, first.consistent), (vec!["data".to_owned()], true));
+    assert_eq!(first.volumes, vec!["data".to_owned()]);
+    assert!(first.consistent);
     assert_eq!(fixture.storage_used().await, used_before + first.size_bytes);
-    assert_refused(
-        fixture.request_snapshot("first").await,
-        ErrorKind::AlreadyExists,
-        "already has",
-    );
-    assert_refused(
-        fixture.request_snapshot("No Name").await,
-        ErrorKind::InvalidArgument,
-        "snapshot name",
-    );
+    let result = fixture.request_snapshot("first").await;
+    assert_refused(result, ErrorKind::AlreadyExists, "already has");
+    let result = fixture.request_snapshot("No Name").await;
+    assert_refused(result, ErrorKind::InvalidArgument, "snapshot name");
     let detached = client.detach_volume(project, &name("data")).await;
     assert_refused(detached, ErrorKind::FailedPrecondition, "`first`");
 
+    // A rollback restores the settings, and keeps later snapshots.
     let mut update = VmUpdate::default();
     update.vcpus = Some(2);
     client.update_vm(project, web, &update, None).await.unwrap();
@@ -189,19 +187,19 @@ async fn a_snapshot_holds_settings_volumes_and_quota_until_it_is_deleted() {
         ])
         .await;
 
+    // At the quota, a snapshot must be deleted before another is taken.
     let limits = QuotaLimits {
         volume_bytes: Some(fixture.storage_used().await),
         ..QuotaLimits::default()
     };
     let recounted = client.set_quota(project, &limits).await.unwrap();
     assert_eq!(recounted.volume_bytes_used, used_before + 2 * first.size_bytes);
-    assert_refused(
-        fixture.request_snapshot("third").await,
-        ErrorKind::ResourceExhausted,
-        "quota",
-    );
+    let result = fixture.request_snapshot("third").await;
+    assert_refused(result, ErrorKind::ResourceExhausted, "quota");
     fixture.delete_snapshot("first").await;
     fixture.take_snapshot("third").await;
+
+    // Purging the VM releases its snapshots.
     client.purge_vm(project, web).await.unwrap();
     wait_until_deleted(client, project, "web").await;
     assert_eq!(fixture.storage_used().await, used_before);
@@ -234,11 +232,8 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     fixture.delete_snapshot("lost").await;
 
     let slow = fixture.request_snapshot("slow").await.unwrap();
-    assert_refused(
-        fixture.request_snapshot("next").await,
-        ErrorKind::FailedPrecondition,
-        "taking a snapshot",
-    );
+    let result = fixture.request_snapshot("next").await;
+    assert_refused(result, ErrorKind::FailedPrecondition, "taking a snapshot");
     fixture.delete_snapshot("slow").await;
     assert_eq!(
         fixture.wait_for_operation(slow.operation).await.state,
@@ -248,11 +243,8 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     for number in 0..32 {
         fixture.take_snapshot(&format!("s{number}")).await;
     }
-    assert_refused(
-        fixture.request_snapshot("more").await,
-        ErrorKind::ResourceExhausted,
-        "limit of 32",
-    );
+    let result = fixture.request_snapshot("more").await;
+    assert_refused(result, ErrorKind::ResourceExhausted, "limit of 32");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -277,6 +269,7 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
     let duplicate = client.clone_vm(project, web, &VmClone::new("copy")).await;
     assert_refused(duplicate, ErrorKind::AlreadyExists, "`copy`");
 
+    // An unfinished clone blocks the deletion of its source VM and snapshot.
     let mut slow = VmClone::new("slow");
     slow.snapshot = Some("bare".to_owned());
     client.clone_vm(project, web, &slow).await.unwrap();
@@ -287,11 +280,8 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
             .unwrap_err()
             .is_not_found()
     );
-    assert_refused(
-        client.delete_vm(project, web).await,
-        ErrorKind::FailedPrecondition,
-        "being cloned",
-    );
+    let result = client.delete_vm(project, web).await;
+    assert_refused(result, ErrorKind::FailedPrecondition, "being cloned");
     let deleted = client.delete_vm_snapshot(project, web, &name("bare")).await;
     assert_refused(deleted, ErrorKind::FailedPrecondition, "being cloned");
     for vm in ["slow", "web"] {
@@ -299,8 +289,7 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
         wait_until_deleted(client, project, vm).await;
     }
     let quota = client.get_quota(project).await.unwrap();
-    assert_eq!(
-        (quota.vms_used, quota.volumes_used, quota.volume_bytes_used),
-        (1, 2, 16 << 20)
-    );
+    assert_eq!(quota.vms_used, 1);
+    assert_eq!(quota.volumes_used, 2);
+    assert_eq!(quota.volume_bytes_used, 16 << 20);
 }

@@ -11,6 +11,7 @@ use test_env::wait;
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::harness::{Cluster, Server, WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::wait_until_settled;
+use crate::migration::wait_for_nodes;
 
 /// Timeout for a failover. It covers the 20 s for which the store must be stable, the safety margin, and a
 /// loaded host.
@@ -85,10 +86,7 @@ async fn start_nodes(cluster: &Cluster, server: &Server, client: &PlasmaClient) 
     for node in ["node01", "node02", "node03"] {
         agents.push(SimAgent::start(cluster, node, vec![server.endpoint()], SMALL).await);
     }
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 3).then_some(())
-    })
-    .await;
+    wait_for_nodes(client, 3).await;
     agents
 }
 
@@ -123,18 +121,18 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     // A node whose agent has died is not lost as long as its guard holds the lease.
     agent.kill().await;
     assert!(failover_blocker(&client, "web").await.contains("holds its lease"));
+
+    // Once the lease is gone, the HA VM restarts elsewhere and the other VM stays.
     cluster.store.lease_revoke(leases[&lost_node]).await.unwrap();
     let failed_over = wait_for_failover(&client, &web).await;
-    assert_eq!(
-        (failed_over.epoch, failed_over.address, failed_over.id),
-        (2, web.address, web.id)
-    );
+    assert_eq!(failed_over.epoch, 2);
+    assert_eq!(failed_over.address, web.address);
+    assert_eq!(failed_over.id, web.id);
     assert!(is_fenced(&cluster, &lost_node).await);
     let unmoved = client.get_vm(&project, &local_vm.name).await.unwrap();
-    assert_eq!(
-        (unmoved.node.as_ref(), unmoved.epoch, unmoved.state),
-        (Some(&lost_node), 1, VmState::Unknown)
-    );
+    assert_eq!(unmoved.node.as_ref(), Some(&lost_node));
+    assert_eq!(unmoved.epoch, 1);
+    assert_eq!(unmoved.state, VmState::Unknown);
     let claims = client.list_nodes().await.unwrap();
     let claimed_vcpus = |node: &str| {
         claims
@@ -144,13 +142,8 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .unwrap()
             .vcpus_claimed
     };
-    assert_eq!(
-        (
-            claimed_vcpus(&lost_node),
-            claimed_vcpus(failed_over.node.as_deref().unwrap())
-        ),
-        (1, 1)
-    );
+    assert_eq!(claimed_vcpus(&lost_node), 1);
+    assert_eq!(claimed_vcpus(failed_over.node.as_deref().unwrap()), 1);
 
     // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
     let hubs = vec![server.endpoint()];
@@ -185,10 +178,9 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     })
     .await;
     let final_vm = client.get_vm(&project, &web.name).await.unwrap();
-    assert_eq!(
-        (final_vm.node, final_vm.epoch, final_vm.state),
-        (failed_over.node, 2, VmState::Running)
-    );
+    assert_eq!(final_vm.node, failed_over.node);
+    assert_eq!(final_vm.epoch, 2);
+    assert_eq!(final_vm.state, VmState::Running);
 }
 
 /// With a single node the leader does not poll the guards, so each step of this test must wake it.
@@ -209,6 +201,7 @@ async fn a_single_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
         is_fenced(&cluster, "node01").await
     })
     .await;
+
     // All rounds share one deadline. Without a wake-up, the leader's periodic fallback would take half a
     // minute for each round and miss it.
     let deadline = Instant::now() + WAIT_TIMEOUT;

@@ -11,6 +11,7 @@ use plasmavmc_core::Subnet6;
 
 use crate::agent::{NETWORKED, NodeProfile, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
+use crate::migration::wait_for_nodes;
 
 const DUAL_STACK: NodeProfile = NodeProfile {
     features: &["pause", "resets", "security_groups", "networks", "ipv6"],
@@ -55,10 +56,7 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     cluster.iam.project("other").unwrap();
     let ipv4_agent = SimAgent::start(&cluster, "node01", vec![server.endpoint()], NETWORKED).await;
     let dual_stack_agent = SimAgent::start(&cluster, "node02", vec![server.endpoint()], DUAL_STACK).await;
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
 
     let back = dual_stack_network("back", "10.0.0.0/24", "auto");
     let created = client.create_network_from(&project, &back).await.unwrap();
@@ -98,10 +96,8 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     // Both VMs are placed on the node that supports IPv6, which receives the groups' members in both address
     // families.
     let web6 = subnet.address_for(web).to_string();
-    assert_eq!(
-        (ipv4_agent.guests().len(), dual_stack_agent.guests().len()),
-        (0, 2)
-    );
+    assert_eq!(ipv4_agent.guests().len(), 0);
+    assert_eq!(dual_stack_agent.guests().len(), 2);
     let mut nics = dual_stack_agent
         .guests()
         .into_iter()
@@ -122,16 +118,13 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
             .trace_packet(&project, &TraceRequest::new(from, to, traffic))
             .await
     };
+
+    // GRE is IP protocol 47.
     let allowed = trace(&web6, "db", "47").await.unwrap();
     let last = allowed.steps.last().unwrap();
-    assert_eq!(
-        (
-            allowed.verdict.as_str(),
-            last.security_group.as_deref(),
-            last.rule.as_ref()
-        ),
-        ("allowed", Some("db"), Some(&rule))
-    );
+    assert_eq!(allowed.verdict.as_str(), "allowed");
+    assert_eq!(last.security_group.as_deref(), Some("db"));
+    assert_eq!(last.rule.as_ref(), Some(&rule));
     assert_eq!(trace("web/0", "db", "tcp:443").await.unwrap().verdict, "dropped");
 
     // Tracing another project's address must give the same result as tracing an unused one.
@@ -141,15 +134,11 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         .to_string();
     let mut results = Vec::new();
     for address in [foreign_address.as_str(), "10.77.255.0"] {
-        let traces = (
-            trace("front", address, "tcp:22").await.unwrap(),
-            trace(address, "front", "tcp:22").await.unwrap(),
-        );
-        assert_eq!(
-            (traces.0.verdict.as_str(), traces.1.verdict.as_str()),
-            ("unknown", "dropped")
-        );
-        results.push(format!("{traces:?}").replace(address, "ADDRESS"));
+        let outbound = trace("front", address, "tcp:22").await.unwrap();
+        let inbound = trace(address, "front", "tcp:22").await.unwrap();
+        assert_eq!(outbound.verdict, "unknown");
+        assert_eq!(inbound.verdict, "dropped");
+        results.push(format!("{outbound:?} {inbound:?}").replace(address, "ADDRESS"));
     }
     assert_eq!(results[0], results[1]);
     for (to, traffic, expected) in [

@@ -33,6 +33,7 @@ async fn an_item_belongs_to_its_project_and_expires() {
     })
     .await;
 
+    // Neither another project nor a viewer can restore or purge the item.
     let other = cluster.iam.project("other").unwrap();
     let outsider = cluster.client(
         &server,

@@ -68,11 +68,8 @@ impl Fixture {
     /// VM.
     async fn wait_until_done(&self, accepted: &plasmavmc_client::types::Vm, kind: &str) -> VmDetails {
         let operation = wait_for_operation(&self.client, &self.project, accepted).await;
-        assert_eq!(
-            (operation.kind.as_str(), operation.state),
-            (kind, OperationState::Done),
-            "{operation:?}"
-        );
+        assert_eq!(operation.kind.as_str(), kind, "{operation:?}");
+        assert_eq!(operation.state, OperationState::Done, "{operation:?}");
         self.client
             .get_vm_details(&self.project, &accepted.name)
             .await
@@ -108,16 +105,10 @@ impl Fixture {
     async fn charged_resources(&self) -> (u32, u64) {
         let quota = self.client.get_quota(&self.project).await.unwrap();
         let node = self.client.get_node(&name("node1")).await.unwrap();
-        let charged = (quota.vcpus_used, quota.memory_bytes_used, quota.disk_bytes_used);
-        assert_eq!(
-            charged,
-            (
-                node.vcpus_claimed,
-                node.memory_bytes_claimed,
-                node.disk_bytes_claimed
-            )
-        );
-        (charged.0, charged.1 / MIB)
+        assert_eq!(quota.vcpus_used, node.vcpus_claimed);
+        assert_eq!(quota.memory_bytes_used, node.memory_bytes_claimed);
+        assert_eq!(quota.disk_bytes_used, node.disk_bytes_claimed);
+        (quota.vcpus_used, quota.memory_bytes_used / MIB)
     }
 
     async fn record_version(&self) -> Value {
@@ -154,10 +145,8 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         )
         .await;
     assert_eq!(pending_changes(&grown), ["memory_bytes 268435456 536870912"]);
-    assert_eq!(
-        (fixture.charged_resources().await, grown.disk_bytes),
-        ((4, 512), 64 * MIB)
-    );
+    assert_eq!(fixture.charged_resources().await, (4, 512));
+    assert_eq!(grown.disk_bytes, 64 * MIB);
     assert_eq!(fixture.record_version().await, 3);
 
     // Memory that was never added to the guest is freed immediately. Its vCPUs stay charged until the reboot.
@@ -184,14 +173,10 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
             .pending
             .is_empty()
     );
-    assert_eq!(
-        (
-            fixture.charged_resources().await,
-            fixture.agent.guests()[0].starts
-        ),
-        ((2, 256), 2)
-    );
+    assert_eq!(fixture.charged_resources().await, (2, 256));
+    assert_eq!(fixture.agent.guests()[0].starts, 2);
 
+    // Invalid updates change nothing.
     let limits = QuotaLimits {
         vcpus: Some(3),
         ..QuotaLimits::default()
@@ -243,6 +228,7 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         )
         .await;
 
+    // Usage is recorded for each size that the VM was charged for.
     let usage = fixture.client.vm_usage(&fixture.project).await.unwrap();
     let sizes: Vec<_> = usage
         .iter()
@@ -298,6 +284,7 @@ async fn a_rename_moves_the_claim_and_the_dns_record() {
     );
     fixture.create_vm(VmCreate::new("web", "tiny")).await;
 
+    // Growing the root disk grows the boot volume.
     fixture.update("db", json!({"disk_bytes": 64 * MIB})).await;
     let volume = fixture
         .client
@@ -450,6 +437,8 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
             .await;
         fixture.wait_until_done(&accepted.unwrap(), "stop").await;
     };
+
+    // Starting the VM cancels its stalled migration.
     stop().await;
     target_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
     let accepted = fixture
@@ -475,6 +464,7 @@ async fn a_stopped_vm_moves_unless_it_is_started_meanwhile() {
         Some("node1")
     );
 
+    // A drain moves the stopped VM without starting it.
     stop().await;
     target_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
     let drain = NodeUpdate {

@@ -145,6 +145,8 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
             .await
             .unwrap();
         wait_until_settled(&client, &project, &vm).await;
+
+        // Take a volume through all actions. One of them is interrupted, and retried on the other server.
         let mut victim = Some(victim);
         let mut operations = Vec::new();
         for action in ACTION_ORDER {
@@ -169,6 +171,8 @@ async fn volume_actions_happen_exactly_once_after_a_crash_at_any_fail_point() {
             );
             operations.push(response.operation.unwrap());
         }
+
+        // All operations end, and nothing is left behind.
         for id in &operations {
             wait_until("the operation is done", async || {
                 let operation = survivor_client.get_operation(&project, id).await.unwrap();

@@ -9,6 +9,7 @@ use plasmavmc_client::{ClientError, PlasmaClient};
 use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+use crate::migration::wait_for_nodes;
 
 const MIB: u64 = 1 << 20;
 
@@ -66,6 +67,11 @@ async fn wait_for_outcome(
     .await
 }
 
+async fn wait_for_success(client: &PlasmaClient, project: &Name, volume: &Volume) {
+    let (state, error) = wait_for_outcome(client, project, volume).await;
+    assert_eq!(state, OperationState::Done, "{error}");
+}
+
 /// Returns the sizes of the volumes that are assigned to the agent's guests, by volume id.
 fn assigned_volumes(agent: &SimAgent) -> BTreeMap<String, u64> {
     let guests = agent.guests();
@@ -94,10 +100,8 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         .create_volume(&project, &volume_request("data", "local", 8))
         .await
         .unwrap();
-    assert_eq!(
-        (created.state, created.node.as_deref()),
-        (VolumeState::Creating, Some("node1"))
-    );
+    assert_eq!(created.state, VolumeState::Creating);
+    assert_eq!(created.node.as_deref(), Some("node1"));
     let available = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     assert_eq!(available.seen_bytes, 8 * MIB);
     assert_eq!(
@@ -111,6 +115,7 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         "the volume claims disk space on its node"
     );
 
+    // Attach the volume to each VM in turn, and grow it while it is attached.
     for vm in ["a", "b"] {
         client
             .create_vm(&project, &VmCreate::new(vm, "tiny"), None)
@@ -124,35 +129,28 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
             client.get_vm(&project, &name(vm)).await.unwrap().volumes,
             ["data"]
         );
-        assert_eq!(
-            wait_for_outcome(&client, &project, &attached).await.0,
-            OperationState::Done
-        );
+        wait_for_success(&client, &project, &attached).await;
         let new_size = volume.size_bytes + MIB;
         let resized = client
             .resize_volume(&project, &name("data"), new_size)
             .await
             .unwrap();
-        assert_eq!(
-            wait_for_outcome(&client, &project, &resized).await.0,
-            OperationState::Done
-        );
+        wait_for_success(&client, &project, &resized).await;
         assert_eq!(
             assigned_volumes(&agent).get(&volume.id.to_string()),
             Some(&new_size)
         );
         if vm == "a" {
             let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-            assert_eq!(
-                wait_for_outcome(&client, &project, &detached).await.0,
-                OperationState::Done
-            );
+            wait_for_success(&client, &project, &detached).await;
             let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
             assert!(unattached.vm.is_none() && assigned_volumes(&agent).is_empty());
         }
     }
     let quota = client.get_quota(&project).await.unwrap();
-    assert_eq!((quota.volumes_used, quota.volume_bytes_used), (1, 10 * MIB));
+    assert_eq!(quota.volumes_used, 1);
+    assert_eq!(quota.volume_bytes_used, 10 * MIB);
+
     // Deleting a VM detaches its volumes but keeps them.
     delete_vm_and_wait(&client, &project, "b").await;
     let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
@@ -161,10 +159,7 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         .resize_volume(&project, &name("data"), 12 * MIB)
         .await
         .unwrap();
-    assert_eq!(
-        wait_for_outcome(&client, &project, &grown).await.0,
-        OperationState::Done
-    );
+    wait_for_success(&client, &project, &grown).await;
     assert_eq!(
         agent
             .state
@@ -176,13 +171,12 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
             .collect::<Vec<_>>(),
         [12 * MIB]
     );
+
+    // Deleting everything leaves no files and no keys.
     delete_vm_and_wait(&client, &project, "a").await;
     let deleting = client.delete_volume(&project, &name("data")).await.unwrap();
     wait_until_volume_deleted(&client, &project, "data").await;
-    assert_eq!(
-        wait_for_outcome(&client, &project, &deleting).await.0,
-        OperationState::Done
-    );
+    wait_for_success(&client, &project, &deleting).await;
     assert!(agent.state.lock().unwrap().volume_files.is_empty());
     wait_until("all keys are deleted", async || {
         cluster.vm_keys().await.is_empty().then_some(())
@@ -207,13 +201,12 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
             .create_volume(&project, &volume_request("x", "local", 1))
             .await,
     );
+
+    // Start three nodes with a VM each. The third has no volume support.
     let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_VOLUMES).await;
     let _agent2 = SimAgent::start(&cluster, "node2", hub.clone(), WITH_VOLUMES).await;
     let _old = SimAgent::start(&cluster, "node3", hub, SMALL).await;
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 3).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 3).await;
     for (vm, node) in [("a", "node1"), ("b", "node2"), ("old", "node3")] {
         client.create_vm(&project, &vm_on(vm, node), None).await.unwrap();
         wait_until_settled(&client, &project, vm).await;
@@ -229,6 +222,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         .unwrap();
     wait_for_volume_state(&client, &project, "local", VolumeState::Available).await;
     wait_for_volume_state(&client, &project, "shared", VolumeState::Available).await;
+
+    // Invalid creations.
     record_error(
         "size 0",
         client
@@ -288,6 +283,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         "shared on a node",
         client.create_volume(&project, &shared_on_node).await,
     );
+
+    // Invalid attachments and changes.
     record_error(
         "no VM",
         client.attach_volume(&project, &name("local"), "ghost").await,
@@ -311,6 +308,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         "smaller",
         client.resize_volume(&project, &name("local"), MIB).await,
     );
+
+    // Requests beyond the quota.
     let limits = QuotaLimits {
         volumes: Some(2),
         volume_bytes: Some(9 * MIB),
@@ -331,6 +330,8 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         .resize_volume(&project, &name("local"), 5 * MIB)
         .await
         .unwrap();
+
+    // Replace the random ids by names.
     let placeholders: Vec<(String, String)> = client
         .all_vms(&project, 10)
         .await
@@ -396,17 +397,12 @@ async fn a_detach_fails_if_the_guest_does_not_release_the_volume() {
     agent.state.lock().unwrap().refuses_detach = true;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
     let (state, error) = wait_for_outcome(&client, &project, &detached).await;
-    assert_eq!(
-        (state, error.as_str()),
-        (OperationState::Failed, "it is still attached: it is mounted")
-    );
+    assert_eq!(state, OperationState::Failed);
+    assert_eq!(error.as_str(), "it is still attached: it is mounted");
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
     agent.state.lock().unwrap().refuses_detach = false;
     let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-    assert_eq!(
-        wait_for_outcome(&client, &project, &detached).await.0,
-        OperationState::Done
-    );
+    wait_for_success(&client, &project, &detached).await;
     wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
 }
 
@@ -451,6 +447,8 @@ async fn concurrent_creates_respect_the_quota_and_only_one_concurrent_attach_win
         assert_eq!(error.kind(), Some(ErrorKind::ResourceExhausted), "{error}");
     }
     assert_eq!(client.get_quota(&project).await.unwrap().volumes_used, 7);
+
+    // All VMs race for one volume.
     let volume = created[0].name.clone();
     let attaches = (0..VMS).map(|vm| {
         let client = if vm % 2 == 0 { &client } else { &second_client };
@@ -475,10 +473,7 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     let (server, client, project) = cluster.start_default_server().await;
     let agent1 = SimAgent::start(&cluster, "node1", vec![server.endpoint()], WITH_VOLUMES).await;
     let agent2 = SimAgent::start(&cluster, "node2", vec![server.endpoint()], WITH_VOLUMES).await;
-    wait_until("the nodes register", async || {
-        (client.list_nodes().await.unwrap().items.len() == 2).then_some(())
-    })
-    .await;
+    wait_for_nodes(&client, 2).await;
     client
         .create_vm(&project, &vm_on("a", "node2"), None)
         .await
@@ -491,6 +486,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     let data = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
     client.attach_volume(&project, &name("data"), "a").await.unwrap();
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
+
+    // Deleting the VM waits until its node has copied the attached volume.
     let snapshot = VolumeCreate {
         source: Some("data".to_owned()),
         snapshot: true,
@@ -514,10 +511,9 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     agent2.run_deferred_tasks().await;
     wait_until_deleted(&client, &project, "a").await;
     let monday = wait_for_volume_state(&client, &project, "monday", VolumeState::Available).await;
-    assert_eq!(
-        (monday.snapshot, monday.source.as_deref(), monday.size_bytes),
-        (true, Some("data"), 4 * MIB)
-    );
+    assert!(monday.snapshot);
+    assert_eq!(monday.source.as_deref(), Some("data"));
+    assert_eq!(monday.size_bytes, 4 * MIB);
     assert_eq!(
         agent2
             .state
@@ -527,6 +523,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
             .get(&monday.id.to_string()),
         Some(&data.id.to_string())
     );
+
+    // The snapshot is read-only.
     client
         .create_vm(&project, &vm_on("b", "node1"), None)
         .await
@@ -539,6 +537,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
         let error = result.unwrap_err();
         assert!(error.to_string().contains("snapshots are read-only"), "{error}");
     }
+
+    // It outlives its source, and cannot be deleted while a new volume is copied from it.
     client.delete_volume(&project, &name("data")).await.unwrap();
     wait_until_volume_deleted(&client, &project, "data").await;
     let restored = VolumeCreate {
@@ -557,10 +557,9 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     agent1.run_deferred_tasks().await;
     agent2.run_deferred_tasks().await;
     let restored = wait_for_volume_state(&client, &project, "back", VolumeState::Available).await;
-    assert_eq!(
-        (restored.snapshot, restored.size_bytes, restored.class.as_str()),
-        (false, 6 * MIB, "shared")
-    );
+    assert!(!restored.snapshot);
+    assert_eq!(restored.size_bytes, 6 * MIB);
+    assert_eq!(restored.class.as_str(), "shared");
     client.attach_volume(&project, &name("back"), "b").await.unwrap();
     wait_for_volume_state(&client, &project, "back", VolumeState::Attached).await;
     let without_source = VolumeCreate {
@@ -572,6 +571,8 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
         rejection.to_string().contains("a snapshot needs a source volume"),
         "{rejection}"
     );
+
+    // Deleting everything leaves no keys.
     for (volume, vm) in [("monday", None), ("back", Some("b"))] {
         if let Some(vm) = vm {
             delete_vm_and_wait(&client, &project, vm).await;

@@ -4,9 +4,9 @@
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, body};
+use super::Fixture;
 use crate::crash::retry_while_unavailable;
-use crate::harness::WAIT_TIMEOUT;
+use crate::harness::{WAIT_TIMEOUT, body};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn jobs_survive_a_crash_of_their_server() {
@@ -46,14 +46,8 @@ async fn jobs_survive_a_crash_of_their_server() {
             .replace_server(fixture.server, "vmc-1", fixture.config.clone())
             .await;
         fixture.wait_for_job_success(&job).await;
-        assert_eq!(
-            (
-                fixture.root_fill_byte("web").await,
-                fixture.volume_fill_byte("data").await
-            ),
-            (1, 2),
-            "{point}"
-        );
+        assert_eq!(fixture.root_fill_byte("web").await, 1, "{point}");
+        assert_eq!(fixture.volume_fill_byte("data").await, 2, "{point}");
         backup = job.id;
     }
     assert_eq!(fixture.backups().await.len(), 3);

@@ -8,8 +8,8 @@ use serde_json::json;
 use tokio::time::timeout;
 
 use super::schedules::finished_run;
-use super::{Fixture, assert_refused, body, default_locator};
-use crate::harness::{WAIT_TIMEOUT, name, wait_until};
+use super::{Fixture, default_locator};
+use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
@@ -22,6 +22,7 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
         .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
+
     // Runs the schedule, and returns the backups of `web`, oldest first.
     let run_nightly = async |fill| {
         fixture.fill_disk(&format!("{}/root", web.id), fill);
@@ -37,6 +38,8 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
             .filter(|backup| backup.vm == "web");
         Vec::from_iter(backups.map(|backup| backup.id))
     };
+
+    // Corrupt the second backup, and let a verification record the damage.
     let first = run_nightly(3).await.remove(0);
     let intact = fixture.chunks();
     let second = run_nightly(4).await.remove(1);
@@ -57,6 +60,8 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
             .unwrap()
             .contains("corrupt")
     );
+
+    // The corrupt backup does not count, so the first survives one more run.
     assert!(run_nightly(5).await.contains(&first));
     assert!(!run_nightly(6).await.contains(&first));
 
@@ -165,7 +170,8 @@ async fn retention_spares_a_backup_that_is_being_restored() {
     fixture.run_schedule().await;
     fixture.run_schedule().await;
     let remaining = fixture.backups().await;
-    assert_eq!((remaining.len(), &remaining[0].id), (2, &first));
+    assert_eq!(remaining.len(), 2);
+    assert_eq!(remaining[0].id, first);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -189,7 +195,8 @@ async fn retention_spares_a_users_own_snapshots() {
         .list_vm_snapshots(&fixture.project, &web)
         .await
         .unwrap();
-    assert_eq!((remaining.len(), remaining[0].name.as_str()), (2, "manual"));
+    assert_eq!(remaining.len(), 2);
+    assert_eq!(remaining[0].name.as_str(), "manual");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,6 +214,7 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let volume = client.get_volume(project, &data).await.unwrap().id.to_string();
     let backup = fixture.back_up("web").await;
 
+    // Give the VM a complete replica on another node.
     let key = plasmavmc_store::keys::vm(vm.project_id, vm.id);
     let stored = store.get(&key).await.unwrap().unwrap().value;
     let mut record: serde_json::Value = serde_json::from_slice(&stored).unwrap();
@@ -219,37 +227,35 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     store.put(&key, record.to_string()).await.unwrap();
     assert_refused(client.fail_over(project, web).await, "node node01 is up, and");
 
+    // While the node's fencing agent (its guard) holds its lease, the VM may still be running.
     fixture.agent.kill().await;
     let lease = guard::lease_key("node01");
     store.put(&lease, "{}").await.unwrap();
     assert_refused(client.fail_over(project, web).await, "although its agent is not");
     store.delete(&lease).await.unwrap();
+
     // The safety checks now pass, and the failover fails only because the replica's node does not exist.
     assert_refused(client.fail_over(project, web).await, "node02");
 
+    // With the node down, every request that would discard the replica is refused.
     let only_copy_error = "may be the only copy";
     let file = fixture.cluster.data_dir_of("contents");
     std::fs::write(&file, [3; 512]).unwrap();
-    assert_refused(
-        client.upload_volume(project, &data, &file, true, |_, _| ()).await,
-        only_copy_error,
-    );
+    let result = client.upload_volume(project, &data, &file, true, |_, _| ()).await;
+    assert_refused(result, only_copy_error);
     assert_refused(client.detach_volume(project, &data).await, only_copy_error);
-    assert_refused(
-        fixture
-            .restore(&backup, json!({"name": "web", "overwrite": true}))
-            .await,
-        only_copy_error,
-    );
-    assert_refused(
-        client
-            .set_replication(project, web, &body(json!({"node": "node03"})))
-            .await,
-        only_copy_error,
-    );
+    let result = fixture
+        .restore(&backup, json!({"name": "web", "overwrite": true}))
+        .await;
+    assert_refused(result, only_copy_error);
+    let result = client
+        .set_replication(project, web, &body(json!({"node": "node03"})))
+        .await;
+    assert_refused(result, only_copy_error);
     assert_refused(client.delete_replication(project, web).await, only_copy_error);
     assert_refused(client.delete_vm(project, web).await, only_copy_error);
 
+    // A replication that has never completed holds no data.
     record["disks"]["replication"]["last"].take();
     store.put(&key, record.to_string()).await.unwrap();
     client.delete_replication(project, web).await.unwrap();

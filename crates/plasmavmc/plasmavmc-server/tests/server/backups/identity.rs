@@ -2,12 +2,19 @@
 
 use serde_json::json;
 
-use super::{Fixture, body};
-use crate::harness::{name, wait_until};
+use super::Fixture;
+use crate::harness::{body, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
+#[derive(Debug, PartialEq)]
+struct GuestIdentity {
+    instance_id: String,
+    nics: String,
+    disk_serials: String,
+}
+
 /// Returns the instance id, NICs and disk serials in the VM's latest assignment to its node.
-async fn guest_identity(fixture: &Fixture, vm: &str) -> [String; 3] {
+async fn guest_identity(fixture: &Fixture, vm: &str) -> GuestIdentity {
     let vm = wait_until_settled(&fixture.client, &fixture.project, vm).await;
     let id = vm.id.to_string();
     let spec = wait_until("the node has the VM's latest generation", async || {
@@ -26,15 +33,12 @@ async fn guest_identity(fixture: &Fixture, vm: &str) -> [String; 3] {
         .volumes
         .iter()
         .map(|volume| volume.serial.as_deref().unwrap_or(&volume.volume_id[16..]));
-    [
-        format!(
-            "{}-{}",
-            spec.guest_uuid.as_ref().unwrap_or(&id),
-            spec.guest_data_revision
-        ),
-        format!("{:?}", Vec::from_iter(nics)),
-        format!("{:?}", Vec::from_iter(serials)),
-    ]
+    let uuid = spec.guest_uuid.as_ref().unwrap_or(&id);
+    GuestIdentity {
+        instance_id: format!("{uuid}-{}", spec.guest_data_revision),
+        nics: format!("{:?}", Vec::from_iter(nics)),
+        disk_serials: format!("{:?}", Vec::from_iter(serials)),
+    }
 }
 
 async fn set_user_data(fixture: &Fixture, text: &str) {
@@ -76,15 +80,21 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
     let backup = fixture.back_up("web").await;
     let restore_as = async |vm: &str, mut options: serde_json::Value| {
         options["name"] = vm.into();
-        fixture
-            .wait_for_job_success(&fixture.restore(&backup, options).await.unwrap())
-            .await;
+        let job = fixture.restore(&backup, options).await.unwrap();
+        fixture.wait_for_job_success(&job).await;
         guest_identity(&fixture, vm).await
     };
-    let is_new_identity = |other: [String; 3]| other.iter().zip(&original).all(|(new, old)| new != old);
+    let is_new_identity = |other: GuestIdentity| {
+        other.instance_id != original.instance_id
+            && other.nics != original.nics
+            && other.disk_serials != original.disk_serials
+    };
 
+    // An overwrite brings back the saved identity.
     set_user_data(&fixture, "second").await;
     assert_eq!(restore_as("web", json!({"overwrite": true})).await, original);
+
+    // Once the original is deleted, a restore inherits its identity unless a new one is requested.
     delete_vm_and_wait(&fixture, "web").await;
     assert!(is_new_identity(
         restore_as("other", json!({"new_identity": true})).await
@@ -92,21 +102,24 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
     delete_vm_and_wait(&fixture, "other").await;
     assert_eq!(restore_as("renamed", json!({})).await, original);
     assert_eq!(restore_as("renamed", json!({"overwrite": true})).await, original);
+
+    // The original volume must not show the same serial as its restored copy.
     let original_volume = fixture
         .client
         .attach_volume(&fixture.project, &name("data"), "renamed")
         .await
         .unwrap();
     assert!(
-        !original[2].contains(&original_volume.serial),
+        !original.disk_serials.contains(&original_volume.serial),
         "{original_volume:?}"
     );
+
+    // A second copy gets the instance id and the NICs only after the first is deleted.
     assert!(is_new_identity(restore_as("copy", json!({})).await));
     delete_vm_and_wait(&fixture, "renamed").await;
-    assert_eq!(
-        restore_as("copy", json!({"overwrite": true})).await[..2],
-        original[..2]
-    );
+    let copy = restore_as("copy", json!({"overwrite": true})).await;
+    assert_eq!(copy.instance_id, original.instance_id);
+    assert_eq!(copy.nics, original.nics);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

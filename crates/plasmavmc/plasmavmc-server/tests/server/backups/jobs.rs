@@ -10,9 +10,9 @@ use sha2::{Digest, Sha256};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, assert_refused, body};
+use super::{Fixture, MIB};
 use crate::crash::retry_while_unavailable;
-use crate::harness::{WAIT_TIMEOUT, wait_until};
+use crate::harness::{WAIT_TIMEOUT, assert_refused, body, wait_until};
 use crate::volumes::{volume_request, wait_for_volume_state};
 
 /// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
@@ -26,6 +26,7 @@ pub(super) struct JobFixture {
     _web_server: JoinSet<std::io::Result<()>>,
 }
 
+/// Returns a minimal disk image: one sector with a boot signature.
 fn image_bytes() -> Vec<u8> {
     [vec![7; 510], vec![0x55, 0xaa]].concat()
 }
@@ -56,13 +57,10 @@ impl JobFixture {
                 .create_volume(&fixture.project, &volume_request(volume, "local", 1))
                 .await
                 .unwrap();
-            fixture.fill_disk(
-                &wait_for_volume_state(&fixture.client, &fixture.project, volume, VolumeState::Available)
-                    .await
-                    .id
-                    .to_string(),
-                2,
-            );
+            let created =
+                wait_for_volume_state(&fixture.client, &fixture.project, volume, VolumeState::Available)
+                    .await;
+            fixture.fill_disk(&created.id.to_string(), 2);
         }
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let image_url = format!("http://{}/disk", listener.local_addr().unwrap());
@@ -86,11 +84,7 @@ impl JobFixture {
 
     /// Sends the request that starts a job of this `kind`, without waiting for the response.
     fn send_request(&mut self, kind: &str) {
-        let tls = plasmavmc_client::tls_from_ca(self.base.cluster.ca_pem().as_bytes()).unwrap();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(rustls::ClientConfig::clone(&tls))
-            .build()
-            .unwrap();
+        let http = self.base.cluster.http_client();
         let build_request = |method, path| {
             http.request(
                 method,
@@ -201,6 +195,8 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
             &cluster.user_token(user, role, Node::Project(project)),
         )
     });
+
+    // Cancel each kind of job after it has copied its data. A download has no status, because it breaks off.
     for (kind, status, detail) in [
         ("backup", Some(202), "no backup was stored"),
         ("create_image", Some(412), "no image was stored"),
@@ -210,7 +206,8 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
         ("download_volume", None, "the download is incomplete"),
     ] {
         let Operation { id, who, state, .. } = jobs.start_and_block(kind, "job.copied").await;
-        assert_eq!((who.as_str(), state), ("olga", OperationState::Running), "{kind}");
+        assert_eq!(who.as_str(), "olga", "{kind}");
+        assert_eq!(state, OperationState::Running, "{kind}");
         for (client, project, error) in [
             (&viewer, Some(&project), ErrorKind::PermissionDenied),
             (&other_admin, Some(&project), ErrorKind::NotFound),
@@ -233,20 +230,13 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
             status,
             "{kind}"
         );
-        assert_refused(
-            client.cancel_operation(Some(&project), &id).await,
-            "already ended",
-        );
+        let result = client.cancel_operation(Some(&project), &id).await;
+        assert_refused(result, "already ended");
     }
     assert!(jobs.base.backups().await.is_empty());
-    assert_eq!(
-        (
-            jobs.count_keys("images").await,
-            jobs.count_keys("job").await,
-            jobs.base.volume_fill_byte("in").await
-        ),
-        (0, 0, 2)
-    );
+    assert_eq!(jobs.count_keys("images").await, 0);
+    assert_eq!(jobs.count_keys("job").await, 0);
+    assert_eq!(jobs.base.volume_fill_byte("in").await, 2);
 
     // A second upload waits for the first, and runs once the first is cancelled.
     let first = jobs.start_and_block("upload_volume", "job.copied").await;
@@ -288,13 +278,14 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
         jobs.start_and_block(kind, "job.copied").await;
     }
     let upload = jobs.start_and_block("upload_volume", "job.committing").await;
-    assert_refused(
-        jobs.base
-            .client
-            .cancel_operation(Some(&jobs.base.project), &upload.id)
-            .await,
-        "already storing its result",
-    );
+    let result = jobs
+        .base
+        .client
+        .cancel_operation(Some(&jobs.base.project), &upload.id)
+        .await;
+    assert_refused(result, "already storing its result");
+
+    // Kill the server. Its successor finishes the jobs that need no client.
     jobs.base.server = jobs
         .base
         .cluster
@@ -315,6 +306,8 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
         201,
         "the repeated request gets the image"
     );
+
+    // Transfers fail, because their connections are gone.
     for (kind, detail) in [
         ("upload_image", "no image was stored"),
         ("upload_volume", "either its old contents or the whole upload"),
@@ -322,16 +315,15 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
     ] {
         jobs.assert_ended(kind, OperationState::Failed, detail).await;
     }
-    assert_eq!(
-        (jobs.count_keys("images").await, jobs.count_keys("job").await),
-        (2, 0)
-    );
+    assert_eq!(jobs.count_keys("images").await, 2);
+    assert_eq!(jobs.count_keys("job").await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_stored_by_an_older_release_is_run() {
     let mut jobs = JobFixture::start().await;
     let store = jobs.base.cluster.store.clone();
+
     // Occupy the leadership key, so that no job runs before its record has been rewritten.
     let leadership_key = "/plasmavmc/v1/leadership";
     store.put(leadership_key, "another").await.unwrap();
@@ -382,10 +374,8 @@ async fn unfinished_vm_import_leaves_no_records() {
             assert_eq!(jobs.next_response().await.unwrap().0, 400);
         } else if failure == "cancelled" {
             let import = jobs.start_and_block("import_vm", "job.copied").await;
-            assert_refused(
-                client.start_vm(&project, &"new".parse().unwrap()).await,
-                "being imported",
-            );
+            let result = client.start_vm(&project, &"new".parse().unwrap()).await;
+            assert_refused(result, "being imported");
             client.cancel_operation(Some(&project), &import.id).await.unwrap();
             assert_eq!(jobs.next_response().await.unwrap().0, 412);
         } else {
@@ -402,12 +392,11 @@ async fn unfinished_vm_import_leaves_no_records() {
             .await;
         assert!(error.contains(failure), "{error}");
         wait_until("the import's records are removed", async || {
-            ((
-                jobs.count_keys("vms/").await,
-                jobs.count_keys("volumes/").await,
-                jobs.count_keys("trash/").await,
-            ) == (1, 2, 0))
-                .then_some(())
+            // Only the fixture's VM and its two volumes remain.
+            let vms = jobs.count_keys("vms/").await;
+            let volumes = jobs.count_keys("volumes/").await;
+            let trash_items = jobs.count_keys("trash/").await;
+            (vms == 1 && volumes == 2 && trash_items == 0).then_some(())
         })
         .await;
     }

@@ -5,8 +5,8 @@ use std::fs;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, assert_refused, body};
-use crate::harness::{name, wait_until};
+use super::{Fixture, PASSPHRASE};
+use crate::harness::{assert_refused, body, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_repository_is_not_silently_created_again() {
@@ -17,28 +17,27 @@ async fn a_missing_repository_is_not_silently_created_again() {
     fs::rename(&fixture.repository, &moved_dir).unwrap();
     let target_request =
         |directory| body(json!({"name": "again", "directory": directory, "passphrase": PASSPHRASE}));
-    assert_refused(
-        client
-            .create_backup_target(&target_request(fixture.repository.join(".")))
-            .await,
-        "whose repository is missing",
-    );
+    let result = client
+        .create_backup_target(&target_request(fixture.repository.join(".")))
+        .await;
+    assert_refused(result, "whose repository is missing");
     assert!(!fixture.repository.exists());
 
+    // The target can be pointed only at its own repository.
     let set_directory = async |directory| {
         client
             .update_backup_target(&nas, &body(json!({"directory": directory})))
             .await
     };
-    assert_refused(
-        set_directory(fixture.repository.clone()).await,
-        "no backup repository",
-    );
+    let result = set_directory(fixture.repository.clone()).await;
+    assert_refused(result, "no backup repository");
     let other_repository = fixture.cluster.data_dir_of("foreign");
     let second_target = json!({"name": "second", "directory": other_repository, "passphrase": PASSPHRASE});
     client.create_backup_target(&body(second_target)).await.unwrap();
     assert_refused(set_directory(other_repository).await, "holds another repository");
     set_directory(moved_dir.clone()).await.unwrap();
+
+    // A new repository at the location of a deleted target comes with a warning.
     client.delete_backup_target(&nas).await.unwrap();
     fs::remove_dir_all(&moved_dir).unwrap();
     let created = client
@@ -58,18 +57,14 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     let backup = fixture.back_up("web").await;
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let target = body(json!({"name": "ram", "directory": tmpfs_dir.path(), "passphrase": PASSPHRASE}));
-    assert_refused(
-        fixture.client.create_backup_target(&target).await,
-        "would be lost",
-    );
+    let result = fixture.client.create_backup_target(&target).await;
+    assert_refused(result, "would be lost");
     let relocation = body(json!({"directory": tmpfs_dir.path()}));
-    assert_refused(
-        fixture
-            .client
-            .update_backup_target(&name("nas"), &relocation)
-            .await,
-        "would be lost",
-    );
+    let result = fixture
+        .client
+        .update_backup_target(&name("nas"), &relocation)
+        .await;
+    assert_refused(result, "would be lost");
 
     // Move the repository to tmpfs and edit the record directly, because only an earlier release accepted
     // such a target.
@@ -93,9 +88,8 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     })
     .await;
     drop(tmpfs_dir);
-    fixture
-        .wait_for_job_success(&fixture.restore(&backup, json!({"name": "copy"})).await.unwrap())
-        .await;
+    let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
+    fixture.wait_for_job_success(&job).await;
     assert_eq!(fixture.root_fill_byte("copy").await, 7);
     fixture.back_up("web").await;
 }
@@ -119,6 +113,8 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
             .unwrap();
         finished_run(&fixture).await.state
     };
+
+    // Take backups with the volume, then with UEFI variables instead, then with neither.
     run().await;
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::wait_for_volume_state(

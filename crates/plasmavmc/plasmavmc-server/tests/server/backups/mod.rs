@@ -19,12 +19,11 @@ use plasmavmc_client::backups::{Backup, BackupFilter, BackupJob, BackupLocator};
 use plasmavmc_client::types::{Operation, OperationState, Vm};
 use plasmavmc_client::{ClientError, PlasmaClient};
 use plasmavmc_server::PlasmaConfig;
-use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
 use crate::crash::retry_while_unavailable;
-use crate::harness::{Cluster, Server, name, wait_until};
+use crate::harness::{Cluster, Server, body, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
 pub(crate) use jobs::vm_stream;
@@ -51,20 +50,9 @@ const NODE_PROFILE: NodeProfile = NodeProfile {
     ..SMALL
 };
 
-/// Deserializes a request body from JSON.
-fn body<T: DeserializeOwned>(json: Value) -> T {
-    serde_json::from_value(json).unwrap()
-}
-
 /// Returns a locator that searches all backup targets.
 fn default_locator() -> BackupLocator {
     BackupLocator::default()
-}
-
-#[track_caller]
-fn assert_refused<T: std::fmt::Debug>(result: Result<T, ClientError>, expected: &str) {
-    let error = result.unwrap_err().to_string();
-    assert!(error.contains(expected), "{error}");
 }
 
 fn files_below(directory: &Path) -> Vec<PathBuf> {

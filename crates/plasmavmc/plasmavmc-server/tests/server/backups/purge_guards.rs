@@ -18,13 +18,10 @@ impl Fixture {
 
     /// Requests a purge of `project` with the certificate of `caller`. On failure, returns the response body.
     pub(super) async fn purge_as(&self, caller: &str, project: ProjectId) -> Result<(), String> {
-        let tls = self.cluster.identity(caller).client_config().as_ref().clone();
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(tls);
+        let http = self.cluster.http_client_as(caller);
         let url = format!("https://{}{PATH}", self.server.address);
         let call = json!({"revision": 0, "call": {"purge": project}});
-        let response = http.build().unwrap().post(url).json(&call).send().await.unwrap();
+        let response = http.post(url).json(&call).send().await.unwrap();
         if response.status().is_success() {
             return Ok(());
         }

@@ -10,9 +10,9 @@ use plasmavmc_client::types::{Operation, PageQuery, VmState, VmStop};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, assert_refused, body};
+use super::{Fixture, MIB};
 use crate::crash::retry_while_unavailable;
-use crate::harness::{WAIT_TIMEOUT, name, wait_until};
+use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
 /// Creates the VM `web` with the snapshot `s`, and starts a backup that blocks before it commits. Returns the
@@ -78,6 +78,8 @@ async fn wait_until_ended(fixture: &Fixture, id: &Option<String>) -> Operation {
 async fn queued_requests_survive_a_server_crash_and_run_in_order() {
     let (mut fixture, backup) = fixture_with_blocked_backup().await;
     let web = name("web");
+
+    // Queue a resize, a rollback and a deletion. Each is checked against those ahead of it.
     let grow = body(json!({"disk_bytes": 3 * MIB}));
     let grown = fixture
         .client
@@ -89,13 +91,11 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         "{grown:?}"
     );
     let shrink = body(json!({"disk_bytes": 2 * MIB}));
-    assert_refused(
-        fixture
-            .client
-            .update_vm(&fixture.project, &web, &shrink, None)
-            .await,
-        "cannot shrink",
-    );
+    let result = fixture
+        .client
+        .update_vm(&fixture.project, &web, &shrink, None)
+        .await;
+    assert_refused(result, "cannot shrink");
     let rolled_back = fixture
         .client
         .roll_back_vm(&fixture.project, &web, &name("s"))
@@ -111,18 +111,20 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
             .operation,
         deleted.operation
     );
-    assert_refused(
-        fixture.client.start_vm(&fixture.project, &web).await,
-        "has a queued `delete`",
-    );
+    let result = fixture.client.start_vm(&fixture.project, &web).await;
+    assert_refused(result, "has a queued `delete`");
+
+    // Nothing has happened to the VM yet.
     let waiting = read_operation(&fixture, &deleted.operation).await;
     assert!(
         waiting.state == Pending && waiting.detail.as_ref().unwrap().contains(&backup),
         "{waiting:?}"
     );
     let vm = fixture.client.get_vm(&fixture.project, &web).await.unwrap();
-    assert_eq!((vm.state, vm.disk_bytes), (VmState::Running, MIB as u64));
+    assert_eq!(vm.state, VmState::Running);
+    assert_eq!(vm.disk_bytes, MIB as u64);
 
+    // The next server finishes the backup and then the queue.
     fixture.server = fixture
         .cluster
         .replace_server(fixture.server, "vmc-1", fixture.config.clone())
@@ -134,16 +136,14 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         &deleted.operation,
     ] {
         let ended = wait_until_ended(&fixture, id).await;
-        assert_eq!((ended.state, ended.who.as_str()), (Done, "root"), "{ended:?}");
+        assert_eq!(ended.state, Done, "{ended:?}");
+        assert_eq!(ended.who.as_str(), "root", "{ended:?}");
     }
-    fixture
-        .wait_for_job_success(
-            &fixture
-                .restore(&fixture.backups().await[0].id, json!({}))
-                .await
-                .unwrap(),
-        )
-        .await;
+    let job = fixture
+        .restore(&fixture.backups().await[0].id, json!({}))
+        .await
+        .unwrap();
+    fixture.wait_for_job_success(&job).await;
     assert_eq!(fixture.root_fill_byte("web").await, 1);
 }
 
@@ -164,10 +164,8 @@ async fn no_data_is_discarded_after_a_failed_backup() {
         .unwrap();
     for id in [&rolled_back.operation, &purged.operation] {
         let ended = wait_until_ended(&fixture, id).await;
-        assert_eq!(
-            (ended.state, ended.detail.as_deref()),
-            (Failed, Some("nothing was changed"))
-        );
+        assert_eq!(ended.state, Failed);
+        assert_eq!(ended.detail.as_deref(), Some("nothing was changed"));
         assert!(ended.error.unwrap().contains(&backup));
     }
     assert_eq!(fixture.root_fill_byte("web").await, 1);
@@ -263,10 +261,12 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
         })
         .await;
         let state = fixture.client.get_vm(&fixture.project, &web).await.unwrap().state;
-        assert_eq!((state, fixture.agent.guests()[0].starts), (VmState::Running, 1));
+        assert_eq!(state, VmState::Running);
+        assert_eq!(fixture.agent.guests()[0].starts, 1);
         restore
     };
 
+    // A restore that is cancelled while it waits never stops the VM.
     let cancelled = queue_restore().await;
     fixture
         .client
@@ -275,6 +275,7 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
         .unwrap();
     assert_eq!(fixture.wait_for_job_end(&cancelled).await.state, Failed);
 
+    // Replacing the server unblocks the export, which must still read the newer data.
     let restore = queue_restore().await;
     fixture.server = fixture
         .cluster
@@ -285,22 +286,15 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")
         .await
         .state;
-    assert_eq!((state, fixture.agent.guests()[0].starts), (VmState::Running, 2));
-    fixture
-        .wait_for_job_success(
-            &fixture
-                .restore(&export.id, json!({"name": "copy"}))
-                .await
-                .unwrap(),
-        )
-        .await;
-    assert_eq!(
-        (
-            fixture.root_fill_byte("web").await,
-            fixture.root_fill_byte("copy").await
-        ),
-        (1, 2)
-    );
+    assert_eq!(state, VmState::Running);
+    assert_eq!(fixture.agent.guests()[0].starts, 2);
+    let job = fixture
+        .restore(&export.id, json!({"name": "copy"}))
+        .await
+        .unwrap();
+    fixture.wait_for_job_success(&job).await;
+    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert_eq!(fixture.root_fill_byte("copy").await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -351,6 +345,7 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
     let fixture = Fixture::start().await;
+
     // `GuestState::Running` covers the case where the node has not reported the shutdown yet.
     for (vm, reported_state) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
         let id = fixture.create_filled_vm(json!({"name": vm}), 1).await.id;
@@ -380,7 +375,8 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
         let state = wait_until_settled(&fixture.client, &fixture.project, vm)
             .await
             .state;
-        assert_eq!((state, fixture.root_fill_byte(vm).await), (VmState::Stopped, 1));
+        assert_eq!(state, VmState::Stopped);
+        assert_eq!(fixture.root_fill_byte(vm).await, 1);
     }
     assert!(fixture.agent.guests().iter().all(|guest| guest.starts == 1));
 }
@@ -419,11 +415,8 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
         let state = wait_until_settled(&fixture.client, &fixture.project, vm)
             .await
             .state;
-        assert_eq!(
-            (state, fixture.root_fill_byte(vm).await),
-            (VmState::Stopped, expected_fill),
-            "{vm}"
-        );
+        assert_eq!(state, VmState::Stopped, "{vm}");
+        assert_eq!(fixture.root_fill_byte(vm).await, expected_fill, "{vm}");
     }
     assert_eq!(
         fixture
@@ -463,5 +456,6 @@ async fn a_forced_stop_waits_for_the_export_before_a_restore() {
     let state = wait_until_settled(&fixture.client, &fixture.project, "web")
         .await
         .state;
-    assert_eq!((state, fixture.agent.guests()[0].starts), (VmState::Stopped, 1));
+    assert_eq!(state, VmState::Stopped);
+    assert_eq!(fixture.agent.guests()[0].starts, 1);
 }

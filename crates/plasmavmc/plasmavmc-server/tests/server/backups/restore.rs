@@ -4,8 +4,8 @@ use plasmavmc_client::types::{VmState, VolumeState};
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{Fixture, MIB, assert_refused, body, default_locator};
-use crate::harness::{WAIT_TIMEOUT, name};
+use super::{Fixture, MIB, default_locator};
+use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -28,6 +28,7 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     let backup = fixture.back_up("web").await;
     assert_refused(fixture.restore(&backup, json!({})).await, "--overwrite");
 
+    // Delete the VM, its network and its group. The restore is refused until both are replaced.
     client.delete_vm(project, &name("web")).await.unwrap();
     wait_until_deleted(client, project, "web").await;
     client.delete_network(project, &name("back")).await.unwrap();
@@ -35,15 +36,11 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         .delete_security_group(project, &name("tight"))
         .await
         .unwrap();
-    assert_refused(
-        fixture.restore(&backup, json!({})).await,
-        "network `back` not found",
-    );
+    let result = fixture.restore(&backup, json!({})).await;
+    assert_refused(result, "network `back` not found");
     let options = json!({"shared_network": true, "start": true});
-    assert_refused(
-        fixture.restore(&backup, options.clone()).await,
-        "security group `tight`",
-    );
+    let result = fixture.restore(&backup, options.clone()).await;
+    assert_refused(result, "security group `tight`");
     let permissive_group =
         json!({"name": "tight", "rules": [{"direction": "ingress", "traffic": "any", "peer": "anyone"}]});
     client
@@ -57,6 +54,7 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     assert_refused(fixture.restore(&backup, options.clone()).await, "quota");
     client.set_quota(project, &body(json!({}))).await.unwrap();
 
+    // The restore now succeeds, with a warning about the wider rules.
     let idempotent_client = client.with_idempotency_key("restore-1");
     let restore = async || {
         idempotent_client
@@ -72,19 +70,14 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     .assert_eq(&job.warnings.join("\n"));
     fixture.wait_for_job_success(&job).await;
     let vm = wait_until_settled(client, project, "web").await;
-    assert_eq!(
-        (vm.state, vm.vcpus, &vm.labels),
-        (VmState::Running, 2, &original.labels)
-    );
-    assert_eq!(
-        (
-            fixture.root_fill_byte("web").await,
-            fixture.volume_fill_byte("web-data").await
-        ),
-        (1, 2)
-    );
+    assert_eq!(vm.state, VmState::Running);
+    assert_eq!(vm.vcpus, 2);
+    assert_eq!(vm.labels, original.labels);
+    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert_eq!(fixture.volume_fill_byte("web-data").await, 2);
     assert_eq!(fixture.fill_byte(&format!("{}/state/uefi-vars", vm.id)), 3);
 
+    // Deleting the only backup frees all chunks.
     client
         .delete_backup(project, &backup, &default_locator())
         .await
@@ -119,11 +112,11 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     );
     fixture.wait_for_job_success(&job).await;
     let vm = wait_until_settled(client, project, "web").await;
-    assert_eq!((vm.id, vm.state, vm.vcpus), (original.id, VmState::Running, 1));
-    assert_eq!(
-        (fixture.fill_byte(&root), fixture.volume_fill_byte("later").await),
-        (1, 9)
-    );
+    assert_eq!(vm.id, original.id);
+    assert_eq!(vm.state, VmState::Running);
+    assert_eq!(vm.vcpus, 1);
+    assert_eq!(fixture.fill_byte(&root), 1);
+    assert_eq!(fixture.volume_fill_byte("later").await, 9);
 
     // Detach the volume, so that the next restore has to create one, and corrupt the backup, so that the
     // restore fails.
@@ -164,34 +157,29 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     let backup = fixture.back_up("web").await;
     let quota_before = client.get_quota(project).await.unwrap();
 
+    // While the restore is blocked, its VM, backup, target and project are all in use.
     let reached = fixture.server.fail_points.arm("restore.copied");
     let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
     timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
     assert_refused(client.start_vm(project, &name("copy")).await, "is being restored");
-    assert_refused(
-        client.delete_backup(project, &backup, &default_locator()).await,
-        "is using backup",
-    );
-    assert_refused(
-        client
-            .delete_backup(project, &backup.to_uppercase(), &default_locator())
-            .await,
-        "is using backup",
-    );
+    let result = client.delete_backup(project, &backup, &default_locator()).await;
+    assert_refused(result, "is using backup");
+    let result = client
+        .delete_backup(project, &backup.to_uppercase(), &default_locator())
+        .await;
+    assert_refused(result, "is using backup");
     let relocation = body(json!({"directory": fixture.repository}));
-    assert_refused(
-        client.update_backup_target(&name("nas"), &relocation).await,
-        "uses target `nas`",
-    );
-    assert_refused(
-        client.delete_backup_target(&name("nas")).await,
-        "uses target `nas`",
-    );
+    let result = client.update_backup_target(&name("nas"), &relocation).await;
+    assert_refused(result, "uses target `nas`");
+    let result = client.delete_backup_target(&name("nas")).await;
+    assert_refused(result, "uses target `nas`");
     let refusal = fixture
         .purge_as("service/aegis", fixture.project_id())
         .await
         .unwrap_err();
     assert!(refusal.contains("is still running"), "{refusal}");
+
+    // Cancelling it releases the quota of the new VM and volume.
     client.cancel_backup_job(project, &job.operation).await.unwrap();
     assert_eq!(
         fixture.wait_for_job_end(&job).await.error.unwrap(),
@@ -200,12 +188,10 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
 
     let boot_test = body(json!({"boot": true}));
-    assert_refused(
-        client
-            .verify_backup(project, &backup, &default_locator(), &boot_test)
-            .await,
-        "isolated_guests",
-    );
+    let result = client
+        .verify_backup(project, &backup, &default_locator(), &boot_test)
+        .await;
+    assert_refused(result, "isolated_guests");
     fixture.check_protected_volume_is_kept(&backup).await;
     fixture.check_purges().await;
 }
@@ -237,12 +223,12 @@ async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
     fixture.wait_for_job_success(&job).await;
     let copy = client.get_nic(project, &name("copy"), 3).await.unwrap();
     assert!(copy.address != original.address && copy.mac != original.mac);
-    assert_eq!((&copy.network, copy.mtu), (&original.network, Some(1400)));
+    assert_eq!(copy.network, original.network);
+    assert_eq!(copy.mtu, Some(1400));
 
     client.delete_vm(project, &web).await.unwrap();
     wait_until_deleted(client, project, "web").await;
-    fixture
-        .wait_for_job_success(&fixture.restore(&backup, json!({})).await.unwrap())
-        .await;
+    let job = fixture.restore(&backup, json!({})).await.unwrap();
+    fixture.wait_for_job_success(&job).await;
     assert_eq!(client.get_nic(project, &web, 3).await.unwrap(), original);
 }

@@ -4,8 +4,8 @@ use plasmavmc_client::backups::BackupScheduleRun;
 use plasmavmc_client::types::PageQuery;
 use serde_json::{Value, json};
 
-use super::{Fixture, assert_refused, body};
-use crate::harness::{name, wait_until};
+use super::Fixture;
+use crate::harness::{assert_refused, body, name, wait_until};
 use crate::restore::mark_as_restored;
 
 /// Waits until the latest run of the schedule `nightly` has ended, and returns that run.
@@ -38,26 +38,24 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .await;
     fixture.create_filled_vm(json!({"name": "scratch"}), 3).await;
     let manual = fixture.back_up("web").await;
+
+    // February 30 does not exist.
     let mut schedule = json!({
         "name": "nightly", "schedule": "0 0 30 2 *", "selection": {"labels": {"backup": "yes"}},
         "retention": {"keep_last": 2}, "verify": true,
     });
-    assert_refused(
-        client
-            .create_backup_schedule(project, &body(schedule.clone()))
-            .await,
-        "never runs",
-    );
+    let result = client
+        .create_backup_schedule(project, &body(schedule.clone()))
+        .await;
+    assert_refused(result, "never runs");
     schedule["schedule"] = "yearly".into();
     let created = client
         .create_backup_schedule(project, &body(schedule))
         .await
         .unwrap();
     assert!(created.next_run_at.unwrap().contains("-01-01T00:00:00"));
-    assert_refused(
-        client.delete_backup_target(&name("nas")).await,
-        "schedule `nightly`",
-    );
+    let result = client.delete_backup_target(&name("nas")).await;
+    assert_refused(result, "schedule `nightly`");
 
     // Backdate the schedule to simulate a cluster that was down for three years.
     let stored = fixture
@@ -69,8 +67,9 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .kvs
         .remove(0);
     let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
-    record["handled_at_ms"] =
-        (record["handled_at_ms"].as_i64().unwrap() - 1095 * 86_400_000 - 43_200_000).into();
+    let day_ms = 86_400_000;
+    let downtime_ms = 3 * 365 * day_ms + day_ms / 2;
+    record["handled_at_ms"] = json!(record["handled_at_ms"].as_i64().unwrap() - downtime_ms);
     fixture
         .cluster
         .store
@@ -78,9 +77,11 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .await
         .unwrap();
     let run = finished_run(&fixture).await;
-    assert_eq!((&*run.state, run.succeeded), ("succeeded", 2));
+    assert_eq!(run.state, "succeeded");
+    assert_eq!(run.succeeded, 2);
     assert!((1..=3).contains(&run.missed_runs), "{run:?}");
 
+    // After three more runs, the manual backup and two verified backups of each selected VM remain.
     for fill in 4..7 {
         fixture.fill_disk(&format!("{}/root", web.id), fill);
         client.run_backup_schedule(project, &nightly).await.unwrap();
@@ -101,11 +102,14 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
             ("db", true)
         ]
     );
-    assert_eq!((&backups[0].id, &*backups[2].consistency), (&manual, "stopped"));
+    assert_eq!(backups[0].id, manual);
+    assert_eq!(backups[2].consistency, "stopped");
+
     // The remaining backups hold disks filled with 1, 2, 5 and 6. Each has one data chunk and one index
     // chunk.
     fixture.wait_for_chunk_count(8).await;
 
+    // A disabled schedule can be run by hand. A deleted VM fails the run, but the other VM is backed up.
     let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
     assert_eq!(
         client
@@ -118,7 +122,9 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     client.delete_vm(project, &name("db")).await.unwrap();
     client.run_backup_schedule(project, &nightly).await.unwrap();
     let run = finished_run(&fixture).await;
-    assert_eq!((&*run.state, run.succeeded, run.failed), ("failed", 1, 1));
+    assert_eq!(run.state, "failed");
+    assert_eq!(run.succeeded, 1);
+    assert_eq!(run.failed, 1);
     client.delete_backup_schedule(project, &nightly).await.unwrap();
     assert_eq!(fixture.backups().await.len(), 6);
 }
@@ -177,6 +183,7 @@ async fn check_restored_schedule(use_snapshots: bool) {
     let keep_one = json!({"retention": {"keep_last": 1}});
     run_and_list_remaining(&fixture).await;
     let old = run_and_list_remaining(&fixture).await;
+
     // Simulate a restore of Chainfire that brings back a stricter retention.
     assert_eq!(update(keep_one.clone()).await, None);
     mark_as_restored(&fixture.cluster).await;

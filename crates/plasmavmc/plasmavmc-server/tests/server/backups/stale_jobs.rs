@@ -40,13 +40,8 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
 }
 
 async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
-    assert_eq!(
-        (
-            fixture.root_fill_byte(vm).await,
-            fixture.volume_fill_byte(volume).await
-        ),
-        (NEW_DATA, NEW_DATA)
-    );
+    assert_eq!(fixture.root_fill_byte(vm).await, NEW_DATA);
+    assert_eq!(fixture.volume_fill_byte(volume).await, NEW_DATA);
     fixture
         .client
         .start_vm(&fixture.project, &name(vm))
@@ -70,7 +65,8 @@ async fn check_job_is_abandoned(fixture: Fixture, operation: &str, vm: &str, vol
     })
     .await;
     assert_data_is_kept(&fixture, vm, volume).await;
-    assert_eq!((ended.state, ended.detail), (OperationState::Failed, None));
+    assert_eq!(ended.state, OperationState::Failed);
+    assert_eq!(ended.detail, None);
     assert!(ended.error.unwrap().contains("restore of Chainfire"));
     fixture
 }
@@ -90,14 +86,11 @@ async fn a_restore_is_neither_repeated_nor_undone() {
         timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
         fixture = check_job_is_abandoned(fixture, &job.operation, vm, volume).await;
     }
-    fixture
-        .wait_for_job_success(
-            &fixture
-                .restore(&backup, json!({"overwrite": true}))
-                .await
-                .unwrap(),
-        )
-        .await;
+    let job = fixture
+        .restore(&backup, json!({"overwrite": true}))
+        .await
+        .unwrap();
+    fixture.wait_for_job_success(&job).await;
     assert_eq!(fixture.root_fill_byte("web").await, 1);
 }
 
@@ -128,6 +121,7 @@ async fn a_cluster_restore_imports_no_further_disk() {
         .project(&fixture.project)
         .unwrap()
         .id;
+
     // The backup does not exist, so both items keep failing and stay pending.
     let restore =
         json!({"version": 1, "id": "restore", "target": "nas", "backup": Uuid::now_v7(), "not_restored": []});

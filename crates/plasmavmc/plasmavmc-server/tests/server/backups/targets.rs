@@ -5,14 +5,16 @@ use plasmavmc_client::backups::BackupFilter;
 use serde_json::json;
 
 use super::schedules::finished_run;
-use super::{Fixture, PASSPHRASE, assert_refused, body, default_locator};
-use crate::harness::{name, wait_until};
+use super::{Fixture, PASSPHRASE, default_locator};
+use crate::harness::{assert_refused, body, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn project_accesses_only_its_own_backups_and_another_clusters_admin_accesses_all() {
     let fixture = Fixture::start().await;
     fixture.create_filled_vm(json!({"name": "web"}), 7).await;
     let backup = fixture.back_up("web").await;
+
+    // The passphrase is not stored in plain text.
     let stored = fixture.cluster.store.list("/").await.unwrap().kvs;
     assert!(
         !stored
@@ -20,6 +22,7 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .any(|kv| String::from_utf8_lossy(&kv.value).contains("horse"))
     );
 
+    // The administrator of another project can neither see nor use the backup.
     let other_project = name("other");
     let no_filter = BackupFilter::default();
     let id = fixture.cluster.iam.project("other").unwrap();
@@ -31,43 +34,34 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
         eve.list_backups(&other_project, &no_filter).await.unwrap().items,
         []
     );
-    assert_refused(
-        eve.get_backup(&other_project, &backup, &default_locator()).await,
-        "not found",
-    );
-    assert_refused(
-        eve.delete_backup(&other_project, &backup, &default_locator())
-            .await,
-        "not found",
-    );
-    assert_refused(
-        eve.restore_backup(&other_project, &backup, &default_locator(), &body(json!({})))
-            .await,
-        "not found",
-    );
-    assert_refused(
-        eve.list_backups(&other_project, &body(json!({"all_projects": true})))
-            .await,
-        "permission denied",
-    );
-    assert_refused(
-        eve.verify_backup(&other_project, &backup, &default_locator(), &body(json!({})))
-            .await,
-        "not found",
-    );
+    let result = eve.get_backup(&other_project, &backup, &default_locator()).await;
+    assert_refused(result, "not found");
+    let result = eve
+        .delete_backup(&other_project, &backup, &default_locator())
+        .await;
+    assert_refused(result, "not found");
+    let result = eve
+        .restore_backup(&other_project, &backup, &default_locator(), &body(json!({})))
+        .await;
+    assert_refused(result, "not found");
+    let result = eve
+        .list_backups(&other_project, &body(json!({"all_projects": true})))
+        .await;
+    assert_refused(result, "permission denied");
+    let result = eve
+        .verify_backup(&other_project, &backup, &default_locator(), &body(json!({})))
+        .await;
+    assert_refused(result, "not found");
     let cluster_backup_locator = body(json!({"from_vm": "default/web"}));
-    assert_refused(
-        eve.get_backup(&other_project, &backup, &cluster_backup_locator)
-            .await,
-        "permission denied",
-    );
-    assert_refused(
-        fixture
-            .client
-            .delete_backup(&fixture.project, &backup, &cluster_backup_locator)
-            .await,
-        "cannot delete one VM",
-    );
+    let result = eve
+        .get_backup(&other_project, &backup, &cluster_backup_locator)
+        .await;
+    assert_refused(result, "permission denied");
+    let result = fixture
+        .client
+        .delete_backup(&fixture.project, &backup, &cluster_backup_locator)
+        .await;
+    assert_refused(result, "cannot delete one VM");
     assert_eq!(
         fixture
             .client
@@ -77,6 +71,8 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .items,
         []
     );
+
+    // That project sees the target without its location, and only while it is offered.
     let nas_filter: BackupFilter = body(json!({"target": "nas"}));
     eve.list_backups(&other_project, &nas_filter).await.unwrap();
     assert_eq!(
@@ -105,10 +101,8 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .update_backup_target(&name("nas"), &body(update))
             .await
             .unwrap();
-        assert_refused(
-            eve.list_backups(&other_project, &nas_filter).await,
-            "target `nas` not found",
-        );
+        let result = eve.list_backups(&other_project, &nas_filter).await;
+        assert_refused(result, "target `nas` not found");
     }
 
     // The project in the new cluster has the same name but a different id.
@@ -133,18 +127,18 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .items,
         []
     );
-    assert_refused(
-        ada.restore_backup(
+    let result = ada
+        .restore_backup(
             &new_cluster.project,
             &backup,
             &default_locator(),
             &body(json!({})),
         )
-        .await,
-        "not found",
-    );
+        .await;
+    assert_refused(result, "not found");
     let listed = new_cluster.backups().await;
-    assert_eq!((&listed[0].id, listed[0].foreign), (&backup, true));
+    assert_eq!(listed[0].id, backup);
+    assert!(listed[0].foreign);
     new_cluster
         .wait_for_job_success(&new_cluster.restore(&backup, json!({})).await.unwrap())
         .await;
@@ -171,29 +165,21 @@ async fn check_revoked_target(fixture: &Fixture) {
 
     let not_found = "target `nas` not found in project";
     let explicit_target = body(json!({"vm": "web", "target": "nas"}));
-    assert_refused(
-        client.create_backup(&fixture.project, &explicit_target).await,
-        not_found,
-    );
+    let result = client.create_backup(&fixture.project, &explicit_target).await;
+    assert_refused(result, not_found);
     let default_target = body(json!({"vm": "web"}));
-    assert_refused(
-        client.create_backup(&fixture.project, &default_target).await,
-        "has no backup target",
-    );
+    let result = client.create_backup(&fixture.project, &default_target).await;
+    assert_refused(result, "has no backup target");
     schedule["name"] = "second".into();
-    assert_refused(
-        client
-            .create_backup_schedule(&fixture.project, &body(schedule))
-            .await,
-        not_found,
-    );
+    let result = client
+        .create_backup_schedule(&fixture.project, &body(schedule))
+        .await;
+    assert_refused(result, not_found);
     let update = body(json!({"target": "nas"}));
-    assert_refused(
-        client
-            .update_backup_schedule(&fixture.project, &nightly, &update)
-            .await,
-        not_found,
-    );
+    let result = client
+        .update_backup_schedule(&fixture.project, &nightly, &update)
+        .await;
+    assert_refused(result, not_found);
     client
         .run_backup_schedule(&fixture.project, &nightly)
         .await
@@ -213,18 +199,12 @@ async fn a_target_is_checked_on_every_server() {
     let target_request = |passphrase: &str| {
         body(json!({"name": "again", "directory": fixture.repository, "passphrase": passphrase}))
     };
-    assert_refused(
-        client.create_backup_target(&target_request("guess")).await,
-        "wrong passphrase",
-    );
-    assert_refused(
-        client.create_backup_target(&target_request(PASSPHRASE)).await,
-        "`nas` already uses that repository",
-    );
-    assert_refused(
-        client.create_backup_target(&target_request("")).await,
-        "the passphrase must have",
-    );
+    let result = client.create_backup_target(&target_request("guess")).await;
+    assert_refused(result, "wrong passphrase");
+    let result = client.create_backup_target(&target_request(PASSPHRASE)).await;
+    assert_refused(result, "`nas` already uses that repository");
+    let result = client.create_backup_target(&target_request("")).await;
+    assert_refused(result, "the passphrase must have");
 
     let _second = fixture
         .cluster
@@ -282,16 +262,15 @@ async fn a_target_is_checked_on_every_server() {
         "is not the same directory on all control-plane machines: the server at 127.0.0.1:1",
     );
 
+    // A target whose repository has vanished reports an error, and can still be deleted.
     std::fs::rename(
         &fixture.repository,
         fixture.repository.with_extension("unmounted"),
     )
     .unwrap();
-    assert_refused(
-        client
-            .list_backups(&fixture.project, &BackupFilter::default())
-            .await,
-        "no backup repository",
-    );
+    let result = client
+        .list_backups(&fixture.project, &BackupFilter::default())
+        .await;
+    assert_refused(result, "no backup repository");
     client.delete_backup_target(&nas).await.unwrap();
 }

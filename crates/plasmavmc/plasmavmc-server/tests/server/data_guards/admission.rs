@@ -1,4 +1,5 @@
-//! Tests that admission refuses requests on disks that unfinished work still needs.
+//! Tests that admission, the check of a request against what its VM or volume is doing, refuses requests
+//! on disks that unfinished work still needs.
 
 use hearth_types::VolumeId;
 use plasmavmc_core::StorageClass;
@@ -48,6 +49,8 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
         vm: None,
         volume: Some(records.volume().await),
     };
+
+    // A volume cannot be deleted while a copy of it is being made.
     for (case, is_refused) in [
         ("unfinished", true),
         ("failing", true),
@@ -73,6 +76,7 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
         );
     }
 
+    // Each state of a VM blocks a request that an idle VM admits.
     let on_hold = json!({"hold": {"id": Uuid::max(), "reason": "being restored"}});
     let being_cloned = json!({"snapshots": {"entries": [], "clones": [Uuid::max()]}});
     let clone_source = json!({"vm": Uuid::max(), "volumes": {}});

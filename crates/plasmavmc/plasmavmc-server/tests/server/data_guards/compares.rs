@@ -130,6 +130,7 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     let records = StoreFixture::start().await;
     let store = &records.store;
 
+    // Fencing, which declares a node dead, fails if the node returns or the leader changes.
     let mut races = lost_node_returns();
     races.extend([
         Race::Write(guard::record_key(lost_node().as_str())),
@@ -145,6 +146,7 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
         .check_races("fencing", &races, async || records.guard_revision().await, fence)
         .await;
 
+    // An HA restart also depends on the VM and on its new node.
     races.extend(target_changes());
     races.push(vm_changes());
     let read = async || {

@@ -53,6 +53,8 @@ pub(super) fn observed(changes: &Value) -> ObservedRecord {
 fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
     let volume = VOLUME.to_string();
     let complete = replicated(&json!({"root": "", &volume: ""}));
+
+    // The flags say whether the VM waits for its node after a crash, and after a planned shutdown.
     for (case, vm, waits, waits_after_shutdown) in [
         ("a scratch disk", vm(&json!({})), false, true),
         ("a complete replica", with_local_volume(&complete, 5), false, true),
@@ -213,6 +215,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
         "the target has not yet moved its older copy to the trash"
     );
 
+    // The failover now succeeds, and the disks on the lost node go to the trash.
     records
         .store
         .delete_eviction_record(&healthy_node(), VM)
@@ -236,6 +239,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
     let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
     assert!(records.tasks(&lost_node()).await.iter().any(is_trashed));
 
+    // A migration completes only if the target is alive and can reach the volume.
     let report = MigrationReport {
         epoch: 4,
         address: String::new(),
@@ -300,6 +304,8 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     };
     moving.volume.moving = Some(Box::new(current.clone()));
     records.put_volume(&moving).await;
+
+    // A move discards its source only after a successful report from its target.
     for (node, task, error, is_moved) in [
         (lost_node(), &current, "", false),
         (healthy_node(), &aborted, "", false),
@@ -329,6 +335,7 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         );
     }
 
+    // The same holds for confirming a replica.
     let current = Replication::new(healthy_node(), 60);
     let former = Replication::new(healthy_node(), 60);
     let vm = vm(&json!({"disks": {"replication": current}}));
@@ -372,6 +379,8 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
 async fn node_report_removes_only_what_was_marked_for_deletion() {
     let records = StoreFixture::start().await;
     let store = &records.store;
+
+    // A deleted VM takes only its own, unprotected root volume with it.
     for (is_owned_by_vm, is_protected, is_deleted) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
@@ -397,6 +406,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         assert_eq!(after.trash_item, is_deleted.then(|| Uuid::max().to_string()));
     }
 
+    // A file that a report omits stays in the VM's record.
     records.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
     let without_root = observed(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
     store
@@ -408,6 +418,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         json!(["efivars.fd", "root"])
     );
 
+    // A snapshot is removed only if its deletion was requested, and reported in the current epoch (3).
     let deleted = SnapshotSeen {
         id: Uuid::nil().to_string(),
         status: SnapshotStatus::Deleted.into(),
@@ -432,6 +443,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         assert_eq!(after.check_detachable(VOLUME).is_err(), is_kept);
     }
 
+    // An image is in use as a root disk, rescue disk or CD, and by a volume that is being created from it.
     let image = json!(vm(&json!({})).image);
     for (changes, is_used) in [
         (json!({"image": null}), false),

@@ -1,5 +1,5 @@
 //! Tests of how the control plane handles a node's inventory of VMs and volumes, and nodes that have not
-//! reported one.
+//! reported one. An *orphan* is a VM or volume that a node has, but that belongs to no project.
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
@@ -52,6 +52,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
     assert!(records.has_key(&volume_key(VOLUME)).await);
     vm_and_volume.confirmed.clear();
 
+    // Only an inventory from the orphans' own node that lacks them removes their records.
     records.put_orphan_vm(vm(&json!({}))).await;
     for (node, inventory, is_kept) in [
         (healthy_node(), &empty, true),
@@ -77,6 +78,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
         "a shared volume may be missing only because its storage is not mounted"
     );
 
+    // An orphan keeps its network's number reserved.
     assert_eq!(records.store.free_network_number().await.unwrap(), Some(1));
     let network = json!({"name": "lan", "number": 1, "subnet": "10.77.0.0/24"});
     records.put_orphan_vm(vm(&json!({"network": network}))).await;
@@ -90,6 +92,8 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
     deleted.vms[0].delete = true;
     let mut arriving = inventory_with_vm(4);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
+
+    // The VM's record is in epoch 3. `is_restored` means that Chainfire was restored from a backup.
     for (case, node, mut inventory, is_restored, is_trashed) in [
         (
             "an earlier epoch",
@@ -122,6 +126,7 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
         }
         let before = vm(&json!({}));
         records.put_vm(&before).await;
+
         // A later generation alone does not make a copy the newer one.
         inventory.vms[0].generation = before.generation + 1;
         records.report_inventory(&node, &inventory).await;
@@ -139,6 +144,8 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let records = StoreFixture::start().await;
+
+    // Variants of the VM's record.
     let plain = json!({});
     let has_run = json!({"pinned_machine_type": "q35"});
     let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
@@ -148,11 +155,15 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let without_image = json!({"image": null});
     let layered = json!({"wishes": {"features": ["snapshots"]}});
     let snapshotted = with_snapshot("ready");
+
+    // Variants of the last stored report.
     let stopped = Some(json!({"phase": "stopped"}));
     let starting = Some(json!({"phase": "starting"}));
     let running = Some(json!({"phase": "running"}));
     let with_root = Some(json!({"disks": {"files": ["root"], "missing": []}}));
     let without_root = Some(json!({"disks": {"files": [], "missing": []}}));
+
+    // `is_journaled` means that the node's inventory lists the VM.
     for (changes, report, is_journaled, has_root) in [
         (&plain, &None, true, false),
         (&has_run, &None, true, true),
@@ -205,6 +216,7 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     store.cluster(Some(&lost_node())).await.unwrap();
     store.check_all_reported().await.unwrap();
 
+    // When a whole node shuts down, the other nodes count as shut down too.
     for is_whole_node in [false, true] {
         store
             .announce_shutdown(&lost_node(), "first", is_whole_node, 0)
@@ -212,6 +224,8 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
             .unwrap();
         assert_eq!(store.is_shut_down(&healthy_node()).await.unwrap(), is_whole_node);
     }
+
+    // That lasts for 30 seconds. The node's own mark remains until a new agent process reports.
     for (node, agent, now_ms, is_marked) in [
         (healthy_node(), "any", 30_000, true),
         (healthy_node(), "any", 30_001, false),

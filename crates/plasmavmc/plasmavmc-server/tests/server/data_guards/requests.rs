@@ -1,9 +1,6 @@
 //! Tests of requests that are refused in states that simulated agents leave too quickly, or never reach.
 
-use std::fmt::Debug;
-
 use chainfire_client::Op;
-use plasmavmc_client::ClientError;
 use plasmavmc_client::guard;
 use plasmavmc_client::images::ImageName;
 use plasmavmc_client::trash::TrashRestore;
@@ -15,13 +12,7 @@ use plasmavmc_store::time::now_ms;
 use serde_json::json;
 
 use super::{PROJECT, StoreFixture, VOLUME, healthy_node, lost_node, trash_item, volume};
-use crate::harness::{name, wait_until};
-
-#[track_caller]
-fn assert_refused<T: Debug>(outcome: Result<T, ClientError>, expected: &str) {
-    let message = outcome.unwrap_err().to_string();
-    assert!(message.contains(expected), "{message}");
-}
+use crate::harness::{assert_refused, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_from_it() {
@@ -31,8 +22,10 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     let tiny = name("tiny");
     let image = store.image_by_name(None, &tiny).await.unwrap().unwrap().value;
 
+    // The marker belongs to an earlier image of the same name.
     let marker = DeferredDeletion::new(None, &tiny, image.created_at_ms - 1);
     records.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
+
     // Deleting any image also processes the markers for deferred deletions.
     records.cluster.import_image(&client, "unused").await;
     client.delete_image(&name("unused")).await.unwrap();
@@ -43,18 +36,21 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     .await;
     client.get_image(&tiny).await.unwrap();
 
+    // A volume that is being created blocks the deletion, but is not named to another project.
     let mut image_volume = volume(StorageClass::Local);
     image_volume.image = Some(ImageReference::from(&image));
     image_volume.volume.provisioned = false;
     records.put_volume(&image_volume).await;
+    let result = client.delete_image(&tiny).await;
     assert_refused(
-        client.delete_image(&tiny).await,
+        result,
         "volume `data` of project `default` is being created from image `tiny`",
     );
     let private: ImageName = "tiny".parse().unwrap();
     client.unpublish_image(&project, &private).await.unwrap();
+    let result = client.delete_project_image(&project, &private).await;
     assert_refused(
-        client.delete_project_image(&project, &private).await,
+        result,
         "a volume of another project is being created from image `tiny`",
     );
 
@@ -83,18 +79,14 @@ async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored(
     let id = item.id.to_string();
     let request = TrashRestore::default();
 
-    assert_refused(
-        client.restore_trash_item(&project, &id, &request).await,
-        "which has the data, is unreachable",
-    );
+    let result = client.restore_trash_item(&project, &id, &request).await;
+    assert_refused(result, "which has the data, is unreachable");
     assert_refused(client.delete_node(&lost_node()).await, "still has VMs or volumes");
 
     records
         .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
         .await;
     client.delete_node(&lost_node()).await.unwrap();
-    assert_refused(
-        client.restore_trash_item(&project, &id, &request).await,
-        "which has the data, was removed",
-    );
+    let result = client.restore_trash_item(&project, &id, &request).await;
+    assert_refused(result, "which has the data, was removed");
 }

@@ -75,6 +75,8 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
     let plain = stopped_vm(&json!({}));
     let changed = stopped_vm(&json!({"power_generation": 4}));
+
+    // The node must have confirmed the stop in the VM's current epoch (3) and generation (5).
     for (case, vm, report, refusal) in [
         ("stopped", &plain, json!({}), None),
         ("about to start", &vm(&json!({})), json!({}), NOT_STOPPED),
@@ -98,6 +100,8 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     }
 
     records.put(&keys::observed(VM), &observed(&json!({}))).await;
+
+    // Even a stopped VM is not overwritten if that would lose data, or if its disk has moved.
     let protected = stopped_vm(&json!({"settings": {"deletion_protection": true}}));
     let only_replica = stopped_vm(&replicated(&json!({"root": ""})));
     let mut migrated = plain.clone();
@@ -161,7 +165,7 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
         ("protected", Some("has deletion protection")),
         ("deleting", Some("no longer exists")),
         ("moved", Some("the data is in")),
-        ("with a keeper", Some("is busy")),
+        ("being reconciled", Some("is busy")),
         ("leaving a VM", Some("is busy")),
     ] {
         let mut current = volume(StorageClass::Local);
@@ -169,7 +173,7 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
             "protected" => current.volume.protected = true,
             "deleting" => current.volume.deleting = true,
             "moved" => current.volume.pool = Some("ssd".to_owned()),
-            "with a keeper" => current.volume = current.volume.assign_reconciler(lost_node().as_str()),
+            "being reconciled" => current.volume = current.volume.assign_reconciler(lost_node().as_str()),
             "leaving a VM" => current.volume = attached_volume(StorageClass::Local).volume.detach().unwrap(),
             _ => {}
         }
@@ -178,6 +182,8 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
     }
 
     records.put(&keys::observed(VM), &observed(&json!({}))).await;
+
+    // An attached volume also depends on the state and the snapshots of its VM.
     let older = vm_with_snapshot_at(TRASHED_AT_MS - 1);
     let newer = vm_with_snapshot_at(TRASHED_AT_MS + 1);
     for (case, class, mut holder, refusal) in [
@@ -204,6 +210,8 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
     let records = StoreFixture::start().await;
     let vm_item = trash_item(&json!({"parts": []}));
     let volume_item = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
+
+    // The original id is reused only if no record or orphan has it.
     for case in ["gone", "orphaned", "existing"] {
         records.reset().await;
         if case == "orphaned" {
@@ -219,6 +227,7 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         assert_eq!(id == *VOLUME.as_uuid(), case == "gone", "{case}");
     }
 
+    // A restored VM gets its boot volume back only if that is free.
     records.reset().await;
     let mut trashed_vm = vm(&json!({}));
     trashed_vm

@@ -1,4 +1,5 @@
-//! Tests of records and claims that the background tasks must not remove.
+//! Tests of records and claims that the background tasks must not remove. The *sweep* is the leader's periodic
+//! pass that deletes dangling records; a *claim* reserves an address or a node's capacity.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -46,6 +47,8 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
     let web = vm(&json!({}));
     let vm_key = keys::vm(PROJECT, VM);
     let address_key = keys::address(None, web.placement.address);
+
+    // An address and a node's capacity are freed only by the leader, and only if their VM is certainly gone.
     for case in [
         "no VM",
         "a VM",
@@ -75,12 +78,14 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         assert_eq!(claims.claim_of(VM).is_some(), is_kept, "{case}");
     }
 
+    // An unreadable DNS record is kept.
     records.reset().await;
     let foreign_name = format!("{}default/web", names::PREFIX);
     records.put_text(&foreign_name, "unreadable").await;
     records.sweep().await;
     assert!(records.has_key(&foreign_name).await);
 
+    // A deleted VM is released only if it was reported gone in its current epoch.
     records.reset().await;
     records.put_vm(&vm(&json!({"desired": "deleted"}))).await;
     for (epoch, is_kept) in [(2, true), (3, false)] {
@@ -90,6 +95,7 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         assert_eq!(records.has_key(&vm_key).await, is_kept, "gone in epoch {epoch}");
     }
 
+    // The target of a migration keeps its assignment; an unrelated node does not.
     records.reset().await;
     records.put_text(&keys::session(&lost_node()), "{}").await;
     records.put_vm(&vm(&json!({"migration": migration()}))).await;
@@ -111,6 +117,7 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         assert_eq!(records.has_key(&key).await, has_vm, "{node}");
     }
 
+    // The task that deletes a replica remains until it is done or its node is removed.
     records.reset().await;
     let replica = Replication::new(lost_node(), 60);
     let obsolete = Replication::new(lost_node(), 60);
@@ -189,6 +196,7 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         );
     }
 
+    // A replica has a claim unless its node is down while the VM's node is up.
     for (source, replica, is_claimed) in [
         (name("also-healthy"), healthy_node(), true),
         (name("also-lost"), lost_node(), true),
@@ -243,6 +251,7 @@ async fn unreadable_record_is_not_treated_as_absent() {
         .await;
     assert!(store.images().await.is_err());
 
+    // A node whose fencing record is unreadable cannot be fenced.
     let key = guard::record_key(lost_node().as_str());
     for (version, is_readable) in [(99, false), (1, true)] {
         let record = json!({"version": version, "node": lost_node(), "boot_id": "", "incarnation": ""});
@@ -265,6 +274,7 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
     let records = StoreFixture::start().await;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
+
     // Every group built here has a rule that refers to the group `web`.
     let group = |group_name: &str| SecurityGroupRecord {
         version: 1,

@@ -104,6 +104,7 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
         "a former leader"
     );
 
+    // A purge order goes only to the node and the storage class that hold the item.
     let item = trash_item(&json!({"state": "purging"}));
     let entry = [item.entry(VM.as_uuid())];
     records.write(vec![item.put().unwrap()]).await;

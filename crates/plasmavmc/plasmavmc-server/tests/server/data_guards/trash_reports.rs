@@ -65,7 +65,7 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         item.state = state;
         records.write(vec![item.put().unwrap()]).await;
         records.report_trash(&node, report).await;
-        let expected = Vec::from_iter(is_kept.then_some(state));
+        let expected = if is_kept { vec![state] } else { Vec::new() };
         assert_eq!(
             records.trash_states().await,
             expected,
@@ -92,6 +92,7 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
             .is_some()
     );
 
+    // A removed node can no longer confirm a purge, so its purged items are dropped.
     for (state, is_node_removed, is_kept) in [
         (TrashItemState::Purging, false, true),
         (TrashItemState::Retained, true, true),
@@ -100,10 +101,12 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         records.reset().await;
         item.state = state;
         let mut writes = vec![item.put().unwrap()];
-        writes.extend(is_node_removed.then(|| Op::delete(keys::node_info(&lost_node()))));
+        if is_node_removed {
+            writes.push(Op::delete(keys::node_info(&lost_node())));
+        }
         records.write(writes).await;
         store.expire_trash(RETENTION_MS, &leader_guard()).await.unwrap();
-        let expected = Vec::from_iter(is_kept.then_some(state));
+        let expected = if is_kept { vec![state] } else { Vec::new() };
         assert_eq!(
             records.trash_states().await,
             expected,
@@ -111,6 +114,7 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         );
     }
 
+    // Purging a project leaves the trash of other projects alone.
     let foreign = trash_item(&json!({"project_id": OTHER_PROJECT, "id": Uuid::max()}));
     item.state = TrashItemState::Retained;
     records
@@ -219,6 +223,7 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
         );
     }
 
+    // The entry is added to an existing item only if that belongs to the volume's project.
     for (project, volume_count) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
         records.reset().await;
         records.put_volume(&known_volume).await;
@@ -229,6 +234,7 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
         assert_eq!(stored.value.volumes.len(), volume_count, "{project}");
     }
 
+    // An item is not in the trash until the deletion of its volume has finished.
     let item = trash_item(&json!({"id": old, "volumes": [known_volume]}));
     for (current, is_in_trash) in [(&known_volume, true), (&deleting, false)] {
         records.put_volume(current).await;
