@@ -37,6 +37,7 @@ pub(super) struct Catalog<'a> {
 pub(super) struct LocatedBackup {
     pub(super) target: Stored<TargetRecord>,
     pub(super) repository: Repository,
+    /// The `PROJECT/NAME` of the selected VM, if this is a cluster backup.
     pub(super) from_vm: Option<String>,
     namespace: String,
     manifest: Result<Manifest, BackupError>,
@@ -81,18 +82,15 @@ impl<'a> Catalog<'a> {
     /// backups are excluded.
     async fn namespaces(&self, repository: &Repository) -> Result<Vec<String>, ApiError> {
         let own_namespace = self.scope.project.id.to_string();
-        let all_namespaces = if self.is_admin {
-            repository.namespaces().await.map_err(api_error)?
-        } else {
-            Vec::new()
-        };
-        Ok(std::iter::once(own_namespace.clone())
-            .chain(
-                all_namespaces
-                    .into_iter()
-                    .filter(|other| *other != own_namespace && !other.starts_with(NAMESPACE_PREFIX)),
-            )
-            .collect())
+        let mut namespaces = vec![own_namespace.clone()];
+        if self.is_admin {
+            for other in repository.namespaces().await.map_err(api_error)? {
+                if other != own_namespace && !other.starts_with(NAMESPACE_PREFIX) {
+                    namespaces.push(other);
+                }
+            }
+        }
+        Ok(namespaces)
     }
 
     /// Returns whether a namespace belongs to no project of this cluster.
@@ -133,6 +131,8 @@ impl<'a> Catalog<'a> {
                 Err(error) => failure = Some(error),
             }
         }
+
+        // A backup is not in its repository until the job that takes it, which has the same id, commits it.
         let jobs = self.scope.store.backup_jobs(Some(self.scope.project.id)).await?;
         if jobs
             .iter()
@@ -190,7 +190,8 @@ impl<'a> Catalog<'a> {
         let repository = self.app.repositories.open(target).await?;
         let mut list = BackupList::default();
         for (index, namespace) in self.namespaces(&repository).await?.iter().enumerate() {
-            if index > 0 && !all_projects && !self.is_foreign(namespace) {
+            let is_own = index == 0;
+            if !is_own && !all_projects && !self.is_foreign(namespace) {
                 continue;
             }
             let listing = repository.list(namespace).await.map_err(api_error)?;
@@ -343,6 +344,7 @@ pub async fn delete(
         );
     }
     let target = &target.value.name;
+
     // Mark the namespace for garbage collection twice: before the deletion in case this server crashes, and
     // after it in case a collection ran in between and cleared the mark.
     scope.store.request_garbage_collection(target, &namespace).await?;

@@ -35,10 +35,10 @@ pub async fn download(
         }
         (volume, _) => {
             ctx.check("vmc.volume.download", &ResourceRef::Project(scope.project.id))?;
-            volume.as_ref().map_or_else(
-                || ROOT_FILE.to_owned(),
-                |volume| format!("{VOLUME_PREFIX}{volume}"),
-            )
+            match volume {
+                Some(volume) => format!("{VOLUME_PREFIX}{volume}"),
+                None => ROOT_FILE.to_owned(),
+            }
         }
     };
     let file = backup.file(&name).ok_or_else(|| {

@@ -209,7 +209,11 @@ pub(crate) async fn dump(
     };
     let directory = layout.state_dir("plasmavmc");
     let file = scratch_file(&directory).map_err(api_error)?;
-    let writer = BufWriter::with_capacity(CHUNK_BYTES, SpaceCheckedWriter(&file, &directory));
+    let checked_file = SpaceCheckedWriter {
+        file: &file,
+        directory: &directory,
+    };
+    let writer = BufWriter::with_capacity(CHUNK_BYTES, checked_file);
     let result = save(&subject, database, writer, |_| {}).await;
     match result {
         Ok(_) => Ok(file),
@@ -220,20 +224,23 @@ pub(crate) async fn dump(
 }
 
 /// Writes to a file, and fails once the file system of the given directory is down to its free-space reserve.
-struct SpaceCheckedWriter<'a>(&'a File, &'a Path);
+struct SpaceCheckedWriter<'a> {
+    file: &'a File,
+    directory: &'a Path,
+}
 
 impl Write for SpaceCheckedWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         // The first write is not checked, so that small databases are still backed up when the disk is nearly
         // full.
-        if self.0.metadata()?.len() > 0 {
-            hearth_disk::check_free_space(self.1)?;
+        if self.file.metadata()?.len() > 0 {
+            hearth_disk::check_free_space(self.directory)?;
         }
-        self.0.write(bytes)
+        self.file.write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.file.flush()
     }
 }
 

@@ -113,6 +113,7 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
         };
         match collected.await {
             Ok(collected) => record.freed_bytes += collected.bytes,
+            // The namespace is locked.
             Err(error) if error.kind == ErrorKind::Conflict => continue,
             Err(error) => {
                 tracing::warn!(target = %name, %namespace, error = %error.message, "garbage collection failed");

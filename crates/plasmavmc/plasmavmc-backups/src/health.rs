@@ -44,6 +44,8 @@ fn start_check(app: &Backups, target: TargetRecord) -> watch::Receiver<Value> {
         .checks
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
+
+    // Drop the checks that have ended.
     checks.retain(|_, check| matches!(check.has_changed(), Ok(false)));
     let running = checks.entry(target.name.clone()).or_insert_with(|| {
         let (sender, receiver) =

@@ -9,6 +9,9 @@
 //!
 //! Entry points: [`Backups`], and one module per resource.
 //!
+//! A *target* is a directory or S3 bucket that holds one encrypted repository. A *restore drill* is a cluster
+//! that was restored as a test while the original still runs, and that writes to no repository.
+//!
 //! Invariants:
 //!
 //! - The repository is the only source of truth for which backups exist.
@@ -56,7 +59,9 @@ pub use self::repositories::Repositories;
 pub fn background_tasks(app: &Backups, address: SocketAddr) -> Vec<BackgroundTask> {
     app.repositories.set_address(address);
     let mut tasks = vec![probe::task(app.store(), address), cluster::node::task(app)];
-    tasks.extend((!app.repositories.is_drill()).then(|| rescue::task(app)));
+    if !app.repositories.is_drill() {
+        tasks.push(rescue::task(app));
+    }
     tasks
 }
 

@@ -76,12 +76,14 @@ pub(super) async fn validate_new_location(
     let rescue_dir = rescue::rescue_directory(repositories);
     if let Some(volatility) = repositories.volatility(&target_location).await? {
         let path = canonical_location(&target_location).await;
+
         // `/var/tmp` is persistent on other machines and scripts rely on that, so such a path is redirected
         // instead of refused.
-        match path.strip_prefix("/var/tmp/") {
-            _ if repository_exists => {}
-            Some(rest) => target_location = TargetLocation::Directory(rescue_dir.join("var-tmp").join(rest)),
-            None => return Err(volatile_location_error(&target_location, volatility)),
+        if !repository_exists {
+            let Some(rest) = path.strip_prefix("/var/tmp/") else {
+                return Err(volatile_location_error(&target_location, volatility));
+            };
+            target_location = TargetLocation::Directory(rescue_dir.join("var-tmp").join(rest));
         }
         warnings.push(format!(
             "`{path}` is {volatility}, so the backups are kept below `{}` instead",
@@ -91,6 +93,8 @@ pub(super) async fn validate_new_location(
     if repository_exists || has_repository(&target_location, secrets).await? {
         return Ok((target_location, warnings));
     }
+
+    // The location is empty. Check whether it should hold the repository of a current or former target.
     let canonical_path = canonical_location(&target_location).await;
     for Stored { value: other, .. } in existing_targets {
         if canonical_location(&other.location).await == canonical_path {

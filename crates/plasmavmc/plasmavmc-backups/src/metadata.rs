@@ -164,10 +164,11 @@ impl Metadata {
             config: serde_json::json!(vm.config()),
             vm_description: vm.description.clone(),
             identity: Some(vm.identity()),
-            machine_type: vm
-                .pinned_machine_type
-                .clone()
-                .filter(|_| vm.hypervisor == Hypervisor::KVM),
+            machine_type: if vm.hypervisor == Hypervisor::KVM {
+                vm.pinned_machine_type.clone()
+            } else {
+                None
+            },
             volumes,
             security_rules: groups
                 .into_iter()

@@ -94,12 +94,15 @@ pub(crate) async fn usage(
         .iter()
         .map(|target| try_measure(app, &target.value, project, kind))
         .collect();
-    let measurements = timeout(MEASURE_TIMEOUT, futures::future::join_all(measurements))
-        .await
-        .ok();
-    Ok(measurements.and_then(|measurements| {
-        measurements
-            .into_iter()
-            .try_fold(0, |highest, used| Some(used?.max(highest)))
-    }))
+    let Ok(results) = timeout(MEASURE_TIMEOUT, futures::future::join_all(measurements)).await else {
+        return Ok(None);
+    };
+    let mut highest = 0;
+    for result in results {
+        let Some(used) = result else {
+            return Ok(None);
+        };
+        highest = highest.max(used);
+    }
+    Ok(Some(highest))
 }

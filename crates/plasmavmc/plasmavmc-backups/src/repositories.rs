@@ -1,4 +1,4 @@
-//! Opens the repositories of targets, and seals their secrets.
+//! Opens the repositories of targets, and seals (encrypts) their secrets with the cluster's seal key.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -65,6 +65,7 @@ impl Repositories {
         }
     }
 
+    /// Whether this cluster was restored as a test, and so must not write to the original's repositories.
     pub(super) fn is_drill(&self) -> bool {
         self.incarnation.as_ref().is_some_and(Incarnation::is_drill)
     }
@@ -85,11 +86,10 @@ impl Repositories {
         &self,
         target_location: &TargetLocation,
     ) -> Result<Option<Volatility>, ApiError> {
-        let (TargetLocation::Directory(directory), data_dir) =
-            (target_location.clone(), self.data_dir.clone())
-        else {
+        let TargetLocation::Directory(directory) = target_location.clone() else {
             return Ok(None);
         };
+        let data_dir = self.data_dir.clone();
         let volatility = run_blocking(move || Volatility::relative_to(&directory, &data_dir)).await?;
         Ok(volatility.filter(|volatility| *volatility != Volatility::VarTmp))
     }
@@ -193,11 +193,12 @@ impl Repositories {
             format!("no backup is written to {location}, because it is {reason}; see `hearth status`")
         });
         let passphrase = secrets.passphrase.expose();
-        let repository = match self
-            .is_drill()
-            .then(|| DRILL_READ_ONLY_MESSAGE.to_owned())
-            .or(volatile_message)
-        {
+        let read_only_reason = if self.is_drill() {
+            Some(DRILL_READ_ONLY_MESSAGE.to_owned())
+        } else {
+            volatile_message
+        };
+        let repository = match read_only_reason {
             Some(reason) => Repository::open_read_only(&location, passphrase, reason).await,
             None => Repository::open(&location, passphrase, &holder).await,
         };
@@ -230,11 +231,9 @@ impl Repositories {
         let cache = || self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         let cached = cache().get(&target.name).cloned();
         let is_current = |cached_target: &TargetRecord| {
-            (
-                &cached_target.repository,
-                &cached_target.location,
-                &cached_target.secrets,
-            ) == (&target.repository, &target.location, &target.secrets)
+            cached_target.repository == target.repository
+                && cached_target.location == target.location
+                && cached_target.secrets == target.secrets
         };
         let repository = match cached.filter(|(cached_target, _)| is_current(cached_target)) {
             Some((_, repository)) => repository,
@@ -246,11 +245,10 @@ impl Repositories {
                 // share one bandwidth limit.
                 let mut cache = cache();
                 cache.retain(|name, (cached_target, _)| *name != target.name || is_current(cached_target));
-                cache
+                let (_, shared) = cache
                     .entry(target.name.clone())
-                    .or_insert_with(|| (target.clone(), repository))
-                    .1
-                    .clone()
+                    .or_insert_with(|| (target.clone(), repository));
+                shared.clone()
             }
         };
         self.apply_limits(target);

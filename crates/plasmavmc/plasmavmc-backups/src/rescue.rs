@@ -77,11 +77,8 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
         guards: vec![unchanged(&key, stored.revision)],
         writes: vec![encode(&key, &target)?],
     };
-    app.store()
-        .commit("moving a backup target", change)
-        .await?
-        .then_some(())
-        .ok_or_else(contended)
+    let committed = app.store().commit("moving a backup target", change).await?;
+    if committed { Ok(()) } else { Err(contended()) }
 }
 
 /// Returns the directory that now holds the repository `id`: the recorded path, or its counterpart in a tree
@@ -108,6 +105,7 @@ fn candidate_paths(recorded_path: &Path, rescue_dir: &Path) -> Vec<PathBuf> {
     let trees = std::fs::read_dir(rescue_dir).into_iter().flatten().flatten();
     let mut moved_paths: Vec<PathBuf> = trees.map(|tree| tree.path().join(relative)).collect();
     moved_paths.sort();
+
     // A symbolic link in a temporary directory is temporary too, so use the path that it points to.
     let is_temporary = recorded_path.starts_with("/tmp") || recorded_path.starts_with("/var/tmp");
     let original_path = if is_temporary {

@@ -24,8 +24,9 @@ pub(super) struct RestoreHold {
 
 impl RestoreHold {
     pub(super) fn new(restored_at_ms: Option<i64>, confirmed_restore_ms: Option<i64>) -> Self {
+        let is_confirmed = restored_at_ms == confirmed_restore_ms;
         Self {
-            before_ms: restored_at_ms.filter(|_| restored_at_ms != confirmed_restore_ms),
+            before_ms: if is_confirmed { None } else { restored_at_ms },
         }
     }
 
@@ -70,18 +71,25 @@ impl<'a> Candidate<'a> {
     pub(super) fn from_cluster_backup(files: Vec<&'a str>, metadata: &ClusterMetadata) -> Self {
         // An unverified or corrupt backup counts for nothing, and a partial one only for the files that it
         // contains.
-        let (items, covered_prefixes) =
-            match (metadata.verification, metadata.omitted.is_empty(), metadata.disks) {
-                (None | Some((_, false)), ..) => (Vec::new(), &[][..]),
-                (_, false, _) => (files, &[][..]),
-                (_, true, false) => (vec![COMPLETE], CONTROL_PLANE_PREFIXES),
-                (_, true, true) => (vec![COMPLETE_WITH_DISKS], ALL_PREFIXES),
-            };
-        Self {
+        let mut candidate = Self {
             created_at_ms: metadata.created_at_ms,
-            items,
-            covered_prefixes,
+            items: Vec::new(),
+            covered_prefixes: &[],
+        };
+        let is_intact = metadata.verification.is_some_and(|(_, intact)| intact);
+        if !is_intact {
+            return candidate;
         }
+        if !metadata.omitted.is_empty() {
+            candidate.items = files;
+        } else if metadata.disks {
+            candidate.items = vec![COMPLETE_WITH_DISKS];
+            candidate.covered_prefixes = ALL_PREFIXES;
+        } else {
+            candidate.items = vec![COMPLETE];
+            candidate.covered_prefixes = CONTROL_PLANE_PREFIXES;
+        }
+        candidate
     }
 
     /// Builds the candidates for the backups of one VM.
@@ -99,7 +107,9 @@ impl<'a> Candidate<'a> {
             if any_boot_test_failed && let Some(boots) = booted(metadata) {
                 // Also keep the last tested backup, as evidence of the result.
                 items.push(BOOT_TESTED);
-                items.extend(boots.then_some(BOOTS));
+                if boots {
+                    items.push(BOOTS);
+                }
             }
             Self {
                 created_at_ms: metadata.created_at_ms,
@@ -128,6 +138,7 @@ pub(super) fn expired(backups: &[Candidate<'_>], retention: Retention, now_ms: i
     let mut newer_items = BTreeSet::<&str>::new();
     let mut newer_prefixes = BTreeSet::<&str>::new();
     let mut expired = Vec::new();
+
     // Go from newest to oldest, so that each backup is compared with the contents of all newer ones.
     for (position, (index, backup)) in past_backups.into_iter().enumerate() {
         let is_last_copy = |name: &&str| {
@@ -153,11 +164,12 @@ mod tests {
             let mut metadata = ClusterMetadata::default();
             metadata.created_at_ms = if words.contains("future") { 99 } else { at_ms };
             metadata.disks = words.contains("disks");
-            metadata
-                .omitted
-                .extend(words.contains("partial").then(String::new));
-            metadata.verification =
-                (!words.contains("unverified")).then_some((0, !words.contains("corrupt")));
+            if words.contains("partial") {
+                metadata.omitted.push(String::new());
+            }
+            if !words.contains("unverified") {
+                metadata.verification = Some((0, !words.contains("corrupt")));
+            }
             Candidate::from_cluster_backup(
                 words.split(' ').filter(|word| word.contains('/')).collect(),
                 &metadata,

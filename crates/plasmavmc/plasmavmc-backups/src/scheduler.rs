@@ -1,5 +1,7 @@
 //! Advances schedules: starts a run that is due, and queues the run's backups or snapshots one after the other.
 //!
+//! A schedule without a target takes snapshots instead of backups.
+//!
 //! Each step is one transaction on the schedule's record, guarded by the leader's term and the record's
 //! revision. After a crash, the next leader therefore continues a run from its last committed step.
 
@@ -68,7 +70,10 @@ async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
         ));
     }
     for schedule in schedules {
-        result = advance(app, leader_guard, &schedule).await.and(result);
+        // A failing schedule must not hold up the others.
+        if let Err(error) = advance(app, leader_guard, &schedule).await {
+            result = Err(error);
+        }
     }
     result
 }
@@ -105,9 +110,10 @@ async fn advance(
         None if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
             schedule.handled_at_ms = now_ms()
         }
+        None if !schedule.enabled => return Ok(()),
         None => {
             let now = now_ms();
-            let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
+            let cron = schedule.cron.parse::<Cron>().ok();
             let Some(due) = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now)) else {
                 return Ok(());
             };
@@ -142,6 +148,7 @@ async fn queue_next(
         Selection::Vms(selected_vms) => {
             let existing_vms = selected_vms.iter().filter_map(|(id, name)| {
                 let vm = resolve_selected_vm(&vms, *id, name);
+                // Report a missing VM only once, in the run's first step.
                 if vm.is_none() && run.cursor.is_none() {
                     run.record_failure(&format!(
                         "{name}: the VM no longer exists; remove it from the schedule"
@@ -155,6 +162,8 @@ async fn queue_next(
     if schedule.target.is_none() && !matches!(schedule.selection, Selection::Vms(_)) {
         selected.retain(|vm| snapshots::is_eligible(vm));
     }
+
+    // VMs are handled in the order of their ids. The cursor is the VM that was queued last.
     selected.retain(|vm| Some(vm.id) > run.cursor);
     run.pending = u32::try_from(selected.len()).unwrap_or(u32::MAX);
     let Some(vm) = selected.into_iter().min_by_key(|vm| vm.id) else {

@@ -58,6 +58,7 @@ async fn resolve_selection(
     scope: &Scope<'_>,
     requested: &BackupSelection,
 ) -> Result<Selection, ApiError> {
+    // Exactly one of the four kinds of selection must be given.
     match (
         requested.all,
         requested.labels.is_empty(),
@@ -144,7 +145,9 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
 fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Option<i64>) -> BackupSchedule {
     let mut view = BackupSchedule::default();
     view.name = schedule.name.to_string();
-    view.target = schedule.target.iter().map(Name::to_string).collect();
+    if let Some(target) = &schedule.target {
+        view.target = target.to_string();
+    }
     view.snapshot = schedule.target.is_none();
     view.exclude_volumes = schedule.excluded_volumes.iter().map(Name::to_string).collect();
     view.schedule = schedule.cron.clone();
@@ -167,10 +170,11 @@ fn schedule_view(schedule: &ScheduleRecord, vms: &[VmRecord], restored_at_ms: Op
     }
     view.retention = retention_view(schedule.retention);
     view.keep_all_before = RestoreHold::new(restored_at_ms, schedule.confirmed_restore_ms).cutoff();
-    let cron = schedule.cron.parse::<Cron>().ok().filter(|_| schedule.enabled);
-    view.next_run_at = cron
-        .and_then(|cron| cron.next_after(schedule.handled_at_ms))
-        .map(rfc3339);
+    if schedule.enabled
+        && let Ok(cron) = schedule.cron.parse::<Cron>()
+    {
+        view.next_run_at = cron.next_after(schedule.handled_at_ms).map(rfc3339);
+    }
     view.last_run = schedule.run.as_ref().map(run_view);
     view.created_at = rfc3339(schedule.created_at_ms);
     view
@@ -219,12 +223,12 @@ async fn write(
     let response = load_schedule_view(scope, schedule).await?;
     let mut change = idempotent.write_set(&response)?;
     change.guards.push(unchanged(&schedule.key(), revision));
-    change
-        .guards
-        .extend(schedule.target.as_ref().map(target_key).map(Compare::exists));
-    change
-        .guards
-        .extend((revision == 0).then(|| is_open(schedule.project_id)));
+    if let Some(target) = &schedule.target {
+        change.guards.push(Compare::exists(target_key(target)));
+    }
+    if revision == 0 {
+        change.guards.push(is_open(schedule.project_id));
+    }
     change.writes.push(encode(&schedule.key(), schedule)?);
     Ok(scope
         .store
@@ -331,7 +335,8 @@ pub async fn update(
                 value: mut schedule,
                 revision,
             } = find(&scope, name).await?;
-            let old_timing = (schedule.cron.clone(), schedule.enabled);
+            let old_cron = schedule.cron.clone();
+            let was_enabled = schedule.enabled;
             if let Some(target) = &update.target {
                 let current_target = schedule
                     .target
@@ -347,7 +352,9 @@ pub async fn update(
                 schedule.cron = normalize_cron(text)?;
             }
             if let Some(requested) = &update.selection {
-                if matches!(schedule.selection, Selection::Databases(_)) == requested.databases.is_empty() {
+                let selects_databases = matches!(schedule.selection, Selection::Databases(_));
+                let requests_databases = !requested.databases.is_empty();
+                if selects_databases != requests_databases {
                     return Err(invalid("a schedule cannot change between VMs and databases")
                         .hint("create another schedule"));
                 }
@@ -359,8 +366,9 @@ pub async fn update(
             }
             schedule.verify = update.verify.unwrap_or(schedule.verify);
             schedule.enabled = update.enabled.unwrap_or(schedule.enabled);
-            if old_timing != (schedule.cron.clone(), schedule.enabled) {
-                // Start counting from now, so that earlier times of the new timing do not count as missed runs.
+            if schedule.cron != old_cron || schedule.enabled != was_enabled {
+                // Start counting from now, so that earlier times of the new timing do not count as missed
+                // runs.
                 schedule.handled_at_ms = now_ms();
             }
             write(ctx, &scope, &idempotent, &schedule, revision).await

@@ -26,8 +26,8 @@ const RESTORE_HOLD_NOTE: &str =
 /// Whether a schedule that selects all VMs or VMs by label includes this VM. It must run on KVM. An HA VM
 /// with a disposable root disk is skipped, because a snapshot would prevent its failover.
 pub(crate) fn is_eligible(vm: &VmRecord) -> bool {
-    vm.hypervisor == Hypervisor::KVM
-        && !(vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none())
+    let has_disposable_root = vm.ha && vm.boot_volume().is_none() && vm.disks.replication.is_none();
+    vm.hypervisor == Hypervisor::KVM && !has_disposable_root
 }
 
 pub(crate) fn target_not_allowed_error() -> ApiError {
@@ -68,6 +68,7 @@ pub(crate) async fn new_snapshot_job(
     schedule: &ScheduleRecord,
     vm: &VmRecord,
 ) -> Result<JobRecord, ApiError> {
+    // The name is `SCHEDULE-YYYYMMDD-HHMMSS`. The schedule's name is cut to leave room for the milliseconds.
     let time = rfc3339(now_ms()).replace(['-', ':'], "").replace('T', "-");
     let mut request = VmSnapshotCreate::default();
     request.name = format!("{:.42}-{time:.15}", schedule.name.as_str());
@@ -115,16 +116,19 @@ pub(crate) async fn finish_snapshot(
             run.record_failure(&format!("{}: {reason}", operation.vm_name));
             run.job = None;
             let queued_job = scope.store.job_of(&operation).await?;
-            return Ok(Some(
-                queued_job
-                    .map(|job| stop_job_writes(&job, Err(reason)))
-                    .transpose()?
-                    .unwrap_or_default(),
-            ));
+            let stop = match queued_job {
+                Some(job) => stop_job_writes(&job, Err(reason))?,
+                None => WriteSet::default(),
+            };
+            return Ok(Some(stop));
         }
         Some(operation) if operation.state == OperationState::Done => run.succeeded += 1,
         Some(operation) => {
-            let note = hold.cutoff().map_or("", |_| RESTORE_HOLD_NOTE);
+            let note = if hold.cutoff().is_some() {
+                RESTORE_HOLD_NOTE
+            } else {
+                ""
+            };
             run.record_failure(&format!(
                 "{}: {}{note}",
                 operation.vm_name,
@@ -135,6 +139,7 @@ pub(crate) async fn finish_snapshot(
     }
     run.job = None;
     run.pending = run.pending.saturating_sub(1);
+
     // Prune after a failure too, so that shortening the retention unblocks a VM that has reached a snapshot
     // limit.
     if let Some(id) = run.cursor

@@ -1,4 +1,5 @@
-//! Backup targets. Cluster administrators manage them; a project sees only the names of those that are offered to it.
+//! API handlers for backup targets: the directories and S3 buckets that hold repositories. Cluster
+//! administrators manage them; a project sees only the names of those that are offered to it.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -187,6 +188,7 @@ pub async fn create(
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
     let upload_limit = validate_bandwidth_limit(request.upload_limit, 0)?;
     let download_limit = validate_bandwidth_limit(request.download_limit, 0)?;
+
     // The secrets are left out, because the request's digest is stored and would allow guessing them.
     let idempotent = IdempotentRequest::new(
         store,
@@ -211,6 +213,8 @@ pub async fn create(
                     ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused targets")
                 );
             }
+
+            // Open and test the repository before anything is stored.
             let (repository, location, warnings) = with_target_timeout(&name, async {
                 let (location, warnings) =
                     location::validate_new_location(app, &location, &secrets, &existing_targets).await?;
@@ -301,8 +305,9 @@ pub async fn list_in_project(
         .filter(|target| target.value.is_offered_to(scope.project.id));
     let view = offered.map(|target| {
         let mut view = project_view(&target.value);
-        view.projects
-            .extend((!view.all_projects).then(|| scope.project.name.to_string()));
+        if !view.all_projects {
+            view.projects.push(scope.project.name.to_string());
+        }
         view
     });
     Ok(view.collect())
@@ -394,6 +399,7 @@ async fn update_secrets(
     };
     let secrets = secrets_with(update.passphrase.as_ref().unwrap_or(&old_secrets.passphrase));
     check_secrets(&target.location, &secrets)?;
+
     // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
     // was interrupted.
     match repositories.open_with_secrets(target, &secrets).await {
@@ -468,6 +474,7 @@ pub async fn delete(
             check_unused(app, store, &target).await?;
             crate::cluster::api::check_unused(store, &target).await?;
             let mut change = idempotent.write_set(&())?;
+
             // The checks above are valid only if no target or schedule was written, and no job was created, since
             // `revision`.
             change.guards.push(

@@ -68,6 +68,19 @@ async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), A
     }))
 }
 
+/// Whether the active run, a VM's restore job or an unfinished cluster restore needs the backup `id`.
+async fn is_backup_in_use(store: &Store, id: &str) -> Result<bool, ApiError> {
+    let mut state = state::load(store).await?.value;
+    if state.active_run_mut().is_some_and(|run| run.backup_id() == id) {
+        return Ok(true);
+    }
+    if store.backup_jobs(None).await?.iter().any(|job| job.backup == id) {
+        return Ok(true);
+    }
+    let needed = restore::needed_backup(store).await?;
+    Ok(needed.is_some_and(|(_, needed_id)| needed_id == id))
+}
+
 async fn start_run(store: &Store, run: Run) -> Result<ClusterBackupRun, ApiError> {
     state::update(store, None, &|state| state.start(run.clone())).await?;
     Ok(run.to_api())
@@ -177,17 +190,7 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
 pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, DELETE_PERMISSION)?;
     let (target, repository, namespace) = locate(app, id).await?;
-    let is_running = state::load(store)
-        .await?
-        .value
-        .active_run_mut()
-        .is_some_and(|run| run.backup_id() == id);
-    if is_running
-        || store.backup_jobs(None).await?.iter().any(|job| job.backup == id)
-        || restore::needed_backup(store)
-            .await?
-            .is_some_and(|(_, needed_id)| needed_id == id)
-    {
+    if is_backup_in_use(store, id).await? {
         return Err(precondition(format!("backup `{id}` is in use"))
             .hint("see `hearth cluster backup status` and `hearth cluster restore-status`"));
     }
@@ -226,19 +229,14 @@ pub async fn set_schedule(
     state::update(store, None, &|state| {
         // If the cron expression is unchanged, keep the timestamps. Resetting them would skip a due run or
         // hide an overdue one.
-        let (created_at_ms, handled_at_ms) = {
-            let times = state
-                .schedule
-                .as_ref()
-                .filter(|old| old.cron == schedule.cron)
-                .unwrap_or(&schedule);
-            (times.created_at_ms, times.handled_at_ms)
-        };
-        state.schedule = Some(Schedule {
-            created_at_ms,
-            handled_at_ms,
-            ..schedule.clone()
-        });
+        let mut new = schedule.clone();
+        if let Some(old) = &state.schedule
+            && old.cron == new.cron
+        {
+            new.created_at_ms = old.created_at_ms;
+            new.handled_at_ms = old.handled_at_ms;
+        }
+        state.schedule = Some(new);
         Ok(())
     })
     .await?;

@@ -67,15 +67,22 @@ pub(super) async fn add_all_disks(
     writer: &mut BackupWriter,
     omitted: &mut Vec<String>,
 ) -> Result<(), ApiError> {
-    let app = attempt.app;
-    let store = attempt.app.store();
+    // The files that are in the backup, or whose omission has been reported.
     let mut handled_files = BTreeSet::new();
-    for vm in store
-        .list_all::<VmRecord>(keys::VMS)
-        .await?
-        .into_iter()
-        .map(|stored| stored.value)
-    {
+    add_vms(attempt, writer, &mut handled_files, omitted).await?;
+    add_remaining_volumes(attempt, writer, &mut handled_files, omitted).await
+}
+
+async fn add_vms(
+    attempt: &Attempt<'_>,
+    writer: &mut BackupWriter,
+    handled_files: &mut BTreeSet<String>,
+    omitted: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let app = attempt.app;
+    let store = app.store();
+    for stored in store.list_all::<VmRecord>(keys::VMS).await? {
+        let vm = stored.value;
         attempt.step(&format!("copying {}", vm_label(&vm))).await?;
         match export_vm(app, &vm).await {
             Ok(Some((vm, export))) => {
@@ -90,7 +97,7 @@ pub(super) async fn add_all_disks(
                 if handled_files.insert(entry_file(&vm)) {
                     entry.write(&entry_file(&vm), writer).await?;
                 }
-                if let Err(error) = copy_export(export, names, writer, &mut handled_files).await {
+                if let Err(error) = copy_export(export, names, writer, handled_files).await {
                     return Err(retry_if_deleted(is_vm_deleted(app, &vm).await?, error));
                 }
             }
@@ -102,12 +109,18 @@ pub(super) async fn add_all_disks(
             }
         }
     }
-    for volume in store
-        .list_all::<VolumeRecord>(keys::VOLUMES)
-        .await?
-        .into_iter()
-        .map(|stored| stored.value)
-    {
+    Ok(())
+}
+
+async fn add_remaining_volumes(
+    attempt: &Attempt<'_>,
+    writer: &mut BackupWriter,
+    handled_files: &mut BTreeSet<String>,
+    omitted: &mut Vec<String>,
+) -> Result<(), ApiError> {
+    let app = attempt.app;
+    for stored in app.store().list_all::<VolumeRecord>(keys::VOLUMES).await? {
+        let volume = stored.value;
         if volume.volume.deleting
             || !volume.volume.provisioned
             || handled_files.contains(&volume_file(volume.id))
@@ -120,7 +133,7 @@ pub(super) async fn add_all_disks(
         match export_volume(app, &volume).await {
             Ok(export) => {
                 if let Err(error) =
-                    copy_export(export, vec![volume_file(volume.id)], writer, &mut handled_files).await
+                    copy_export(export, vec![volume_file(volume.id)], writer, handled_files).await
                 {
                     return Err(retry_if_deleted(is_volume_deleted(app, &volume).await?, error));
                 }
@@ -212,6 +225,8 @@ async fn copy_export(
                     .map_err(api_error)?,
             );
         }
+
+        // The export is one stream, so the extents of a skipped file must be consumed too.
         while let Some((_, offset, extent)) = next.take_if(|(item_index, ..)| *item_index == index) {
             if let (Some(file), Extent::Data(data)) = (&mut file, extent) {
                 file.write(offset, &data).await.map_err(api_error)?;

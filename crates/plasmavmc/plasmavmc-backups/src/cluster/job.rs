@@ -42,12 +42,13 @@ async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
     })
     .await?;
     for job in store.jobs(Some(CLUSTER)).await?.all {
-        if let (None, Some(outcome)) = (&job.value.outcome, state.outcome_of(job.value.id))
-            && !store
-                .commit("stopping a job", stop_job_writes(&job, outcome)?)
-                .await?
+        if job.value.outcome.is_none()
+            && let Some(outcome) = state.outcome_of(job.value.id)
         {
-            return Ok(Next::Again);
+            let stop = stop_job_writes(&job, outcome)?;
+            if !store.commit("stopping a job", stop).await? {
+                return Ok(Next::Again);
+            }
         }
     }
     Ok(Next::Idle)
@@ -68,10 +69,8 @@ pub async fn run(app: &Backups, job: &Job) -> Result<String, ApiError> {
                 omitted.join("; ")
             )),
             Err(error) if error.kind == ErrorKind::Unavailable => {
-                return attempt
-                    .step(&format!("retrying: {}", error.message))
-                    .await
-                    .and(Err(error));
+                attempt.step(&format!("retrying: {}", error.message)).await?;
+                return Err(error);
             }
             Err(error) => return Err(error),
         };
@@ -99,8 +98,11 @@ pub async fn clean_up(
     job: &Job,
     outcome: &mut Result<String, String>,
 ) -> Result<(), ApiError> {
-    let failed = |reason| Outcome::Failed(format!("{reason:.MAX_MESSAGE_CHARS$}"));
-    let state = finish(job, outcome.clone().map_or_else(failed, |_| Outcome::Succeeded)).await?;
+    let run_outcome = match outcome {
+        Ok(_) => Outcome::Succeeded,
+        Err(reason) => Outcome::Failed(hearth_text::format::truncate(reason, MAX_MESSAGE_CHARS)),
+    };
+    let state = finish(job, run_outcome).await?;
     if let Some(recorded) = state.outcome_of(job.record.id) {
         *outcome = recorded;
     }
@@ -108,7 +110,8 @@ pub async fn clean_up(
         .runs
         .iter()
         .find(|run| run.id == job.record.id && matches!(run.task, Task::Backup { .. }));
-    if let Some(run) = run.filter(|_| outcome.is_err() || job.record.attempts > 1) {
+    let may_have_left_chunks = outcome.is_err() || job.record.attempts > 1;
+    if may_have_left_chunks && let Some(run) = run {
         app.store()
             .request_garbage_collection(&run.target, &app.repositories.cluster_namespace().await?)
             .await?;
@@ -158,12 +161,8 @@ impl Attempt<'_> {
                 metadata.disks = *disks;
                 metadata.scheduled = *scheduled;
                 metadata.description.clone_from(description);
-                take::write(
-                    self,
-                    repository.begin(&namespace, &id).await.map_err(api_error)?,
-                    metadata,
-                )
-                .await?
+                let writer = repository.begin(&namespace, &id).await.map_err(api_error)?;
+                take::write(self, writer, metadata).await?
             }
             (existing, _) => existing.map_err(api_error)?,
         };
@@ -214,19 +213,19 @@ impl Attempt<'_> {
             return Ok(());
         };
         let listing = repository.list(namespace).await.map_err(api_error)?;
-        let readable = listing
-            .backups
-            .iter()
-            .filter_map(|backup| Some((backup, parse_metadata(backup).ok()?)));
-        let (backups, candidates): (Vec<_>, Vec<_>) = readable
-            .filter(|(_, metadata)| metadata.scheduled && !metadata.is_corrupt())
-            .map(|(backup, metadata)| {
-                (
-                    (backup.id.as_str(), metadata.created_at_ms),
-                    Candidate::from_cluster_backup(file_names(backup), &metadata),
-                )
-            })
-            .unzip();
+        let mut backups = Vec::new();
+        let mut candidates = Vec::new();
+        for backup in &listing.backups {
+            if let Ok(metadata) = parse_metadata(backup)
+                && metadata.scheduled
+                && !metadata.is_corrupt()
+            {
+                backups.push((backup.id.as_str(), metadata.created_at_ms));
+                candidates.push(Candidate::from_cluster_backup(file_names(backup), &metadata));
+            }
+        }
+
+        // Select the expired backups that nothing needs.
         let needed_by_restore = restore::needed_backup(store).await?.map(|(_, id)| id);
         let hold = RestoreHold::load(store, schedule.confirmed_restore_ms).await?;
         let mut expired_ids: Vec<&str> = expired(&candidates, schedule.retention, now_ms())

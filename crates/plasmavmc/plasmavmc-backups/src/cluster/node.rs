@@ -30,7 +30,7 @@ fn unreadable_spec_error(error: &NodeError) -> ApiError {
     precondition(format!("cannot read the node spec: {}", chain(error)))
 }
 
-/// The data directory of the node whose seal key this server uses.
+/// The data directory of the node whose seal key this server uses. The key is `DATA/pki/seal.key`.
 fn node_dir(app: &Backups) -> Option<&Path> {
     app.config()
         .seal_key_file
@@ -113,15 +113,20 @@ pub(super) async fn specs(
         .list(SPECS_PREFIX)
         .await
         .map_err(while_doing("reading the node specs"))?;
-    let specs = listing.kvs.iter().filter_map(|kv| {
-        let node = kv.key_text().strip_prefix(SPECS_PREFIX)?.to_owned();
+    let mut specs = BTreeMap::new();
+    for kv in &listing.kvs {
+        let key = kv.key_text();
+        let Some(node) = key.strip_prefix(SPECS_PREFIX) else {
+            continue;
+        };
         let is_member = members
             .iter()
-            .any(|member| member.name.strip_prefix("chainfire-") == Some(node.as_str()));
-        (is_member || node == layout.spec.name.as_str())
-            .then(|| (node, String::from_utf8_lossy(&kv.value).into_owned()))
-    });
-    Ok(specs.collect())
+            .any(|member| member.name.strip_prefix("chainfire-") == Some(node));
+        if is_member || node == layout.spec.name.as_str() {
+            specs.insert(node.to_owned(), String::from_utf8_lossy(&kv.value).into_owned());
+        }
+    }
+    Ok(specs)
 }
 
 /// Reads the CA's certificate and key, which must match the backup's snapshot of Chainfire.
@@ -152,7 +157,9 @@ pub(super) async fn add_files(layout: &Layout, writer: &mut BackupWriter) -> Res
     files.extend(fixed_names.map(|name| (name.to_owned(), layout.data.join(name))));
     let public_tls_paths = [&layout.spec.public.certificate, &layout.spec.public.key];
     for (name, path) in PUBLIC_CERTIFICATE_FILES.into_iter().zip(public_tls_paths) {
-        files.extend(path.clone().map(|path| (name.to_owned(), path)));
+        if let Some(path) = path {
+            files.insert(name.to_owned(), path.clone());
+        }
     }
     for (name, path) in files {
         match File::open(&path) {

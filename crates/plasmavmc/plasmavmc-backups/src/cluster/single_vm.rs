@@ -14,7 +14,7 @@ use super::manifest::{item_file, parse_metadata};
 use crate::metadata::{Metadata, file_name};
 use crate::repositories::api_error;
 
-/// Prefix of the files that hold an [`VmEntry`]. It is followed by the VM's `PROJECT/NAME`.
+/// Prefix of the files that hold a [`VmEntry`]. It is followed by the VM's `PROJECT/NAME`.
 const VM_ENTRY_PREFIX: &str = "vm-settings/";
 
 /// The metadata and file list of one VM in a cluster backup.

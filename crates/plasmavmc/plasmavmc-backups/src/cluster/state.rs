@@ -21,6 +21,7 @@ use crate::retention::RestoreHold;
 use crate::schedule_settings;
 
 pub(super) const KEY: &str = "/plasmavmc/v1/backups/cluster";
+// The next two values of `Run::step` are stored codes that `outcome_of` reads, so they must not be reworded.
 /// The step of a run once its backup has been stored.
 pub(super) const VERIFYING: &str = "verifying";
 /// The step that marks the run whose backup this cluster was restored from.
@@ -177,8 +178,12 @@ impl StateRecord {
                 .runs
                 .iter()
                 .position(|run| run.is_scheduled() && run.outcome.is_some());
-            self.runs
-                .remove(MAX_RUNS - usize::from(last_scheduled == Some(MAX_RUNS)));
+            let oldest = MAX_RUNS;
+            if last_scheduled == Some(oldest) {
+                self.runs.remove(oldest - 1);
+            } else {
+                self.runs.remove(oldest);
+            }
         }
         Ok(())
     }
@@ -220,15 +225,22 @@ impl StateRecord {
             let is_equivalent =
                 |schedule: &Schedule| schedule.target == run.target && (*disks || !schedule.disks);
             let meets_schedule = run.is_scheduled() || self.schedule.as_ref().is_none_or(is_equivalent);
-            self.schedule_met_at_ms = (!meets_schedule).then(|| self.schedule_met_at_ms());
+            self.schedule_met_at_ms = if meets_schedule {
+                None
+            } else {
+                // Preserve the earlier time before `last_success_at_ms` advances.
+                Some(self.schedule_met_at_ms())
+            };
             self.last_success_at_ms = Some(run.started_at_ms);
         }
     }
 
     /// Starts the scheduled run if it is due and nothing else is running.
     pub(super) fn advance(&mut self, now_ms: i64) -> Result<(), ApiError> {
-        let is_busy = self.active_run_mut().is_some();
-        let Some(schedule) = self.schedule.as_mut().filter(|_| !is_busy) else {
+        if self.active_run_mut().is_some() {
+            return Ok(());
+        }
+        let Some(schedule) = &mut self.schedule else {
             return Ok(());
         };
         if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms) {

@@ -49,38 +49,7 @@ pub(super) async fn write(
     metadata.target = attempt.run.target.to_string();
 
     attempt.step("copying Chainfire").await?;
-    let local_member = ClientConfig::new(
-        layout
-            .chainfire_endpoints()
-            .into_iter()
-            .take(1)
-            .collect::<Vec<_>>(),
-    );
-    let chainfire = Client::connect(
-        &local_member,
-        Some(node::load_identity(&layout, &layout.operator())?),
-    );
-    let chainfire = chainfire.map_err(while_doing("connecting"))?;
-    // These reads are linearizable, so afterwards the member's snapshot contains every write that was
-    // acknowledged before them.
-    metadata.specs = node::specs(app, &layout, &chainfire).await?;
-    let ca_files = node::read_ca_files(&layout);
-    let snapshot = download_snapshot(
-        &chainfire.with_deadline(SNAPSHOT_TIMEOUT),
-        create_scratch_file(&layout)?,
-    )
-    .await?;
-    writer
-        .add_file(CHAINFIRE_FILE, snapshot)
-        .await
-        .map_err(api_error)?;
-    node::add_files(&layout, &mut writer).await?;
-    if node::read_ca_files(&layout) != ca_files {
-        return Err(
-            ApiError::new(ErrorKind::Unavailable, "the CA was rotated during the backup")
-                .hint("take it again"),
-        );
-    }
+    add_chainfire_and_keys(attempt, &layout, &mut writer, &mut metadata).await?;
     metadata.compute_nodes = store
         .nodes()
         .await?
@@ -104,6 +73,42 @@ pub(super) async fn write(
         .map_err(api_error)
 }
 
+/// Adds the node specs, a snapshot of this node's Chainfire member, and the key files that match it.
+async fn add_chainfire_and_keys(
+    attempt: &Attempt<'_>,
+    layout: &Layout,
+    writer: &mut BackupWriter,
+    metadata: &mut Metadata,
+) -> Result<(), ApiError> {
+    let local_endpoint: Vec<_> = layout.chainfire_endpoints().into_iter().take(1).collect();
+    let identity = node::load_identity(layout, &layout.operator())?;
+    let chainfire = Client::connect(&ClientConfig::new(local_endpoint), Some(identity))
+        .map_err(while_doing("connecting"))?;
+
+    // These reads are linearizable, so afterwards the member's snapshot contains every write that was
+    // acknowledged before them.
+    metadata.specs = node::specs(attempt.app, layout, &chainfire).await?;
+    let ca_files = node::read_ca_files(layout);
+    let snapshot = download_snapshot(
+        &chainfire.with_deadline(SNAPSHOT_TIMEOUT),
+        create_scratch_file(layout)?,
+    )
+    .await?;
+    writer
+        .add_file(CHAINFIRE_FILE, snapshot)
+        .await
+        .map_err(api_error)?;
+
+    node::add_files(layout, writer).await?;
+    if node::read_ca_files(layout) != ca_files {
+        return Err(
+            ApiError::new(ErrorKind::Unavailable, "the CA was rotated during the backup")
+                .hint("take it again"),
+        );
+    }
+    Ok(())
+}
+
 async fn download_snapshot(chainfire: &Client, mut file: File) -> Result<File, ApiError> {
     const CONTEXT: &str = "copying Chainfire";
     let mut chunks = chainfire.snapshot().await.map_err(while_doing(CONTEXT))?;
@@ -113,8 +118,13 @@ async fn download_snapshot(chainfire: &Client, mut file: File) -> Result<File, A
             .map_err(|error| precondition(format!("cannot write a temporary file: {error}")))?;
         is_complete = remaining == 0;
     }
-    let truncated = || ApiError::new(ErrorKind::Unavailable, "Chainfire's snapshot ended early");
-    is_complete.then_some(file).ok_or_else(truncated)
+    if !is_complete {
+        return Err(ApiError::new(
+            ErrorKind::Unavailable,
+            "Chainfire's snapshot ended early",
+        ));
+    }
+    Ok(file)
 }
 
 /// Lists the tenants' databases and the built-in ones, which hold the audit log. The metrics keyspace is left
@@ -199,14 +209,8 @@ async fn add_images(
     omitted: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     let mut added_digests = BTreeSet::new();
-    for image in attempt
-        .app
-        .store()
-        .images()
-        .await?
-        .into_iter()
-        .map(|stored| stored.value)
-    {
+    for stored in attempt.app.store().images().await? {
+        let image = stored.value;
         if image.deleting || !added_digests.insert(image.sha256.clone()) {
             continue;
         }

@@ -40,11 +40,20 @@ pub(super) fn new_job(
     vm: Option<VmId>,
     task: Task,
 ) -> JobRecord {
+    // `queue` fills in the requester.
     let job = jobs::new_job(&scope.project, "", task);
+    let namespace = match backup {
+        Some(backup) => backup.namespace.clone(),
+        None => scope.project.id.to_string(),
+    };
+    let backup_id = match backup {
+        Some(backup) => backup.id.clone(),
+        None => job.id.to_string(),
+    };
     JobRecord {
         target: Some(target.name.clone()),
-        namespace: backup.map_or_else(|| scope.project.id.to_string(), |backup| backup.namespace.clone()),
-        backup: backup.map_or_else(|| job.id.to_string(), |backup| backup.id.clone()),
+        namespace,
+        backup: backup_id,
         vm,
         ..job
     }
@@ -58,9 +67,9 @@ pub fn queue(job: &JobRecord, actor: &str, vm_name: &Name) -> Result<WriteSet, A
         ..job.clone()
     };
     let mut change = job.queue(vm_name)?;
-    change
-        .guards
-        .extend(job.target.as_ref().map(target_key).map(Compare::exists));
+    if let Some(target) = &job.target {
+        change.guards.push(Compare::exists(target_key(target)));
+    }
     Ok(change)
 }
 
@@ -126,6 +135,7 @@ pub async fn create_backup(
     }
     idempotent
         .run(|| async {
+            // Refuse the backup if it conflicts with what the VM is doing or has queued.
             let jobs = scope.store.jobs(Some(scope.project.id)).await?;
             let view = find_vm(&scope, &request.vm).await?;
             let existing_jobs: Vec<_> = jobs.records().collect();

@@ -116,6 +116,8 @@ async fn replaces_older_backup(
     let Some((newest, _)) = backups.iter().max_by_key(|(_, metadata)| metadata.created_at_ms) else {
         return Ok(false);
     };
+
+    // Simulate the retention with the new backup, assuming that it has the same files as the newest one.
     let now = now_ms();
     let next_backup = (
         newest.clone(),
@@ -163,6 +165,7 @@ async fn write_vm(
     } else {
         find_base(job, repository, writer).await?
     };
+
     // A base that excluded a volume which is now included cannot be used: an older agent tracks the changes
     // of excluded volumes too, and would send only those.
     let base = base.filter(|(_, base)| base.excluded_volumes.is_subset(&task.excluded_volumes));
@@ -217,23 +220,25 @@ async fn copy_export(
     let mut next = export.next().await?;
     for (index, item) in items.iter().enumerate() {
         if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {
+            // An older agent exports excluded volumes too. Discard their extents.
             while next.as_ref().is_some_and(|(item_index, ..)| *item_index == index) {
                 next = export.next().await?;
             }
             continue;
         }
         let name = file_name(vm, &item.item)?;
-        let base = base
-            .and_then(|base| base.file(&name))
-            .filter(|_| item.incremental);
-        if item.incremental && base.is_none() {
+        let base_file = match base {
+            Some(base) if item.incremental => base.file(&name),
+            _ => None,
+        };
+        if item.incremental && base_file.is_none() {
             return Err(precondition(format!(
                 "the node sent only the changes of `{name}`, which the previous backup lacks"
             ))
             .hint("take a backup with --full"));
         }
         let mut file = writer
-            .file(&name, item.size_bytes, base)
+            .file(&name, item.size_bytes, base_file)
             .await
             .map_err(api_error)?;
         while let Some((_, offset, extent)) = next.take_if(|(item_index, _, _)| *item_index == index) {
@@ -283,18 +288,16 @@ async fn prune(
         .map(|job| job.backup)
         .collect();
     let hold = RestoreHold::load(job.store(), schedule.confirmed_restore_ms).await?;
-    let expired = retention::expired(
-        &Candidate::from_vm_backups(&backups),
-        schedule.retention,
-        now_ms(),
-    )
-    .into_iter()
-    .filter_map(|index| backups.get(index))
-    .filter(|(_, metadata)| !hold.protects(metadata.created_at_ms));
-    let expired: Vec<_> = expired
-        .map(|(backup, _)| backup)
-        .filter(|backup| !in_use.contains(&backup.id))
-        .collect();
+    let candidates = Candidate::from_vm_backups(&backups);
+    let mut expired = Vec::new();
+    for index in retention::expired(&candidates, schedule.retention, now_ms()) {
+        if let Some((backup, metadata)) = backups.get(index)
+            && !hold.protects(metadata.created_at_ms)
+            && !in_use.contains(&backup.id)
+        {
+            expired.push(backup);
+        }
+    }
     if !expired.is_empty() {
         let report = repository
             .verify_replacement(newest, &expired)
@@ -304,6 +307,7 @@ async fn prune(
             // The full check records the damage in the backup and fails the job.
             verify::check(job, repository, newest).await?;
         }
+
         // Request garbage collection before deleting, so that a crash cannot lose the request. The collection
         // waits until this job has ended.
         job.store()

@@ -50,6 +50,7 @@ impl RestoreRequest<'_> {
         let name = test_name(Uuid::now_v7())?;
         let local = Some(StorageClass::Local);
         let mut config = self.empty_vm_config(&name, local)?;
+
         // The copy must not be mistaken for the original, so it has no labels and belongs to no network or
         // group.
         config.labels = Labels::default();
@@ -62,6 +63,7 @@ impl RestoreRequest<'_> {
         let mut volumes = self.plan_volumes(&name, &[], local, &mut Vec::new()).await?;
         self.choose_pools(None, None, Some(&mut config), &mut volumes, &mut Vec::new())
             .await?;
+
         // The guest needs its disk serials to boot. Its MAC address is new, and cloud-init configures that
         // only for a new instance id.
         let mut identity = self.saved_identity(&volumes);
@@ -100,6 +102,7 @@ pub(super) async fn run(
         Ok(evidence) => format!("all data is intact, and the guest came up: {evidence}"),
         Err(reason) => format!("all data is intact, but the guest did not come up: {reason}"),
     };
+
     // The import has read and checked every chunk.
     let result = Verification {
         intact: true,
@@ -135,6 +138,7 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         guards: job.guards().await?,
         writes: Vec::new(),
     };
+
     // This writes nothing if an earlier attempt has already created the group.
     store
         .write_security_group(
@@ -148,11 +152,10 @@ async fn isolate(job: &Job) -> Result<(), ApiError> {
         .await?;
     let mut after = DesiredState::current(before).apply_to(before);
     after.security_groups = groups;
-    store
+    let committed = store
         .set_vm_security_groups(&view.record, &after, job_guards)
-        .await?
-        .then_some(())
-        .ok_or_else(contended)
+        .await?;
+    if committed { Ok(()) } else { Err(contended()) }
 }
 
 /// Deletes the test's security group, unless another VM now uses it. Returns whether nothing is left to clean
@@ -197,11 +200,11 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str,
                     .boot_failure
                     .unwrap_or_else(|| "it found nothing to boot".to_owned())));
             }
+
             // Firmware sends packets too, when it tries to boot from the network.
             Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
-                if first_packet_at.get_or_insert_with(Instant::now).elapsed() >= AGENT_GRACE_PERIOD
-                    || timed_out
-                {
+                let active_for = first_packet_at.get_or_insert_with(Instant::now).elapsed();
+                if active_for >= AGENT_GRACE_PERIOD || timed_out {
                     return Ok(Ok("it used its network interface; no guest agent answered"));
                 }
             }
@@ -210,6 +213,7 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str,
                     "no guest agent answered and no packet was sent within {timeout_s} s"
                 )));
             }
+
             // The guest could not be observed. That says nothing about the backup, so no result is recorded.
             Err(error) if timed_out => {
                 return Err(precondition(format!(

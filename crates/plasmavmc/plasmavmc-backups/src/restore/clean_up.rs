@@ -1,5 +1,7 @@
 //! Undoes a failed restore, and removes the VM of a boot test.
 
+use std::time::Duration;
+
 use hearth_service::error::ApiError;
 use plasmavmc_core::{Desired, OperationKind};
 use plasmavmc_store::WriteSet;
@@ -9,6 +11,8 @@ use plasmavmc_store::records::vm_rewrite;
 use super::job::{POLL_INTERVAL, request_power, start};
 use super::{boot_test, volumes};
 use crate::jobs::context::Job;
+
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// Cleans up after a restore job, and returns once everything is removed. If an in-place restore failed,
 /// appends the VM's resulting state to the error.
@@ -30,6 +34,8 @@ pub async fn run(
         }),
         _ => {}
     }
+
+    // Once an overwrite has begun to commit, the new volumes may belong to the VM's restored data.
     let remove_volumes = !in_place || task.stage == Stage::Importing;
     let mut retry_delay = POLL_INTERVAL;
     loop {
@@ -44,9 +50,10 @@ pub async fn run(
         if done && (!boot_test || boot_test::remove_security_group(job).await?) {
             return Ok(());
         }
+
         // The cleanup cannot finish while the VM's node is unreachable, so back off.
         tokio::time::sleep(retry_delay).await;
-        retry_delay = (retry_delay + POLL_INTERVAL).min(40 * POLL_INTERVAL);
+        retry_delay = (retry_delay + POLL_INTERVAL).min(MAX_RETRY_DELAY);
     }
 }
 
@@ -59,7 +66,8 @@ async fn clean_up_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
     let mut vm = view.record.value.clone();
     let mut change = match task.purpose {
         Purpose::InPlace { was_running } => {
-            if vm.hold.take_if(|hold| hold.id == job.record.id).is_none() {
+            let released_hold = vm.hold.take_if(|hold| hold.id == job.record.id);
+            if released_hold.is_none() {
                 return Ok(true);
             }
             let restart = was_running && task.stage == Stage::Importing && vm.desired == Desired::Stopped;

@@ -38,14 +38,12 @@ impl RestoreRequest<'_> {
     /// Rekeys the disk serials by the names of the restored volumes, dropping those of volumes that are not
     /// restored.
     fn with_restored_volume_names(mut identity: Identity, volumes: &[RestoredVolume]) -> Identity {
-        let serials = std::mem::take(&mut identity.serials).into_iter();
-        identity.serials.extend(serials.filter_map(|(name, serial)| {
+        for (name, serial) in std::mem::take(&mut identity.serials) {
             let file = format!("{VOLUME_PREFIX}{name}");
-            Some((
-                volumes.iter().find(|volume| volume.file == file)?.name.clone(),
-                serial,
-            ))
-        }));
+            if let Some(volume) = volumes.iter().find(|volume| volume.file == file) {
+                identity.serials.insert(volume.name.clone(), serial);
+            }
+        }
         identity
     }
 
@@ -66,6 +64,8 @@ impl RestoreRequest<'_> {
             }));
         }
         let saved = self.saved_identity(volumes);
+
+        // Backups of older releases record no identity, so only the VM's id is known.
         let is_recorded = self.metadata.identity.is_some();
         if let Some(vm) = existing.filter(|vm| vm.guest_uuid() == saved.uuid) {
             return Ok(Some(if is_recorded {
@@ -84,6 +84,7 @@ impl RestoreRequest<'_> {
             if let Some(trashed) = self.identity_in_trash().await? {
                 return Ok(Some(Self::with_restored_volume_names(trashed, volumes)));
             }
+
             // cloud-init configures a NIC with a new MAC address only for a new instance. A new identity is
             // harmless if there is no user data that would run again.
             let keeps_mac = self

@@ -6,7 +6,7 @@ use plasmavmc_client::backups::{BackupJob, BackupRestore};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_core::admission::{Activity, Verdict};
 use plasmavmc_core::{Desired, OperationKind, StorageClass};
-use plasmavmc_store::jobs::backup::Purpose;
+use plasmavmc_store::jobs::backup::{Purpose, RestoredVolume};
 use plasmavmc_store::records::{OperationRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::VmView;
@@ -24,7 +24,7 @@ use plasmavmc_vms::volume::protection;
 use plasmavmc_vms::volume::replica::check_replica_not_last_copy;
 use uuid::Uuid;
 
-use super::{RestorePlan, RestoreRequest, volumes};
+use super::{DISK_SIZE_UNIT_BYTES, RestorePlan, RestoreRequest, volumes};
 
 /// Returns a backup's settings with the disk size set to the actual size of its root disk.
 pub(super) fn with_root_disk_size(mut config: VmConfig, root_bytes: u64) -> VmConfig {
@@ -69,6 +69,8 @@ impl RestoreRequest<'_> {
         }
         self.check_replaceable(vm)?;
         check_replica_not_last_copy(view)?;
+
+        // Refuse the restore if it conflicts with what the VM is doing or has queued.
         let store = self.scope.store;
         let jobs = store.jobs(Some(vm.project_id)).await?;
         let existing_jobs: Vec<_> = jobs.records().collect();
@@ -77,43 +79,15 @@ impl RestoreRequest<'_> {
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         let was_running = vm.desired == Desired::Running;
         let start = options.start.unwrap_or(was_running);
-        for (needed, permission) in [(was_running, "vmc.vm.stop"), (start, "vmc.vm.start")] {
-            if needed {
-                self.require_permission(permission)?;
-            }
+        if was_running {
+            self.require_permission("vmc.vm.stop")?;
+        }
+        if start {
+            self.require_permission("vmc.vm.start")?;
         }
         let mut warnings = self.unrestored_setting_warnings(vm);
-        let mut volumes = self
-            .plan_volumes(
-                &vm.name,
-                &vm.volumes,
-                volumes::requested_class(options)?,
-                &mut warnings,
-            )
-            .await?;
-        protection::check_volumes_of(store, vm, |attached| {
-            attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
-        })
-        .await?;
-        self.choose_pools(
-            options.pool.as_deref(),
-            Some(&vm.placement.node),
-            None,
-            &mut volumes,
-            &mut warnings,
-        )
-        .await?;
-        draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
-        if vm.ha
-            && vm.disks.replication.is_none()
-            && volumes.iter().any(|volume| volume.class == StorageClass::Local)
-        {
-            return Err(
-                precondition("a highly available VM cannot use the backup's local volumes")
-                    .hint("use --volume-class shared"),
-            );
-        }
-        self.check_new_volumes(&volumes).await?;
+        let volumes = self.plan_volumes_in_place(vm, options, &mut warnings).await?;
+
         // Check the settings now, so that they are not rejected only after the import.
         reconfigure(
             self.app,
@@ -130,6 +104,8 @@ impl RestoreRequest<'_> {
             restored.inherit(identity);
             restore_nics(self.app, self.scope, &mut restored, &identity.nics).await?;
         }
+
+        // One transaction queues the job, stops the VM, and puts a hold on it, which keeps it from starting.
         let plan = RestorePlan {
             identity,
             purpose: Purpose::InPlace { was_running },
@@ -141,6 +117,7 @@ impl RestoreRequest<'_> {
         let (response, hold, change) = self.queue(&plan, &restored)?;
         let (stopped, stop, superseded) = plan_stop(store, vm, hold.id, self.ctx.actor().name()).await?;
         let change = change.and(admission.cancel_superseded(&jobs, &stop)?);
+
         // Stopping the VM would interrupt an export that is ahead in the queue. In that case the job stops
         // the VM when it starts.
         let (mut held, mut change) = if was_running && admission.waits_for(Activity::Export) {
@@ -158,6 +135,40 @@ impl RestoreRequest<'_> {
             .change_desired(&view.record, &held, change)
             .await?
             .then_some(response))
+    }
+
+    /// Plans which volumes are overwritten and which are created, and checks that the VM can have them.
+    async fn plan_volumes_in_place(
+        &self,
+        vm: &VmRecord,
+        options: &BackupRestore,
+        warnings: &mut Vec<String>,
+    ) -> Result<Vec<RestoredVolume>, ApiError> {
+        let class = volumes::requested_class(options)?;
+        let mut volumes = self.plan_volumes(&vm.name, &vm.volumes, class, warnings).await?;
+        protection::check_volumes_of(self.scope.store, vm, |attached| {
+            attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
+        })
+        .await?;
+        self.choose_pools(
+            options.pool.as_deref(),
+            Some(&vm.placement.node),
+            None,
+            &mut volumes,
+            warnings,
+        )
+        .await?;
+
+        draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
+        let has_local_volume = volumes.iter().any(|volume| volume.class == StorageClass::Local);
+        if vm.ha && vm.disks.replication.is_none() && has_local_volume {
+            return Err(
+                precondition("a highly available VM cannot use the backup's local volumes")
+                    .hint("use --volume-class shared"),
+            );
+        }
+        self.check_new_volumes(&volumes).await?;
+        Ok(volumes)
     }
 
     fn check_replaceable(&self, vm: &VmRecord) -> Result<(), ApiError> {
@@ -198,7 +209,7 @@ impl RestoreRequest<'_> {
         let retained_settings = [
             (
                 "larger root disk size",
-                root_bytes > self.root_bytes.next_multiple_of(1 << 20),
+                root_bytes > self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES),
             ),
             ("network", current.network != saved.network),
             ("NICs", current.nics != saved.nics),

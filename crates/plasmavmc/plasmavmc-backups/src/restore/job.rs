@@ -51,7 +51,8 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
         match import(job, task, &repository, &backup).await {
             // Record the damage in the backup, so that later backups and retention do not rely on it.
             Err(error) if error.kind == ErrorKind::DataLoss => {
-                return verify::check(job, &repository, &backup).await.and(Err(error));
+                verify::check(job, &repository, &backup).await?;
+                return Err(error);
             }
             import_result => import_result?,
         }
@@ -62,15 +63,21 @@ pub async fn run(job: &Job, task: &RestoreTask) -> Result<Success, ApiError> {
             WriteSet::default(),
         ));
     }
+    release_vm(job, task, &backup).await
+}
+
+/// Returns the job's result, and the writes that apply the backup's settings, remove the hold that keeps the
+/// VM stopped, and start the VM if that was requested.
+async fn release_vm(job: &Job, task: &RestoreTask, backup: &Manifest) -> Result<Success, ApiError> {
     let view = job.vm().await?;
-    restore_protection(job, task, &view.record.value, &backup).await?;
+    restore_protection(job, task, &view.record.value, backup).await?;
     let should_start = task.start && !view.record.value.is_start_cancelled();
     let capacity_error = if should_start {
-        claim_capacity(job, task, &view, &backup).await?
+        claim_capacity(job, task, &view, backup).await?
     } else {
         None
     };
-    let (mut vm, mut change) = restored_record(job, task, &view, &backup).await?;
+    let (mut vm, mut change) = restored_record(job, task, &view, backup).await?;
     vm.hold = None;
     let state = match capacity_error {
         Some(reason) => format!("stopped, because {reason}"),
@@ -178,7 +185,8 @@ pub(super) fn request_power(
     desired: Desired,
     kind: OperationKind,
 ) -> Result<WriteSet, ApiError> {
-    *vm = DesiredState::power_change(vm, desired, desired == Desired::Deleted).apply_to(vm);
+    let forced = desired == Desired::Deleted;
+    *vm = DesiredState::power_change(vm, desired, forced).apply_to(vm);
     Ok(create_operation_writes(&begin(
         &format!("operation/{}", job.record.id),
         kind,
@@ -228,6 +236,8 @@ async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
     .map(drop)
 }
 
+/// Streams the backup to the VM's node, which replaces all disks or none. [`Stage::Committing`] is stored
+/// before the commit, so that after a crash the cleanup knows that the disks may have been replaced.
 async fn import(
     job: &Job,
     task: &RestoreTask,
@@ -261,9 +271,11 @@ async fn import(
         }
         done_bytes += file.size_bytes;
     }
+
     // Check the settings once more. This is the last point at which rejecting them leaves the VM untouched.
     let view = job.vm().await?;
     restored_record(job, task, &view, backup).await?;
+
     // The VM may have lost a disk since the request. Skip this check if an interrupted commit must be
     // finished, or if the node is disconnected, in which case the job is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {

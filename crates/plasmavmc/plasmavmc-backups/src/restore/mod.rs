@@ -32,6 +32,9 @@ use crate::metadata::{Metadata, ROOT_FILE};
 use crate::name::parse_name;
 use crate::{Backups, jobs};
 
+/// Restored disks are rounded up to a whole number of MiB.
+const DISK_SIZE_UNIT_BYTES: u64 = 1 << 20;
+
 /// Validates a restore request and queues its job.
 pub async fn request(
     app: &Backups,
@@ -59,10 +62,10 @@ pub async fn request(
             "add --project {source_project}, or confirm the other project by giving --name"
         )));
     }
-    let name = options
-        .name
-        .as_deref()
-        .map_or_else(|| Ok(request.metadata.vm.clone()), parse_name)?;
+    let name = match &options.name {
+        Some(name) => parse_name(name)?,
+        None => request.metadata.vm.clone(),
+    };
     idempotent
         .run(|| async {
             let existing = scope.store.vm_by_name(scope.project.id, &name).await?;

@@ -21,7 +21,7 @@ use plasmavmc_vms::error::{contended, invalid, precondition};
 use plasmavmc_vms::network::{copy, lookup};
 use plasmavmc_vms::vm::create::{self, CreationExtension};
 
-use super::{LostAddress, RestorePlan, RestoreRequest, volumes};
+use super::{DISK_SIZE_UNIT_BYTES, LostAddress, RestorePlan, RestoreRequest, volumes};
 
 impl RestoreRequest<'_> {
     pub(super) async fn new_vm(&self, name: &Name, options: &BackupRestore) -> Result<BackupJob, ApiError> {
@@ -39,20 +39,28 @@ impl RestoreRequest<'_> {
         if options.any_node {
             clear_node_constraints(&mut config);
         }
+
+        // Networking and placement.
         self.choose_network(&mut config, options).await?;
         self.choose_security_groups(&mut config, options, &mut warnings)
             .await?;
         for nic in &mut config.nics {
-            // A generated MAC address cannot be requested explicitly. It is restored as part of the identity.
-            nic.mac
-                .take_if(|mac| options.new_identity || mac.parse().is_ok_and(MacAddress::is_reserved));
-            nic.address.take_if(|_| options.new_identity);
+            if options.new_identity {
+                nic.mac = None;
+                nic.address = None;
+            } else {
+                // A generated MAC address cannot be requested. It is restored as part of the identity.
+                nic.mac
+                    .take_if(|mac| mac.parse().is_ok_and(MacAddress::is_reserved));
+            }
         }
         let requested_nics = config.nics.clone();
         copy::adapt_restored(self.app, self.scope, &mut config, &mut warnings).await?;
         let reported_losses = dropped_addresses(&requested_nics, &config.nics);
         self.keep_existing_placement_groups(&mut config, &mut warnings)
             .await?;
+
+        // Storage.
         let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
         self.choose_pools(
             options.pool.as_deref(),
@@ -97,14 +105,16 @@ impl RestoreRequest<'_> {
         config.volume_class = root_class
             .filter(|class| *class != StorageClass::Local)
             .map(|class| class.as_str().to_owned());
-        config.pool = boot_volume
-            .and_then(|volume| volume.pool.clone())
-            .filter(|_| config.volume_class.is_none());
-        config.disk_bytes = self.root_bytes.next_multiple_of(1 << 20);
+        config.pool = match boot_volume {
+            Some(volume) if config.volume_class.is_none() => volume.pool.clone(),
+            _ => None,
+        };
+        config.disk_bytes = self.root_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES);
         config.name = name.to_string();
         config.image = String::new();
         config.boot_volume = None;
         config.start = false;
+
         // Pin the machine type, so that the guest sees the same hardware regardless of the node's QEMU
         // version.
         if config.settings.machine_type.is_none() {
@@ -114,8 +124,10 @@ impl RestoreRequest<'_> {
                 .clone_from(&self.metadata.machine_type);
         }
         config.description.clone_from(&self.metadata.vm_description);
+
         // The original VM may still be using these devices.
         config.settings.devices.clear();
+
         // The job turns protection on at the end, so that the VM of a failed restore can be deleted.
         config.settings.deletion_protection = false;
         Ok(config)
@@ -231,6 +243,8 @@ impl RestoreRequest<'_> {
             .volumes
             .iter()
             .filter(|volume| volume.class == StorageClass::Local);
+
+        // `create::place` calls `complete` with the new VM's record, and commits the returned writes with it.
         let response = Mutex::new(None);
         let complete = |vm: &mut VmRecord| {
             let (job, hold, change) = self.queue(plan, vm)?;
@@ -249,6 +263,7 @@ impl RestoreRequest<'_> {
             identity: plan.identity.as_ref(),
             hook: Some(&complete),
         };
+
         // The inner request has no idempotency key: `complete` writes the restore's own idempotency record.
         let unkeyed_request = IdempotentRequest::new(
             self.scope.store,
@@ -284,6 +299,7 @@ fn dropped_addresses(requested: &[NicCreate], adapted: &[NicCreate]) -> Vec<Lost
         let Some(before) = requested.iter().find(|nic| nic.index == after.index) else {
             continue;
         };
+
         // As in `adapt_restored`, a NIC without an index is the first secondary NIC.
         let index = after.index.unwrap_or(1);
         if after.address != before.address {

@@ -20,7 +20,7 @@ use plasmavmc_vms::volume::actions::check_attachable;
 use plasmavmc_vms::volume::capacity::{charge_quota, choose_owning_node, claim_on_named_node};
 use plasmavmc_vms::volume::{new_volume_id, next_vm_generation};
 
-use super::RestoreRequest;
+use super::{DISK_SIZE_UNIT_BYTES, RestoreRequest};
 use crate::jobs::context::Job;
 use crate::metadata::{SavedVolume, VOLUME_PREFIX};
 use crate::name::parse_name;
@@ -67,32 +67,13 @@ impl RestoreRequest<'_> {
         let mut planned: Vec<RestoredVolume> = Vec::new();
         for saved in self.metadata.volumes.iter().filter(|volume| !volume.boot) {
             let file = format!("{VOLUME_PREFIX}{}", saved.name);
+
             // A volume that was being detached may not have been exported.
             let Some(size_bytes) = self.backup.file(&file).map(|file| file.size_bytes) else {
                 warnings.push(format!("the backup does not hold volume `{}`", saved.name));
                 continue;
             };
-            // An earlier restore may have given the same disk another name.
-            let serial = self
-                .metadata
-                .identity
-                .as_ref()
-                .and_then(|identity| identity.serials.get(&saved.name));
-            let is_renamed = |volume: &VmVolume| {
-                Some(&volume.guest_serial()) == serial
-                    && self
-                        .metadata
-                        .volumes
-                        .iter()
-                        .all(|other| other.name != volume.name)
-            };
-            let find = |matches: &dyn Fn(&VmVolume) -> bool| {
-                unused
-                    .iter()
-                    .position(|volume| matches(volume) && volume.size_bytes >= size_bytes)
-            };
-            let counterpart = find(&is_renamed).or_else(|| find(&|volume| volume.name == saved.name));
-            let volume = if let Some(index) = counterpart {
+            let volume = if let Some(index) = self.find_counterpart(saved, size_bytes, &unused) {
                 let VmVolume {
                     id,
                     name,
@@ -119,7 +100,7 @@ impl RestoreRequest<'_> {
                     ));
                 }
                 let class = restored_class(saved, class)?;
-                let size_bytes = size_bytes.next_multiple_of(1 << 20);
+                let size_bytes = size_bytes.next_multiple_of(DISK_SIZE_UNIT_BYTES);
                 RestoredVolume {
                     file,
                     id: new_volume_id(),
@@ -127,7 +108,10 @@ impl RestoreRequest<'_> {
                     class,
                     size_bytes,
                     created_by_job: true,
-                    pool: saved.pool.clone().filter(|_| class == StorageClass::Local),
+                    pool: match class {
+                        StorageClass::Local => saved.pool.clone(),
+                        _ => None,
+                    },
                     delete_with_vm: saved.delete_with_vm,
                 }
             };
@@ -146,6 +130,31 @@ impl RestoreRequest<'_> {
         Ok(planned)
     }
 
+    /// Returns the index of the attached volume that `saved` overwrites. It must hold at least `size_bytes`.
+    fn find_counterpart(
+        &self,
+        saved: &SavedVolume,
+        size_bytes: u64,
+        attached: &[&VmVolume],
+    ) -> Option<usize> {
+        // An earlier restore may have given the same disk another name, so the serial is tried first.
+        let identity = self.metadata.identity.as_ref();
+        let serial = identity.and_then(|identity| identity.serials.get(&saved.name));
+        let renamed = attached.iter().position(|volume| {
+            let has_new_name = self
+                .metadata
+                .volumes
+                .iter()
+                .all(|other| other.name != volume.name);
+            Some(&volume.guest_serial()) == serial && has_new_name && volume.size_bytes >= size_bytes
+        });
+        renamed.or_else(|| {
+            attached
+                .iter()
+                .position(|volume| volume.name == saved.name && volume.size_bytes >= size_bytes)
+        })
+    }
+
     /// Chooses storage pools for the new local disks: the `requested` pool, or else their original pools if
     /// one node has capacity in all of them, or else the default pool. Pass `node` for an existing VM and
     /// `config` for a new one.
@@ -158,9 +167,9 @@ impl RestoreRequest<'_> {
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
         let mut root = config.filter(|config| config.volume_class.is_none());
-        if let Some(config) = root
-            .as_mut()
-            .filter(|config| requested.is_none() && config.pool.is_some())
+        if let Some(config) = &mut root
+            && requested.is_none()
+            && config.pool.is_some()
             && self
                 .scope
                 .store
@@ -175,6 +184,8 @@ impl RestoreRequest<'_> {
                 config.name
             ));
         }
+
+        // Collect the size and the pool setting of each new disk that is to be in a named pool.
         let local = volumes
             .iter_mut()
             .filter(|volume| volume.created_by_job && volume.class == StorageClass::Local);
@@ -192,15 +203,20 @@ impl RestoreRequest<'_> {
         let policy = self.app.config().policy();
         let has_capacity = nodes.iter().any(|candidate| {
             let mut alloc = candidate.alloc.value.alloc.clone();
-            node.map_or(candidate.alive && candidate.info.value.schedulable, |node| {
-                candidate.name == *node
-            }) && disks.iter().all(|(bytes, pool)| {
-                candidate.claim_disk(&policy, &mut alloc, pool.as_deref(), new_volume_id(), *bytes)
-            })
+            let is_usable = match node {
+                Some(node) => candidate.name == *node,
+                None => candidate.alive && candidate.info.value.schedulable,
+            };
+            is_usable
+                && disks.iter().all(|(bytes, pool)| {
+                    candidate.claim_disk(&policy, &mut alloc, pool.as_deref(), new_volume_id(), *bytes)
+                })
         });
         if has_capacity {
             return Ok(());
         }
+
+        // No node has the capacity. Fall back to the default pool, unless the caller chose the pool.
         let names = BTreeSet::from_iter(disks.iter().filter_map(|(_, pool)| pool.as_deref()));
         let message = format!(
             "no usable node has room in a storage pool `{}`",
@@ -232,6 +248,7 @@ impl RestoreRequest<'_> {
         let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
         let prefixed = format!("{vm}-{original_name}");
         let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
+
         // A boot test must not use the original name, which a real restore may need while the test runs.
         let preferred_name = (!super::boot_test::is_test_name(vm)).then(|| original_name.to_string());
         for name in preferred_name
@@ -259,10 +276,12 @@ impl RestoreRequest<'_> {
 
     /// Checks the permissions and the quota for the volumes that the job will create. The job charges the quota.
     pub(super) async fn check_new_volumes(&self, volumes: &[RestoredVolume]) -> Result<(), ApiError> {
-        let new = volumes.iter().filter(|volume| volume.created_by_job);
-        let (count, bytes) = new.fold((0, 0), |(count, bytes), volume| {
-            (count + 1, bytes + volume.size_bytes)
-        });
+        let mut count = 0;
+        let mut bytes = 0;
+        for volume in volumes.iter().filter(|volume| volume.created_by_job) {
+            count += 1;
+            bytes += volume.size_bytes;
+        }
         if count > 0 {
             self.require_permission("vmc.volume.create")?;
             self.require_permission("vmc.volume.attach")?;
@@ -327,6 +346,7 @@ async fn try_create(
         created_at_ms: now_ms(),
         operation: None,
     };
+
     // Ignore the hold, which belongs to this job.
     let vm_without_hold = VmRecord {
         hold: None,
@@ -372,6 +392,7 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
     match after.volume.vm() {
         // A user has attached the volume to another VM, so it must not be deleted.
         Some(holder) if Some(holder) != job.record.vm => return Ok(true),
+        // Detach the volume first. A later call deletes it.
         Some(holder) => {
             let view = scope.store.vm(scope.project.id, holder).await?;
             let Some(view) = view.filter(|view| view.record.value.desired != Desired::Deleted) else {

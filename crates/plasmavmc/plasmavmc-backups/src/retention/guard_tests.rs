@@ -9,7 +9,13 @@ use super::*;
 fn backup(words: &str, created_at_ms: i64) -> (Manifest, Metadata) {
     let files = words.split(' ').filter(|word| word.contains('/'));
     let files = files.map(|name| json!({"name": name, "size_bytes": 0, "stored_bytes": 0, "index": []}));
-    let booted = (words.contains("boots") || words.contains("fails")).then(|| words.contains("boots"));
+    let booted = if words.contains("boots") {
+        Some(true)
+    } else if words.contains("fails") {
+        Some(false)
+    } else {
+        None
+    };
     let manifest = json!({
         "version": 1, "namespace": "project", "id": "id", "files": Vec::from_iter(files), "added_bytes": 0,
         "metadata": {

@@ -11,7 +11,7 @@ use hearth_types::{ProjectId, VmId, VolumeId};
 use plasmavmc_core::Desired;
 use plasmavmc_hub::transfer::{Import, Item};
 use plasmavmc_store::background::{BackgroundTask, Next, PassResult};
-use plasmavmc_store::jobs::{CLUSTER, Task};
+use plasmavmc_store::jobs::{CLUSTER, JobRecord, Task};
 use plasmavmc_store::records::{VmRecord, VolumeRecord};
 use plasmavmc_store::vm::VmView;
 use plasmavmc_store::vm::power::DesiredState;
@@ -45,16 +45,15 @@ async fn queue_jobs(store: &Store) -> PassResult {
     let cluster = cluster_project();
     for item in load_items(store).await? {
         let task = Task::ClusterRestore { item: item.id };
-        if item.pending.is_some()
-            && !jobs
-                .records()
-                .any(|job| job.task == task && job.outcome.is_none())
-        {
+        let is_running = |job: &JobRecord| job.task == task && job.outcome.is_none();
+        if item.pending.is_some() && !jobs.records().any(is_running) {
+            // Operations list the job under the name of the VM or volume, which ends the item's name.
             let subject = item.name.rsplit('/').next().and_then(|name| name.parse().ok());
             let change =
                 new_job(&cluster, ROOT_OPERATOR, task).queue(subject.as_ref().unwrap_or(&cluster.name))?;
             store.commit("queueing a restore", change).await?;
         }
+
         // The images come first, because a VM may need one to start.
         if item.pending == Some(PendingImport::Images) && item.error.is_none() {
             break;
@@ -67,6 +66,8 @@ async fn queue_jobs(store: &Store) -> PassResult {
 #[hearth_service::boxed]
 pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError> {
     let store = app.store();
+
+    // After an import, the next iteration reads the stored result and reports it.
     loop {
         let item = store.get::<ItemRecord>(&item_key(id)).await?;
         let restore = store.get::<RestoreRecord>(RESTORE_KEY).await?;
@@ -90,7 +91,8 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         let mut importer = Importer {
             app,
             job,
-            source: (restore.value.target.as_str(), &restore.value.backup),
+            target: restore.value.target.as_str(),
+            backup_id: &restore.value.backup,
             is_stale: restore.revision <= store.cluster(None).await?.restored_revision,
             item,
         };
@@ -118,8 +120,8 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
 struct Importer<'a> {
     app: &'a Backups,
     job: &'a Job,
-    /// The name of the target and the id of the backup.
-    source: (&'a str, &'a str),
+    target: &'a str,
+    backup_id: &'a str,
     /// Whether Chainfire was restored again after this cluster restore began. A disk that is recorded as
     /// pending may then already have been imported and used, so it must not be overwritten.
     is_stale: bool,
@@ -136,12 +138,12 @@ impl Importer<'_> {
     }
 
     async fn commit(&self, change: WriteSet) -> Result<(), ApiError> {
-        self.app
+        let committed = self
+            .app
             .store()
             .commit("recording a restore's progress", change)
-            .await?
-            .then_some(())
-            .ok_or_else(contended)
+            .await?;
+        if committed { Ok(()) } else { Err(contended()) }
     }
 
     async fn record_error(&mut self, error: Option<String>) -> Result<(), ApiError> {
@@ -180,10 +182,10 @@ impl Importer<'_> {
     async fn open_backup(&self) -> Result<(Repository, Manifest), ApiError> {
         let repositories = &self.app.repositories;
         let repository = repositories
-            .open(&target_lookup::find(self.app.store(), self.source.0).await?.value)
+            .open(&target_lookup::find(self.app.store(), self.target).await?.value)
             .await?;
         let backup = repository
-            .manifest(&repositories.cluster_namespace().await?, self.source.1)
+            .manifest(&repositories.cluster_namespace().await?, self.backup_id)
             .await;
         Ok((repository, backup.map_err(api_error)?))
     }
@@ -193,14 +195,8 @@ impl Importer<'_> {
         self.record_error(None).await?;
         let image_files = self.app.images();
         let mut not_restored = Vec::new();
-        for image in self
-            .app
-            .store()
-            .images()
-            .await?
-            .into_iter()
-            .map(|stored| stored.value)
-        {
+        for stored in self.app.store().images().await? {
+            let image = stored.value;
             let file = image_file(&image.sha256);
             if image.deleting || image_files.path(&image.sha256).exists() {
                 continue;
@@ -215,6 +211,7 @@ impl Importer<'_> {
             self.job
                 .step("restoring", Some(format!("image {}", image.name)))
                 .await?;
+            // Damage is permanent, so the image is given up. Any other failure makes the job retry.
             let mut is_damaged = false;
             let received = match repository.read_all(&backup, &file).await {
                 Ok(contents) => {
@@ -240,6 +237,7 @@ impl Importer<'_> {
                 Err(reason) => return Err(precondition(format!("image {}: {reason}", image.name))),
             }
         }
+
         // A lost image does not count as missing data, which covers only VMs, volumes and databases.
         let mut item = self.finished_item(not_restored.first().cloned());
         item.not_restored.extend(not_restored);
@@ -251,14 +249,15 @@ impl Importer<'_> {
     async fn send_files(
         &mut self,
         mut import: Import,
-        source: &(Repository, Manifest),
+        repository: &Repository,
+        backup: &Manifest,
         files: &[String],
     ) -> Result<Option<String>, ApiError> {
         self.record_error(None).await?;
         let transfer = async {
             for (index, file) in files.iter().enumerate() {
-                let size_bytes = source.1.file(file).map_or(0, |file| file.size_bytes);
-                let mut chunks = source.0.read(&source.1, file).await.map_err(api_error)?;
+                let size_bytes = backup.file(file).map_or(0, |file| file.size_bytes);
+                let mut chunks = repository.read(backup, file).await.map_err(api_error)?;
                 while let Some(chunk) = chunks.next().await {
                     let (offset, data) = chunk.map_err(api_error)?;
                     import.write(index, offset, data).await?;
@@ -291,15 +290,15 @@ impl Importer<'_> {
         if !view.node_alive {
             return Err(precondition(format!("waiting for node {}", vm.placement.node)));
         }
-        let source = self.open_backup().await?;
+        let (repository, backup) = self.open_backup().await?;
         let items = files
             .iter()
-            .map(|file| Some((item_for_file(vm, file)?, source.1.file(file)?.size_bytes)));
+            .map(|file| Some((item_for_file(vm, file)?, backup.file(file)?.size_bytes)));
         let items: Vec<_> = items
             .collect::<Option<_>>()
             .ok_or_else(|| precondition("the VM's volumes have changed"))?;
         let import = self.app.hub().import_vm(vm, &items).await?;
-        self.send_files(import, &source, files).await
+        self.send_files(import, &repository, &backup, files).await
     }
 
     /// Imports a detached volume. Returns a message if its data was not restored.
@@ -307,23 +306,22 @@ impl Importer<'_> {
         if self.is_stale {
             return Ok(Some(self.skipped_message()));
         }
-        if let Some(node) = &record.volume.node
-            && !self
-                .app
-                .store()
-                .nodes()
-                .await?
+        if let Some(node) = &record.volume.node {
+            let nodes = self.app.store().nodes().await?;
+            let is_alive = nodes
                 .iter()
-                .any(|candidate| candidate.alive && candidate.name.as_str() == node)
-        {
-            return Err(precondition(format!("waiting for node {node}")));
+                .any(|candidate| candidate.alive && candidate.name.as_str() == node);
+            if !is_alive {
+                return Err(precondition(format!("waiting for node {node}")));
+            }
         }
-        let source = self.open_backup().await?;
+        let (repository, backup) = self.open_backup().await?;
         let (volume, Opener::Node(node)) = open_volume(self.app, record).await? else {
             return Err(precondition("the volume is attached; detach it"));
         };
         let import = self.app.hub().import_volume(&volume, &node).await?;
-        self.send_files(import, &source, &[volume_file(record.id)]).await
+        self.send_files(import, &repository, &backup, &[volume_file(record.id)])
+            .await
     }
 
     /// Imports a VM's disks. Then releases its hold and finishes the item in one transaction, so that a disk
@@ -358,11 +356,10 @@ impl Importer<'_> {
             DesiredState::current(&current.value).apply_to(&current.value)
         };
         released.hold = None;
-        store
+        let committed = store
             .change_desired(&current, &released, self.finish_disks(not_restored)?)
-            .await?
-            .then_some(())
-            .ok_or_else(contended)
+            .await?;
+        if committed { Ok(()) } else { Err(contended()) }
     }
 
     async fn restore_volume(

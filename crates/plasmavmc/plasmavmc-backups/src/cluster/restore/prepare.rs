@@ -106,29 +106,8 @@ impl Preparation<'_> {
     async fn apply(&self, repositories: &Repositories) -> Result<(), ApiError> {
         let store = self.store;
         store.abort_all_moves(INTERRUPTED).await?;
-        if store
-            .get::<RestoreRecord>(RESTORE_KEY)
-            .await?
-            .is_none_or(|stored| stored.value.id != self.handover.id)
-        {
-            // Record this restore of Chainfire first, so that the record below is not taken for part of the
-            // backup.
-            store.cluster(None).await?;
-            let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
-            let record = RestoreRecord {
-                version: VERSION,
-                id: self.handover.id.clone(),
-                target,
-                backup: self.handover.backup.clone(),
-                not_restored: self.handover.not_restored.clone(),
-                data_missing: self.handover.data_missing,
-            };
-            self.write(vec![
-                Op::delete_prefix(ITEMS_PREFIX),
-                encode(RESTORE_KEY, &record)?,
-            ])
-            .await?;
-        }
+        self.record_restore(repositories).await?;
+
         let prepared_ids: BTreeSet<Uuid> = load_items(store).await?.iter().map(|item| item.id).collect();
         if !prepared_ids.contains(&IMAGES_ITEM_ID) {
             self.end_jobs().await?;
@@ -149,6 +128,39 @@ impl Preparation<'_> {
                 Box::pin(self.prepare_vm(&vm)).await?;
             }
         }
+        self.prepare_nodes().await
+    }
+
+    /// Replaces the records of any earlier restore with that of this one, unless that was done before a crash.
+    async fn record_restore(&self, repositories: &Repositories) -> Result<(), ApiError> {
+        let store = self.store;
+        let stored = store.get::<RestoreRecord>(RESTORE_KEY).await?;
+        if stored.is_some_and(|stored| stored.value.id == self.handover.id) {
+            return Ok(());
+        }
+
+        // Record this restore of Chainfire first, so that the record below is not taken for part of the
+        // backup.
+        store.cluster(None).await?;
+        let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
+        let record = RestoreRecord {
+            version: VERSION,
+            id: self.handover.id.clone(),
+            target,
+            backup: self.handover.backup.clone(),
+            not_restored: self.handover.not_restored.clone(),
+            data_missing: self.handover.data_missing,
+        };
+        self.write(vec![
+            Op::delete_prefix(ITEMS_PREFIX),
+            encode(RESTORE_KEY, &record)?,
+        ])
+        .await
+    }
+
+    /// Resets the nodes' records. If one node takes over, the others are deleted.
+    async fn prepare_nodes(&self) -> Result<(), ApiError> {
+        let store = self.store;
         for node in store.nodes().await? {
             // Mark the node as having reported. It is empty, so no addresses need to be reserved for VMs that
             // it might report.
@@ -217,21 +229,26 @@ impl Preparation<'_> {
         let mut item = new_item(*record.id.as_uuid(), volume_label(&record));
         let volume = &mut record.volume;
         if let Some(takeover_node) = &self.move_to {
-            volume.node = volume.node.as_ref().map(|_| takeover_node.to_string());
+            if let Some(node) = &mut volume.node {
+                *node = takeover_node.to_string();
+            }
             if let Holder::Keeper { node } | Holder::Vm { node, .. } = &mut volume.holder {
                 *node = takeover_node.to_string();
             }
         }
-        volume.pool.take_if(|_| self.is_on_other_hardware());
-        if let Some(drill_node) = self
-            .handover
-            .drill_node
-            .as_deref()
-            .filter(|_| volume.class.is_shared())
+        if self.is_on_other_hardware() {
+            volume.pool = None;
+        }
+
+        // A drill is a test restore beside the original cluster, whose shared storage it must not touch.
+        if let Some(drill_node) = self.handover.drill_node.as_deref()
+            && volume.class.is_shared()
         {
             volume.node = Some(volume.holder_node().unwrap_or(drill_node).to_owned());
             volume.class = StorageClass::Local;
         }
+
+        // Plan the import. An attached volume is imported with its VM instead.
         if !self.has_surviving_data(volume.class) && !volume.deleting {
             volume.size_bytes = self.required_size(&file, volume.size_bytes);
             if !self.handover.files.contains_key(&file) && volume.provisioned {
@@ -302,12 +319,14 @@ impl Preparation<'_> {
         let exists = before.desired != Desired::Deleted;
         let is_drill = self.handover.drill_node.is_some();
         let must_stop = exists && (is_drill || lacks_disks || !files.is_empty());
-        let mut vm = if must_stop {
+        let desired = if must_stop {
             DesiredState::power_change(before, Desired::Stopped, true)
         } else {
             DesiredState::current(before)
-        }
-        .apply_to(before);
+        };
+        let mut vm = desired.apply_to(before);
+
+        // Adapt the VM to the new nodes, and report what it loses.
         let mut write_set = self.adapt_placement(before, &mut vm).await?;
         if is_drill {
             vm.ha = false;
@@ -341,6 +360,8 @@ impl Preparation<'_> {
             self.disable_schedules(vm.project_id, &mut item, &mut write_set)
                 .await?;
         }
+
+        // A hold keeps the VM from starting until its disks are imported.
         vm.hold = None;
         if exists && !files.is_empty() {
             let start = before.desired == Desired::Running && !lacks_disks && !is_drill;
@@ -363,11 +384,8 @@ impl Preparation<'_> {
             Op::delete(plasmavmc_client::names::key(&vm.project, &vm.name)),
             encode(&item_key(item.id), &item)?,
         ]);
-        self.store
-            .change_desired(stored, &vm, write_set)
-            .await?
-            .then_some(())
-            .ok_or_else(contended)
+        let committed = self.store.change_desired(stored, &vm, write_set).await?;
+        if committed { Ok(()) } else { Err(contended()) }
     }
 
     /// Whether the restore runs on other hardware, which lacks the original nodes' storage pools and
@@ -388,6 +406,7 @@ impl Preparation<'_> {
                 vm.ha = false;
             }
         }
+
         // The replica's address and last run belong to the original cluster. The replacement of the replica's
         // node reports its own.
         if let Some(replication) = &mut vm.disks.replication {
