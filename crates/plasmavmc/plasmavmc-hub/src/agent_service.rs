@@ -23,23 +23,23 @@ impl AgentHub for Service {
         &self,
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
+        let node = authenticate_node(&self.hub, &request)?;
         // Record which server holds this node's session, so that other servers can relay requests to the
         // agent.
-        if let Some(address) = self.0.0.endpoints.address {
-            self.0
-                .0
+        if let Some(address) = self.hub.inner.endpoints.address {
+            self.hub
+                .inner
                 .store
                 .set_node_hub(&node, address)
                 .await
                 .map_err(ApiError::from)?;
         }
         let (to_agent, messages) = mpsc::channel(AGENT_QUEUE_CAPACITY);
-        let hub = self.0.clone();
+        let hub = self.hub.clone();
         let inbound = request.into_inner();
         // Return the response stream immediately: the agent may wait for it before it sends `Hello`.
-        self.0
-            .0
+        self.hub
+            .inner
             .tasks
             .spawn("agent session", Kind::Background, async move {
                 session::run(hub, node, inbound, to_agent).await;
@@ -54,12 +54,12 @@ impl AgentHub for Service {
         &self,
         request: Request<Streaming<ConsoleChunk>>,
     ) -> Result<Response<Self::ConsoleAttachStream>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
+        let node = authenticate_node(&self.hub, &request)?;
         let (to_agent, chunks) = mpsc::channel(console::CONSOLE_QUEUE_CAPACITY);
-        let hub = self.0.clone();
+        let hub = self.hub.clone();
         let inbound = request.into_inner();
-        self.0
-            .0
+        self.hub
+            .inner
             .tasks
             .spawn("console attach", Kind::Background, async move {
                 console::attach(&hub, &node, inbound, to_agent).await;
@@ -69,8 +69,8 @@ impl AgentHub for Service {
     }
 
     async fn vm_token(&self, request: Request<VmTokenRequest>) -> Result<Response<VmTokenResponse>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
-        let token = self.0.vm_token(&node, request.into_inner()).await?;
+        let node = authenticate_node(&self.hub, &request)?;
+        let token = self.hub.vm_token(&node, request.into_inner()).await?;
         Ok(Response::new(VmTokenResponse { token }))
     }
 
@@ -80,11 +80,11 @@ impl AgentHub for Service {
         &self,
         request: Request<FetchImageRequest>,
     ) -> Result<Response<Self::FetchImageStream>, Status> {
-        let is_server = authenticate_caller(&self.0, &request)?.is_service("plasmavmc");
+        let is_server = authenticate_caller(&self.hub, &request)?.is_service("plasmavmc");
         if !is_server {
-            authenticate_node(&self.0, &request)?;
+            authenticate_node(&self.hub, &request)?;
         }
-        let images = &self.0.0.images;
+        let images = &self.hub.inner.images;
         let request = request.into_inner();
         let read_error = |error: std::io::Error| Status::from(ApiError::internal("reading the image", error));
         let local_image = images.files.read(&request.sha256, request.offset).await;

@@ -53,11 +53,11 @@ impl Hub {
             return Ok(None);
         }
         Ok(self
-            .0
+            .inner
             .store
             .hub_of(node)
             .await?
-            .filter(|address| Some(*address) != self.0.endpoints.address))
+            .filter(|address| Some(*address) != self.inner.endpoints.address))
     }
 
     /// Asks a VM's agent to open its serial console, or the given `tunnel` instead.
@@ -65,7 +65,7 @@ impl Hub {
         let node = &vm.placement.node;
         let id = uuid::Uuid::now_v7().to_string();
         let (peer, attached) = oneshot::channel();
-        lock(&self.0.consoles).insert(
+        lock(&self.inner.consoles).insert(
             id.clone(),
             PendingConsole {
                 node: node.clone(),
@@ -73,7 +73,7 @@ impl Hub {
             },
         );
         let _guard = PendingEntryGuard {
-            table: &self.0.consoles,
+            table: &self.inner.consoles,
             id: id.clone(),
         };
         let open = OpenConsole {
@@ -122,7 +122,7 @@ pub(super) async fn attach(
     };
     let first = tokio::select! {
         first = tokio::time::timeout(RESPONSE_TIMEOUT, from_agent.message()) => first,
-        () = hub.0.tasks.stopping() => return,
+        () = hub.inner.tasks.stopping() => return,
     };
     let Ok(Ok(Some(chunk))) = first else {
         reject(Status::deadline_exceeded(
@@ -131,7 +131,7 @@ pub(super) async fn attach(
         return;
     };
     let pending = {
-        let mut consoles = lock(&hub.0.consoles);
+        let mut consoles = lock(&hub.inner.consoles);
         // Only the node that was asked to open this console may attach to it.
         let is_expected_node = consoles
             .get(&chunk.console_id)

@@ -1,4 +1,5 @@
-//! Conversions between agent protocol messages and stored records.
+//! Conversions between agent protocol messages and stored records. An *assignment* is the desired state of one
+//! VM, as it is sent to a node.
 
 use std::collections::BTreeMap;
 
@@ -140,6 +141,7 @@ pub(crate) fn observed_record(
 pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> Assignment {
     let migration = vm.migration.as_ref();
     let incoming = migration.filter(|migration| migration.to == *node);
+    let outgoing = migration.filter(|migration| migration.to != *node);
     let power = match (vm.desired, vm.forced) {
         (Desired::Running, _) => agent::Power::On,
         (Desired::Stopped, false) => agent::Power::Off,
@@ -157,19 +159,17 @@ pub(crate) fn assignment(vm: &VmRecord, node: &Name, config: &PlasmaConfig) -> A
         resets: vm.resets,
         power_generation: vm.power_generation,
         boot_generation: vm.boot_generation,
-        migrate_out: migration
-            .filter(|_| incoming.is_none())
-            .map(|migration| MigrateOut {
-                epoch: migration.state.epoch,
-                node: migration.to.to_string(),
-                address: migration.state.address.clone().unwrap_or_default(),
-                offline: migration.offline,
-                volumes: migration
-                    .volumes
-                    .iter()
-                    .map(crate::storage::volume_copy)
-                    .collect(),
-            }),
+        migrate_out: outgoing.map(|migration| MigrateOut {
+            epoch: migration.state.epoch,
+            node: migration.to.to_string(),
+            address: migration.state.address.clone().unwrap_or_default(),
+            offline: migration.offline,
+            volumes: migration
+                .volumes
+                .iter()
+                .map(crate::storage::volume_copy)
+                .collect(),
+        }),
         migrate_in: incoming.map(|migration| MigrateIn {
             offline: migration.offline,
             volumes: migration
@@ -231,36 +231,37 @@ pub(crate) fn migration_report(progress: &agent::Passage) -> MigrationReport {
     }
 }
 
-/// Splits assignments so that no part is much larger than `max_bytes`.
-pub(crate) fn split_assignments(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
+/// Estimates the encoded size of an assignment, in bytes.
+fn estimated_size(assignment: &Assignment) -> usize {
     /// Upper bound on the encoded size of all fields except SSH keys, user data, snapshots and secondary
     /// NICs. Names are at most 63 bytes long.
     const BASE_BYTES: usize = 4096;
     const BYTES_PER_SNAPSHOT: usize = 512;
     const BYTES_PER_NIC: usize = 2048;
+    let mut bytes = BASE_BYTES;
+    if let Some(spec) = &assignment.spec {
+        bytes += spec.user_data.len();
+        bytes += spec.ssh_keys.iter().map(String::len).sum::<usize>();
+        bytes += spec.secondary_nics.len() * BYTES_PER_NIC;
+    }
+    if let Some(plan) = &assignment.snapshots {
+        bytes += plan.snapshots.len() * BYTES_PER_SNAPSHOT;
+    }
+    bytes
+}
+
+/// Splits assignments so that no part is much larger than `max_bytes`.
+pub(crate) fn split_assignments(assignments: Vec<Assignment>, max_bytes: usize) -> Vec<Vec<Assignment>> {
     let mut parts: Vec<Vec<Assignment>> = Vec::new();
-    // Start above the limit, so that the first assignment opens a new part.
-    let mut part_bytes: usize = usize::MAX;
+    let mut part_bytes = 0;
     for assignment in assignments {
-        let variable_bytes = assignment.spec.as_ref().map_or(0, |spec| {
-            spec.user_data.len() + spec.ssh_keys.iter().map(String::len).sum::<usize>()
-        });
-        let variable_bytes = variable_bytes
-            + assignment
-                .snapshots
-                .as_ref()
-                .map_or(0, |plan| plan.snapshots.len() * BYTES_PER_SNAPSHOT);
-        let nic_count = assignment
-            .spec
-            .as_ref()
-            .map_or(0, |spec| spec.secondary_nics.len());
-        let variable_bytes = variable_bytes + nic_count * BYTES_PER_NIC;
-        part_bytes = part_bytes.saturating_add(variable_bytes + BASE_BYTES);
+        let bytes = estimated_size(&assignment);
+        part_bytes += bytes;
         match parts.last_mut() {
             Some(part) if part_bytes <= max_bytes => part.push(assignment),
             _ => {
                 parts.push(vec![assignment]);
-                part_bytes = variable_bytes + BASE_BYTES;
+                part_bytes = bytes;
             }
         }
     }
@@ -400,7 +401,7 @@ pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
 }
 
 /// Converts a node's result for a volume task.
-pub(crate) fn keeper_report(result: &agent::VolumeWorkResult) -> ReconcilerReport {
+pub(crate) fn reconciler_report(result: &agent::VolumeWorkResult) -> ReconcilerReport {
     ReconcilerReport {
         epoch: result.epoch,
         generation: result.generation,

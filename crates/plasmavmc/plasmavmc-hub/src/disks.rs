@@ -11,8 +11,8 @@ use crate::service::{Service, authenticate_node};
 #[tonic::async_trait]
 impl NodeDisks for Service {
     async fn sync_trash(&self, request: Request<TrashReport>) -> Result<Response<TrashOrders>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
-        let hub = &self.0.0;
+        let node = authenticate_node(&self.hub, &request)?;
+        let hub = &self.hub.inner;
         let report = request.get_ref();
         let class = report
             .class
@@ -31,13 +31,14 @@ impl NodeDisks for Service {
         &self,
         request: Request<Shutdown>,
     ) -> Result<Response<ShutdownRecorded>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
+        let node = authenticate_node(&self.hub, &request)?;
         let shutdown = request.get_ref();
-        let announcement =
-            self.0
-                .0
-                .store
-                .announce_shutdown(&node, &shutdown.incarnation, shutdown.whole_node, now_ms());
+        let announcement = self.hub.inner.store.announce_shutdown(
+            &node,
+            &shutdown.incarnation,
+            shutdown.whole_node,
+            now_ms(),
+        );
         announcement.await.map_err(ApiError::from)?;
         Ok(Response::new(ShutdownRecorded {}))
     }

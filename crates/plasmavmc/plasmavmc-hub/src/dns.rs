@@ -14,7 +14,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 #[tonic::async_trait]
 impl DnsRelay for Service {
     async fn resolve(&self, request: Request<DnsQuery>) -> Result<Response<DnsResponse>, Status> {
-        authenticate_node(&self.0, &request)?;
+        authenticate_node(&self.hub, &request)?;
         let DnsQuery { message, tcp } = request.into_inner();
         // Without the header FlashDNS would grant the query the privileges of a local client.
         if !matches!(Origin::read(&message), Ok(Some(_))) {
@@ -22,7 +22,7 @@ impl DnsRelay for Service {
                 "the query does not start with a guest header",
             ));
         }
-        let resolver = self.0.0.config.resolver;
+        let resolver = self.hub.inner.config.resolver;
         match tokio::time::timeout(QUERY_TIMEOUT, exchange(resolver, &message, tcp)).await {
             Ok(Ok(message)) => Ok(Response::new(DnsResponse { message })),
             Ok(Err(error)) => Err(Status::unavailable(format!(

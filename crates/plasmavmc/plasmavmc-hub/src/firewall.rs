@@ -170,13 +170,14 @@ impl Inner {
     /// Returns a group's rules. The default group has built-in rules as long as it has no record.
     fn rules(&self, group: &GroupId) -> BTreeSet<SecurityRule> {
         let stored = self.groups.get(group).and_then(|entry| entry.rules.clone());
-        let default = || {
-            let is_default = group.rsplit('/').next() == Some(DEFAULT_GROUP);
-            initial_default_group()
-                .filter(|_| is_default)
-                .map(|record| record.rules)
-        };
-        stored.or_else(default).unwrap_or_default()
+        if let Some(rules) = stored {
+            return rules;
+        }
+        let is_default = group.rsplit('/').next() == Some(DEFAULT_GROUP);
+        match initial_default_group() {
+            Some(record) if is_default => record.rules,
+            _ => BTreeSet::new(),
+        }
     }
 
     fn version_of(&self, group: &GroupId) -> u64 {
@@ -293,7 +294,8 @@ impl FirewallCache {
     }
 
     fn rule_message(&self, group: &GroupId, rule: &SecurityRule) -> agent::FirewallRule {
-        // Older agents know three protocols by name. They skip rules with numbers or IPv6 peers, which then allow nothing.
+        // Older agents know three protocols by name. They skip rules with numbers or IPv6 peers, which then
+        // allow nothing.
         let protocol = match rule.traffic {
             Traffic::Icmp => "icmp".to_owned(),
             Traffic::Tcp(..) => "tcp".to_owned(),
@@ -303,12 +305,16 @@ impl FirewallCache {
                 .map(|number| number.to_string())
                 .unwrap_or_default(),
         };
-        let ports = rule.traffic.ports().filter(|ports| *ports != (1, u16::MAX));
-        let ports = ports.unwrap_or_default();
+
+        // In the protocol, the range 0 to 0 stands for all ports.
+        let (first_port, last_port) = match rule.traffic.ports() {
+            None | Some((1, u16::MAX)) => (0, 0),
+            Some(range) => range,
+        };
         agent::FirewallRule {
             protocol,
-            first_port: ports.0.into(),
-            last_port: ports.1.into(),
+            first_port: first_port.into(),
+            last_port: last_port.into(),
             network: match &rule.peer {
                 Peer::Anyone | Peer::Group(_) => String::new(),
                 Peer::Outside => self.routed.to_string(),

@@ -40,7 +40,7 @@ const INFO_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) type PendingCall = (Name, oneshot::Sender<GuestReply>);
 
 pub(super) fn service(hub: &Hub) -> GuestCallsServer<Service> {
-    GuestCallsServer::new(Service(hub.clone())).max_decoding_message_size(MAX_REPLY_BYTES)
+    GuestCallsServer::new(Service { hub: hub.clone() }).max_decoding_message_size(MAX_REPLY_BYTES)
 }
 
 /// A reusable handle for making calls to one node's agent.
@@ -54,7 +54,12 @@ pub struct NodeCalls {
 impl Hub {
     /// Returns a handle for calls to a node's agent. Fails if the node is down.
     pub async fn node_calls(&self, node: &Name) -> Result<NodeCalls, ApiError> {
-        let live_node = self.0.store.node(node).await?.filter(|live_node| live_node.alive);
+        let live_node = self
+            .inner
+            .store
+            .node(node)
+            .await?
+            .filter(|live_node| live_node.alive);
         if live_node.is_none() {
             return Err(unreachable_error(node, "it is down"));
         }
@@ -62,8 +67,13 @@ impl Hub {
             expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let dial =
-            |server: SocketAddr| channel(&server.to_string(), Some(&self.0.endpoints.identity), &options);
+        let dial = |server: SocketAddr| {
+            channel(
+                &server.to_string(),
+                Some(&self.inner.endpoints.identity),
+                &options,
+            )
+        };
         let relay = self.remote_hub_address(node).await?.map(dial).transpose();
         Ok(NodeCalls {
             hub: self.clone(),
@@ -83,9 +93,9 @@ impl Hub {
     async fn call_connected(&self, node: &Name, mut call: GuestCall) -> Result<GuestReply, ApiError> {
         call.call_id = uuid::Uuid::now_v7().to_string();
         let (reply_sender, reply) = oneshot::channel();
-        lock(&self.0.guest_calls).insert(call.call_id.clone(), (node.clone(), reply_sender));
+        lock(&self.inner.guest_calls).insert(call.call_id.clone(), (node.clone(), reply_sender));
         let _guard = PendingEntryGuard {
-            table: &self.0.guest_calls,
+            table: &self.inner.guest_calls,
             id: call.call_id.clone(),
         };
         let session = self.agent_connection(node)?;
@@ -97,7 +107,7 @@ impl Hub {
                 reply.ok().and_then(Result::ok).ok_or_else(|| unreachable_error(node, "it did not respond in time"))
             }
             () = session.to_agent.closed() => Err(unreachable_error(node, "its connection was closed")),
-            () = self.0.tasks.stopping() => Err(unreachable_error(node, "this server is shutting down")),
+            () = self.inner.tasks.stopping() => Err(unreachable_error(node, "this server is shutting down")),
         }
     }
 }
@@ -148,9 +158,9 @@ impl NodeCalls {
 #[tonic::async_trait]
 impl GuestCalls for Service {
     async fn reply(&self, request: Request<GuestReply>) -> Result<Response<GuestReplyAck>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
+        let node = authenticate_node(&self.hub, &request)?;
         let reply = request.into_inner();
-        let mut calls = lock(&self.0.0.guest_calls);
+        let mut calls = lock(&self.hub.inner.guest_calls);
         // Only the node that the call was sent to may reply to it.
         if calls
             .get(&reply.call_id)
@@ -164,7 +174,7 @@ impl GuestCalls for Service {
     }
 
     async fn forward(&self, request: Request<ForwardedGuestCall>) -> Result<Response<GuestReply>, Status> {
-        if !authenticate_caller(&self.0, &request)?.is_service("plasmavmc") {
+        if !authenticate_caller(&self.hub, &request)?.is_service("plasmavmc") {
             return Err(Status::permission_denied(
                 "only PlasmaVMC servers may forward calls",
             ));
@@ -173,7 +183,7 @@ impl GuestCalls for Service {
         let (Ok(node), Some(call)) = (node.parse(), call) else {
             return Err(Status::invalid_argument("a node and a call are required"));
         };
-        Ok(Response::new(self.0.call_connected(&node, call).await?))
+        Ok(Response::new(self.hub.call_connected(&node, call).await?))
     }
 }
 

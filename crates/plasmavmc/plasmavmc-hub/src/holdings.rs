@@ -12,8 +12,14 @@ use crate::service::{Service, authenticate_node};
 #[tonic::async_trait]
 impl NodeHoldings for Service {
     async fn report(&self, request: Request<Holdings>) -> Result<Response<HoldingsReply>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
-        match self.0.0.store.reconcile_holdings(&node, request.get_ref()).await {
+        let node = authenticate_node(&self.hub, &request)?;
+        match self
+            .hub
+            .inner
+            .store
+            .reconcile_holdings(&node, request.get_ref())
+            .await
+        {
             Ok(reply) => Ok(Response::new(reply)),
             // Report a corrupt record as an internal error. Retrying would not help, and one corrupt record
             // must not prevent every node from connecting.

@@ -56,12 +56,12 @@ impl State {
             self.overlay = record.map(|record| record.value).unwrap_or_default();
         } else if let Some((number, mac)) = parse_mac_key(key) {
             let macs = self.macs.entry(number).or_default();
-            return Ok(if let Some(kv) = kv {
-                let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
-                macs.insert(mac, project) != Some(project)
-            } else {
-                macs.remove(&mac).is_some()
-            });
+            let Some(kv) = kv else {
+                return Ok(macs.remove(&mac).is_some());
+            };
+            let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
+            let previous = macs.insert(mac, project);
+            return Ok(previous != Some(project));
         } else if let Some(name) = node_name_from_key(key, "/info") {
             // Drop a node whose record cannot be decoded from the peers instead of failing, so that other
             // nodes still get updates.
@@ -126,14 +126,16 @@ impl State {
     fn overlay(&self) -> Overlay {
         let peers = self.nodes.iter().filter_map(|(name, network)| {
             let network = network.as_ref()?;
+            let (address, _prefix_length) = network.address?;
             Some(OverlayPeer {
                 node: name.to_string(),
-                address: network.address?.0.to_string(),
+                address: address.to_string(),
                 public_key: network.public_key.clone().unwrap_or_default(),
             })
         });
         Overlay {
             peers: peers.collect(),
+            // An agent that reports no network status is an older one, which needs multicast.
             multicast: !self.overlay.encrypted && self.nodes.values().any(Option::is_none),
             encrypted: self.overlay.encrypted,
             tunnel_shared: self

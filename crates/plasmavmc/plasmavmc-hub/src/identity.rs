@@ -18,10 +18,10 @@ impl Hub {
             .project
             .parse()
             .ok()
-            .and_then(|name| self.0.authorizer.project(&name));
+            .and_then(|name| self.inner.authorizer.project(&name));
         let (project, id) = project.zip(request.vm_id.parse().ok()).ok_or_else(not_found)?;
         let vm = self
-            .0
+            .inner
             .store
             .vm(project.id, id)
             .await?
@@ -40,8 +40,9 @@ impl Hub {
             } => ApiError::new(ErrorKind::InvalidArgument, error.to_string()),
             _ => ApiError::new(ErrorKind::Unavailable, "Aegis cannot issue a token now").source(error),
         };
-        let aegis = AegisClient::with_identity(&self.0.endpoints.aegis_url, &self.0.endpoints.identity)
-            .map_err(aegis_error)?;
+        let aegis =
+            AegisClient::with_identity(&self.inner.endpoints.aegis_url, &self.inner.endpoints.identity)
+                .map_err(aegis_error)?;
         Ok(aegis
             .create_vm_token(&token_request)
             .await

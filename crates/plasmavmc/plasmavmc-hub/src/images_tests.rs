@@ -23,6 +23,7 @@ fn body(parts: &[&'static [u8]]) -> impl Stream<Item = Result<Bytes, std::io::Er
 
 fn count_leftover_files(dir: &tempfile::TempDir) -> usize {
     let images = dir.path().join("images");
+
     // The lock file and the `incoming` directory always exist, so they are subtracted.
     let incoming = std::fs::read_dir(images.join("incoming")).unwrap().count();
     incoming + std::fs::read_dir(images).unwrap().count() - 2
@@ -35,10 +36,8 @@ async fn stores_upload_and_reads_it_from_an_offset() {
     let (_dir, files) = open_image_files().await;
     let upload = files.receive(body(&[b"a", b"bc"]), ABC_SHA256).await.unwrap();
     let inspected = files.inspect(upload, Some(ImageFormat::Raw)).await.unwrap();
-    assert_eq!(
-        (inspected.file.size_bytes, inspected.virtual_size_bytes),
-        (3, 512)
-    );
+    assert_eq!(inspected.file.size_bytes, 3);
+    assert_eq!(inspected.virtual_size_bytes, 512);
     assert!(!files.path(ABC_SHA256).exists());
     files.commit(inspected.file).await.unwrap();
     assert!(files.path(ABC_SHA256).exists());
@@ -49,6 +48,7 @@ async fn stores_upload_and_reads_it_from_an_offset() {
     files.remove(ABC_SHA256).await.unwrap();
     assert!(files.read(ABC_SHA256, 0).await.unwrap().is_none());
     assert!(files.read("../../etc/passwd", 0).await.unwrap().is_none());
+
     // These files exist, so only the name validation prevents them from being read.
     let digest_length_path = format!("incoming/{}", &ABC_SHA256[9..]);
     for name in [&ABC_SHA256[1..], digest_length_path.as_str()] {
@@ -74,6 +74,8 @@ async fn rejected_or_interrupted_uploads_leave_no_files() {
     let interrupted = body(&[b"ab"]).chain(futures::stream::iter([Err(std::io::Error::other("reset"))]));
     let interrupted = files.receive(interrupted, ABC_SHA256).await.unwrap_err();
     assert!(matches!(interrupted, ImageError::Interrupted { bytes: 2, .. }));
+
+    // Cancel one upload, and abandon another before its commit.
     let stalled_upload = files.receive(
         futures::stream::pending::<Result<Bytes, std::io::Error>>(),
         ABC_SHA256,
@@ -83,6 +85,8 @@ async fn rejected_or_interrupted_uploads_leave_no_files() {
         .unwrap_err();
     drop(files.receive(body(&[b"abc"]), ABC_SHA256).await.unwrap());
     assert_eq!(count_leftover_files(&dir), 0);
+
+    // The next start removes what a crash left, once it gets the directory's lock.
     std::fs::write(dir.path().join("images/incoming/old"), b"x").unwrap();
     let lock_error = ImageFiles::open(dir.path(), files.limits).await.unwrap_err();
     assert_eq!(lock_error.kind(), std::io::ErrorKind::ResourceBusy);
@@ -97,6 +101,7 @@ async fn stored_image_survives_power_cut() {
     let Some(scenario) = test_env::power_cut::begin() else {
         return;
     };
+
     // Uploads in progress are removed at every start.
     for pattern in ["incoming", "incoming/*", ".lock"] {
         scenario.ignore(pattern);

@@ -76,7 +76,9 @@ type AgentSender = mpsc::Sender<Result<HubMessage, Status>>;
 
 /// The control-plane endpoint for agents. Clones share the same state.
 #[derive(Clone)]
-pub struct Hub(SyncArc<Inner>);
+pub struct Hub {
+    inner: SyncArc<Inner>,
+}
 
 struct Inner {
     store: Store,
@@ -131,7 +133,7 @@ impl<V> Drop for PendingEntryGuard<'_, V> {
 
 impl Hub {
     pub fn identity(&self) -> &hearth_service::tls::Identity {
-        &self.0.endpoints.identity
+        &self.inner.endpoints.identity
     }
 
     pub fn new(
@@ -143,7 +145,7 @@ impl Hub {
         endpoints: Endpoints,
         tasks: Tasks,
     ) -> Self {
-        Self(SyncArc::new(Inner {
+        let inner = SyncArc::new(Inner {
             store,
             authorizer,
             images,
@@ -159,31 +161,32 @@ impl Hub {
             consoles: Mutex::default(),
             transfers: Mutex::default(),
             guest_calls: Mutex::default(),
-        }))
+        });
+        Self { inner }
     }
 
     pub fn metrics(&self) -> &Metrics {
-        &self.0.metrics
+        &self.inner.metrics
     }
 
     /// Returns the cache from which sessions send agents their security groups. The caller must run the tasks
     /// that keep it current.
     pub fn firewall(&self) -> &FirewallCache {
-        &self.0.firewall
+        &self.inner.firewall
     }
 
     /// Returns the cache from which sessions send agents their external addresses.
     pub fn edge(&self) -> &EdgeCache {
-        &self.0.edge
+        &self.inner.edge
     }
 
     /// Returns the cache from which sessions send agents the bridged networks and the overlay.
     pub fn host_networks(&self) -> &HostNetworkCache {
-        &self.0.host_networks
+        &self.inner.host_networks
     }
 
     fn agent_connection(&self, node: &Name) -> Result<AgentConnection, ApiError> {
-        lock(&self.0.sessions).get(node).cloned().ok_or_else(|| {
+        lock(&self.inner.sessions).get(node).cloned().ok_or_else(|| {
             let message = format!("the agent of node {node} is not connected to this server");
             ApiError::new(ErrorKind::Unavailable, message)
                 .hint("try again in a few seconds; with several servers, use the one that the agent is connected to")

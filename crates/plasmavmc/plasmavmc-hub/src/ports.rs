@@ -1,4 +1,4 @@
-//! Converts a VM's network ports to NICs of the agent protocol.
+//! Converts a VM's network ports to NICs of the agent protocol, in which 0 or an empty string means "not set".
 
 use plasmavmc_client::agent::{self, Nic};
 use plasmavmc_core::NetworkMode;
@@ -14,13 +14,11 @@ use crate::firewall::group_ids;
 pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
     let is_routed = vm.placement.network_mode == NetworkMode::Routed;
     let private_network = port.network.as_ref();
-    let subnet = private_network
-        .map(|network| network.subnet)
-        .unwrap_or(if is_routed {
-            config.routed_network
-        } else {
-            config.user_network
-        });
+    let subnet = match private_network {
+        Some(network) => network.subnet,
+        None if is_routed => config.routed_network,
+        None => config.user_network,
+    };
     let gateway = subnet.gateway().to_string();
     let options = &port.options;
     let allowed = options.allowed.iter().map(|allowed| agent::AllowedAddress {
@@ -42,9 +40,10 @@ pub(super) fn nic(vm: &VmRecord, port: &Port, config: &PlasmaConfig) -> Nic {
         gateway: if is_routed { gateway } else { String::new() },
         search_domain: format!("{}.{}", vm.project, config.domain),
         network: port.network_number().unwrap_or(0).into(),
-        bridged_network: (private_network.filter(|_| port.bridge().is_some()))
-            .map(|network| network.name.to_string())
-            .unwrap_or_default(),
+        bridged_network: match private_network {
+            Some(network) if port.bridge().is_some() => network.name.to_string(),
+            _ => String::new(),
+        },
         index: port.index.into(),
         serial: options.serial,
         static_ipv4: options.bridged.static_ipv4,

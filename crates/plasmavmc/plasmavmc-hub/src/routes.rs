@@ -17,19 +17,18 @@ const MAX_DNS_BYTES: usize = 65 << 10;
 impl Hub {
     /// Returns the gRPC services as routes to merge into the REST router.
     pub fn routes(&self) -> axum::Router {
-        let service = AgentHubServer::new(Service(self.clone()))
+        let service = || Service { hub: self.clone() };
+        let agents = AgentHubServer::new(service())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES);
-        let holdings =
-            NodeHoldingsServer::new(Service(self.clone())).max_decoding_message_size(MAX_HOLDINGS_BYTES);
-        let dns = DnsRelayServer::new(Service(self.clone())).max_decoding_message_size(MAX_DNS_BYTES);
-        let transfers =
-            DiskTransferServer::new(Service(self.clone())).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        tonic::service::Routes::new(service)
+        let holdings = NodeHoldingsServer::new(service()).max_decoding_message_size(MAX_HOLDINGS_BYTES);
+        let dns = DnsRelayServer::new(service()).max_decoding_message_size(MAX_DNS_BYTES);
+        let transfers = DiskTransferServer::new(service()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        tonic::service::Routes::new(agents)
             .add_service(dns)
             .add_service(guest::service(self))
             .add_service(holdings)
-            .add_service(NodeDisksServer::new(Service(self.clone())))
+            .add_service(NodeDisksServer::new(service()))
             .add_service(transfers)
             .into_axum_router()
     }

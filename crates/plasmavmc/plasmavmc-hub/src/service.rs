@@ -12,7 +12,9 @@ use tonic::{Request, Status};
 use crate::Hub;
 
 /// Wraps the hub to implement the gRPC service traits.
-pub(super) struct Service(pub(super) Hub);
+pub(super) struct Service {
+    pub(super) hub: Hub,
+}
 
 pub(super) type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
@@ -26,7 +28,11 @@ pub(super) fn authenticate_caller<T>(hub: &Hub, request: &Request<T>) -> Result<
         .extensions()
         .get::<PeerIdentity>()
         .ok_or_else(missing_certificate)?;
-    Ok(hub.0.authorizer.authenticate_peer(peer).map_err(ApiError::from)?)
+    Ok(hub
+        .inner
+        .authorizer
+        .authenticate_peer(peer)
+        .map_err(ApiError::from)?)
 }
 
 /// Authenticates the caller as a node agent and returns the node's name.

@@ -11,6 +11,8 @@
 //!   <──────────────────────── Delta(>R)  later changes, from a Chainfire watch
 //! ```
 //!
+//! An *assignment* is the desired state of one VM on the agent's node.
+//!
 //! Any error ends the stream. The agent then reconnects, and both sides resend their full state.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +33,7 @@ use plasmavmc_store::records::{AssignRecord, VolumeRecord};
 use plasmavmc_store::storage::tasks_of;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::observe::ObservationOutcome;
-use plasmavmc_store::{StoreError, decode, keys};
+use plasmavmc_store::{Store, StoreError, decode, keys};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
@@ -126,10 +128,11 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
     let end_reason = tokio::select! {
         end_reason = handshake_and_serve(&hub, &node, &mut inbound, &to_agent, session_id, &replaced) => end_reason,
         () = replaced.cancelled() => SessionEnd::Replaced,
-        () = hub.0.tasks.stopping() => SessionEnd::ShuttingDown,
+        () = hub.inner.tasks.stopping() => SessionEnd::ShuttingDown,
     };
     {
-        let mut sessions = lock(&hub.0.sessions);
+        let mut sessions = lock(&hub.inner.sessions);
+
         // A newer session of this node may have replaced the entry, and must stay registered.
         if sessions
             .get(&node)
@@ -137,7 +140,7 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
         {
             sessions.remove(&node);
         }
-        hub.0
+        hub.inner
             .metrics
             .agent_sessions
             .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
@@ -148,6 +151,7 @@ pub(super) async fn run(hub: Hub, node: Name, mut inbound: Streaming<AgentMessag
         }
         _ => tracing::warn!(%node, why = %chain(&end_reason), "agent session ended"),
     }
+
     // If the queue is full, the agent is not reading. It will see the end of the stream instead of this
     // status.
     let _ = to_agent.try_send(Err(end_reason.status()));
@@ -173,7 +177,7 @@ async fn handshake_and_serve(
             volume_work_revision: 0,
             groups_by_vm: BTreeMap::new(),
             sent_groups: GroupVersions::new(),
-            host_networks: hub.0.host_networks.subscribe(),
+            host_networks: hub.inner.host_networks.subscribe(),
             leases: StoredLeases::default(),
             edge_plan: None,
         };
@@ -228,10 +232,13 @@ async fn receive_hello(inbound: &mut Streaming<AgentMessage>, node: &Name) -> Re
 enum Never {}
 
 impl Session {
-    /// Registers the node, replaces any older session of the node, and sends the agent its full desired
-    /// state.
-    async fn initialize(&mut self, session_id: u64, replaced: &CancellationToken) -> Result<(), SessionEnd> {
-        let status = self.hello.status.clone().unwrap_or_default();
+    fn store(&self) -> &Store {
+        &self.hub.inner.store
+    }
+
+    /// Refuses an agent that lacks a protection that this cluster requires.
+    async fn check_capabilities(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
+        // A restore drill runs beside the original cluster, whose network and shared storage it must not use.
         if self.hub.identity().is_drill()
             && (status.network_mode != "user" || status.storage_classes.iter().any(|class| class != "local"))
         {
@@ -240,18 +247,28 @@ impl Session {
                     .to_owned(),
             ));
         }
+
         // An agent that reports no network status cannot encrypt, and would send guest traffic in the clear.
         if status.network.is_none()
             && status.network_mode == "routed"
-            && self.hub.0.store.overlay().await?.value.encrypted
+            && self.store().overlay().await?.value.encrypted
         {
             return Err(SessionEnd::Refused(
                 "the overlay is encrypted, and this agent cannot encrypt; upgrade it".to_owned(),
             ));
         }
+        Ok(())
+    }
+
+    /// Registers the node, replaces any older session of the node, and sends the agent its full desired
+    /// state.
+    async fn initialize(&mut self, session_id: u64, replaced: &CancellationToken) -> Result<(), SessionEnd> {
+        let status = self.hello.status.clone().unwrap_or_default();
+        self.check_capabilities(&status).await?;
+
         // After a Chainfire restore, mark this node as heard from. Its agent has already reported its
         // holdings before opening this session.
-        self.hub.0.store.cluster(Some(&self.node)).await?;
+        self.store().cluster(Some(&self.node)).await?;
         self.register(&status).await?;
         let connected = AgentConnection {
             session: session_id,
@@ -259,10 +276,10 @@ impl Session {
             replaced: replaced.clone(),
         };
         let previous = {
-            let mut sessions = lock(&self.hub.0.sessions);
+            let mut sessions = lock(&self.hub.inner.sessions);
             let previous = sessions.insert(self.node.clone(), connected);
             self.hub
-                .0
+                .inner
                 .metrics
                 .agent_sessions
                 .set(i64::try_from(sessions.len()).unwrap_or(i64::MAX));
@@ -274,21 +291,28 @@ impl Session {
         tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
         let welcome = Welcome {
             protocol: PROTOCOL_VERSION,
-            server: self.hub.0.server.clone(),
+            server: self.hub.inner.server.clone(),
         };
         self.send_message(hub_message::Kind::Welcome(welcome)).await?;
         self.send_host_networks().await?;
-        let assignments = self.hub.0.store.assignments(&self.node).await?;
+        self.send_all_assignments().await?;
+        self.send_all_volume_work().await
+    }
+
+    /// Sends the node's storage tasks, security groups and assignments, in that order.
+    async fn send_all_assignments(&mut self) -> Result<(), SessionEnd> {
+        let assignments = self.store().assignments(&self.node).await?;
         self.revision = assignments.revision;
         self.send_storage_plan().await?;
         let mut all_assignments: Vec<_> = assignments
             .vms
             .iter()
-            .map(|vm| convert::assignment(vm, &self.node, &self.hub.0.config))
+            .map(|vm| convert::assignment(vm, &self.node, &self.hub.inner.config))
             .collect();
+
         // Send a removal for every evicted VM, even if the node has already deleted it: the report of that
         // deletion may never have reached a server.
-        let evicted = self.hub.0.store.all_evicted(&self.node).await?;
+        let evicted = self.store().all_evicted(&self.node).await?;
         all_assignments.extend(
             evicted
                 .iter()
@@ -298,16 +322,13 @@ impl Session {
             // Wait for the firewall cache to load. Groups from an empty cache would block the VMs' traffic.
             let is_loaded = self
                 .hub
-                .0
+                .inner
                 .firewall
                 .subscribe()
                 .wait_for(|change| *change > 0)
                 .await
                 .is_ok();
-            assert!(
-                is_loaded,
-                "the picture of security groups lives as long as the hub"
-            );
+            assert!(is_loaded, "the firewall cache lives as long as the hub");
         }
         self.track_groups(&all_assignments, &[]);
         self.send_groups(true).await?;
@@ -320,7 +341,11 @@ impl Session {
         for upserts in parts {
             self.send_delta(upserts, Vec::new()).await?;
         }
-        let (revision, work) = self.hub.0.store.volume_work(&self.node).await?;
+        Ok(())
+    }
+
+    async fn send_all_volume_work(&mut self) -> Result<(), SessionEnd> {
+        let (revision, work) = self.store().volume_work(&self.node).await?;
         self.volume_work_revision = revision;
         let mut parts = work.chunks(MAX_VOLUME_TASKS_PER_MESSAGE);
         let first = parts.next().unwrap_or_default();
@@ -341,17 +366,15 @@ impl Session {
             .status
             .as_ref()
             .is_some_and(|status| status.network.is_some());
-        match current.filter(|_| is_supported) {
-            Some(current) => {
-                self.send_message(hub_message::Kind::HostNetworks((*current).clone()))
-                    .await
-            }
-            None => Ok(()),
+        if is_supported && let Some(current) = current {
+            self.send_message(hub_message::Kind::HostNetworks((*current).clone()))
+                .await?;
         }
+        Ok(())
     }
 
     async fn send_storage_plan(&self) -> Result<(), SessionEnd> {
-        let records = self.hub.0.store.list_all(&tasks_of(self.node.as_str())).await?;
+        let records = self.store().list_all(&tasks_of(self.node.as_str())).await?;
         let tasks = records
             .into_iter()
             .take(MAX_STORAGE_TASKS)
@@ -392,7 +415,7 @@ impl Session {
         let groups_in_use: BTreeSet<GroupId> = self.groups_by_vm.values().flatten().cloned().collect();
         let update = self
             .hub
-            .0
+            .inner
             .firewall
             .update_for_node(&groups_in_use, &mut self.sent_groups);
         if update.is_none() && !full {
@@ -411,7 +434,7 @@ impl Session {
     /// Sends the node's plan of external addresses if it has changed.
     async fn send_edge_plan(&mut self) -> Result<(), SessionEnd> {
         let is_supported = self.hello.features.iter().any(|feature| feature == edge::FEATURE);
-        match self.hub.0.edge.plan(&self.node) {
+        match self.hub.inner.edge.plan(&self.node) {
             Some(plan) if is_supported && self.edge_plan.as_ref() != Some(&plan) => {
                 self.edge_plan = Some(plan.clone());
                 self.send_message(hub_message::Kind::EdgePlan(plan)).await
@@ -436,11 +459,12 @@ impl Session {
 
     /// Sends the volume tasks that were assigned to this node, changed or withdrawn.
     async fn handle_volume_work_events(&self, events: &[WatchEvent]) -> Result<(), SessionEnd> {
-        let (mut work, mut removed): (Vec<VolumeRecord>, Vec<String>) = Default::default();
+        let mut work: Vec<VolumeRecord> = Vec::new();
+        let mut removed = Vec::new();
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
-                    if let Some(record) = self.hub.0.store.volume_of_work_entry(kv, &self.node).await? {
+                    if let Some(record) = self.store().volume_of_work_entry(kv, &self.node).await? {
                         work.retain(|queued| queued.id != record.id);
                         work.push(record);
                     }
@@ -453,7 +477,7 @@ impl Session {
                 }
             }
         }
-        self.hub.0.store.fail_points().reach("volume.telling").await;
+        self.store().fail_points().reach("volume.telling").await;
         self.send_volume_work(&work, removed, false).await
     }
 
@@ -464,8 +488,8 @@ impl Session {
                 result.volume_id
             )));
         };
-        let report = convert::keeper_report(result);
-        let store = &self.hub.0.store;
+        let report = convert::reconciler_report(result);
+        let store = self.store();
         store.fail_points().reach("volume.heard").await;
         let is_assigned = store
             .apply_volume_report(&self.node, volume, &report, now_ms())
@@ -495,30 +519,22 @@ impl Session {
     /// start just after the revisions of the initial sync, so no change is missed.
     async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, SessionEnd> {
         let prefix = keys::assigned_to(&self.node);
-        let mut assignments = self.hub.0.store.client().watch(prefix, self.revision + 1);
+        let mut assignments = self.store().client().watch(prefix, self.revision + 1);
         let work = keys::volume_work_of(&self.node);
-        let mut work = self
-            .hub
-            .0
-            .store
-            .client()
-            .watch(work, self.volume_work_revision + 1);
+        let mut work = self.store().client().watch(work, self.volume_work_revision + 1);
         let mut purges = self
-            .hub
-            .0
-            .store
+            .store()
             .client()
             .watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
         let mut storage = self
-            .hub
-            .0
-            .store
+            .store()
             .client()
             .watch(tasks_of(self.node.as_str()), self.revision + 1);
-        let mut firewall = self.hub.0.firewall.subscribe();
+        let mut firewall = self.hub.inner.firewall.subscribe();
+
         // Pick up firewall changes made between the initial sync and this subscription.
         firewall.mark_changed();
-        let mut edge = self.hub.0.edge.subscribe();
+        let mut edge = self.hub.inner.edge.subscribe();
         edge.mark_changed();
         loop {
             tokio::select! {
@@ -561,12 +577,10 @@ impl Session {
     async fn register(&self, status: &agent::NodeStatus) -> Result<(), SessionEnd> {
         let hello = &self.hello;
         let record = convert::node_record(status, &hello.agent_version, &hello.boot_id, &hello.features)?;
-        self.hub
-            .0
-            .store
+        self.store()
             .clear_shutdown_mark(&self.node, &self.incarnation, now_ms())
             .await?;
-        Ok(self.hub.0.store.register_node(&self.node, &record).await?)
+        Ok(self.store().register_node(&self.node, &record).await?)
     }
 
     async fn handle_message(&mut self, message: AgentMessage) -> Result<(), SessionEnd> {
@@ -583,23 +597,18 @@ impl Session {
             Some(agent_message::Kind::Observed(observation)) => self.handle_observation(&observation).await,
             Some(agent_message::Kind::VolumeResult(result)) => self.handle_volume_result(&result).await,
             Some(agent_message::Kind::StorageReport(report)) => {
-                Ok(self.hub.0.store.apply_storage_report(&self.node, &report).await?)
+                Ok(self.store().apply_storage_report(&self.node, &report).await?)
             }
             Some(agent_message::Kind::EdgeStatus(status)) => {
                 let record = crate::edge::status_record(&status);
-                Ok(self
-                    .hub
-                    .0
-                    .store
-                    .set_edge_status(&self.node, record.as_ref())
-                    .await?)
+                Ok(self.store().set_edge_status(&self.node, record.as_ref()).await?)
             }
             Some(agent_message::Kind::Status(status)) => {
                 self.register(&status).await?;
                 let network = status.network.unwrap_or_default();
                 Ok(self
                     .leases
-                    .record(&self.hub.0.store, &self.node, &network)
+                    .record(&self.hub.inner.store, &self.node, &network)
                     .await?)
             }
             Some(agent_message::Kind::AckRevision(revision)) => {
@@ -622,7 +631,7 @@ impl Session {
         };
         if let Some(migration) = &observation.passage {
             let report = convert::migration_report(migration);
-            let store = &self.hub.0.store;
+            let store = self.store();
             let is_involved = store
                 .apply_migration_report(&self.node, vm, &report, now_ms())
                 .await?;
@@ -636,20 +645,19 @@ impl Session {
                 };
             }
         }
+
         // Store the snapshot report first, so that a client that sees a rollback or clone finish also finds
         // the VM free for its next request.
         if let Some(report) = &observation.snapshots {
-            let store = &self.hub.0.store;
+            let store = self.store();
             store
                 .apply_snapshot_report(&self.node, vm, observation.epoch, report, now_ms())
                 .await?;
         }
         let record = convert::observed_record(observation, &self.incarnation)?;
-        let metrics = &self.hub.0.metrics;
+        let metrics = &self.hub.inner.metrics;
         match self
-            .hub
-            .0
-            .store
+            .store()
             .observe(&self.node, vm, &record, &convert::reported_volumes(observation))
             .await?
         {
@@ -674,7 +682,7 @@ impl Session {
     /// that removal from hitting a newer instance. Any other VM is only unassigned, and its data is left for
     /// an operator.
     async fn handle_unassigned_vm(&self, vm: VmId, observation: &agent::Observed) -> Result<(), SessionEnd> {
-        let store = &self.hub.0.store;
+        let store = self.store();
         let evicted = store.evicted(&self.node, vm).await?;
         let is_gone = observation.state() == agent::VmState::Gone;
         match evicted {
@@ -697,7 +705,8 @@ impl Session {
         revision: i64,
         events: &[WatchEvent],
     ) -> Result<(), SessionEnd> {
-        let (mut upserts, mut removed): (Vec<agent::Assignment>, Vec<String>) = Default::default();
+        let mut upserts: Vec<agent::Assignment> = Vec::new();
+        let mut removed = Vec::new();
         for event in events {
             match event {
                 WatchEvent::Put { kv, .. } => {
@@ -714,7 +723,7 @@ impl Session {
                         upserts.retain(|queued| queued.vm_id != vm);
                         // A VM that moved to another node is removed from this one immediately, because its
                         // disks are now on the other node.
-                        let evicted = self.hub.0.store.evicted(&self.node, id).await?;
+                        let evicted = self.store().evicted(&self.node, id).await?;
                         match evicted {
                             Some(evicted) => {
                                 upserts.push(convert::removal_assignment(id, evicted.epoch, &evicted))
@@ -726,7 +735,8 @@ impl Session {
             }
         }
         self.revision = revision;
-        self.hub.0.store.fail_points().reach("assign.telling").await;
+        self.store().fail_points().reach("assign.telling").await;
+
         // Send the security groups before the assignments that refer to them.
         self.track_groups(&upserts, &removed);
         self.send_groups(false).await?;
@@ -744,11 +754,9 @@ impl Session {
             return Ok(None);
         };
         let record = self
-            .hub
-            .0
-            .store
+            .store()
             .assigned_vm(assign.project_id, vm, &self.node)
             .await?;
-        Ok(record.map(|record| convert::assignment(&record, &self.node, &self.hub.0.config)))
+        Ok(record.map(|record| convert::assignment(&record, &self.node, &self.hub.inner.config)))
     }
 }

@@ -57,7 +57,7 @@ impl Hub {
         let id = uuid::Uuid::now_v7().to_string();
         let (pipe, attached) = oneshot::channel();
         let node_name = node.clone();
-        lock(&self.0.transfers).insert(
+        lock(&self.inner.transfers).insert(
             id.clone(),
             PendingTransfer {
                 node: node_name,
@@ -65,7 +65,7 @@ impl Hub {
             },
         );
         let _remove_on_drop = PendingEntryGuard {
-            table: &self.0.transfers,
+            table: &self.inner.transfers,
             id: id.clone(),
         };
         self.send_to_agent(node, hub_message::Kind::OpenTransfer(id))
@@ -82,11 +82,16 @@ impl Hub {
             expected_identity: Some("service/plasmavmc"),
             ..ChannelOptions::default()
         };
-        let channel = channel(&server.to_string(), Some(&self.0.endpoints.identity), &options)
-            .map_err(|error| unreachable_error(node, &error.to_string()))?;
+        let channel = channel(
+            &server.to_string(),
+            Some(&self.inner.endpoints.identity),
+            &options,
+        )
+        .map_err(|error| unreachable_error(node, &error.to_string()))?;
         let mut client = DiskTransferClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let (to_agent, queue) = mpsc::channel(FRAME_QUEUE_CAPACITY);
         let kind = Some(Frame::Relay(node.to_string()));
+
         // Cannot fail: the queue is empty and its receiver is still held here.
         let _ = to_agent.try_send(TransferFrame { kind });
         let response = timeout(RESPONSE_TIMEOUT, client.relay(ReceiverStream::new(queue))).await;
@@ -125,6 +130,7 @@ async fn relay(hub: &Hub, node: &Name, inbound: Streaming<TransferFrame>, out: m
                 message: error.to_string(),
                 temporary: true,
             }));
+
             // The requester may have gone away.
             let _ = out.send(TransferFrame { kind }).await;
         }
@@ -147,19 +153,20 @@ impl DiskTransfer for Service {
         &self,
         request: Request<Streaming<TransferFrame>>,
     ) -> Result<Response<Self::AttachStream>, Status> {
-        let node = authenticate_node(&self.0, &request)?;
+        let node = authenticate_node(&self.hub, &request)?;
         let mut from_agent = request.into_inner();
         let Some(Frame::Attach(id)) = first_frame(&mut from_agent).await? else {
             return Err(Status::invalid_argument("the first frame must name the transfer"));
         };
         let not_found = || Status::not_found("no such transfer is waiting for this node");
-        let mut transfers = lock(&self.0.0.transfers);
+        let mut transfers = lock(&self.hub.inner.transfers);
+
         // An agent may only attach to a transfer that was opened for its own node.
         let is_for_node = transfers.get(&id).is_some_and(|pending| pending.node == node);
-        let pending = is_for_node
-            .then(|| transfers.remove(&id))
-            .flatten()
-            .ok_or_else(not_found)?;
+        if !is_for_node {
+            return Err(not_found());
+        }
+        let pending = transfers.remove(&id).ok_or_else(not_found)?;
         let (to_agent, response) = response_channel();
         let pipe = TransferPipe { to_agent, from_agent };
         pending.pipe.send(pipe).map_err(|_| not_found())?;
@@ -172,7 +179,7 @@ impl DiskTransfer for Service {
         &self,
         request: Request<Streaming<TransferFrame>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        if !authenticate_caller(&self.0, &request)?.is_service("plasmavmc") {
+        if !authenticate_caller(&self.hub, &request)?.is_service("plasmavmc") {
             return Err(Status::permission_denied(
                 "only a PlasmaVMC server may relay a transfer",
             ));
@@ -184,14 +191,14 @@ impl DiskTransfer for Service {
         };
         let node = node.ok_or_else(|| Status::invalid_argument("the first frame must name the node"))?;
         let (out, response) = response_channel();
-        let hub = self.0.clone();
-        self.0
-            .0
+        let hub = self.hub.clone();
+        self.hub
+            .inner
             .tasks
             .spawn("transfer relay", Kind::Background, async move {
                 tokio::select! {
                     () = relay(&hub, &node, inbound, out) => {}
-                    () = hub.0.tasks.stopping() => {}
+                    () = hub.inner.tasks.stopping() => {}
                 }
                 Ok(())
             });

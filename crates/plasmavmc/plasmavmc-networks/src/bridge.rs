@@ -48,12 +48,10 @@ fn offered_projects(
     config: &BridgedNetworkConfig,
 ) -> Result<Option<BTreeSet<ProjectId>>, ApiError> {
     if config.all_projects {
-        let conflict_error = || invalid("give either `all_projects` or `projects`");
-        return config
-            .projects
-            .is_empty()
-            .then_some(None)
-            .ok_or_else(conflict_error);
+        if !config.projects.is_empty() {
+            return Err(invalid("give either `all_projects` or `projects`"));
+        }
+        return Ok(None);
     }
     project_ids(app, &config.projects).map(Some)
 }
@@ -98,12 +96,9 @@ fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSett
             invalid(format!("invalid VLAN ID {vlan}")).hint("use 1 to 4094, or omit it for untagged frames")
         );
     }
-    if config
-        .projects
-        .len()
-        .max(config.node_interfaces.len())
-        .max(grants.trusted_projects.len())
-        > MAX_LISTED_NAMES
+    if config.projects.len() > MAX_LISTED_NAMES
+        || config.node_interfaces.len() > MAX_LISTED_NAMES
+        || grants.trusted_projects.len() > MAX_LISTED_NAMES
     {
         return Err(invalid(format!(
             "a bridged network can name at most {MAX_LISTED_NAMES} projects and {MAX_LISTED_NAMES} nodes"
@@ -208,11 +203,11 @@ fn admin_view(app: &App, name: &Name, bridge: &BridgeRecord, nodes: &[NodeSnapsh
     let mut view = project_view(name, bridge);
     let settings = &bridge.settings;
     let interface = Some(settings.interface.to_string());
-    (view.config.bridge, view.config.uplink) = if settings.uplink {
-        (None, interface)
+    if settings.uplink {
+        view.config.uplink = interface;
     } else {
-        (interface, None)
-    };
+        view.config.bridge = interface;
+    }
     view.config.node_interfaces = (settings.node_interfaces.iter())
         .map(|(node, interface)| (node.to_string(), interface.to_string()))
         .collect();
@@ -238,6 +233,19 @@ fn find(bridges: &BridgesRecord, name: &str) -> Result<(Name, BridgeRecord), Api
         .find(|(candidate, _)| candidate.as_str() == name);
     let (name, bridge) = entry.ok_or_else(|| bridge_not_found(name))?;
     Ok((name.clone(), bridge.clone()))
+}
+
+/// Returns an unused network number. Bridged and private networks share these numbers.
+async fn free_number(store: &Store, bridges: &BridgesRecord) -> Result<u16, ApiError> {
+    if let Some(number) = store.free_network_number().await?
+        && bridges.networks.len() < MAX_NETWORKS
+    {
+        return Ok(number);
+    }
+    let message = format!(
+        "the cluster has reached its limit of {MAX_NETWORKS} bridged networks, or 65535 networks in all"
+    );
+    Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks"))
 }
 
 /// Commits the bridged networks together with `change`. Returns `false` if the record changed since it was
@@ -288,51 +296,49 @@ pub async fn create(
     let name = parse_name(&request.name)?;
     let settings = parse_settings(app, &request.config)?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "create_bridged_network", request)?;
-    idempotent_request.run(|| async {
-        let mut bridges = store.bridges().await?;
-        let nodes = store.nodes().await?;
-        if let Some(existing) = bridges.value.networks.get(&name) {
-            if existing.settings != settings {
-                let message = format!("bridged network `{name}` already exists with other settings");
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message)
-                    .hint("change it with `hearth bridge update`"));
+    idempotent_request
+        .run(|| async {
+            let mut bridges = store.bridges().await?;
+            let nodes = store.nodes().await?;
+            if let Some(existing) = bridges.value.networks.get(&name) {
+                if existing.settings != settings {
+                    let message = format!("bridged network `{name}` already exists with other settings");
+                    return Err(ApiError::new(ErrorKind::AlreadyExists, message)
+                        .hint("change it with `hearth bridge update`"));
+                }
+                let response = admin_view(app, &name, existing, &nodes);
+                if idempotent_request
+                    .store_response(&response, vec![unchanged(BRIDGES, bridges.revision)])
+                    .await?
+                {
+                    return Ok(Some(response));
+                }
+                return Ok(None);
             }
-            let response = admin_view(app, &name, existing, &nodes);
-            if idempotent_request
-                .store_response(&response, vec![unchanged(BRIDGES, bridges.revision)])
-                .await?
-            {
-                return Ok(Some(response));
-            }
-            return Ok(None);
-        }
-        check_unique(&bridges.value, &name, &settings)?;
-        store.check_all_reported().await?;
-        let number = store.free_network_number().await?;
-        let number = number.filter(|_| bridges.value.networks.len() < MAX_NETWORKS).ok_or_else(|| {
-            let message = format!("the cluster has reached its limit of {MAX_NETWORKS} bridged networks, or 65535 networks in all");
-            ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete unused networks")
-        })?;
-        let bridge = BridgeRecord {
-            number,
-            // Starting from the current time ensures that the generation differs from that of a deleted
-            // network with the same name.
-            generation: now_ms().unsigned_abs(),
-            created_at_ms: now_ms(),
-            settings: settings.clone(),
-        };
-        let response = admin_view(app, &name, &bridge, &nodes);
-        bridges.value.networks.insert(name.clone(), bridge);
-        let mut change = idempotent_request.write_set(&response)?;
-        let number = keys::network_number(number);
-        let owner = NetworkNumberRecord {
-            version: VERSION,
-            project_id: NO_PROJECT,
-        };
-        change.guards.push(Compare::absent(&number));
-        change.writes.push(encode(&number, &owner)?);
-Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
-}).await
+            check_unique(&bridges.value, &name, &settings)?;
+            store.check_all_reported().await?;
+            let number = free_number(store, &bridges.value).await?;
+            let bridge = BridgeRecord {
+                number,
+                // Starting from the current time ensures that the generation differs from that of a deleted
+                // network with the same name.
+                generation: now_ms().unsigned_abs(),
+                created_at_ms: now_ms(),
+                settings: settings.clone(),
+            };
+            let response = admin_view(app, &name, &bridge, &nodes);
+            bridges.value.networks.insert(name.clone(), bridge);
+            let mut change = idempotent_request.write_set(&response)?;
+            let number_key = keys::network_number(number);
+            let owner = NetworkNumberRecord {
+                version: VERSION,
+                project_id: NO_PROJECT,
+            };
+            change.guards.push(Compare::absent(&number_key));
+            change.writes.push(encode(&number_key, &owner)?);
+            Ok(commit_bridges(store, &bridges, change).await?.then_some(response))
+        })
+        .await
 }
 
 #[hearth_service::boxed]
@@ -382,7 +388,8 @@ fn invalidates_ports(old: &BridgeSettings, new: &BridgeSettings) -> bool {
         }
         (old, new) => old == new,
     };
-    (&old.interface, old.uplink, old.vlan) != (&new.interface, new.uplink, new.vlan) || !keeps_addresses
+    let keeps_lan = old.interface == new.interface && old.uplink == new.uplink && old.vlan == new.vlan;
+    !keeps_lan || !keeps_addresses
 }
 
 #[hearth_service::boxed]
@@ -394,6 +401,7 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
     let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+
     // Reject an invalid request before reading the stored networks.
     parse_settings(app, config)?;
     let idempotent_request =
@@ -402,11 +410,12 @@ pub async fn update(
         .run(|| async {
             let mut bridges = store.bridges().await?;
             let (name, mut bridge) = find(&bridges.value, name)?;
+
             // A request without `grants` keeps the current grants.
             let mut config = config.clone();
-            config
-                .grants
-                .get_or_insert_with(|| admin_view(app, &name, &bridge, &[]).grants);
+            if config.grants.is_none() {
+                config.grants = Some(admin_view(app, &name, &bridge, &[]).grants);
+            }
             let settings = parse_settings(app, &config)?;
             check_unique(&bridges.value, &name, &settings)?;
             let mut usage_guards = bridge_grants::check_withdrawn(store, &bridge, &settings.grants).await?;

@@ -1,4 +1,4 @@
-//! Validates the static ranges, IPv6 prefixes and trunk VLANs of a bridged network.
+//! Validates the grants of a bridged network: the static ranges, IPv6 prefixes and trunk VLANs that VMs may use.
 
 use chainfire_client::Compare;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -74,6 +74,7 @@ pub(crate) async fn check_withdrawn(
     if old.static_ranges.is_subset(&new.static_ranges) {
         return Ok(Vec::new());
     }
+
     // Only the store revision is needed. It is read first, so that the guards cover every later claim.
     let (revision, _) = store.all_networks().await?;
     for claim in store.bridged_ports(bridge.number).await? {

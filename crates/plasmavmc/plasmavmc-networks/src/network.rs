@@ -76,11 +76,11 @@ pub async fn create(
     idempotent_request
         .run(|| async {
             let mut networks = scope.store.networks(scope.project.id).await?;
-            let existing = &networks.value.networks;
+            let project_networks = &networks.value.networks;
+            let existing = project_networks.get(&name);
             let mut options = options.clone();
-            options.ipv6 =
-                network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing.get(&name));
-            if let Some(existing) = existing.get(&name) {
+            options.ipv6 = network_ipv6::reuse_existing_if_auto(options.ipv6, requested_ipv6, existing);
+            if let Some(existing) = existing {
                 // Creating a network that already exists with the same settings succeeds.
                 if existing.subnet == subnet && existing.options == options {
                     let response = wire::network(&name, existing, Vec::new());
@@ -101,19 +101,23 @@ pub async fn create(
                 );
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
             }
-            if let Some((other, existing)) = existing
+
+            // The network is new. Check its subnets and the quota.
+            if let Some((other, existing)) = project_networks
                 .iter()
                 .find(|(_, existing)| existing.subnet.overlaps(subnet))
             {
                 let message = format!("{subnet} overlaps network `{other}` ({})", existing.subnet);
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another subnet"));
             }
-            network_ipv6::check_free(options.ipv6, existing)?;
+            network_ipv6::check_free(options.ipv6, project_networks)?;
             scope
                 .store
                 .limits(scope.project.id)
                 .await?
-                .admit_one(ResourceKind::Networks, existing.len())?;
+                .admit_one(ResourceKind::Networks, project_networks.len())?;
+
+            // Claim a cluster-wide number in the transaction that stores the network.
             scope.store.check_all_reported().await?;
             let number = scope.store.free_network_number().await?.ok_or_else(|| {
                 ApiError::new(
@@ -207,6 +211,7 @@ pub async fn delete(
                 );
             }
             let mut write_set = idempotent_request.write_set(&())?;
+
             // Every VM creation writes the project's quota record, so this guard fails if a VM was created after
             // the check above.
             write_set

@@ -46,8 +46,10 @@ pub(super) fn reuse_existing_if_auto(
     requested: Option<&str>,
     existing: Option<&NetworkRecord>,
 ) -> Option<Subnet6> {
-    let existing = existing.and_then(|network| network.options.ipv6);
-    existing.filter(|_| requested == Some(AUTO)).or(subnet)
+    match existing {
+        Some(network) if requested == Some(AUTO) => network.options.ipv6.or(subnet),
+        _ => subnet,
+    }
 }
 
 /// Fails if another network of the project already uses the subnet.

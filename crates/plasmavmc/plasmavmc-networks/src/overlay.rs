@@ -71,9 +71,8 @@ pub async fn update(
                 .nodes
                 .iter()
                 .find_map(|node| Some((&node.node, node.cannot_encrypt.as_ref()?)));
-            if let Some((node, reason)) =
-                incapable_node.filter(|_| after.encrypted && !before.value.encrypted)
-            {
+            let enables_encryption = after.encrypted && !before.value.encrypted;
+            if enables_encryption && let Some((node, reason)) = incapable_node {
                 let message = format!("node {node} cannot encrypt: {reason}");
                 return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                     .hint("nothing was changed; `hearth overlay show` lists what each node lacks"));

@@ -22,7 +22,7 @@ use plasmavmc_store::network::security::SECURITY_GROUPS;
 use plasmavmc_store::records::{SecurityGroupRecord, VmRecord};
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::vm::power::DesiredState;
-use plasmavmc_vms::app::idempotency::IdempotencyKey;
+use plasmavmc_vms::app::idempotency::{IdempotencyKey, IdempotentRequest};
 use plasmavmc_vms::error::{invalid, precondition, validation_error};
 use plasmavmc_vms::lookup::find_vm;
 use plasmavmc_vms::network::lookup::{check_groups, group_names, security_group_not_found};
@@ -152,6 +152,8 @@ pub async fn create(
             .await?
             .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
     }
+
+    // At revision 0, the write succeeds only if the group does not exist.
     let mut revision = 0;
     let mut created_at_ms = now_ms();
     if let Some(old) = scope.store.security_group(scope.project.id, &name).await?
@@ -183,6 +185,7 @@ pub async fn create(
     {
         return Ok(response);
     }
+
     // Nothing was written. A concurrent retry of this request may have won, the replaced group may have
     // changed, or the name is taken.
     if let Some(stored_response) = idempotent_request.stored_response().await? {
@@ -195,9 +198,18 @@ pub async fn create(
         )
         .hint("try again"));
     }
-    // Creating a group that already exists with the same rules succeeds.
-    let existing = find(&scope, name.as_str()).await?;
-    if existing.value.rules == group.value.rules {
+    accept_identical_group(&scope, &idempotent_request, &group.value).await
+}
+
+/// Handles a request to create a group whose name is taken. It succeeds if the rules are the same.
+async fn accept_identical_group(
+    scope: &Scope<'_>,
+    idempotent_request: &IdempotentRequest<'_>,
+    requested: &SecurityGroupRecord,
+) -> Result<SecurityGroup, ApiError> {
+    let name = &requested.name;
+    let existing = find(scope, name.as_str()).await?;
+    if existing.value.rules == requested.rules {
         let response = wire::security_group(&existing.value, Vec::new());
         return if idempotent_request.store_response(&response, Vec::new()).await? {
             Ok(response)
@@ -279,6 +291,8 @@ pub async fn change_rules(
             stored.value.rules.retain(|rule| !remove.contains(rule));
             stored.value.rules.extend(add.iter().cloned());
             check_rule_count(&stored.value.rules)?;
+
+            // The built-in default group has no creation time until it is first changed.
             if stored.value.created_at_ms == 0 {
                 stored.value.created_at_ms = now_ms();
             }

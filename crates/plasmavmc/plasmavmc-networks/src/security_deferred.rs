@@ -22,11 +22,13 @@ pub(crate) fn deletion_marker(project: ProjectId, group: &SecurityGroupRecord) -
 /// Deletes the marked groups that are no longer used, in one project or, with `None`, in all projects.
 #[hearth_service::boxed]
 pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<(), ApiError> {
-    let prefix = project.map_or_else(
-        || SECURITY_GROUPS.to_owned(),
-        |_| deferred::prefix(SECURITY_GROUPS, project),
-    );
+    let prefix = match project {
+        Some(_) => deferred::prefix(SECURITY_GROUPS, project),
+        None => SECURITY_GROUPS.to_owned(),
+    };
     let markers = store.list_all::<DeferredDeletion>(&prefix).await?;
+
+    // A failure in one project does not stop the others. The first error is returned.
     let mut outcome = Ok(());
     for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
         if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
@@ -56,17 +58,21 @@ async fn delete_unused_in_project(
             Some(group) => drop(unused.insert(name, (stored, group))),
         }
     }
+
     // Keep every group that a remaining group refers to, directly or indirectly. Marked groups that refer
     // only to each other are deleted together.
     let mut remaining = store.security_groups(project).await?;
     remaining.retain(|group| !unused.contains_key(&group.name));
     while let Some(group) = remaining.pop() {
         for rule in &group.rules {
-            if let Peer::Group(name) = &rule.peer {
-                remaining.extend(unused.remove(name).map(|(_, referenced)| referenced.value));
+            if let Peer::Group(name) = &rule.peer
+                && let Some((_, referenced)) = unused.remove(name)
+            {
+                remaining.push(referenced.value);
             }
         }
     }
+
     // Delete the groups in one transaction, so that no rule ever refers to a deleted group. The quota guard
     // fails if a VM was created or changed groups since `vms` was read.
     let mut change = WriteSet::default();
@@ -78,6 +84,7 @@ async fn delete_unused_in_project(
     change
         .guards
         .push(unchanged(&keys::quota(project), quota_revision));
+
     // A crash after the commit leaves stale markers, which the next call removes.
     if !unused.is_empty() && store.commit("deleting security groups", change).await? {
         for (marker, _) in unused.into_values() {

@@ -21,10 +21,8 @@ use plasmavmc_vms::{App, Scope};
 /// Maximum length of the `from`, `to` and `traffic` fields of a request.
 const MAX_FIELD_BYTES: usize = 100;
 /// Documentation addresses (RFC 5737, RFC 3849) that represent the endpoint `outside`.
-const OUTSIDE_ADDRESSES: (Ipv4Addr, Ipv6Addr) = (
-    Ipv4Addr::new(203, 0, 113, 254),
-    Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe),
-);
+const OUTSIDE_IPV4: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 254));
+const OUTSIDE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0xffff, 0, 0, 0, 0xfe));
 
 /// Returns the name of a NIC in a trace: `VM` for NIC 0, and `VM/INDEX` for the others.
 fn port_name(view: &VmView, index: u8) -> String {
@@ -32,6 +30,11 @@ fn port_name(view: &VmView, index: u8) -> String {
         0 => view.record.value.name.to_string(),
         index => format!("{}/{index}", view.record.value.name),
     }
+}
+
+/// Returns the VM part of a [`port_name`].
+fn vm_name(port_name: &str) -> &str {
+    port_name.split_once('/').map_or(port_name, |(vm, _)| vm)
 }
 
 /// Returns whether the NIC's packets pass through Hearth's routing and firewall rules.
@@ -124,9 +127,9 @@ async fn build_topology(
                 .map(|nic| to_trace_port(view, nic, config)),
         );
     }
-    let from_guest = ports.iter().any(|port| {
-        port.name.split('/').next() == from.split('/').next() || port.address.to_string() == from
-    });
+    let from_guest = ports
+        .iter()
+        .any(|port| vm_name(&port.name) == vm_name(from) || port.address.to_string() == from);
     let edge = scope.store.edge(Some(scope.project.id)).await?;
     let groups = scope.store.security_groups(scope.project.id).await?.into_iter();
     Ok(Topology {
@@ -155,16 +158,14 @@ fn endpoint_candidates<'a>(
     if let Ok(address) = text.parse() {
         return Ok(vec![Endpoint::Address(address)]);
     }
-    let (name, index) = text
-        .split_once('/')
-        .map_or((text, None), |(name, index)| (name, Some(index)));
+    let (name, index) = match text.split_once('/') {
+        Some((name, index)) => (name, Some(index)),
+        None => (text, None),
+    };
     let Some(view) = views.iter().find(|view| view.record.value.name.as_str() == name) else {
         if text == "outside" {
-            return Ok(vec![Endpoint::Address(if ipv6 {
-                OUTSIDE_ADDRESSES.1.into()
-            } else {
-                OUTSIDE_ADDRESSES.0.into()
-            })]);
+            let address = if ipv6 { OUTSIDE_IPV6 } else { OUTSIDE_IPV4 };
+            return Ok(vec![Endpoint::Address(address)]);
         }
         return Err(ApiError::new(
             ErrorKind::NotFound,
@@ -222,11 +223,7 @@ async fn uncertain_node_steps(
     ports: &[&String],
 ) -> Result<Vec<TraceStep>, ApiError> {
     let vms = views.iter().map(|view| &view.record.value);
-    let involved = vms.filter(|vm| {
-        ports
-            .iter()
-            .any(|port| port.split('/').next() == Some(vm.name.as_str()))
-    });
+    let involved = vms.filter(|vm| ports.iter().any(|port| vm_name(port) == vm.name.as_str()));
     let mut steps = Vec::new();
     for name in std::collections::BTreeSet::from_iter(involved.map(|vm| &vm.placement.node)) {
         let node = scope.store.node(name).await?.filter(|node| node.alive);
@@ -285,6 +282,8 @@ pub async fn trace(
         .traffic
         .parse()
         .map_err(|error| validation_error(&error))?;
+
+    // Build the project's topology, and find both endpoints in it.
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
@@ -308,6 +307,8 @@ pub async fn trace(
         },
     )
     .map_err(|error| validation_error(&error))?;
+
+    // The verdict holds only if the nodes have applied this configuration.
     let uncertain_steps = uncertain_node_steps(
         &scope,
         &views,

@@ -64,10 +64,10 @@ fn deferred_deletions(app: &Backups) -> BackgroundTask {
     let period = std::time::Duration::from_secs(app.config().sweep_s.max(1));
     BackgroundTask::new("deferred deletions", app.clone(), |app| {
         Box::pin(async {
+            // A failure with the groups must not keep the images from being deleted.
             let groups_result = plasmavmc_networks::security_deferred::delete_unused(app.store(), None).await;
-            plasmavmc_vms::image::delete_retired(app, deferred::IMAGES)
-                .await
-                .and(groups_result)?;
+            plasmavmc_vms::image::delete_retired(app, deferred::IMAGES).await?;
+            groups_result?;
             Ok(Next::Idle)
         })
     })

@@ -48,8 +48,8 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     Ok(Json(json!({
         "disconnected_nodes": disconnected,
         "missing_images": missing_images(&app, store).await?,
-        "volumes": volume_entries(&records, false),
-        "rbd_volumes": volume_entries(&records, true),
+        "volumes": volume_entries(&records, |class| class != StorageClass::Rbd),
+        "rbd_volumes": volume_entries(&records, |class| class == StorageClass::Rbd),
         "failed_vms": failed_vms,
         "missing_disks": missing_disks,
         "waiting_vms": waiting_vms(store, &nodes).await?,
@@ -76,9 +76,11 @@ async fn unprotected_ms(store: &Store, volumes: &[Stored<VolumeRecord>]) -> Resu
         .iter()
         .map(|vm| vm.value.created_at_ms)
         .chain(volumes.iter().map(|volume| volume.value.created_at_ms));
-    Ok(creation_times
-        .min()
-        .map(|oldest_ms| (now_ms() - oldest_ms.max(backups.last_success_at_ms.unwrap_or(0))).max(0)))
+    let Some(oldest_ms) = creation_times.min() else {
+        return Ok(None);
+    };
+    let unprotected_since_ms = oldest_ms.max(backups.last_success_at_ms.unwrap_or(0));
+    Ok(Some((now_ms() - unprotected_since_ms).max(0)))
 }
 
 /// Returns the recently failed jobs and the recent HA restarts.
@@ -88,15 +90,32 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
     for Stored { value: record, .. } in store.list_all::<IncidentRecord>(INCIDENTS).await? {
         let at_ms = record.at_ms;
         let project = record.project.map(String::from).unwrap_or_default();
+        if now_ms().abs_diff(at_ms) > RETENTION_S * 1000 {
+            continue;
+        }
         match record.incident {
-            _ if now_ms().abs_diff(at_ms) > RETENTION_S * 1000 => {}
-            Incident::JobFailed { kind, operation, subject, error } => jobs.push(json!({
-                "at_ms": at_ms, "project": project, "kind": kind, "operation": operation, "subject": subject, "error": error,
+            Incident::JobFailed {
+                kind,
+                operation,
+                subject,
+                error,
+            } => jobs.push(json!({
+                "at_ms": at_ms, "project": project, "kind": kind, "operation": operation,
+                "subject": subject, "error": error,
             })),
-            Incident::HaRestart { vm, name, from, to, replica_age_s } => {
-let view = store.vm(record.project_id, vm).await?.filter(|view| view.record.value.desired == Desired::Running);
-let stopped = view.is_none();
-let running = view.is_some_and(|view| view.phase() == Phase::Running);
+            Incident::HaRestart {
+                vm,
+                name,
+                from,
+                to,
+                replica_age_s,
+            } => {
+                let view = store
+                    .vm(record.project_id, vm)
+                    .await?
+                    .filter(|view| view.record.value.desired == Desired::Running);
+                let stopped = view.is_none();
+                let running = view.is_some_and(|view| view.phase() == Phase::Running);
                 restarts.push(json!({
                     "at_ms": at_ms, "project": project, "vm": name, "from": from, "to": to,
                     "running": running, "stopped": stopped,
@@ -124,19 +143,17 @@ async fn missing_images(app: &Backups, store: &Store) -> Result<Vec<String>, Api
     Ok(names.collect())
 }
 
-/// Lists the volumes that have been created and are not being deleted: the RBD volumes if `rbd` is set,
-/// otherwise all others.
-fn volume_entries(records: &[Stored<VolumeRecord>], rbd: bool) -> Vec<Value> {
+/// Lists the volumes of the selected classes that have been created and are not being deleted.
+fn volume_entries(records: &[Stored<VolumeRecord>], is_selected: fn(StorageClass) -> bool) -> Vec<Value> {
     let created = records.iter().map(|stored| &stored.value).filter(|record| {
         let volume = &record.volume;
-        volume.provisioned && !volume.deleting && (volume.class == StorageClass::Rbd) == rbd
+        volume.provisioned && !volume.deleting && is_selected(volume.class)
     });
     let entries = created.map(|record| {
-        let node = record
-            .volume
-            .node
-            .as_ref()
-            .filter(|_| record.volume.class == StorageClass::Local);
+        let node = match record.volume.class {
+            StorageClass::Local => record.volume.node.as_ref(),
+            _ => None,
+        };
         json!({ "id": record.id, "name": format!("{}/{}", record.project, record.name), "node": node })
     });
     entries.collect()
@@ -192,11 +209,11 @@ async fn waiting_vms(store: &Store, nodes: &[NodeSnapshot]) -> Result<Vec<Value>
         let planned_shutdown = store.is_shut_down(&node.name).await?;
         for view in store.movable_on(&node.name).await? {
             let vm = &view.record.value;
-            entries.extend(
-                vm.failover_blocker(planned_shutdown)
-                    .filter(|_| vm.desired == Desired::Running)
-                    .map(|reason| vm_entry(vm, reason)),
-            );
+            if vm.desired == Desired::Running
+                && let Some(reason) = vm.failover_blocker(planned_shutdown)
+            {
+                entries.push(vm_entry(vm, reason));
+            }
         }
     }
     Ok(entries)
@@ -212,21 +229,19 @@ async fn lagging_replicas(store: &Store) -> Result<Vec<Value>, ApiError> {
             .filter(|replication| replication.is_lagging(now_ms()))?;
         let node = &replication.node;
         let minutes = replication.age_ms(now_ms()) / 60_000;
-        let state = match replication.last {
+        let mut state = match replication.last {
             Some(_) => format!("its replica on {node} is {minutes} minutes old"),
             None => format!("it has no replica on {node} after {minutes} minutes"),
         };
-        Some(vm_entry(
-            vm,
-            &replication
-                .error
-                .iter()
-                .fold(state, |state, error| format!("{state}: {error}")),
-        ))
+        if let Some(error) = &replication.error {
+            state = format!("{state}: {error}");
+        }
+        Some(vm_entry(vm, &state))
     });
     Ok(entries.collect())
 }
 
+/// Returns the disks that went to the trash because their VM was restarted on another node.
 async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
     let items = plasmavmc_vms::trash::superseded(store).await?;
     let entries = items.iter().filter_map(|Stored { value: item, .. }| {

@@ -121,6 +121,8 @@ pub async fn serve(parts: ServerParts, listener: Listener, tasks: Tasks) -> Resu
     let store = Store::new(chainfire.clone(), fail_points, tasks.clone())
         .with_release_stopped_vms(config.release_stopped_vms);
     let repositories = Repositories::new(config.seal_key_file.clone(), &data_dir, identity.incarnation());
+
+    // After a cluster restore, the records must be adapted before any agent can connect.
     Box::pin(cluster::restore::prepare(&store, &repositories, &data_dir))
         .await
         .map_err(RunError::Restore)?;

@@ -7,7 +7,7 @@ use serde_json::json;
 use uuid::Uuid;
 
 use super::{
-    MAX_REPORTED_VOLUMES, keeper_report, observed_record, removal_assignment, reported_volumes,
+    MAX_REPORTED_VOLUMES, observed_record, reconciler_report, removal_assignment, reported_volumes,
     split_firewall_update,
 };
 use crate::storage::disk_plan;
@@ -57,7 +57,7 @@ fn volume_with_an_error_is_neither_gone_nor_ready() {
             trouble: error.to_owned(),
             ..agent::VolumeWorkResult::default()
         };
-        keeper_report(&result).outcome
+        reconciler_report(&result).outcome
     };
     assert!(matches!(outcome(true, "busy"), ReconcilerOutcome::Failed(_)));
     assert!(matches!(outcome(false, "busy"), ReconcilerOutcome::Failed(_)));

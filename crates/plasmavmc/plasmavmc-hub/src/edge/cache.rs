@@ -1,4 +1,5 @@
-//! Keeps an `EdgeState` up to date from a Chainfire watch. Every server runs its own cache.
+//! Keeps the state of external addresses (floating IPs and load balancers) up to date from a Chainfire watch.
+//! Every server runs its own cache.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -61,21 +62,26 @@ impl EdgeState {
                 .unwrap_or_default();
         } else if let Some(project) = text.strip_prefix(PROJECTS).and_then(|id| id.parse().ok()) {
             self.projects.remove(&project);
-            self.projects
-                .extend(kv.and_then(decode_or_log).map(|record| (project, record)));
+            if let Some(record) = kv.and_then(decode_or_log) {
+                self.projects.insert(project, record);
+            }
         } else if let Some(node) = text
             .strip_prefix(STATUSES)
             .and_then(|name| name.parse::<Name>().ok())
         {
             self.statuses.remove(&node);
-            self.statuses
-                .extend(kv.and_then(decode_or_log).map(|status| (node, status.value)));
+            if let Some(status) = kv.and_then(decode_or_log) {
+                self.statuses.insert(node, status.value);
+            }
         } else if let Some(node) = text
             .strip_prefix(keys::SESSIONS)
             .and_then(|name| name.parse::<Name>().ok())
         {
-            self.live_nodes.remove(&node);
-            self.live_nodes.extend(kv.map(|_| node));
+            if kv.is_some() {
+                self.live_nodes.insert(node);
+            } else {
+                self.live_nodes.remove(&node);
+            }
         }
         true
     }

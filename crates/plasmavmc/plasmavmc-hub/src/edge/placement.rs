@@ -1,5 +1,7 @@
 //! Assigns a node to each load balancer and relay ports to each of its backends. Runs only on the elected
 //! leader.
+//!
+//! A *relay* is a port on a backend's node that passes the load balancer's traffic to one port of the VM.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -60,6 +62,7 @@ async fn place_load_balancers(
     for mut write in writes {
         // The leader guard makes the write fail if this server has lost the election.
         write.guards.push(leader.clone());
+
         // If the record has changed in the meantime, the write does not apply. The cache then delivers the
         // new record and triggers another pass.
         store.write_edge(write).await?;
@@ -134,6 +137,7 @@ impl EdgeState {
         let backends = vms.filter(|(_, vm)| {
             vm.running && vm.nics.contains_key(&0) && vm.labels.matches(&settings.selector)
         });
+
         // A backend on the load balancer's own node is relayed through the load balancer's address, so a
         // relay port must not collide with a listener port.
         let is_listener = |port: u16| settings.listeners.iter().any(|listener| listener.port == port);

@@ -1,4 +1,7 @@
 //! Computes each node's plan of external addresses, and converts the status that its agent reports.
+//!
+//! One node *announces* an address on the LAN and receives its traffic. A *relay* is a port on a backend's
+//! node that passes a load balancer's traffic to one port of the VM.
 
 use hearth_types::{Name, ProjectId, VmId};
 use plasmavmc_client::agent::{
@@ -49,8 +52,9 @@ impl EdgeState {
                 let address = self
                     .attached_address(node, *project, ip)
                     .or_else(|| self.forwarded_address(node, *project, ip));
-                plan.addresses
-                    .extend(address.map(|address| with_name(name, address)));
+                if let Some(address) = address {
+                    plan.addresses.push(with_name(name, address));
+                }
             }
             for (name, balancer) in &record.value.load_balancers {
                 if balancer.node.as_ref() == Some(node) {
@@ -74,8 +78,9 @@ impl EdgeState {
     /// Returns the port forwards on a pool that shares a node's own address. The node that owns the address
     /// gets the forwards of all projects; every other node gets only the forwards to its own VMs.
     fn node_address(&self, node: &Name, name: &Name, pool: &Pool) -> Option<EdgeAddress> {
+        let is_owner = pool.node.as_ref()? == node;
         let mut entry = EdgeAddress {
-            announce_forwards: pool.node.as_ref()? == node,
+            announce_forwards: is_owner,
             ..EdgeAddress::default()
         };
         for (project, record) in &self.projects {
@@ -87,16 +92,19 @@ impl EdgeState {
             {
                 entry.address = ip.allocation.address.to_string();
                 for forward in ip.forwards.iter().filter(|forward| pool.allows_forward(forward)) {
-                    let vm = self
-                        .target_vm(*project, forward.target)
-                        .filter(|vm| entry.announce_forwards || vm.is_on_or_migrating_to(node));
-                    entry
-                        .forwards
-                        .extend(vm.map(|vm| self.edge_forward(node, forward, vm)));
+                    if let Some(vm) = self.target_vm(*project, forward.target)
+                        && (is_owner || vm.is_on_or_migrating_to(node))
+                    {
+                        entry.forwards.push(self.edge_forward(node, forward, vm));
+                    }
                 }
             }
         }
-        Some(entry).filter(|entry| !entry.forwards.is_empty())
+        if entry.forwards.is_empty() {
+            None
+        } else {
+            Some(entry)
+        }
     }
 
     fn edge_forward(&self, node: &Name, forward: &Forward, vm: &VmSummary) -> EdgeForward {
@@ -185,7 +193,11 @@ impl EdgeState {
                     .listener_services()
                     .map(|service| port(service).unwrap_or(0))
                     .collect(),
-                check_relay_port: settings.check_service().map_or(Some(0), port)?,
+                check_relay_port: match settings.check_service() {
+                    Some(service) => port(service)?,
+                    // Health checks are off.
+                    None => 0,
+                },
             })
         };
         let listeners = settings.listeners.iter().map(|listener| EdgeListener {
@@ -214,13 +226,16 @@ impl EdgeState {
         };
         let relays = balancer.relays.iter().filter(|relay| is_local(relay.vm));
         relays
-            .map(|relay| EdgeRelay {
-                balancer: balancer.allocation.address.to_string(),
-                peer: peer.clone().unwrap_or_default(),
-                udp: relay.service.0 == TransportProtocol::Udp,
-                port: relay.port.into(),
-                vm_id: relay.vm.to_string(),
-                target_port: relay.service.1.into(),
+            .map(|relay| {
+                let (protocol, target_port) = relay.service;
+                EdgeRelay {
+                    balancer: balancer.allocation.address.to_string(),
+                    peer: peer.clone().unwrap_or_default(),
+                    udp: protocol == TransportProtocol::Udp,
+                    port: relay.port.into(),
+                    vm_id: relay.vm.to_string(),
+                    target_port: target_port.into(),
+                }
             })
             .collect()
     }

@@ -1,4 +1,4 @@
-//! The cached state from which edge plans and load balancer placements are computed.
+//! The cached state from which the server computes which node serves each floating IP and load balancer.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -99,6 +99,7 @@ fn vm_mut(state: &mut EdgeState, number: u128) -> &mut VmSummary {
         .unwrap()
 }
 
+/// Returns how many addresses the plans of nodes a, b and c have.
 fn address_counts(state: &EdgeState) -> [usize; 3] {
     ["a", "b", "c"].map(|node| state.plan(&name(node)).addresses.len())
 }
@@ -125,10 +126,8 @@ fn one_live_node_announces_port_forwards() {
     let mut state = with_floating_ip(None, vec![forward(2201, 1), forward(2202, 2)]);
     let announcers =
         |state: &EdgeState| ["a", "b"].map(|node| state.plan(&name(node)).addresses[0].announce_forwards);
-    assert_eq!(
-        (address_counts(&state), announcers(&state)),
-        ([1, 1, 0], [true, false])
-    );
+    assert_eq!(address_counts(&state), [1, 1, 0]);
+    assert_eq!(announcers(&state), [true, false]);
     let plan = state.plan(&name("a"));
     let peers: Vec<&str> = plan.addresses[0]
         .forwards
@@ -156,6 +155,8 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         relays: Vec::new(),
     };
     let mut state = state(|record| drop(record.load_balancers.insert(name("lb"), balancer)));
+
+    // Runs a placement on `(node, is_draining)` candidates, and returns the chosen node and the relay ports.
     let place = |state: &mut EdgeState, nodes: &[(&str, bool)]| {
         let candidates: Candidates = nodes
             .iter()
@@ -182,6 +183,8 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         place(&mut state, &[("a", false), ("b", false)]),
         "b [61001, 61002]"
     );
+
+    // A stopped backend loses its relay, and a draining node loses the load balancer.
     vm_mut(&mut state, 1).running = false;
     assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
     assert_eq!(place(&mut state, &[]), "a [61002]");

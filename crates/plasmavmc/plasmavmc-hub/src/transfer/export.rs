@@ -61,8 +61,14 @@ pub struct Export {
     /// Whether the guest agent had frozen the file systems when the export started.
     pub frozen: bool,
     connection: Connection,
-    /// The item index and offset of the next extent.
-    position: (usize, u64),
+    /// Where the next extent must start.
+    position: Position,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Position {
+    index: usize,
+    offset: u64,
 }
 
 impl Hub {
@@ -97,7 +103,7 @@ impl Export {
             running: ready.running,
             frozen: ready.frozen,
             connection,
-            position: (0, 0),
+            position: Position::default(),
         })
     }
 
@@ -110,20 +116,20 @@ impl Export {
     /// without gaps. `None` means that the export is complete and valid; do not call this method again after
     /// that.
     pub async fn next(&mut self) -> Result<Option<(usize, u64, Extent)>, ApiError> {
-        while self
-            .items
-            .get(self.position.0)
-            .is_some_and(|item| item.size_bytes == self.position.1)
+        // Move past the items that are complete.
+        while let Some(item) = self.items.get(self.position.index)
+            && item.size_bytes == self.position.offset
         {
-            self.position = (self.position.0 + 1, 0);
+            self.position.index += 1;
+            self.position.offset = 0;
         }
-        let (index, offset) = self.position;
+        let Position { index, offset } = self.position;
         match (self.connection.receive().await?, self.items.get(index)) {
             (Frame::Done(_), None) => Ok(None),
             (Frame::Extent(wire), Some(item)) => {
                 let (extent, length) = validate_extent(wire, self.position, item)
                     .ok_or_else(|| self.connection.protocol_error("an extent does not fit the disk"))?;
-                self.position.1 += length;
+                self.position.offset += length;
                 Ok(Some((index, offset, extent)))
             }
             _ => Err(self
@@ -135,8 +141,8 @@ impl Export {
 
 /// Returns the extent and its length if it starts at `position`, lies within the item, and ends at a chunk
 /// boundary or at the end of the item.
-fn validate_extent(wire: TransferExtent, position: (usize, u64), item: &ItemInfo) -> Option<(Extent, u64)> {
-    let remaining = item.size_bytes - position.1;
+fn validate_extent(wire: TransferExtent, position: Position, item: &ItemInfo) -> Option<(Extent, u64)> {
+    let remaining = item.size_bytes - position.offset;
     let (length, extent) = match wire.content? {
         Content::Data(data) if data.len() as u64 <= CHUNK_BYTES => {
             (data.len() as u64, Extent::Data(data.into()))
@@ -147,7 +153,12 @@ fn validate_extent(wire: TransferExtent, position: (usize, u64), item: &ItemInfo
     };
     let fits =
         length == remaining || (0 < length && length < remaining && length.is_multiple_of(CHUNK_BYTES));
-    (fits && (wire.item as usize, wire.offset) == position).then_some((extent, length))
+    let is_next = wire.item as usize == position.index && wire.offset == position.offset;
+    if fits && is_next {
+        Some((extent, length))
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -167,7 +178,11 @@ mod tests {
                 offset,
                 content: Some(content),
             };
-            validate_extent(wire, (1, CHUNK_BYTES), &item).map(|(_, length)| length)
+            let position = Position {
+                index: 1,
+                offset: CHUNK_BYTES,
+            };
+            validate_extent(wire, position, &item).map(|(_, length)| length)
         };
         for good in [CHUNK_BYTES, CHUNK_BYTES + 512] {
             assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(good)), Some(good));

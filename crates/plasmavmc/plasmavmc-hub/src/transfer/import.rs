@@ -11,7 +11,9 @@ use super::{Connection, Frame, Item, vm_request, volume_request};
 use crate::Hub;
 
 /// An import in progress. The agent stages the written data, and nothing changes before [`Import::commit`].
-pub struct Import(Connection);
+pub struct Import {
+    connection: Connection,
+}
 
 impl Hub {
     /// Starts replacing items of a stopped VM with contents of the given sizes. A disk whose configured size
@@ -38,7 +40,7 @@ impl Hub {
 impl Import {
     async fn open(hub: &Hub, node: &Name, request: TransferRequest) -> Result<Self, ApiError> {
         let (connection, _) = Connection::open(hub, node, Frame::Import(request)).await?;
-        Ok(Self(connection))
+        Ok(Self { connection })
     }
 
     /// Writes at most 4 MiB to an item. An item's offsets must ascend and be multiples of 64 KiB. Skipped
@@ -49,15 +51,15 @@ impl Import {
             offset,
             content: Some(Content::Data(data.into())),
         };
-        self.0.send(Frame::Extent(extent)).await
+        self.connection.send(Frame::Extent(extent)).await
     }
 
     /// Returns once the new contents are durable and in place. After an error the items are either all old or all new.
     pub async fn commit(mut self) -> Result<(), ApiError> {
-        self.0.send(Frame::Commit(true)).await?;
-        match self.0.receive().await? {
+        self.connection.send(Frame::Commit(true)).await?;
+        match self.connection.receive().await? {
             Frame::Done(_) => Ok(()),
-            _ => Err(self.0.protocol_error("it did not confirm the commit")),
+            _ => Err(self.connection.protocol_error("it did not confirm the commit")),
         }
     }
 }

@@ -70,17 +70,18 @@ impl ProjectAddresses {
             .attached
             .iter()
             .chain(ip.forwards.iter().map(|forward| &forward.target));
-        let nodes: Vec<&Name> = targets
-            .filter_map(|target| Some(&self.vms.get(&target.vm)?.node))
-            .chain(
-                self.snapshot
-                    .pools
-                    .value
-                    .pools
-                    .get(&ip.allocation.pool)
-                    .and_then(|pool| pool.node.as_ref()),
-            )
+
+        // The nodes that may serve the address: those of its VMs, and the node whose own address it is.
+        let mut nodes: Vec<&Name> = targets
+            .filter_map(|target| self.vms.get(&target.vm))
+            .map(|vm| &vm.node)
             .collect();
+        if let Some(pool) = self.snapshot.pools.value.pools.get(&ip.allocation.pool)
+            && let Some(owner) = &pool.node
+        {
+            nodes.push(owner);
+        }
+
         // Ignore the statuses of other nodes. They come from previous holders that have not yet reported
         // releasing the address.
         let statuses: Vec<_> = self
@@ -166,8 +167,9 @@ pub async fn create(
     let edit = |project: &mut ProjectAddresses| {
         if let Some(existing) = project.record.floating_ips.get(&name) {
             let view = project.floating_ip_view(app, &name, existing);
-            let same_settings = (&view.vm, view.nic.unwrap_or(0), &view.description)
-                == (&request.vm, request.nic, &request.description);
+            let same_settings = view.vm == request.vm
+                && view.nic.unwrap_or(0) == request.nic
+                && view.description == request.description;
             if same_settings && address_request.is_satisfied_by(&existing.allocation) {
                 return Ok(view);
             }
@@ -213,11 +215,9 @@ pub async fn update(
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
     let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
-    request
-        .description
-        .as_deref()
-        .map(check_description)
-        .transpose()?;
+    if let Some(description) = &request.description {
+        check_description(description)?;
+    }
     let change = AddressChange::new(&scope, key, "update_floating_ip", &(name, request))?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;

@@ -43,6 +43,7 @@ pub async fn create(
     let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
     let (last_port, target_port) = validate_ports(request)?;
     check_agents(scope.store).await?;
+
     // Projects can share a node's address, so its ports must be allocated against those of all projects.
     let change = AddressChange::new(&scope, key, "create_port_forward", &(name, request))?.allocating();
     let edit = |project: &mut ProjectAddresses| {
@@ -127,12 +128,14 @@ pub async fn delete(
     let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
         let mut forwards = ip.forwards.iter();
-        let index = forwards.position(|forward| (forward.protocol, forward.port) == (protocol, port));
-        ip.forwards.remove(index.ok_or_else(|| {
-            let message = format!("port forward `{protocol}:{port}` not found on floating IP `{name}`");
-            ApiError::new(ErrorKind::NotFound, message)
-                .hint(format!("`hearth floating-ip show {name}` lists its forwards"))
-        })?);
+        let index = forwards
+            .position(|forward| forward.protocol == protocol && forward.port == port)
+            .ok_or_else(|| {
+                let message = format!("port forward `{protocol}:{port}` not found on floating IP `{name}`");
+                ApiError::new(ErrorKind::NotFound, message)
+                    .hint(format!("`hearth floating-ip show {name}` lists its forwards"))
+            })?;
+        ip.forwards.remove(index);
         project.record.floating_ips.insert(name, ip);
         Ok(())
     };

@@ -20,18 +20,20 @@ use super::project::{AddressChange, ProjectAddresses, check_agents, parse_name, 
 fn backend_view(id: VmId, vm: &VmSummary, status: Option<&AddressStatus>) -> LoadBalancerBackend {
     let mut view = LoadBalancerBackend::default();
     view.vm = vm.name.to_string();
-    // `status.backends` has an entry for each checked backend: `None` if it is healthy, or the reason why it
-    // is not.
-    (view.health, view.reason) = match status.and_then(|status| status.backends.get(&id)) {
-        _ if !vm.running => (BackendHealth::Stopped, None),
-        _ if !vm.nics.contains_key(&0) => (
-            BackendHealth::Unhealthy,
-            Some("its NIC 0 is not routed".to_owned()),
-        ),
-        None => (BackendHealth::Unknown, None),
-        Some(None) => (BackendHealth::Healthy, None),
-        Some(Some(reason)) => (BackendHealth::Unhealthy, Some(reason.clone())),
-    };
+    if !vm.running {
+        view.health = BackendHealth::Stopped;
+    } else if !vm.nics.contains_key(&0) {
+        view.health = BackendHealth::Unhealthy;
+        view.reason = Some("its NIC 0 is not routed".to_owned());
+    } else if let Some(check_error) = status.and_then(|status| status.backends.get(&id)) {
+        view.health = match check_error {
+            None => BackendHealth::Healthy,
+            Some(_) => BackendHealth::Unhealthy,
+        };
+        view.reason.clone_from(check_error);
+    } else {
+        view.health = BackendHealth::Unknown;
+    }
     view
 }
 
@@ -70,10 +72,6 @@ impl ProjectAddresses {
             .vms
             .iter()
             .filter(|(_, vm)| vm.labels.matches(&settings.selector));
-        let announcer = balancer
-            .node
-            .as_ref()
-            .filter(|_| status.is_some_and(|status| status.announced));
         let mut view = LoadBalancerView::default();
         view.name = name.to_string();
         view.address = allocation.address.to_string();
@@ -88,7 +86,9 @@ impl ProjectAddresses {
         view.allowed_sources.clone_from(&settings.allowed_sources);
         view.backends = backends.map(|(id, vm)| backend_view(*id, vm, status)).collect();
         view.backends.sort_by(|left, right| left.vm.cmp(&right.vm));
-        view.node = announcer.map(Name::to_string);
+        if status.is_some_and(|status| status.announced) {
+            view.node = balancer.node.as_ref().map(Name::to_string);
+        }
         view.problem = match status {
             Some(status) => status.problem.clone(),
             None => Some("waiting for a node with routed networking to serve it".to_owned()),

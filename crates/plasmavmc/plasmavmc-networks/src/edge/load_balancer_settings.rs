@@ -33,7 +33,8 @@ pub(super) fn listeners(requested: &[LoadBalancerListener]) -> Result<Vec<LoadBa
     for listener in &mut listeners {
         let protocol = listener.protocol;
         let port = listener.port;
-        if port == 0 || *listener.target_port.get_or_insert(port) == 0 {
+        let target_port = *listener.target_port.get_or_insert(port);
+        if port == 0 || target_port == 0 {
             return Err(invalid("a listener cannot use port 0").hint("use ports from 1 to 65535"));
         }
         if !seen.insert((protocol, port)) {
@@ -120,6 +121,7 @@ mod tests {
         let [interval_s, timeout_s, failures] =
             [check.interval_s, check.timeout_s, check.unhealthy_threshold].map(Option::unwrap);
         let worst_s = interval_s + interval_s.max(timeout_s) * (failures - 1) + timeout_s;
+
         // One of the five seconds is reserved for updating the node's rules.
         assert!(worst_s <= 4, "{check:?}");
     }

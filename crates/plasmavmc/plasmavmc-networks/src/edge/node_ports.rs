@@ -30,6 +30,38 @@ pub(super) fn format_range(first: u16, last: u16) -> String {
     }
 }
 
+/// Parses `PORT` or `FIRST-LAST`.
+fn parse_range(text: &str) -> Option<(u16, u16)> {
+    let (first, last) = text.split_once('-').unwrap_or((text, text));
+    let first: u16 = first.parse().ok()?;
+    let last: u16 = last.parse().ok()?;
+    if first == 0 || first > last {
+        return None;
+    }
+    Some((first, last))
+}
+
+/// Fails if the node itself needs one of the ports from `first` to `last`.
+fn check_unreserved(first: u16, last: u16) -> Result<(), ApiError> {
+    let reserved_error = |port: u16, user: &str| {
+        invalid(format!("port {port} of a node is reserved for {user}"))
+            .hint("grant ports or ranges without it")
+    };
+    for ((from, to), user) in RESERVED_PORTS {
+        if from <= last && first <= to {
+            return Err(reserved_error(from.max(first), user));
+        }
+    }
+    for role in ROLES {
+        for port in role.ports {
+            if (first..=last).contains(&port.standard) {
+                return Err(reserved_error(port.standard, role.name));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// Parses ports and port ranges into sorted, inclusive ranges. Fails if one includes a reserved port.
 pub(super) fn parse_ranges(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError> {
     if texts.len() > MAX_RANGES {
@@ -37,32 +69,11 @@ pub(super) fn parse_ranges(texts: &[String]) -> Result<Vec<(u16, u16)>, ApiError
     }
     let mut ranges = Vec::new();
     for range_text in texts {
-        let (first, last) = range_text.split_once('-').unwrap_or((range_text, range_text));
-        let range = first
-            .parse::<u16>()
-            .ok()
-            .zip(last.parse().ok())
-            .filter(|(first, last)| (1..=*last).contains(first));
-        let (first, last) = range.ok_or_else(|| {
+        let (first, last) = parse_range(range_text).ok_or_else(|| {
             invalid(format!("`{range_text:.40}` is not a port or a port range"))
                 .hint("write it like 443 or 9000-9099")
         })?;
-        let role_ports = ROLES.iter().flat_map(|role| {
-            role.ports
-                .iter()
-                .map(|port| ((port.standard, port.standard), role.name))
-        });
-        if let Some(((port, _), user)) = RESERVED_PORTS
-            .into_iter()
-            .chain(role_ports)
-            .find(|((from, to), _)| *from <= last && first <= *to)
-        {
-            return Err(invalid(format!(
-                "port {} of a node is reserved for {user}",
-                port.max(first)
-            ))
-            .hint("grant ports or ranges without it"));
-        }
+        check_unreserved(first, last)?;
         ranges.push((first, last));
     }
     ranges.sort_unstable();
@@ -93,16 +104,16 @@ pub(super) async fn check_node(store: &Store, name: &Name) -> Result<(), ApiErro
 /// Validates the `node` and `ports` of a new or changed pool. The ports must still cover every existing
 /// forward.
 pub(super) fn check_pool(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> Result<(), ApiError> {
-    if pool.node.is_some() == pool.ports.is_empty() {
+    let has_ports = !pool.ports.is_empty();
+    if pool.node.is_some() != has_ports {
         return Err(invalid("`node` and `ports` need each other")
             .hint("give both for a node's own address, and neither for other addresses"));
     }
     if pool.node.is_none() {
         return Ok(());
     }
-    if !matches!(pool.ranges.as_slice(), [only] if only.is_ipv4() && only.size() == 1)
-        || pool.interface.is_some()
-    {
+    let is_one_ipv4_address = matches!(pool.ranges.as_slice(), [only] if only.is_ipv4() && only.size() == 1);
+    if !is_one_ipv4_address || pool.interface.is_some() {
         return Err(
             invalid("the pool of a node has one IPv4 address and no interface")
                 .hint("give an address from `ip address` on that node"),

@@ -31,11 +31,10 @@ const MAX_PROJECTS: usize = 128;
 /// network.
 pub(crate) fn parse_lan_range(app: &App, text: &str) -> Result<PoolRange, ApiError> {
     let config = app.config();
-    let guest_networks = [config.routed_network.to_string(), config.user_network.to_string()];
-    let guest_networks = guest_networks
-        .into_iter()
-        .chain(config.routed_network6.iter().map(ToString::to_string));
-    let guest_networks: Vec<String> = guest_networks.collect();
+    let mut guest_networks = vec![config.routed_network.to_string(), config.user_network.to_string()];
+    if let Some(network) = config.routed_network6 {
+        guest_networks.push(network.to_string());
+    }
     let range = text.parse::<PoolRange>().map_err(|error| {
         invalid(error.to_string()).hint("write it like 192.0.2.100-192.0.2.150, 192.0.2.64/27 or 192.0.2.7")
     })?;
@@ -95,7 +94,7 @@ fn resolve_projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap
         let id = app
             .authorizer()
             .project(&name)
-            .map(|resolve| resolve.id)
+            .map(|project| project.id)
             .or(listed);
         let id = id.ok_or_else(|| {
             ApiError::new(ErrorKind::NotFound, format!("project `{name}` not found"))
@@ -107,12 +106,15 @@ fn resolve_projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap
 }
 
 fn parse_interface(text: &str) -> Result<Option<String>, ApiError> {
-    if !text.is_empty() && !is_interface_name(text) {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    if !is_interface_name(text) {
         return Err(
             invalid(format!("`{text:.64}` is not an interface name")).hint("use a name from `ip link`")
         );
     }
-    Ok(Some(text.to_owned()).filter(|text| !text.is_empty()))
+    Ok(Some(text.to_owned()))
 }
 
 fn find_pool(snapshot: &EdgeSnapshot, name: &str) -> Result<(Name, Pool), ApiError> {
@@ -225,7 +227,9 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
             let message = format!("the ranges overlap {range} of IP pool `{other_name}`");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose other addresses"));
         }
-        other.default &= !pool.default;
+        if pool.default {
+            other.default = false;
+        }
     }
     let view = pool_view(snapshot, name, &pool);
     snapshot.pools.value.pools.insert(name.clone(), pool);
@@ -305,13 +309,8 @@ pub async fn create(
         }
         Ok((put_pool(snapshot, &name, pool)?, WriteSet::default()))
     };
-    commit(
-        app,
-        store,
-        IdempotentRequest::new(store, None, key, "create_ip_pool", request)?,
-        edit,
-    )
-    .await
+    let idempotent_request = IdempotentRequest::new(store, None, key, "create_ip_pool", request)?;
+    commit(app, store, idempotent_request, edit).await
 }
 
 #[hearth_service::boxed]
@@ -377,13 +376,8 @@ pub async fn update(
         pool.default = request.default.unwrap_or(pool.default);
         Ok((put_pool(snapshot, &name, pool)?, WriteSet::default()))
     };
-    commit(
-        app,
-        store,
-        IdempotentRequest::new(store, None, key, "update_ip_pool", &(name, request))?,
-        edit,
-    )
-    .await
+    let idempotent_request = IdempotentRequest::new(store, None, key, "update_ip_pool", &(name, request))?;
+    commit(app, store, idempotent_request, edit).await
 }
 
 #[hearth_service::boxed]
@@ -403,13 +397,8 @@ pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey
         snapshot.pools.value.pools.remove(&name);
         Ok(((), WriteSet::default()))
     };
-    commit(
-        app,
-        store,
-        IdempotentRequest::new(store, None, key, "delete_ip_pool", &name)?,
-        edit,
-    )
-    .await
+    let idempotent_request = IdempotentRequest::new(store, None, key, "delete_ip_pool", &name)?;
+    commit(app, store, idempotent_request, edit).await
 }
 
 /// Releases an address by deleting the floating IP or load balancer that holds it, even if its project no
@@ -434,6 +423,7 @@ pub async fn release(
         };
         let mut holders = pool_allocations(snapshot, &name);
         holders.retain(|(_, _, allocation)| allocation.address == address);
+
         // Several projects may hold a node's address. In that case, release it only from a project that was
         // deleted or is no longer offered the pool.
         if holders.len() > 1 {
@@ -457,11 +447,7 @@ pub async fn release(
         }
         Ok(((), project_write(project, before, &after)?))
     };
-    commit(
-        app,
-        store,
-        IdempotentRequest::new(store, None, key, "release_ip_pool_address", &(name, address))?,
-        edit,
-    )
-    .await
+    let idempotent_request =
+        IdempotentRequest::new(store, None, key, "release_ip_pool_address", &(name, address))?;
+    commit(app, store, idempotent_request, edit).await
 }

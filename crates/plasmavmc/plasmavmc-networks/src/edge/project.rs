@@ -1,4 +1,4 @@
-//! Reads and changes the external addresses of a project.
+//! Reads and changes the external addresses of a project: its floating IPs and load balancers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -55,13 +55,14 @@ pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
     let outdated = nodes.iter().find(|node| {
         node.info.value.network_mode == NetworkMode::Routed && !node.info.value.features.contains(FEATURE)
     });
-    outdated.map_or(Ok(()), |node| {
-        Err(precondition(format!(
-            "the agent of node {} does not support external addresses",
-            node.name
-        ))
-        .hint("run its agent as root, or remove that node"))
-    })
+    let Some(node) = outdated else {
+        return Ok(());
+    };
+    Err(precondition(format!(
+        "the agent of node {} does not support external addresses",
+        node.name
+    ))
+    .hint("run its agent as root, or remove that node"))
 }
 
 impl ProjectAddresses {
@@ -76,6 +77,7 @@ impl ProjectAddresses {
             revision: 0,
         });
         let mut record = stored.value.clone();
+
         // The VMs are read after the record. A VM that the record refers to but that is missing here has
         // therefore been deleted, and is not merely too new.
         let (_, vms) = scope.store.vms_of(id).await?;
@@ -180,7 +182,8 @@ impl<'a> AddressChange<'a> {
         let id = self.scope.project.id;
         self.idempotent_request
             .run(|| async {
-                let mut snapshot = store.edge((!self.allocates).then_some(id)).await?;
+                let only_project = if self.allocates { None } else { Some(id) };
+                let mut snapshot = store.edge(only_project).await?;
                 super::node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
                 let mut project = ProjectAddresses::from_snapshot(self.scope, snapshot).await?;
                 let response = edit(&mut project)?;

@@ -72,19 +72,17 @@ async fn get(
     Path((project, schedule)): Path<(String, String)>,
 ) -> Result<WithEtag<BackupSchedule>, ApiError> {
     let view = schedules::get(&app, &ctx, &project, &schedule).await?;
-    Ok((
-        etag(&(
-            &view.created_at,
-            &view.target,
-            &view.schedule,
-            &view.selection,
-            &view.retention,
-            &view.verify,
-            &view.enabled,
-            &view.exclude_volumes,
-        )),
-        Json(view),
-    ))
+    let etag_header = etag(&(
+        &view.created_at,
+        &view.target,
+        &view.schedule,
+        &view.selection,
+        &view.retention,
+        &view.verify,
+        &view.enabled,
+        &view.exclude_volumes,
+    ));
+    Ok((etag_header, Json(view)))
 }
 
 /// Update backup schedule

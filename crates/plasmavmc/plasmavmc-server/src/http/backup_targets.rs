@@ -70,17 +70,15 @@ async fn get(
     Path(target): Path<String>,
 ) -> Result<WithEtag<BackupTarget>, ApiError> {
     let view = targets::get(&app, &ctx, &target).await?;
-    Ok((
-        etag(&(
-            &view.created_at,
-            &view.location,
-            &view.all_projects,
-            &view.projects,
-            &view.upload_limit,
-            &view.download_limit,
-        )),
-        Json(view),
-    ))
+    let etag_header = etag(&(
+        &view.created_at,
+        &view.location,
+        &view.all_projects,
+        &view.projects,
+        &view.upload_limit,
+        &view.download_limit,
+    ));
+    Ok((etag_header, Json(view)))
 }
 
 /// Update backup target

@@ -142,6 +142,7 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
     let app = &transfer.job.app;
     let mut length = None;
     let mut sent_bytes = 0;
+
     // The first message from the node holds the file's length.
     let mut count_bytes = |data: &[u8]| match length {
         None => length = data.try_into().ok().map(u64::from_be_bytes),
@@ -162,10 +163,12 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
         &mut count_bytes,
     )
     .await;
-    let result = (length == Some(sent_bytes)).then(|| format!("sent {}", rounded_size(sent_bytes)));
-    transfer
-        .end(result.ok_or_else(|| error.unwrap_or_else(|| "the connection was closed".to_owned())))
-        .await;
+    let outcome = if length == Some(sent_bytes) {
+        Ok(format!("sent {}", rounded_size(sent_bytes)))
+    } else {
+        Err(error.unwrap_or_else(|| "the connection was closed".to_owned()))
+    };
+    transfer.end(outcome).await;
 }
 
 async fn connect(

@@ -65,6 +65,7 @@ pub(super) async fn start_exec(
     let access = stream.into_access();
     let task_app = app.clone();
     let (response_sender, response) = tokio::sync::oneshot::channel();
+
     // Start the command in a separate task, so that it is watched even if the client disconnects and this
     // handler is dropped.
     app.tasks().spawn("guest command", Kind::Background, async move {
@@ -165,8 +166,11 @@ pub(super) async fn read_file(
     Query(ReadQuery { path }): Query<ReadQuery>,
 ) -> Result<Response, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
+
     // Read the first chunk before the response starts, so that a missing file results in an error status.
     let first_chunk = guest.read(&path, 0).await?;
+
+    // A short chunk is the last one.
     let next_offset =
         |offset: u64, chunk: &[u8]| (chunk.len() == FILE_CHUNK_BYTES).then(|| offset + chunk.len() as u64);
     let rest = stream::try_unfold(
@@ -195,6 +199,13 @@ pub(super) struct WriteQuery {
     mode: Option<String>,
 }
 
+fn parse_mode(text: &str) -> Result<u32, ApiError> {
+    match u32::from_str_radix(text, 8) {
+        Ok(mode) if mode <= 0o777 => Ok(mode),
+        _ => Err(invalid("`mode` must be an octal number from 0000 to 0777")),
+    }
+}
+
 /// Write file in guest
 ///
 /// Replaces the file's contents, or creates it. If the transfer fails midway, the file is incomplete.
@@ -212,9 +223,12 @@ pub(super) async fn write_file(
     body: Body,
 ) -> Result<StatusCode, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    let parse = |mode: String| u32::from_str_radix(&mode, 8).ok().filter(|mode| *mode <= 0o777);
-    let mode = mode.map_or(Some(DEFAULT_MODE), parse);
-    let mode = mode.ok_or_else(|| invalid("`mode` must be an octal number from 0000 to 0777"))?;
+    let mode = match mode {
+        Some(text) => parse_mode(&text)?,
+        None => DEFAULT_MODE,
+    };
+
+    // Regroup the body into chunks of the size that one guest call carries.
     let mut body = body.into_data_stream();
     let mut pending = Vec::new();
     let mut offset = 0;
@@ -233,6 +247,7 @@ pub(super) async fn write_file(
             offset += FILE_CHUNK_BYTES as u64;
         }
     }
+
     // Write the last partial chunk. An empty upload also needs one write, to create or truncate the file.
     if offset == 0 || !pending.is_empty() {
         guest.write(&path, offset, pending, mode).await?;

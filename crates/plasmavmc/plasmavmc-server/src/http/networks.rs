@@ -67,14 +67,12 @@ pub(super) async fn get(
     Path((project, network)): Path<(String, String)>,
 ) -> Result<WithEtag<NetworkDetails>, ApiError> {
     let details = network::get(&app, &ctx, &project, &network).await?;
-    Ok((
-        etag(&(
-            &details.network.created_at,
-            &details.mtu,
-            &details.secondary_ranges,
-        )),
-        Json(details),
-    ))
+    let etag_header = etag(&(
+        &details.network.created_at,
+        &details.mtu,
+        &details.secondary_ranges,
+    ));
+    Ok((etag_header, Json(details)))
 }
 
 /// Update private network

@@ -48,10 +48,8 @@ pub(super) async fn get(
 ) -> Result<WithEtag<NodeDetails>, ApiError> {
     let details = node::get(&app, &ctx, &node).await?;
     let node = &details.node;
-    Ok((
-        etag(&(node.schedulable, node.draining, &node.labels)),
-        Json(details),
-    ))
+    let etag_header = etag(&(node.schedulable, node.draining, &node.labels));
+    Ok((etag_header, Json(details)))
 }
 
 /// Get node host features

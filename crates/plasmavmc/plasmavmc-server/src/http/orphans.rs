@@ -37,8 +37,12 @@ pub(super) async fn list(
     ListQuery { page, .. }: ListQuery,
 ) -> Result<Json<OrphanPage>, ApiError> {
     let orphans = orphan::list(&app, &ctx).await?;
+
     // Sort VMs before volumes, and then by id.
-    let sort_key = |orphan: &Orphan| format!("{} {}", u8::from(orphan.kind != OrphanKind::Vm), orphan.id);
+    let sort_key = |orphan: &Orphan| {
+        let rank = if orphan.kind == OrphanKind::Vm { "0" } else { "1" };
+        format!("{rank} {}", orphan.id)
+    };
     let (items, next_page_token) = page.select(orphans.items, sort_key);
     Ok(Json(OrphanPage {
         items,

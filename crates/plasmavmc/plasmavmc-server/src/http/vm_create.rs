@@ -37,9 +37,12 @@ impl FromRequest<plasmavmc_backups::Backups> for VmCreateBody {
         let pool = parse("`pool`", &fields.remove("pool").unwrap_or_default())?;
         let description: Option<String> =
             parse("`description`", &fields.remove("description").unwrap_or_default())?;
-        let omitted = ["vcpus", "memory_bytes"].map(|field| !fields.contains_key(field));
+        // Parsing fills in omitted sizes, so note first which of them were omitted.
+        let omits_vcpus = !fields.contains_key("vcpus");
+        let omits_memory = !fields.contains_key("memory_bytes");
         let mut config = VmConfig::from(parse::<VmCreate>("request body", &Value::Object(fields))?);
-        [config.default_vcpus, config.default_memory] = omitted;
+        config.default_vcpus = omits_vcpus;
+        config.default_memory = omits_memory;
         config.pool = pool;
         config.description = description.unwrap_or_default();
         if let Some(cdroms) = cdroms {
@@ -73,6 +76,7 @@ pub(super) fn decode_user_data(
             invalid(format!("both `user_data` and `{USER_DATA_BASE64}` are given")).hint("give one of them"),
         );
     }
+
     // base64(1) wraps its lines.
     let bytes = encoded
         .and_then(|text| {

@@ -79,10 +79,8 @@ pub(super) async fn get(
     Path((project, vm)): Path<(String, String)>,
 ) -> Result<WithEtag<VmDetails>, ApiError> {
     let vm = vm::get(&app, &ctx, &project, &vm).await?;
-    Ok((
-        etag(&(vm.id, vm.generation, &vm.security_groups, &vm.volumes)),
-        Json(vm),
-    ))
+    let etag_header = etag(&(vm.id, vm.generation, &vm.security_groups, &vm.volumes));
+    Ok((etag_header, Json(vm)))
 }
 
 /// Delete VM

@@ -80,15 +80,13 @@ pub(super) async fn get(
     Path((project, volume)): Path<(String, String)>,
 ) -> Result<WithEtag<VolumeDetails>, ApiError> {
     let volume = volume::get(&app, &ctx, &project, &volume).await?;
-    Ok((
-        etag(&(
-            volume.id,
-            volume.size_bytes,
-            &volume.vm,
-            volume.deletion_protection,
-        )),
-        Json(volume),
-    ))
+    let etag_header = etag(&(
+        volume.id,
+        volume.size_bytes,
+        &volume.vm,
+        volume.deletion_protection,
+    ));
+    Ok((etag_header, Json(volume)))
 }
 
 /// Update volume

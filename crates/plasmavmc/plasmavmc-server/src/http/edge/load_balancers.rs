@@ -75,15 +75,13 @@ pub(super) async fn get(
     Path((project, load_balancer)): Path<(String, String)>,
 ) -> Result<WithEtag<LoadBalancer>, ApiError> {
     let balancer = load_balancer::get(&app, &ctx, &project, &load_balancer).await?;
-    Ok((
-        etag(&(
-            &balancer.selector,
-            &balancer.listeners,
-            &balancer.health_check,
-            &balancer.allowed_sources,
-        )),
-        Json(balancer),
-    ))
+    let etag_header = etag(&(
+        &balancer.selector,
+        &balancer.listeners,
+        &balancer.health_check,
+        &balancer.allowed_sources,
+    ));
+    Ok((etag_header, Json(balancer)))
 }
 
 /// Update load balancer

@@ -91,16 +91,14 @@ pub(super) async fn get(
     Path(pool): Path<String>,
 ) -> Result<WithEtag<IpPool>, ApiError> {
     let ip_pool = pool::get(&app, &ctx, &pool).await?;
-    Ok((
-        etag(&(
-            &ip_pool.ranges,
-            &ip_pool.projects,
-            ip_pool.all_projects,
-            ip_pool.default,
-            &ip_pool.interface,
-        )),
-        Json(ip_pool),
-    ))
+    let etag_header = etag(&(
+        &ip_pool.ranges,
+        &ip_pool.projects,
+        ip_pool.all_projects,
+        ip_pool.default,
+        &ip_pool.interface,
+    ));
+    Ok((etag_header, Json(ip_pool)))
 }
 
 /// Update IP pool
