@@ -22,7 +22,7 @@ use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::Authorizer;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-use super::{primary::ZoneLocks, quota::QuotaLedger};
+use super::{ledger::QuotaLedger, zone_writer::ZoneLocks};
 
 /// How long a request waits for this server to serve its write. The write is committed either way.
 const SERVE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -23,13 +23,14 @@ use hearth_service::{
     error::{ApiError, ErrorKind},
     tasks::Kind,
 };
-use tokio::sync::{Mutex, OwnedMutexGuard, watch};
+use tokio::sync::watch;
 
 use super::{
     app::{App, contended},
     change::{ChangePlan, CommittedChange, EditFn, Editor},
+    ledger::{Growth, Reservation},
     primary::{add_edits, commit_on, primary_error},
-    quota::{Growth, Reservation},
+    zone_writer::{Batch, Outcome, ZoneWriter},
 };
 
 /// Maximum number of changes in a batch. With a history entry and an audit record per change, plus the runs,
@@ -37,39 +38,6 @@ use super::{
 const MAX_CHANGES: usize = 48;
 /// A batch accepts no more changes once its history entries reach this size.
 const MAX_HISTORY_BYTES: u64 = 128 << 10;
-
-/// Serializes this server's writes to one zone. Lock order: `open_batch` before `write_lock`.
-#[derive(Default)]
-pub(super) struct ZoneWriter {
-    /// Held from reading the zone until the commit has finished.
-    pub(super) write_lock: Arc<Mutex<()>>,
-    /// The batch that currently accepts changes.
-    open_batch: Mutex<Option<Batch>>,
-}
-
-/// The result of a batch's commit, which all of its changes receive.
-#[derive(Clone)]
-enum Outcome {
-    Committed(i64),
-    /// The zone had changed; nothing was written.
-    Stale,
-    /// The batch exceeded a quota or Chainfire's capacity; nothing was written.
-    TooLarge,
-    Failed(ApiError),
-}
-
-struct Batch {
-    zone: Arc<PrimaryZone>,
-    commit: Commit,
-    /// The data of the names that the batch has changed so far.
-    edited: Names,
-    name_count: usize,
-    changes: usize,
-    growth: Growth,
-    audit: Vec<PendingRecord>,
-    outcome: watch::Sender<Option<Outcome>>,
-    _write_guard: OwnedMutexGuard<()>,
-}
 
 /// One change to be added to a batch.
 #[derive(Clone, Copy)]
@@ -81,7 +49,7 @@ pub(super) struct Change<'a> {
 
 impl Batch {
     fn is_full(&self) -> bool {
-        self.changes >= MAX_CHANGES || self.growth.history_bytes() >= MAX_HISTORY_BYTES
+        self.changes >= MAX_CHANGES || self.growth.history_bytes >= MAX_HISTORY_BYTES
     }
 
     /// Checks a change and adds it to the batch. Returns the ID of its history entry and whether the batch
@@ -231,7 +199,7 @@ impl App {
             });
         }
         let project = zone.head.project;
-        let mut reserved = Reservation::new(self);
+        let mut reserved = Reservation::new(&self.ledger);
         self.admit(project, &self.limits(project).await?, growth, &mut reserved)
             .await?;
         let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? else {

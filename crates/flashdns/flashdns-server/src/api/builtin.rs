@@ -24,8 +24,8 @@ use iam_client::projects::CLOSED_PROJECTS;
 use super::{
     app::{App, MAX_NAMES_PER_ZONE, contended, invalid, store_error},
     change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, ReadConsistency, Replaced},
+    ledger::{Growth, Reservation},
     project_zones::claim_zone_op,
-    quota::{Growth, Reservation},
     zone_ref::ZoneRef,
 };
 

@@ -22,7 +22,7 @@ use iam_client::OpContext;
 
 use super::{
     app::{App, MAX_SETS_PER_NAME, invalid},
-    quota::Reservation,
+    ledger::Reservation,
     zone_ref::{ZoneRef, check_record_type, check_within_zone},
 };
 
@@ -395,7 +395,7 @@ impl App {
         edit: EditFn<'_>,
     ) -> Result<Option<CommittedChange>, ApiError> {
         names.iter().try_for_each(|name| self.check_name(zone, name))?;
-        let mut reserved = Reservation::new(self);
+        let mut reserved = Reservation::new(&self.ledger);
         let committed = match zone {
             ZoneRef::Primary(primary) => {
                 self.change_primary(editor, primary, names, edit, &mut reserved)
@@ -422,7 +422,7 @@ impl App {
         dry_run: bool,
     ) -> Result<Replaced, ApiError> {
         names.keys().try_for_each(|name| self.check_name(zone, name))?;
-        let mut reserved = Reservation::new(self);
+        let mut reserved = Reservation::new(&self.ledger);
         let (replaced, revision) = match zone {
             ZoneRef::Primary(primary) => {
                 self.replace_primary(editor, primary, Arc::new(names), dry_run, &mut reserved)

@@ -12,6 +12,7 @@ pub(crate) mod health;
 mod history;
 mod import;
 mod keys;
+mod ledger;
 pub(crate) mod maintenance;
 pub(crate) mod pdns;
 mod placement;
@@ -28,6 +29,7 @@ mod warnings;
 mod wire;
 mod zone_ref;
 mod zone_routes;
+mod zone_writer;
 mod zones;
 
 use axum::{

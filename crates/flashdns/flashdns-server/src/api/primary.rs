@@ -1,10 +1,7 @@
 //! Writes to primary zones. A change is computed from this server's copy of the zone once that copy is
 //! current, and commits only if the zone's head has not changed since.
 
-use std::{
-    collections::{BTreeSet, HashMap},
-    sync::{Arc, Mutex, PoisonError, Weak},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use chainfire_client::Retry;
 use flashdns_core::DnsName;
@@ -20,9 +17,9 @@ use iam_client::Denied;
 
 use super::{
     app::{App, contended, store_error},
-    batch::{Change, ZoneWriter},
+    batch::Change,
     change::{ChangeAuthorizer, ChangePlan, CommittedChange, EditFn, Editor, Replaced},
-    quota::Reservation,
+    ledger::Reservation,
     zone_ref::ZoneRef,
 };
 
@@ -32,26 +29,6 @@ pub(crate) const MAX_NAMES_PER_PRIMARY: usize = 2_000_000;
 const MAX_ZONE_BYTES: usize = 256 << 20;
 /// Maximum number of attempts of an import. Each attempt compares the whole zone.
 const IMPORT_ATTEMPTS: u32 = 8;
-
-/// One lock per zone that is being changed. Changes on this server queue instead of failing each other's commits.
-#[derive(Debug, Default)]
-pub(crate) struct ZoneLocks(Mutex<HashMap<String, Weak<ZoneWriter>>>);
-
-impl ZoneLocks {
-    /// Waits until no other change of the zone is in progress on this server.
-    async fn lock(&self, id: &str) -> (tokio::sync::OwnedMutexGuard<()>, Arc<ZoneWriter>) {
-        let writer = self.get(id);
-        (writer.write_lock.clone().lock_owned().await, writer)
-    }
-
-    pub(super) fn get(&self, id: &str) -> Arc<ZoneWriter> {
-        let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(id).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(id.to_owned(), Arc::downgrade(&lock));
-        lock
-    }
-}
 
 /// Edits a zone's head. Returns whether the served data changes, in which case the serial is increased.
 pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + Sync);

@@ -4,18 +4,15 @@
 //! server cannot exceed the quota together. A change that adds nothing is always admitted.
 
 use std::{
-    collections::{HashMap, HashSet},
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    collections::HashSet,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use chainfire_client::{Op, Txn};
 use flashdns_core::DnsName;
 use flashdns_nameserver::{
-    model::{Edit, NameData},
+    model::Edit,
     store::{
         history,
         primary::{self, PrimaryZone, run, write::Commit},
@@ -31,14 +28,13 @@ use iam_client::projects::{Limits, ResourceKind};
 use super::{
     app::{App, store_error},
     change::Editor,
+    ledger::{Amount, Growth, Reservation},
     primary::{commit_on, primary_error},
 };
 
 /// A project's history may use as many bytes as its DNS storage quota, clamped to these bounds.
 const MIN_HISTORY_BYTES: u64 = 1 << 20;
 const MAX_HISTORY_BYTES: u64 = 32 << 20;
-/// The estimated size of a history entry without its records.
-const HISTORY_ENTRY_OVERHEAD_BYTES: u64 = 512;
 /// A project's default storage quota is at most Chainfire's own quota divided by this number.
 const STORE_QUOTA_DIVISOR: u64 = 16;
 /// How often Chainfire's quota is read.
@@ -47,139 +43,6 @@ const STORE_QUOTA_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Above this number of zones, one scan of all history is faster than one range request per zone.
 const MAX_HISTORY_RANGES: usize = 200;
 const DELETES_PER_TXN: usize = 100;
-
-/// An amount of DNS data.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Amount {
-    pub(super) names: u64,
-    pub(super) bytes: u64,
-}
-
-/// The amount of records and history that a change adds.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Growth {
-    records: Amount,
-    history_bytes: u64,
-}
-
-impl Growth {
-    pub(super) fn add(&mut self, other: Self) {
-        self.records.names += other.records.names;
-        self.records.bytes += other.records.bytes;
-        self.history_bytes += other.history_bytes;
-    }
-
-    pub(super) fn history_bytes(self) -> u64 {
-        self.history_bytes
-    }
-
-    /// Estimates the growth caused by `edits`, whose new data takes `written_bytes` in Chainfire.
-    pub(super) fn from_edits<'a>(edits: impl Iterator<Item = &'a Edit>, written_bytes: usize) -> Self {
-        let mut before = Amount::default();
-        let mut after = Amount::default();
-        let add = |sum: &mut Amount, name: &DnsName, data: &NameData| {
-            if !data.is_empty() {
-                sum.names += 1;
-                sum.bytes += (name.wire().len() + data.size()) as u64;
-            }
-        };
-        for edit in edits {
-            add(&mut before, &edit.name, &edit.before);
-            add(&mut after, &edit.name, &edit.after);
-        }
-        // Assume that the replaced data is encoded as compactly as the new data.
-        let bytes =
-            (written_bytes as u64 * after.bytes.saturating_sub(before.bytes)).div_ceil(after.bytes.max(1));
-        Self {
-            records: Amount {
-                names: after.names.saturating_sub(before.names),
-                bytes,
-            },
-            history_bytes: HISTORY_ENTRY_OVERHEAD_BYTES + 3 * (before.bytes + after.bytes),
-        }
-    }
-}
-
-#[derive(Debug, Default)]
-struct Account {
-    reserved: Amount,
-    /// Estimated bytes of history written since the last trim. `None` until this server has trimmed it once.
-    history_bytes: Option<u64>,
-}
-
-/// This server's in-memory quota accounting for each project.
-#[derive(Debug, Default)]
-pub(crate) struct QuotaLedger {
-    accounts: Mutex<HashMap<ProjectId, Account>>,
-    /// Chainfire's storage quota, or 0 while it is unknown.
-    store_quota_bytes: AtomicU64,
-}
-
-impl QuotaLedger {
-    /// Returns a ledger with the same Chainfire quota and no accounts, for dry runs.
-    pub(super) fn without_accounts(&self) -> Self {
-        Self {
-            store_quota_bytes: self.store_quota_bytes.load(Ordering::Relaxed).into(),
-            ..Self::default()
-        }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<ProjectId, Account>> {
-        self.accounts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Adds `bytes` to the project's history counter, and returns whether the history is due for trimming: on
-    /// the first call, and whenever the counter reaches `threshold`.
-    fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
-        let mut accounts = self.lock();
-        let untrimmed_bytes = &mut accounts.entry(project).or_default().history_bytes;
-        let total = untrimmed_bytes
-            .map(|untrimmed_bytes| untrimmed_bytes + bytes)
-            .filter(|total| *total < threshold);
-        *untrimmed_bytes = Some(total.unwrap_or(0));
-        total.is_none()
-    }
-}
-
-/// The quota reserved by one change in progress. Dropping it releases the quota.
-pub(super) struct Reservation {
-    ledger: Arc<QuotaLedger>,
-    held: HashMap<ProjectId, Amount>,
-}
-
-impl Reservation {
-    pub(super) fn new(app: &App) -> Self {
-        Self {
-            ledger: app.ledger.clone(),
-            held: HashMap::new(),
-        }
-    }
-
-    /// Replaces this change's reservation for `project`, which an earlier attempt may have made. Returns the
-    /// total that other changes have reserved.
-    fn set(&mut self, project: ProjectId, amount: Amount) -> Amount {
-        let old = self.held.insert(project, amount).unwrap_or_default();
-        let mut accounts = self.ledger.lock();
-        let reserved = &mut accounts.entry(project).or_default().reserved;
-        let others = Amount {
-            names: reserved.names - old.names,
-            bytes: reserved.bytes - old.bytes,
-        };
-        *reserved = Amount {
-            names: others.names + amount.names,
-            bytes: others.bytes + amount.bytes,
-        };
-        others
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        for project in self.held.clone().into_keys() {
-            self.set(project, Amount::default());
-        }
-    }
-}
 
 /// Polls Chainfire's storage quota until shutdown. The quota is part of Chainfire's configuration, so it
 /// cannot be watched.
@@ -362,72 +225,5 @@ impl App {
             }
         }
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use flashdns_core::{RrSet, Rtype};
-
-    use super::*;
-
-    fn project(number: u8) -> ProjectId {
-        let id = format!("0190d0c0-0000-7000-8000-{number:012}");
-        id.parse().unwrap()
-    }
-
-    #[test]
-    fn reservation_reports_other_reservations_of_the_same_project() {
-        let ledger = Arc::new(QuotaLedger::default());
-        let reservation = || Reservation {
-            ledger: ledger.clone(),
-            held: HashMap::new(),
-        };
-        let amount = Amount { names: 2, bytes: 30 };
-        let mut first = reservation();
-        let mut second = reservation();
-        first.set(project(1), amount);
-        // A second attempt replaces the first.
-        assert_eq!(first.set(project(1), amount).names, 0);
-        let others = second.set(project(1), amount);
-        assert_eq!(others.names, 2);
-        assert_eq!(others.bytes, 30);
-        assert_eq!(second.set(project(2), amount).names, 0);
-
-        drop(first);
-        let others = second.set(project(1), amount);
-        assert_eq!(others.names, 0);
-        assert_eq!(others.bytes, 0);
-    }
-
-    #[test]
-    fn only_added_data_counts_as_growth() {
-        let addresses = |count: u8| {
-            let rdatas = (0..count).map(|host| vec![192, 0, 2, host].into());
-            NameData::from(Vec::from_iter(RrSet::new(Rtype::A, 60, rdatas.collect()).ok()))
-        };
-        for (before, after, names, adds_bytes) in [
-            (0, 1, 1, true),
-            (1, 2, 0, true),
-            (1, 1, 0, false),
-            (1, 0, 0, false),
-        ] {
-            let edit = Edit {
-                name: "www.example.".parse().unwrap(),
-                before: addresses(before),
-                after: addresses(after),
-            };
-            let growth = Growth::from_edits(std::iter::once(&edit), 40).records;
-            assert_eq!(growth.names, names, "{before} to {after}");
-            assert_eq!(growth.bytes > 0, adds_bytes, "{before} to {after}");
-        }
-    }
-
-    #[test]
-    fn history_is_trimmed_at_first_use_and_at_each_threshold() {
-        let ledger = QuotaLedger::default();
-        for (bytes, is_due) in [(1, true), (99, false), (1, true), (99, false)] {
-            assert_eq!(ledger.add_history(project(1), bytes, 100), is_due);
-        }
     }
 }

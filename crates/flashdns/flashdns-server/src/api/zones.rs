@@ -27,9 +27,9 @@ use iam_client::{Denied, OpContext, ProjectRef, ResourceRef};
 use super::{
     app::{App, contended, invalid, store_error},
     change::{ChangePlan, Editor},
+    ledger::Reservation,
     placement::APPROVE,
     primary::{add_edits, commit_on, primary_error},
-    quota::Reservation,
     secondary::{ReadableZone, secondary_details},
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
@@ -410,7 +410,7 @@ impl App {
         plan.edits
             .iter()
             .try_for_each(|edit| super::change::validate_new(&name, edit))?;
-        let mut reservation = Reservation::new(self);
+        let mut reservation = Reservation::new(&self.ledger);
         let id = primary::new_id().map_err(primary_error)?;
         let mut retry = Retry::new();
         let revision = loop {
