@@ -142,18 +142,9 @@ impl Server {
         let transfer_networks = networks.map_err(SettingsError::from)?;
         let mut state = State::new(zones.clone(), metrics.clone(), sealer.clone())?;
         let policy = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
-        match persist::load(&data_dir) {
-            Ok(Some(saved)) => {
-                tracing::info!(revision = saved.serial_revision, "answering from the saved state");
-                let parsed = parse_cache::load(&data_dir, &zones, &saved.entries);
-                state.restore(saved, parsed);
-            }
-            Ok(None) => {}
-            Err(error) => {
-                let data_dir = data_dir.display();
-                tracing::error!(folder = %data_dir, error = %chain(&error), "starting without the saved state");
-            }
-        }
+        restore_saved_state(&mut state, &data_dir, &zones);
+
+        // Bind the ports: plain DNS, DNS over TLS and over HTTPS, and the API.
         let mut udp = Vec::new();
         let mut tcp = Vec::new();
         let mut addresses = Vec::new();
@@ -183,6 +174,8 @@ impl Server {
         }
         let doh = doh::DohListener::bind_all(listen_doh).await?;
         let api = Listener::bind_with(config.flashdns.listen_api, config.service.address).await?;
+
+        // Build the context that the listeners share.
         let published = Arc::new(ArcSwap::from_pointee(Snapshot::default()));
         let (updates, update_jobs) = mpsc::channel(update_queue::QUEUE_CAPACITY);
         let process_secrets = Secrets::process_local().map_err(StartError::Randomness)?;
@@ -227,6 +220,7 @@ impl Server {
             primary_transfers: Semaphore::new(MAX_TRANSFERS),
             clock: Clock::default(),
         });
+
         Ok(Self {
             identity,
             client,
@@ -293,6 +287,9 @@ impl Server {
         let (settle, settle_rx) = watch::channel(0);
         let (serial, serial_rx) = watch::channel(0);
         let (snapshots, snapshots_rx) = watch::channel(());
+
+        // The tasks that load the zones: `secondaries` from other servers, `feed` from Chainfire. The state
+        // task applies their events, and publishes the snapshot from which queries are answered.
         let context = secondary::RefreshContext::new(
             self.shared.clone(),
             events.clone(),
@@ -335,6 +332,8 @@ impl Server {
             Kind::Critical,
             feed::settle(self.client.clone(), settle_rx, tasks.clone()),
         );
+
+        // Supporting tasks. Those that store secrets need the seal key.
         if let Some(sealer) = self.sealer.clone() {
             let task = cookies::run_rotation(self.client.clone(), sealer, tasks.clone());
             tasks.spawn("cookies", Kind::Critical, task);
@@ -354,9 +353,9 @@ impl Server {
             let run = dnssec::presign::run(self.shared.clone(), serial_rx.clone(), tasks.clone());
             tasks.spawn("signer", Kind::Critical, run);
         }
-        let note_zones =
+        let record_zones =
             feed::record_configured_zones(self.client.clone(), Zones::clone(&self.zones), tasks.clone());
-        tasks.spawn("zones", Kind::Background, note_zones);
+        tasks.spawn("zones", Kind::Background, record_zones);
         let (notify_requests, requests) = mpsc::channel(notify::REQUEST_QUEUE_CAPACITY);
         // In a restore drill, the zones' secondaries belong to the original cluster and must not be notified.
         if !self.identity.is_drill() {
@@ -369,6 +368,8 @@ impl Server {
             );
             tasks.spawn("notify", Kind::Critical, run);
         }
+
+        // One task for each DNS socket.
         for socket in self.udp {
             tasks.spawn(
                 "dns-udp",
@@ -402,6 +403,7 @@ impl Server {
             );
             tasks.spawn("dns-https", Kind::Critical, run);
         }
+
         let api = ApiTask {
             zones: self.zones,
             client: self.client,
@@ -472,6 +474,8 @@ impl ApiTask {
             zone_locks: Arc::default(),
             ledger: Arc::default(),
         };
+
+        // The background tasks that change zones.
         let run = api::transfer_inputs::run(
             app.clone(),
             self.shared.clone(),
@@ -489,11 +493,28 @@ impl ApiTask {
         let monitor_routes = api::health::router(app.clone(), self.shared.clone());
         let run = updates::run(app.clone(), self.shared, self.update_jobs, tasks.clone());
         tasks.spawn("updates", Kind::Critical, run);
+
         let extra_routes =
             health::router(self.health).merge(iam_client::projects::service::router(app.clone()));
         let router = api::router(app, &tasks, extra_routes.merge(monitor_routes));
         let options = ServeOptions::tls(self.identity, ClientAuth::Optional);
         Ok(serve(self.listener, router, options, tasks).await?)
+    }
+}
+
+/// Loads the state that an earlier run saved on disk, so that queries are answered before Chainfire responds.
+fn restore_saved_state(state: &mut State, data_dir: &std::path::Path, zones: &Arc<Zones>) {
+    match persist::load(data_dir) {
+        Ok(Some(saved)) => {
+            tracing::info!(revision = saved.serial_revision, "answering from the saved state");
+            let parsed = parse_cache::load(data_dir, zones, &saved.entries);
+            state.restore(saved, parsed);
+        }
+        Ok(None) => {}
+        Err(error) => {
+            let data_dir = data_dir.display();
+            tracing::error!(folder = %data_dir, error = %chain(&error), "starting without the saved state");
+        }
     }
 }
 

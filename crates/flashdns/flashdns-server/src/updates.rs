@@ -56,7 +56,7 @@ pub(crate) async fn run(
     tasks: Tasks,
 ) -> Result<(), TaskError> {
     let app = Arc::new(app);
-    let mut shares = KeyLimitsTable::default();
+    let mut limits_by_key = KeyLimitsTable::default();
     let outbox = Outbox::new(&app.store, REQUESTS_PREFIX, &tasks);
     loop {
         let job = tokio::select! {
@@ -64,16 +64,16 @@ pub(crate) async fn run(
             job = jobs.recv() => job,
         };
         let Some(job) = job else { return Ok(()) };
-        let share = shares.get_or_insert(job.key.key.name(), now_s());
+        let limits = limits_by_key.get_or_insert(job.key.key.name(), now_s());
         // If the key has too many pending updates, drop this one. The sender will retry.
-        let Ok(permit) = share.pending.clone().try_acquire_owned() else {
+        let Ok(permit) = limits.pending.clone().try_acquire_owned() else {
             continue;
         };
         let app = app.clone();
         let shared = shared.clone();
         let outbox = outbox.clone();
         tasks.spawn("dns-update", Kind::Background, async move {
-            process_job(&app, &outbox, &shared, &share, job).await;
+            process_job(&app, &outbox, &shared, &limits, job).await;
             drop(permit);
             Ok(())
         });
@@ -81,7 +81,7 @@ pub(crate) async fn run(
 }
 
 /// Applies an update, records it in the audit log, and returns its response code.
-async fn audited_update(app: &App, outbox: &Outbox, share: &KeyLimits, job: &UpdateJob) -> u16 {
+async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &UpdateJob) -> u16 {
     let origin = RequestMetadata {
         operation: "dynamic_update".to_owned(),
         address: Some(job.client),
@@ -89,7 +89,7 @@ async fn audited_update(app: &App, outbox: &Outbox, share: &KeyLimits, job: &Upd
     };
     let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
     let code = call
-        .observe(app.update(share, job))
+        .observe(app.update(limits, job))
         .await
         .err()
         .unwrap_or(rcode::NOERROR);
@@ -124,18 +124,18 @@ async fn process_job(
     app: &App,
     outbox: &Outbox,
     shared: &ServerContext,
-    share: &KeyLimits,
+    limits: &KeyLimits,
     mut job: UpdateJob,
 ) {
     let started_s = now_s();
-    let code = match share.check_replay(job.signer.last_mac(), started_s) {
+    let code = match limits.check_replay(job.signer.last_mac(), started_s) {
         // The message is a retransmission or a replay. Send the same reply without applying it again.
         ReplayStatus::Answered(code) => code,
         ReplayStatus::Full => rcode::SERVFAIL,
         ReplayStatus::New => {
-            let code = audited_update(app, outbox, share, &job).await;
+            let code = audited_update(app, outbox, limits, &job).await;
             if code != rcode::SERVFAIL {
-                share.record_response(job.signer.last_mac(), started_s, code);
+                limits.record_response(job.signer.last_mac(), started_s, code);
             }
             code
         }
@@ -232,11 +232,13 @@ fn key_scoped_to(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
 
 impl App {
     /// Applies an update. The error is the response code.
-    async fn update(&self, share: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
+    async fn update(&self, limits: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
         debug_assert!(is_update(&job.message));
         let update = Update::read(&job.message)?;
         let refused =
             |reason: String| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
+
+        // Act as the key's owner.
         let actor = job
             .key
             .actor(&self.authorizer)
@@ -248,6 +250,8 @@ impl App {
             Instant::now() + CALL_DEADLINE,
             self.authorizer.clone(),
         );
+
+        // Find the zone, and check that this client and key may update it. A refusal is audited too.
         audit::admit().await.map_err(|error| failure_rcode(job, &error))?;
         let zone = self.zone_of_update(&ctx, job, update.zone());
         describe_for_audit(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
@@ -264,20 +268,24 @@ impl App {
         if !types.all(|rtype| job.key.scope.allows_type(rtype)) {
             return Err(refused("the key may not change records of this type".to_owned()));
         }
+
         let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_scoped_to(&zone, &job.key));
         editor.required_permissions = required_permissions(&update);
         editor.audit = audit::current();
         let names = update.names().into_iter();
         // The name server's addresses are defaults, which the edit sees like stored records.
         let vm_names = names.clone().filter(|name| !self.zones.is_nameserver(name));
-        let (_permit, generated) = match zone.primary() {
-            Some(_) => (None, Ok(BTreeMap::new())),
-            None => (
-                Some(share.running.acquire().await),
-                self.generated_records(vm_names.cloned().collect()).await,
-            ),
-        };
-        let generated = generated.map_err(|error| failure_rcode(job, &error))?;
+        let _permit;
+        let mut generated = BTreeMap::new();
+        if zone.primary().is_none() {
+            // Only built-in zones have records of VMs, and limit a key's concurrent updates.
+            _permit = limits.running.acquire().await;
+            generated = self
+                .generated_records(vm_names.cloned().collect())
+                .await
+                .map_err(|error| failure_rcode(job, &error))?;
+        }
+
         // The edit can return only an `ApiError`, so it passes the RCODE of a failure through this variable.
         let code = AtomicU16::new(rcode::NOERROR);
         let edit = |names: &mut Names| {
@@ -324,17 +332,23 @@ impl App {
             .project_of_zone(name)
             .map(|_| ZoneRef::Project(name.clone()));
         let refused = |reason: &str| failure_rcode(job, &ApiError::new(ErrorKind::PermissionDenied, reason));
-        match (zones.as_slice(), project) {
-            ([public, ..], _) if !is_private(public) => Ok(public.clone()),
-            (_, Some(project))
-                if self.owner(&project).is_some()
-                    && (zones.is_empty() || self.key_allows_zone(&job.key, &project)) =>
-            {
-                Ok(project)
-            }
-            ([only], _) => Ok(only.clone()),
-            ([], None) if !has_public => Err(rcode::NOTAUTH),
-            ([], _) => Err(refused("the key has no permission in the zone")),
+
+        if let Some(first) = zones.first()
+            && !is_private(first)
+        {
+            return Ok(first.clone());
+        }
+        // A live project's built-in zone comes next, unless the key may use only a private zone of that name.
+        if let Some(project) = &project
+            && self.owner(project).is_some()
+            && (zones.is_empty() || self.key_allows_zone(&job.key, project))
+        {
+            return Ok(project.clone());
+        }
+        match zones.as_slice() {
+            [only] => Ok(only.clone()),
+            [] if project.is_none() && !has_public => Err(rcode::NOTAUTH),
+            [] => Err(refused("the key has no permission in the zone")),
             _ => Err(refused(
                 "several private zones have this name; limit the key to one with `--zone`",
             )),

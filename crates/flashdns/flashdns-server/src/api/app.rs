@@ -1,5 +1,10 @@
 //! [`App`], the state that the API's handlers share, and common helpers. Every API operation takes the
 //! caller's [`OpContext`].
+//!
+//! There are three kinds of zone. *Built-in* zones exist by configuration: the cluster's domain, its reverse
+//! zones and each `PROJECT.DOMAIN`. Projects create *primary* zones. *Secondary* zones are transferred from
+//! other servers. Handlers write to Chainfire; the *state task* watches Chainfire and publishes what this
+//! server answers with.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

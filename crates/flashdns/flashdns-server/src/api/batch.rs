@@ -33,8 +33,8 @@ use super::{
     zone_writer::{Batch, Outcome, ZoneWriter},
 };
 
-/// Maximum number of changes in a batch. With a history entry and an audit record per change, plus the runs,
-/// a batch fits in Chainfire's limit of 128 operations.
+/// Maximum number of changes in a batch. With a history entry and an audit record per change, plus the writes
+/// of the records, a batch fits in Chainfire's limit of 128 operations.
 const MAX_CHANGES: usize = 48;
 /// A batch accepts no more changes once its history entries reach this size.
 const MAX_HISTORY_BYTES: u64 = 128 << 10;
@@ -47,47 +47,72 @@ pub(super) struct Change<'a> {
     pub(super) edit: EditFn<'a>,
 }
 
+/// A change that a batch has accepted but not yet committed.
+struct AcceptedChange {
+    history_id: String,
+    /// Whether the batch includes the change's audit record.
+    is_audited: bool,
+}
+
+impl AcceptedChange {
+    /// Completes the change after its batch has committed at `revision`.
+    fn complete(self, editor: &Editor, revision: i64) -> CommittedChange {
+        if self.is_audited
+            && let Some(call) = &editor.audit
+        {
+            call.mark_recorded();
+        }
+        CommittedChange {
+            revision,
+            id: self.history_id,
+        }
+    }
+}
+
 impl Batch {
     fn is_full(&self) -> bool {
         self.changes >= MAX_CHANGES || self.growth.history_bytes >= MAX_HISTORY_BYTES
     }
 
-    /// Checks a change and adds it to the batch. Returns the ID of its history entry and whether the batch
-    /// includes its audit record, or `None` if the edit changes nothing.
-    fn add(
-        &mut self,
-        app: &App,
-        Change { editor, names, edit }: Change<'_>,
-    ) -> Result<Option<(String, bool)>, ApiError> {
+    /// Checks a change and adds it to the batch. Returns `None` if the edit changes nothing.
+    fn add(&mut self, app: &App, change: Change<'_>) -> Result<Option<AcceptedChange>, ApiError> {
+        let Change { editor, names, edit } = change;
         let read = |name: &DnsName| {
-            (
-                name.clone(),
-                self.edited
-                    .get(name)
-                    .cloned()
-                    .unwrap_or_else(|| self.zone.get(name)),
-            )
+            let data = match self.edited.get(name) {
+                Some(edited) => edited.clone(),
+                None => self.zone.get(name),
+            };
+            (name.clone(), data)
         };
         let plan = ChangePlan::of_edit(editor, names.iter().map(read).collect(), edit)?;
         if plan.edits.is_empty() {
             return Ok(None);
         }
         app.check_plan(editor, &self.zone, &plan)?;
-        let (id, bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
+
+        let (history_id, bytes) = add_edits(&mut self.commit, editor, &plan, self.name_count)?;
         self.growth.add(Growth::from_edits(plan.edits.iter(), bytes));
         self.changes += 1;
         for edit in plan.edits {
-            self.name_count =
-                self.name_count + usize::from(edit.before.is_empty()) - usize::from(edit.after.is_empty());
+            if edit.before.is_empty() {
+                self.name_count += 1;
+            }
+            if edit.after.is_empty() {
+                self.name_count -= 1;
+            }
             self.edited.insert(edit.name, edit.after);
         }
+
         let record = editor
             .audit
             .as_ref()
             .and_then(|call| call.pending(StatusCode::OK));
         let is_audited = record.is_some();
         self.audit.extend(record);
-        Ok(Some((id, is_audited)))
+        Ok(Some(AcceptedChange {
+            history_id,
+            is_audited,
+        }))
     }
 }
 
@@ -101,33 +126,31 @@ impl App {
         let writer = self.zone_locks.get(&zone.id);
         let mut retry = Retry::new();
         loop {
+            // Join the open batch, or start one.
             let mut open = writer.open_batch.lock().await;
             if open.is_none() {
                 *open = Some(self.open_batch(&zone.id, &writer).await?);
             }
             let batch = open.as_mut()?;
-            let mut outcome = batch.outcome.subscribe();
+            let mut outcome_rx = batch.outcome.subscribe();
             let added = batch.add(self, change);
             if let Some(full) = open.take_if(|batch| batch.is_full()) {
                 self.spawn_commit(&writer, Some(full));
             }
             drop(open);
-            let outcome = outcome
+
+            // Wait for the commit even if the change was refused: the refusal may rest on stale data.
+            let outcome = outcome_rx
                 .wait_for(Option::is_some)
                 .await
                 .ok()
                 .and_then(|outcome| outcome.clone());
             return Some(match outcome {
-                Some(Outcome::Committed(revision)) => added.map(|added| {
-                    let (id, is_audited) = added?;
-                    change
-                        .editor
-                        .audit
-                        .iter()
-                        .filter(|_| is_audited)
-                        .for_each(|call| call.mark_recorded());
-                    Some(CommittedChange { revision, id })
-                }),
+                Some(Outcome::Committed(revision)) => match added {
+                    Ok(Some(accepted)) => Ok(Some(accepted.complete(change.editor, revision))),
+                    Ok(None) => Ok(None),
+                    Err(error) => Err(error),
+                },
                 Some(Outcome::Stale) if retry.attempt().await.is_ok() => continue,
                 Some(Outcome::Stale) => Err(contended(&zone.head.name)),
                 Some(Outcome::TooLarge) => return None,
@@ -140,6 +163,7 @@ impl App {
         }
     }
 
+    /// Takes the zone's write lock and starts an empty batch. Returns `None` if the zone is not loaded.
     async fn open_batch(&self, id: &str, writer: &Arc<ZoneWriter>) -> Option<Batch> {
         let write_guard = writer.write_lock.clone().lock_owned().await;
         let zone = self.primaries.load().by_id.get(id)?.clone();

@@ -39,6 +39,31 @@ const NESTED_OPS: usize = 40;
 const MAX_TXN_BYTES: usize = 1 << 20;
 /// Maximum number of attempts of an import. Each attempt reads the whole zone.
 const IMPORT_ATTEMPTS: u32 = 8;
+/// Estimated size of an operation without its key and value.
+const OP_OVERHEAD_BYTES: usize = 16;
+
+/// How to treat a stored value that cannot be parsed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OnUnreadable {
+    Fail,
+    /// Lets an import overwrite the value.
+    TreatAsEmpty,
+}
+
+/// How a transaction holds its operations. Nesting allows more than [`MAX_OPS`].
+#[derive(Clone, Copy)]
+enum TxnLayout {
+    Flat,
+    Nested,
+}
+
+/// A key that a change has read.
+struct ReadKey {
+    holder: DnsName,
+    key: String,
+    /// The key's modification revision, or 0 if the key does not exist.
+    revision: i64,
+}
 
 /// A name's data and ownership, as read from Chainfire.
 struct NameState {
@@ -53,8 +78,7 @@ struct NameState {
 /// The names that a change has read, with the revisions that guard its write.
 struct ReadSet {
     names: BTreeMap<DnsName, NameState>,
-    /// Every key that was read, with its zone and revision.
-    keys: Vec<(DnsName, String, i64)>,
+    keys: Vec<ReadKey>,
     /// Chainfire's revision at the first read.
     revision: i64,
 }
@@ -71,11 +95,22 @@ struct NameWrite {
 }
 
 impl ReadSet {
+    /// Returns comparisons that fail if any key that was read has changed, or if a project was closed.
+    fn keys_unchanged(&self) -> Vec<Compare> {
+        self.keys
+            .iter()
+            .map(|read| Compare::mod_revision(&read.key).equal(read.revision))
+            .chain([no_project_closed_since(self.revision)])
+            .collect()
+    }
+
     /// Returns comparisons that fail if anything that was read has changed after `revision`. A deleted key
     /// leaves no revision to compare, so the zone's history is compared too, since every change appends to
     /// it.
     fn unchanged_since(&self, zone: &DnsName, revision: i64) -> Vec<Compare> {
-        let zones: BTreeSet<&DnsName> = self.keys.iter().map(|(zone, ..)| zone).chain([zone]).collect();
+        let zones: BTreeSet<&DnsName> = self.keys.iter().map(|read| &read.holder).chain([zone]).collect();
+
+        // Each zone takes two comparisons. If those are too many, compare all zones at once.
         let prefixes = if zones.len() * 2 < NESTED_OPS {
             let zone_prefixes =
                 |zone: &DnsName| [record::zone_prefix(zone), history::prefix(&zone.to_string())];
@@ -216,10 +251,8 @@ impl App {
                     .map_err(store_error)?;
                 // Like the local state, this skips unreadable entries.
                 let parsed = listing.kvs.iter().filter_map(|kv| {
-                    Some((
-                        record::parse_key(&kv.key).ok()?.1,
-                        record::parse_value(&kv.value).ok()?,
-                    ))
+                    let (_zone, name) = record::parse_key(&kv.key).ok()?;
+                    Some((name, record::parse_value(&kv.value).ok()?))
                 });
                 parsed.collect()
             }
@@ -233,11 +266,8 @@ impl App {
     ) -> Result<Names, ApiError> {
         let mut names = self.stored_names(zone.name(), read).await?;
         names.entry(zone.name().clone()).or_default();
-        if let Some(server) = self
-            .zones
-            .nameserver()
-            .ok()
-            .filter(|_| *zone.name() == self.zones.domain)
+        if *zone.name() == self.zones.domain
+            && let Ok(server) = self.zones.nameserver()
         {
             names.entry(server).or_default();
         }
@@ -253,7 +283,10 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
     ) -> Result<Names, ApiError> {
-        let read_set = self.read_name_states(zone, names, true, false).await?;
+        let may_edit_cluster = true;
+        let read_set = self
+            .read_name_states(zone, names, may_edit_cluster, OnUnreadable::Fail)
+            .await?;
         self.visible_names(zone, &read_set)
     }
 
@@ -266,24 +299,22 @@ impl App {
     }
 
     /// Reads names from Chainfire, under every key that they may be stored at. `may_edit_cluster` decides
-    /// which zone gets a new name `PROJECT.DOMAIN` that is written through the domain. With `overwrites`, as
-    /// in an import, an unreadable value is treated as empty instead of as an error.
+    /// which zone gets a new name `PROJECT.DOMAIN` that is written through the domain.
     async fn read_name_states(
         &self,
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
         may_edit_cluster: bool,
-        overwrites: bool,
+        on_unreadable: OnUnreadable,
     ) -> Result<ReadSet, ApiError> {
         let mut keys = Vec::new();
         for name in names {
-            keys.extend(
-                self.zones
-                    .candidate_zones(name)
-                    .into_iter()
-                    .map(|holder| (name, record::key(&holder, name), holder)),
-            );
+            for holder in self.zones.candidate_zones(name) {
+                keys.push((name, record::key(&holder, name), holder));
+            }
         }
+
+        // Read the keys, and note the holder and data of each name that exists.
         let mut read_set = ReadSet {
             names: BTreeMap::new(),
             keys: Vec::with_capacity(keys.len()),
@@ -296,16 +327,22 @@ impl App {
             read_set.revision = read_set.revision.min(reply.revision);
             for (index, (name, key, holder)) in batch.iter().enumerate() {
                 let kv = reply.get(index);
-                read_set
-                    .keys
-                    .push((holder.clone(), key.clone(), kv.map_or(0, |kv| kv.mod_revision)));
-                match kv.map(|kv| parse(&kv.value)) {
-                    Some(Err(_)) if overwrites => drop(existing.insert(name, (holder, NameData::default()))),
-                    Some(stored) => drop(existing.insert(name, (holder, stored?))),
-                    None => {}
-                }
+                read_set.keys.push(ReadKey {
+                    holder: holder.clone(),
+                    key: key.clone(),
+                    revision: kv.map_or(0, |kv| kv.mod_revision),
+                });
+                let Some(kv) = kv else { continue };
+                let stored = match parse(&kv.value) {
+                    Ok(stored) => stored,
+                    Err(_) if on_unreadable == OnUnreadable::TreatAsEmpty => NameData::default(),
+                    Err(error) => return Err(error),
+                };
+                existing.insert(name, (holder, stored));
             }
         }
+
+        // Determine each name's owner. A project does not see the data of a name that the domain holds.
         for name in names {
             let (holder, stored) = match existing.remove(name) {
                 Some((holder, stored)) => (holder.clone(), stored),
@@ -325,15 +362,20 @@ impl App {
 
     /// Returns the zone under which a new name is stored.
     fn new_holder(&self, zone: &ZoneRef, name: &DnsName, may_edit_cluster: bool) -> DnsName {
-        let project = self.zones.project_zone_of(name).filter(|project| {
-            self.project_at(project).is_some() && (zone.is_project() || project != name || !may_edit_cluster)
-        });
-        let cluster = if zone.is_project() {
-            &self.zones.domain
+        if let Some(project_zone) = self.zones.project_zone_of(name)
+            && self.project_at(&project_zone).is_some()
+        {
+            // `PROJECT.DOMAIN` itself stays with the domain if a cluster administrator writes it there.
+            let stays_with_domain = !zone.is_project() && project_zone == *name && may_edit_cluster;
+            if !stays_with_domain {
+                return project_zone;
+            }
+        }
+        if zone.is_project() {
+            self.zones.domain.clone()
         } else {
-            zone.name()
-        };
-        project.unwrap_or_else(|| cluster.clone())
+            zone.name().clone()
+        }
     }
 
     /// Authorizes and validates a plan, and turns it into writes. Edits that leave the stored data unchanged
@@ -345,13 +387,13 @@ impl App {
         read_set: &ReadSet,
         plan: &ChangePlan,
     ) -> Result<Vec<NameWrite>, ApiError> {
-        let mut gate = ChangeAuthorizer::new(self, editor);
+        let mut authorizer = ChangeAuthorizer::new(self, editor);
         let mut writes = Vec::new();
         for edit in &plan.edits {
             let Some(state) = read_set.names.get(&edit.name) else {
                 continue;
             };
-            gate.check(zone, &[zone.id(), state.holder.to_string()], edit, state.owner)?;
+            authorizer.check(zone, &[zone.id(), state.holder.to_string()], edit, state.owner)?;
             let stored = self.without_defaults(zone, edit, state, plan)?;
             let mut old = state.stored.clone();
             old.normalize();
@@ -369,8 +411,12 @@ impl App {
                     after: self.with_defaults(zone, &edit.name, &stored)?,
                     ..edit.clone()
                 },
-                bytes: key.len() + value.len() + 16,
-                growth: isize::from(old.is_empty()) - isize::from(stored.is_empty()),
+                bytes: key.len() + value.len() + OP_OVERHEAD_BYTES,
+                growth: match (old.is_empty(), stored.is_empty()) {
+                    (true, false) => 1,
+                    (false, true) => -1,
+                    _ => 0,
+                },
                 op: if stored.is_empty() {
                     Op::delete(&key)
                 } else {
@@ -404,10 +450,11 @@ impl App {
             *growth.entry(&write.holder).or_default() += write.growth;
         }
         for (zone, added) in growth {
-            if added > 0
-                && self.list_local_names(zone, None, 0).await?.stored_names + added.unsigned_abs()
-                    > MAX_NAMES_PER_ZONE
-            {
+            if added <= 0 {
+                continue;
+            }
+            let stored_names = self.list_local_names(zone, None, 0).await?.stored_names;
+            if stored_names + added.unsigned_abs() > MAX_NAMES_PER_ZONE {
                 return Err(too_many_names(zone));
             }
         }
@@ -439,7 +486,7 @@ impl App {
         editor: &Editor,
         when: Vec<Compare>,
         writes: &[NameWrite],
-        is_flat: bool,
+        layout: TxnLayout,
     ) -> Result<Option<CommittedChange>, ApiError> {
         let mut zones: BTreeMap<String, Vec<Edit>> = BTreeMap::new();
         for write in writes {
@@ -454,6 +501,7 @@ impl App {
         let history_entries = history::entry_ops(zones, &editor.author);
         let (mut ops, id) =
             history_entries.map_err(|error| ApiError::internal("recording the change", error))?;
+
         ops.extend(writes.iter().map(|write| write.op.clone()));
         let owners: BTreeMap<_, _> = writes
             .iter()
@@ -464,9 +512,12 @@ impl App {
                 .into_iter()
                 .map(|(zone, project)| claim_zone_op(zone, project)),
         );
-        let txn = Txn::new()
-            .when(when)
-            .then(if is_flat { ops } else { nest_ops(ops) });
+
+        let ops = match layout {
+            TxnLayout::Flat => ops,
+            TxnLayout::Nested => nest_ops(ops),
+        };
+        let txn = Txn::new().when(when).then(ops);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         let revision = response.revision;
         Ok(response.succeeded.then_some(CommittedChange { revision, id }))
@@ -489,12 +540,13 @@ impl App {
         loop {
             retry.attempt().await.map_err(|_| contended(zone.name()))?;
             let read_set = self
-                .read_name_states(zone, names, editor.may_edit_cluster(), false)
+                .read_name_states(zone, names, editor.may_edit_cluster(), OnUnreadable::Fail)
                 .await?;
-            let mut gate = ChangeAuthorizer::new(self, editor);
+            let mut authorizer = ChangeAuthorizer::new(self, editor);
             for (name, state) in &read_set.names {
-                gate.check_access(&[zone.id(), state.holder.to_string()], name, state.owner)?;
+                authorizer.check_access(&[zone.id(), state.holder.to_string()], name, state.owner)?;
             }
+
             let plan = ChangePlan::of_edit(editor, self.visible_names(zone, &read_set)?, edit)?;
             self.refuse_project_soa(zone, &plan)?;
             let writes = self.plan_writes(editor, zone, &read_set, &plan)?;
@@ -507,22 +559,19 @@ impl App {
             }
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
+
             // For a small change, compare the individual keys, so that changes of other names can proceed
             // concurrently. Each name needs up to three operations.
-            let is_flat = names.len() <= NESTED_OPS;
-            let when = if is_flat {
-                let unchanged =
-                    |(_, key, revision): &(_, String, i64)| Compare::mod_revision(key).equal(*revision);
-                read_set
-                    .keys
-                    .iter()
-                    .map(unchanged)
-                    .chain([no_project_closed_since(read_set.revision)])
-                    .collect()
+            let layout = if names.len() <= NESTED_OPS {
+                TxnLayout::Flat
             } else {
-                read_set.unchanged_since(zone.name(), read_set.revision)
+                TxnLayout::Nested
             };
-            if let Some(done) = self.commit(editor, when, &writes, is_flat).await? {
+            let when = match layout {
+                TxnLayout::Flat => read_set.keys_unchanged(),
+                TxnLayout::Nested => read_set.unchanged_since(zone.name(), read_set.revision),
+            };
+            if let Some(done) = self.commit(editor, when, &writes, layout).await? {
                 return Ok(Some(done));
             }
         }
@@ -531,10 +580,10 @@ impl App {
     /// Refuses changes to the SOA and NS of a project's zone. The API shows these records because tools
     /// expect them, but they do not exist in DNS.
     fn refuse_project_soa(&self, zone: &ZoneRef, plan: &ChangePlan) -> Result<(), ApiError> {
-        let apex = plan
-            .edits
-            .iter()
-            .find(|edit| zone.is_project() && edit.name == *zone.name());
+        if !zone.is_project() {
+            return Ok(());
+        }
+        let apex = plan.edits.iter().find(|edit| edit.name == *zone.name());
         let differs = |edit: &Edit, rtype| {
             edit.before.set(rtype).map(RrSet::rdatas) != edit.after.set(rtype).map(RrSet::rdatas)
         };
@@ -561,6 +610,7 @@ impl App {
         dry_run: bool,
         reserved: &mut Reservation,
     ) -> Result<(Replaced, Option<i64>), ApiError> {
+        // The apex and the name server may have only default records, which are not stored.
         if desired.len() > MAX_NAMES_PER_ZONE + 2 {
             return Err(too_many_names(zone.name()));
         }
@@ -575,14 +625,21 @@ impl App {
             let stored = listing
                 .kvs
                 .iter()
-                .filter_map(|kv| Some(record::parse_key(&kv.key).ok()?.1));
+                .filter_map(|kv| record::parse_key(&kv.key).ok())
+                .map(|(_zone, name)| name);
             let names = stored
                 .filter(|name| name.is_within(zone.name()))
                 .chain(desired.keys().cloned())
                 .collect();
             let read_set = self
-                .read_name_states(zone, &names, editor.may_edit_cluster(), true)
+                .read_name_states(
+                    zone,
+                    &names,
+                    editor.may_edit_cluster(),
+                    OnUnreadable::TreatAsEmpty,
+                )
                 .await?;
+
             let mut plan = ChangePlan::default();
             for (name, before) in self.visible_names(zone, &read_set)? {
                 plan.replace(editor, &name, before, desired.get(&name));
@@ -590,39 +647,48 @@ impl App {
             let mut writes = self.plan_writes(editor, zone, &read_set, &plan)?;
             self.check_size(&writes).await?;
             self.admit_writes(&writes, reserved).await?;
+
+            // Deletions sort last.
             writes.sort_by_key(|write| write.growth < 0);
             let batches = split_into_batches(&writes);
             let mut last_revision = None;
-            for (committed, batch) in batches.iter().enumerate().filter(|_| !dry_run) {
-                let when = read_set.unchanged_since(zone.name(), last_revision.unwrap_or(listing.revision));
-                match self.commit(editor, when, batch, false).await {
-                    Ok(Some(done)) => last_revision = Some(done.revision),
-                    Ok(None) if committed == 0 => break,
-                    Err(error) if committed == 0 => return Err(error),
-                    Ok(None) => {
-                        return Err(partial_import_error(
-                            zone.name(),
-                            committed,
-                            batches.len(),
-                            ErrorKind::Conflict,
-                        ));
-                    }
-                    Err(error) => {
-                        return Err(partial_import_error(
-                            zone.name(),
-                            committed,
-                            batches.len(),
-                            error.kind,
-                        ));
-                    }
+            if !dry_run && !writes.is_empty() {
+                last_revision = self
+                    .commit_import(editor, zone, &read_set, listing.revision, &batches)
+                    .await?;
+                if last_revision.is_none() {
+                    continue;
                 }
             }
-            if dry_run || writes.is_empty() || last_revision.is_some() {
-                let transactions = batches.len();
-                plan.edits = writes.into_iter().map(|write| write.edit).collect();
-                return Ok((plan.into_replaced(desired, transactions), last_revision));
+            let transactions = batches.len();
+            plan.edits = writes.into_iter().map(|write| write.edit).collect();
+            return Ok((plan.into_replaced(desired, transactions), last_revision));
+        }
+    }
+
+    /// Commits an import's batches in order, and returns the revision of the last one. Returns `None` if the
+    /// first batch met a concurrent change: nothing was written then, so the import can be retried.
+    async fn commit_import(
+        &self,
+        editor: &Editor,
+        zone: &ZoneRef,
+        read_set: &ReadSet,
+        read_revision: i64,
+        batches: &[&[NameWrite]],
+    ) -> Result<Option<i64>, ApiError> {
+        let mut revision = read_revision;
+        for (committed, batch) in batches.iter().enumerate() {
+            let partial_import = |kind| partial_import_error(zone.name(), committed, batches.len(), kind);
+            let when = read_set.unchanged_since(zone.name(), revision);
+            match self.commit(editor, when, batch, TxnLayout::Nested).await {
+                Ok(Some(done)) => revision = done.revision,
+                Ok(None) if committed == 0 => return Ok(None),
+                Ok(None) => return Err(partial_import(ErrorKind::Conflict)),
+                Err(error) if committed == 0 => return Err(error),
+                Err(error) => return Err(partial_import(error.kind)),
             }
         }
+        Ok(Some(revision))
     }
 }
 
@@ -639,7 +705,9 @@ fn split_into_batches(writes: &[NameWrite]) -> Vec<&[NameWrite]> {
         }
         bytes += write.bytes;
     }
-    batches.extend(Some(&writes[start..]).filter(|rest| !rest.is_empty()));
+    if start < writes.len() {
+        batches.push(&writes[start..]);
+    }
     batches
 }
 

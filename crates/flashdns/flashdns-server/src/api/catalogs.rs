@@ -22,6 +22,7 @@ use super::{
     change::Editor,
     placement::require_approval,
     zone_ref::ZoneRef,
+    zones::INITIAL_SERIAL,
 };
 
 /// Maximum number of catalog zones per project. Every change of a zone checks each of them.
@@ -76,6 +77,8 @@ impl App {
     /// would make the secondaries of an earlier catalog with this name delete their zones.
     pub(super) fn fill_catalog(&self, head: &Head, names: &mut Names) -> Result<(), ApiError> {
         let apex = &head.name;
+
+        // Check that a member's name fits below the apex, even if there are no members yet.
         catalog_zone::member(apex, apex).map_err(name_too_long)?;
         names.retain(|name, _| !catalog_zone::is_generated(apex, name));
         let zones = self.primaries.load();
@@ -87,11 +90,13 @@ impl App {
             let (name, set) = record.map_err(name_too_long)?;
             names.entry(name).or_default().put(set);
         }
+
+        // RFC 9432 requires an NS record, although a catalog is never queried.
         let data = names.entry(apex.clone()).or_default();
         if data.set(Rtype::NS).is_none() {
             let servers = Vec::from_iter(catalog_zone::NAMESERVER.parse().ok());
             data.sets.extend(
-                self.default_apex(apex, servers, 1)?
+                self.default_apex(apex, servers, INITIAL_SERIAL)?
                     .into_iter()
                     .filter(|set| set.rtype() == Rtype::NS),
             );
@@ -120,6 +125,7 @@ impl App {
                 format!("a project has at most {MAX_CATALOGS} catalog zones"),
             ));
         }
+
         let others = zones
             .catalogs(head.project)
             .filter(|other| other.head.name != head.name);
@@ -127,13 +133,11 @@ impl App {
             .flat_map(|other| &other.options().notify)
             .chain(&new.notify)
             .collect();
-        if is_catalog
-            && targets.len() > MAX_TARGETS
-            && new
-                .notify
-                .iter()
-                .any(|target| old.is_none_or(|old| !old.notify.contains(target)))
-        {
+        let adds_target = new
+            .notify
+            .iter()
+            .any(|target| old.is_none_or(|old| !old.notify.contains(target)));
+        if is_catalog && adds_target && targets.len() > MAX_TARGETS {
             require_approval(ctx, || {
                 format!("the project's catalogs would notify more than {MAX_TARGETS} addresses")
             })?;
@@ -143,15 +147,25 @@ impl App {
                 "a private zone cannot be a catalog zone or a member of one",
             ));
         }
-        match member_of.filter(|catalog| old.and_then(ZoneOptions::member_of).as_ref() != Some(catalog)) {
-            Some(_) if is_catalog => Err(invalid("a catalog zone cannot be a member of another one")),
-            Some(catalog) if zones.catalogs(head.project).all(|zone| zone.head.name != catalog) => Err(
+
+        // Membership is checked only when it changes.
+        let Some(catalog) = member_of else {
+            return Ok(());
+        };
+        if old.and_then(ZoneOptions::member_of).as_ref() == Some(&catalog) {
+            return Ok(());
+        }
+        if is_catalog {
+            return Err(invalid("a catalog zone cannot be a member of another one"));
+        }
+        if zones.catalogs(head.project).all(|zone| zone.head.name != catalog) {
+            return Err(
                 invalid(format!("the project has no catalog zone `{catalog}`")).hint(format!(
                     "create it with `hearth dns zone create {catalog} --producer=assigned`"
                 )),
-            ),
-            _ => Ok(()),
+            );
         }
+        Ok(())
     }
 
     /// Adds or removes the member record of each of the `candidates`, according to whether it belongs in the
@@ -173,6 +187,7 @@ impl App {
         if mismatched.is_empty() {
             return Ok(());
         }
+
         let edit = |names: &mut Names| {
             // Decide again with the current zones. This server has now loaded the catalog's latest change,
             // and with it everything that the change's writer knew, so a lagging server cannot undo a newer

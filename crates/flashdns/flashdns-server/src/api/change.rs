@@ -5,6 +5,8 @@
 //!   read the names ── apply the caller's edit ── diff ── validate, authorize ── one guarded write, with its history entry
 //! ```
 //! `builtin` and `primary` do the reading and writing for the two ways in which zones are stored.
+//!
+//! A name can *follow* a VM or floating IP: the server then keeps the name's address records up to date.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -139,7 +141,7 @@ impl ChangePlan {
             let new = after.set(Rtype::SOA).unwrap_or(old);
             let current = serial::of_soa(old).unwrap_or(0);
             let requested = serial::of_soa(new).unwrap_or(0);
-            self.serial = Some(requested).filter(|&requested| serial::may_follow(requested, current));
+            self.serial = serial::may_follow(requested, current).then_some(requested);
             after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }
         if !editor.manages_follows && before.follows == after.follows && !before.has_addresses_of(&after) {
@@ -170,10 +172,10 @@ impl ChangePlan {
             let is_removed = |rtype| before.set(rtype).is_some() && after.set(rtype).is_none();
             let retained = before.annotations.iter().filter(|note| !is_removed(note.rtype));
             after.annotations = retained.cloned().collect();
-            after.follows = before
-                .follows
-                .clone()
-                .filter(|_| after.set(Rtype::CNAME).is_none());
+            after.follows = match after.set(Rtype::CNAME) {
+                Some(_) => None,
+                None => before.follows.clone(),
+            };
         }
         self.add(editor, name, before, after);
     }
@@ -223,11 +225,8 @@ impl<'a> ChangeAuthorizer<'a> {
     }
 
     fn permit(&mut self, owner: Option<ProjectId>, action: &'static str) -> Result<(), ApiError> {
-        if let Some(ctx) = self
-            .editor
-            .ctx
-            .as_ref()
-            .filter(|_| !self.allowed.contains(&(owner, action)))
+        if let Some(ctx) = &self.editor.ctx
+            && !self.allowed.contains(&(owner, action))
         {
             ctx.check(action, &self.app.resource(owner))?;
             self.allowed.insert((owner, action));
@@ -264,10 +263,14 @@ impl<'a> ChangeAuthorizer<'a> {
         for action in self.editor.required_permissions.get(name).into_iter().flatten() {
             self.permit(owner, action)?;
         }
-        self.permit(owner, CREATE).or_else(|error| {
-            let fallback = self.permit(owner, DELETE).or_else(|_| self.permit(owner, LIST));
-            fallback.map_err(|_| error)
-        })
+        // Any one of the three permissions is enough. The error names the first.
+        let Err(denied) = self.permit(owner, CREATE) else {
+            return Ok(());
+        };
+        if self.permit(owner, DELETE).is_ok() || self.permit(owner, LIST).is_ok() {
+            return Ok(());
+        }
+        Err(denied)
     }
 
     /// Checks that an edit is allowed and leaves valid data.
@@ -293,7 +296,9 @@ impl<'a> ChangeAuthorizer<'a> {
             if removes {
                 self.permit(owner, DELETE)?;
             }
-            if !removes || new.iter().any(|rdata| old.binary_search(rdata).is_err()) {
+            // An edit that neither adds nor removes records, such as a new TTL, counts as a creation.
+            let adds = new.iter().any(|rdata| old.binary_search(rdata).is_err());
+            if adds || !removes {
                 self.permit(owner, CREATE)?;
             }
             if !new.is_empty() {
@@ -308,11 +313,12 @@ impl<'a> ChangeAuthorizer<'a> {
 
 /// Checks a name of a primary zone that is being created.
 pub(super) fn validate_new(apex: &DnsName, edit: &Edit) -> Result<(), ApiError> {
+    let is_primary = true;
     check_within_zone(apex, &edit.name)?;
     for set in &edit.after.sets {
-        check_record_type(apex, true, &edit.name, set.rtype()).map_err(invalid)?;
+        check_record_type(apex, is_primary, &edit.name, set.rtype()).map_err(invalid)?;
     }
-    validate(true, &edit.name, &edit.after)
+    validate(is_primary, &edit.name, &edit.after)
 }
 
 fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), ApiError> {

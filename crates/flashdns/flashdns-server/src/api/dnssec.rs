@@ -1,8 +1,8 @@
 //! DNSSEC operations of the API: sign and unsign a zone, show, import, export and roll its keys, and confirm
 //! the parent's DS.
 //!
-//! A project's part of the domain is signed with the domain. A primary zone's keys are stored in its head,
-//! and a built-in zone's in a separate entry.
+//! A project's part of the domain is signed with the domain. A primary zone's keys are stored in its head
+//! (the entry with the zone's settings), and a built-in zone's in a separate entry.
 
 use chainfire_client::Update;
 use flashdns_client::{
@@ -38,6 +38,7 @@ use iam_client::{DNS_KEYS_AUDIENCE, OpContext};
 
 use super::{
     app::{App, contended, invalid, store_error},
+    primary::NameGuard,
     zone_ref::ZoneRef,
 };
 
@@ -61,20 +62,24 @@ fn read_dnskey(zone: &DnsName, text: &str) -> Result<Box<[u8]>, ApiError> {
         .flat_map(str::split_whitespace)
         .filter(|word| !matches!(*word, "(" | ")"))
         .collect();
-    let start = words.iter().position(|word| word.eq_ignore_ascii_case("DNSKEY"));
-    let owner = words
-        .first()
-        .filter(|word| start.is_some() && word.ends_with('.'));
-    if let Some(owner) = owner.filter(|owner| owner.parse::<DnsName>().ok().as_ref() != Some(zone)) {
+    let type_index = words.iter().position(|word| word.eq_ignore_ascii_case("DNSKEY"));
+    // A full record may start with an absolute owner name, which must be the zone's.
+    if type_index.is_some()
+        && let Some(owner) = words.first()
+        && owner.ends_with('.')
+        && owner.parse::<DnsName>().ok().as_ref() != Some(zone)
+    {
         return Err(invalid(format!(
             "the key belongs to the zone `{owner}`, not to `{zone}`"
         )));
     }
     // The parser's message would quote the text, which may be a private key in the wrong field.
-    let data = words[start.map_or(0, |index| index + 1)..].join(" ");
+    let rdata_start = type_index.map_or(0, |index| index + 1);
+    let data = words[rdata_start..].join(" ");
     text::parse_rdata(Rtype::DNSKEY, &data).map_err(|_| invalid("`dnskey` is not a DNSKEY record"))
 }
 
+/// Parses a key from another server, given as a DNSKEY record, a private key file, or both.
 pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<ForeignKey, ApiError> {
     let supplied = key
         .dnskey
@@ -84,6 +89,8 @@ pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<
     let read = |text| KeyFile::read(text, supplied.as_deref().map(keys::algorithm), now_s);
     let file = key.private_key.as_deref().map(read).transpose();
     let file = file.map_err(|error| invalid(format!("cannot read the private key: {error}")))?;
+
+    // Without an explicit role, the DNSKEY's SEP flag decides.
     let is_ksk = key
         .role
         .map(|role| role == KeyRole::Ksk)
@@ -92,6 +99,8 @@ pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<
         invalid("a key needs `dnskey` or `role`")
             .hint("keep the `.key` file beside the `.private` file, or name the role")
     })?;
+
+    // The supplied DNSKEY must equal the one that the private key and the role imply.
     let derived = file
         .as_ref()
         .map(|file| keys::dnskey_with_algorithm(is_ksk, file.pair.algorithm(), &file.pair.public()));
@@ -235,6 +244,7 @@ impl App {
                 ds: (key.role == Role::Ksk).then_some(ds),
             });
         }
+
         let mut status = DnssecStatus::default();
         status.zone = zone.to_string();
         status.keys = keys;
@@ -243,20 +253,19 @@ impl App {
         status.denial = denial_view(&stored.denial().map_err(key_set_error)?);
         status.denial.chain =
             status.denial.mode != DenialMode::Compact && current.is_some_and(|zone| zone.head.serves_chain());
-        status.algorithm_rollover = state
-            .algorithm
-            .zip(Algorithm::from_number(stored.algorithm()))
-            .map(|(rollover, algorithm)| {
-                let mut view = AlgorithmRollover::default();
-                view.algorithm = algorithm;
-                view.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
-                view.stage = match rollover.stage {
-                    Stage::NewSignatures => RolloverStage::NewSignatures,
-                    Stage::NewKeys => RolloverStage::NewKeys,
-                    Stage::OldSignatures => RolloverStage::OldSignatures,
-                };
-                view
-            });
+        if let Some(rollover) = state.algorithm
+            && let Some(algorithm) = Algorithm::from_number(stored.algorithm())
+        {
+            let mut view = AlgorithmRollover::default();
+            view.algorithm = algorithm;
+            view.ready_s = state.next_stage(&self.timing).map(|(_, due_s)| due_s);
+            view.stage = match rollover.stage {
+                Stage::NewSignatures => RolloverStage::NewSignatures,
+                Stage::NewKeys => RolloverStage::NewKeys,
+                Stage::OldSignatures => RolloverStage::OldSignatures,
+            };
+            status.algorithm_rollover = Some(view);
+        }
         Ok(status)
     }
 
@@ -392,6 +401,8 @@ impl App {
         if before.algorithm() == number {
             return self.dnssec_status(&zone, &before);
         }
+
+        // A request for the old algorithm during a rollover cancels the rollover.
         if before.has_algorithm(number) {
             let cancel = |stored: &mut StoredZone| {
                 let mut keys = stored.keys();
@@ -403,6 +414,7 @@ impl App {
                 .change_keys(ctx, &zone, "algorithm rollover cancelled", &cancel)
                 .await;
         }
+
         before.keys().may_roll_algorithm().map_err(rollover_error)?;
         let app = self.clone();
         let name = zone.name().clone();
@@ -422,16 +434,24 @@ impl App {
         };
         let after = self.run_blocking(start).await??;
         self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
-            let is_unchanged = std::mem::replace(stored, after.clone()) == before;
-            is_unchanged.then_some(()).ok_or_else(|| contended(zone.name()))
+            // The new keys were derived from `before`, so they must not overwrite a concurrent change.
+            if *stored != before {
+                return Err(contended(zone.name()));
+            }
+            *stored = after.clone();
+            Ok(())
         })
         .await
     }
 
+    /// Starts the orderly removal of DNSSEC or, with `force`, deletes the keys at once.
     pub(super) async fn unsign_zone(&self, ctx: &OpContext, zone: &str, force: bool) -> Result<(), ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         if force && zone.primary().is_some() {
-            let remove = |current: Option<_>| current.map(|_| None).ok_or_else(|| not_signed(zone.name()));
+            let remove = |current: Option<_>| match current {
+                Some(_) => Ok(None),
+                None => Err(not_signed(zone.name())),
+            };
             return self
                 .store_keys(ctx, &zone, "zone unsigned", &remove)
                 .await
@@ -483,6 +503,7 @@ impl App {
         .await
     }
 
+    /// Records that the parent zone has the DS of the key `tag`, or no DS if `tag` is `None`.
     pub(super) async fn note_ds(
         &self,
         ctx: &OpContext,
@@ -545,11 +566,12 @@ impl App {
     ) -> Result<Option<StoredZone>, ApiError> {
         let stored = if let Some(primary) = zone.primary() {
             let change = |head: &mut Head| {
-                head.set_chain(chain.unwrap_or(head.serves_chain() && head.dnssec.is_some()));
+                let current_chain = head.serves_chain() && head.dnssec.is_some();
+                head.set_chain(chain.unwrap_or(current_chain));
                 head.dnssec = edit(head.dnssec.take())?;
                 Ok(true)
             };
-            self.change_head(primary, false, &change)
+            self.change_head(primary, NameGuard::Skip, &change)
                 .await?
                 .head
                 .dnssec

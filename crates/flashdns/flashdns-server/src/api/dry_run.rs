@@ -1,4 +1,6 @@
 //! Dry runs of changes to zones and records.
+//!
+//! A dry run executes the real handlers on a copy of [`App`] whose Chainfire client commits nothing.
 
 use std::sync::{Arc, LazyLock};
 
@@ -49,6 +51,7 @@ impl DryRunState for App {
     fn for_dry_run(&self) -> BoxFuture<'_, Result<Self, ApiError>> {
         Box::pin(async {
             self.load_registry().await?;
+            let (notify_requests, _discarded) = tokio::sync::mpsc::channel(1);
             Ok(Self {
                 // The zones are copied before the dry run's first read from Chainfire, so no zone is newer
                 // than the head that the dry run reads.
@@ -56,7 +59,7 @@ impl DryRunState for App {
                 store: self.store.for_dry_run(),
                 zone_locks: Arc::default(),
                 ledger: Arc::new(self.ledger.without_accounts()),
-                notify_requests: tokio::sync::mpsc::channel(1).0,
+                notify_requests,
                 ..self.clone()
             })
         })
@@ -65,7 +68,8 @@ impl DryRunState for App {
     fn simulate_background_work(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async {
             for key in self.store.take_changed_keys().await {
-                self.reload_zone(&key, true).await?;
+                let is_in_order = true;
+                self.reload_zone(&key, is_in_order).await?;
             }
             Ok(())
         })

@@ -25,18 +25,20 @@ use super::app::App;
 /// Maximum number of problems of one kind and owner in a report. A dead primary may affect thousands of
 /// zones.
 const MAX_PROBLEMS: usize = 100;
+/// The `project` field of a problem in a zone that belongs to the cluster.
+const NO_PROJECT: &str = "";
 
-pub(crate) fn router(app: App, shared: SyncArc<ServerContext>) -> Router {
+pub(crate) fn router(app: App, context: SyncArc<ServerContext>) -> Router {
     Router::new()
         .route("/internal/health", get(report))
-        .layer(Extension(shared))
+        .layer(Extension(context))
         .with_state(app)
 }
 
 async fn report(
     ctx: OpContext,
     State(app): State<App>,
-    Extension(shared): Extension<SyncArc<ServerContext>>,
+    Extension(context): Extension<SyncArc<ServerContext>>,
 ) -> Result<Json<Value>, ApiError> {
     if ctx.actor().workload().is_none() {
         return Err(ApiError::new(
@@ -48,73 +50,93 @@ async fn report(
     if !ctx.actor().is_service("monitor") {
         ctx.check("cluster.health.get", &iam_client::ResourceRef::Root)?;
     }
-    let built_in = dnssec::table(&app.store).list().await?;
-    let mut awaiting_ds: Vec<Value> = built_in
-        .iter()
-        .filter_map(|zone| Some(problem(&zone.name, "", &ready_ksk(&zone.value)?)))
-        .collect();
-    let primaries = app.primaries.load();
-    for zone in primaries.iter().filter(|zone| zone.head.dnssec.is_some()) {
-        let Some(project) = app.authorizer.project_by_id(zone.head.project) else {
-            continue;
-        };
-        let tag = zone.head.dnssec.as_ref().and_then(ready_ksk);
-        awaiting_ds.extend(tag.map(|tag| problem(&zone.head.name.to_string(), project.name.as_str(), &tag)));
-    }
-    let mut rejected = Vec::new();
-    let mut counts = HashMap::<_, usize>::new();
-    for rejection in shared.notifies.rejections() {
-        let owner = match &rejection.id {
-            ZoneId::Primary(id) => primaries.by_id.get(id).map(|zone| zone.head.project),
-            ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
-        };
-        let count = counts.entry(owner).or_default();
-        *count += 1;
-        if *count <= MAX_PROBLEMS {
-            let project = owner.and_then(|id| app.authorizer.project_by_id(id));
-            let detail = format!("{} responds with {}", rejection.secondary, rejection.rcode);
-            rejected.push(problem(
-                &rejection.zone.to_string(),
-                project.as_ref().map_or("", |project| project.name.as_str()),
-                &detail,
-            ));
-        }
-    }
-    let secondaries = app.secondaries.load();
-    let mut unserved = Vec::new();
-    let mut stale = Vec::new();
-    for (zone, reasons) in &secondaries.excluded {
-        // With `Primary` and `OtherCatalog`, the zone is still served from another source.
-        let reason = reasons
-            .iter()
-            .find(|(_, reason)| !matches!(reason, Exclusion::Primary | Exclusion::OtherCatalog(_)));
-        unserved.extend(
-            reason
-                .filter(|_| unserved.len() < MAX_PROBLEMS)
-                .map(|(_, reason)| problem(&zone.to_string(), "", &reason.to_string())),
-        );
-    }
-    for zone in secondaries.iter() {
-        let status = zone.refresh.status();
-        let list = if zone.records.soa().is_some() && status.catalog_problem.is_none() {
-            &mut stale
-        } else {
-            &mut unserved
-        };
-        if let Some(problem_text) = status
-            .catalog_problem
-            .or(status.problem)
-            .filter(|_| list.len() < MAX_PROBLEMS)
-        {
-            list.push(problem(&zone.name.to_string(), "", &problem_text));
-        }
-    }
+
+    let awaiting_ds = zones_awaiting_ds(&app).await?;
+    let rejected = rejected_notifies(&app, &context);
+    let SecondaryProblems { unserved, stale } = secondary_problems(&app);
     Ok(Json(json!({
         "unserved": unserved,
         "stale": stale,
         "rejected_notifies": rejected,
         "awaiting_ds": awaiting_ds,
     })))
+}
+
+/// Lists the signed zones that wait for a DS record in their parent zone.
+async fn zones_awaiting_ds(app: &App) -> Result<Vec<Value>, ApiError> {
+    let mut problems = Vec::new();
+    for zone in dnssec::table(&app.store).list().await?.iter() {
+        if let Some(tag) = ready_ksk(&zone.value) {
+            problems.push(problem(&zone.name, NO_PROJECT, &tag));
+        }
+    }
+    for zone in app.primaries.load().iter() {
+        if let Some(keys) = &zone.head.dnssec
+            && let Some(project) = app.authorizer.project_by_id(zone.head.project)
+            && let Some(tag) = ready_ksk(keys)
+        {
+            problems.push(problem(&zone.head.name.to_string(), project.name.as_str(), &tag));
+        }
+    }
+    Ok(problems)
+}
+
+/// Lists the NOTIFY messages that secondaries have rejected.
+fn rejected_notifies(app: &App, context: &ServerContext) -> Vec<Value> {
+    let primaries = app.primaries.load();
+    let mut problems = Vec::new();
+    let mut count_by_owner = HashMap::<_, usize>::new();
+    for rejection in context.notifies.rejections() {
+        let owner = match &rejection.id {
+            ZoneId::Primary(id) => primaries.by_id.get(id).map(|zone| zone.head.project),
+            ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
+        };
+        let count = count_by_owner.entry(owner).or_default();
+        *count += 1;
+        if *count <= MAX_PROBLEMS {
+            let project = owner.and_then(|id| app.authorizer.project_by_id(id));
+            let project_name = project
+                .as_ref()
+                .map_or(NO_PROJECT, |project| project.name.as_str());
+            let detail = format!("{} responds with {}", rejection.secondary, rejection.rcode);
+            problems.push(problem(&rejection.zone.to_string(), project_name, &detail));
+        }
+    }
+    problems
+}
+
+struct SecondaryProblems {
+    unserved: Vec<Value>,
+    /// Zones that are still served, but whose refresh fails.
+    stale: Vec<Value>,
+}
+
+fn secondary_problems(app: &App) -> SecondaryProblems {
+    let secondaries = app.secondaries.load();
+    let mut unserved = Vec::new();
+    let mut stale = Vec::new();
+    for (zone, reasons) in &secondaries.excluded {
+        // With `Primary` and `OtherCatalog`, the zone is still served from another source.
+        let exclusion = reasons
+            .iter()
+            .find(|(_, reason)| !matches!(reason, Exclusion::Primary | Exclusion::OtherCatalog(_)));
+        if let Some((_catalog, reason)) = exclusion
+            && unserved.len() < MAX_PROBLEMS
+        {
+            unserved.push(problem(&zone.to_string(), NO_PROJECT, &reason.to_string()));
+        }
+    }
+    for zone in secondaries.iter() {
+        let status = zone.refresh.status();
+        let is_served = zone.records.soa().is_some() && status.catalog_problem.is_none();
+        let list = if is_served { &mut stale } else { &mut unserved };
+        if let Some(detail) = status.catalog_problem.or(status.problem)
+            && list.len() < MAX_PROBLEMS
+        {
+            list.push(problem(&zone.name.to_string(), NO_PROJECT, &detail));
+        }
+    }
+    SecondaryProblems { unserved, stale }
 }
 
 fn problem(zone: &str, project: &str, detail: &str) -> Value {

@@ -21,6 +21,7 @@ use super::{
 /// Default and maximum number of changes on one page of the history.
 const DEFAULT_PAGE_SIZE: u32 = 20;
 const MAX_PAGE_SIZE: u32 = 100;
+const CHANGE_ID_HEX_DIGITS: usize = 20;
 
 impl App {
     /// Lists a zone's changes, newest first.
@@ -55,6 +56,7 @@ impl App {
     /// Reverts a change by restoring each name's previous data. Fails if any of the names has been changed
     /// since.
     pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<Undone, ApiError> {
+        // An undo may both add and remove records, so it needs both permissions.
         self.open_zone(ctx, CREATE, zone)?;
         let zone = self.open_zone(ctx, DELETE, zone)?;
         check_id(id)?;
@@ -75,6 +77,7 @@ impl App {
                 format!("the change `{id}` cannot be undone: it was too large to record in full"),
             ));
         };
+
         let names: BTreeSet<DnsName> = edits.iter().map(|edit| edit.name.clone()).collect();
         let mut editor = Editor::new(ctx, "undone");
         editor.author.undoes = Some(id.to_owned());
@@ -92,9 +95,9 @@ impl App {
 fn is_same_ignoring_serial(a: &NameData, b: &NameData) -> bool {
     let comparable = |data: &NameData| {
         let mut data = data.clone();
-        data.sets
-            .iter_mut()
-            .for_each(|set| *set = serial::with_serial(set, 0));
+        for set in &mut data.sets {
+            *set = serial::with_serial(set, 0);
+        }
         data.normalize();
         data
     };
@@ -117,7 +120,7 @@ fn revert_edits(names: &mut Names, edits: &[Edit], id: &str) -> Result<(), ApiEr
 }
 
 fn check_id(id: &str) -> Result<(), ApiError> {
-    if id.len() == 20 && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+    if id.len() == CHANGE_ID_HEX_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Ok(());
     }
     Err(invalid(format!("invalid change ID `{id}`")).hint("list change IDs with `hearth dns history ZONE`"))

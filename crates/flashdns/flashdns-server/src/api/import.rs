@@ -25,7 +25,7 @@ use super::{
     change::{CREATE, DELETE, Editor, LIST, ReadConsistency, Replaced},
     wire::{ImportQuery, ZonePath},
     zone_ref::{ZoneRef, check_record_type, parse_zone},
-    zones::NewPrimary,
+    zones::{INITIAL_SERIAL, NewPrimary},
 };
 
 /// Maximum size of a request: the files plus headroom for JSON escapes.
@@ -152,66 +152,79 @@ impl App {
         let app = self.clone();
         let zone = zone.cloned();
         let apex = apex.clone();
-        let read = move || {
-            let mut has_soa = false;
-            let mut has_ns = false;
-            let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
-            let mut child_zones = app.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
-            let mut rule = |name: &DnsName, rtype| {
-                has_soa |= rtype == Rtype::SOA;
-                has_ns |= rtype == Rtype::NS && *name == apex;
-                if zonefile::is_generated_by_signer(&apex, name, rtype) {
-                    return Admission::Skip(DNSSEC_RECORDS_NOTE);
-                }
-                if is_project && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
-                    return Admission::Skip(MANAGED_APEX_NOTE);
-                }
-                let checked = match &zone {
-                    Some(zone) => app.check_record_allowed(zone, name, rtype),
-                    None => check_record_type(&apex, true, name, rtype),
-                };
-                if matches!(rtype, Rtype::NS | Rtype::DS) {
-                    // Records below a delegation are glue, so they need no warning.
-                    child_zones.remove(name);
-                }
-                let is_hidden = !child_zones.is_empty()
-                    && std::iter::successors(Some(name.clone()), DnsName::parent)
-                        .any(|ancestor| child_zones.contains(&ancestor));
-                checked.map_or_else(Admission::Refuse, |()| {
-                    if is_hidden {
-                        Admission::Warn(SHADOWED_NAMES_NOTE)
-                    } else {
-                        Admission::Keep
-                    }
-                })
+        self.run_blocking(move || app.parse_zone_file(zone, apex, &file, &includes))
+            .await?
+    }
+
+    /// The blocking part of [`Self::read_zone_file`].
+    fn parse_zone_file(
+        &self,
+        zone: Option<ZoneRef>,
+        apex: DnsName,
+        file: &str,
+        includes: &BTreeMap<String, String>,
+    ) -> Result<ParsedZoneFile, ApiError> {
+        let mut has_soa = false;
+        let mut has_ns = false;
+        let is_project = zone.as_ref().is_some_and(ZoneRef::is_project);
+        let mut child_zones = self.zones_below(&apex, zone.as_ref().and_then(ZoneRef::primary));
+
+        // The parser calls this for each record, to decide whether it is kept, skipped or refused.
+        let mut admit_record = |name: &DnsName, rtype| {
+            has_soa |= rtype == Rtype::SOA;
+            has_ns |= rtype == Rtype::NS && *name == apex;
+            if zonefile::is_generated_by_signer(&apex, name, rtype) {
+                return Admission::Skip(DNSSEC_RECORDS_NOTE);
+            }
+            if is_project && *name == apex && matches!(rtype, Rtype::SOA | Rtype::NS) {
+                return Admission::Skip(MANAGED_APEX_NOTE);
+            }
+            let checked = match &zone {
+                Some(zone) => self.check_record_allowed(zone, name, rtype),
+                None => check_record_type(&apex, true, name, rtype),
             };
-            let contents =
-                ZoneContents::read(&file, &apex, &includes, &mut rule).map_err(|error| file_error(&error))?;
-            let mut names: Names = contents
-                .names
-                .into_iter()
-                .map(|(name, sets)| (name, sets.into()))
-                .collect();
-            if let Some(soa) = contents.soa {
-                names.entry(apex.clone()).or_default().put(soa);
+            if matches!(rtype, Rtype::NS | Rtype::DS) {
+                // Records below a delegation are glue, so they need no warning.
+                child_zones.remove(name);
             }
-            if names.is_empty() && !has_soa {
-                return Err(invalid(format!(
-                    "the file has no SOA record and no other records for `{apex}`"
-                )));
+            let is_hidden = !child_zones.is_empty()
+                && std::iter::successors(Some(name.clone()), DnsName::parent)
+                    .any(|ancestor| child_zones.contains(&ancestor));
+            match checked {
+                Err(reason) => Admission::Refuse(reason),
+                Ok(()) if is_hidden => Admission::Warn(SHADOWED_NAMES_NOTE),
+                Ok(()) => Admission::Keep,
             }
-            Ok(ParsedZoneFile {
-                names,
-                has_soa,
-                skipped_apex_sets: if is_project {
-                    usize::from(has_soa) + usize::from(has_ns)
-                } else {
-                    0
-                },
-                notes: contents.notes,
-            })
         };
-        self.run_blocking(read).await?
+        let contents = ZoneContents::read(file, &apex, includes, &mut admit_record)
+            .map_err(|error| file_error(&error))?;
+
+        let mut names: Names = contents
+            .names
+            .into_iter()
+            .map(|(name, sets)| (name, sets.into()))
+            .collect();
+        if let Some(soa) = contents.soa {
+            names.entry(apex.clone()).or_default().put(soa);
+        }
+        if names.is_empty() && !has_soa {
+            return Err(invalid(format!(
+                "the file has no SOA record and no other records for `{apex}`"
+            )));
+        }
+        let mut skipped_apex_sets = 0;
+        if is_project && has_soa {
+            skipped_apex_sets += 1;
+        }
+        if is_project && has_ns {
+            skipped_apex_sets += 1;
+        }
+        Ok(ParsedZoneFile {
+            names,
+            has_soa,
+            skipped_apex_sets,
+            notes: contents.notes,
+        })
     }
 
     async fn import_into(
@@ -272,6 +285,7 @@ impl App {
         Ok(())
     }
 
+    /// Creates a primary zone from a zone file. A missing SOA or NS record gets its default.
     async fn import_new(
         &self,
         ctx: &OpContext,
@@ -283,7 +297,7 @@ impl App {
             .await?;
         let mut names = std::mem::take(&mut parsed.names);
         let apex = names.entry(name.clone()).or_default();
-        for default in self.default_apex(&name, Vec::new(), 1)? {
+        for default in self.default_apex(&name, Vec::new(), INITIAL_SERIAL)? {
             if apex.set(default.rtype()).is_none() {
                 apex.put(default);
             }
@@ -294,6 +308,8 @@ impl App {
             options: ZoneOptions::default(),
             names,
         };
+
+        // The edits are needed only by a dry run, for its checks and its diff.
         let mut replaced = Replaced {
             edits: Vec::new(),
             unchanged: 0,
@@ -314,8 +330,9 @@ impl App {
         } else {
             self.create_primary(ctx, new_zone).await?;
         }
+        let shows_diff = import.dry_run;
         let mut report = self
-            .run_blocking(move || report(parsed, &replaced, import.dry_run, import.dry_run))
+            .run_blocking(move || report(parsed, &replaced, import.dry_run, shows_diff))
             .await?;
         report.added = added;
         report.created = true;
@@ -344,20 +361,27 @@ fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff
             NoteKind::Warning => report.warnings.push(view),
         }
     }
-    // The diff lists the records that only the old data has (`-`), then those that only the new data has
-    // (`+`).
+    if shows_diff {
+        add_diff(&mut report, edits);
+    }
+    report
+}
+
+/// Lists the records that only the old data has (`-`), then those that only the new data has (`+`). Lines
+/// beyond [`MAX_DIFF_BYTES`] are only counted.
+fn add_diff(report: &mut ImportReport, edits: &[Edit]) {
     let mut bytes = 0;
-    for edit in edits.iter().filter(|_| shows_diff) {
+    for edit in edits {
         for (sign, side, other_side) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {
             for set in &side.sets {
+                // A different TTL makes every record of the set differ.
                 let other = other_side
                     .set(set.rtype())
                     .filter(|other| other.ttl_s() == set.ttl_s());
-                for rdata in set
-                    .rdatas()
-                    .iter()
-                    .filter(|rdata| other.is_none_or(|other| !other.rdatas().contains(rdata)))
-                {
+                for rdata in set.rdatas() {
+                    if other.is_some_and(|other| other.rdatas().contains(rdata)) {
+                        continue;
+                    }
                     if bytes >= MAX_DIFF_BYTES {
                         report.diff_omitted += 1;
                         continue;
@@ -371,5 +395,4 @@ fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff
             }
         }
     }
-    report
 }

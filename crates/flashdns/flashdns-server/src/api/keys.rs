@@ -1,5 +1,9 @@
 //! Creates, lists and deletes TSIG keys. A secret is returned only once, in the response that creates the
 //! key.
+//!
+//! A key has its owner's permissions, within its *scope*. A `listed_only` key works only in the zones whose
+//! options list it. A key's *source* is the credential that created it; revoking that credential revokes the
+//! key.
 
 use aws_lc_rs::rand;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
@@ -97,17 +101,13 @@ impl App {
 
     /// Validates the requested limits, and checks that the caller may create a key with them.
     fn read_scope(&self, ctx: &OpContext, request: &CreateKey) -> Result<KeyScope, ApiError> {
-        if request
-            .zones
-            .len()
-            .max(request.names.len())
-            .max(request.types.len())
-            > MAX_SCOPE_ENTRIES
-        {
+        let list_lengths = [request.zones.len(), request.names.len(), request.types.len()];
+        if list_lengths.iter().any(|&length| length > MAX_SCOPE_ENTRIES) {
             return Err(invalid(format!(
                 "a key has at most {MAX_SCOPE_ENTRIES} zones, names or types"
             )));
         }
+
         let mut scope = KeyScope::default();
         if let Some(name) = &request.project {
             let action = if request.transfer {
@@ -126,6 +126,7 @@ impl App {
                 "a key that may transfer zones cannot be limited to names or types",
             ));
         }
+
         for zone in &request.zones {
             let zone = self.open_zone(ctx, "dns.zone.list", zone)?;
             if !scope.allows_owner(self.owner(&zone)) {
@@ -142,19 +143,19 @@ impl App {
             .map(|text| parse_pattern(text))
             .collect::<Result<_, _>>()?;
         for rtype in &request.types {
-            scope.types.push(
-                text::parse_type(rtype)
-                    .map_err(|error| invalid(error.to_string()))?
-                    .0,
-            );
+            let Rtype(number) = text::parse_type(rtype).map_err(|error| invalid(error.to_string()))?;
+            scope.types.push(number);
         }
-        match request.listed_only {
-            false => Ok(scope),
-            true if scope.is_unlimited() && !request.transfer => Ok(KeyScope::only_zones_listing_key()),
-            true => Err(invalid(
+
+        if !request.listed_only {
+            return Ok(scope);
+        }
+        if request.transfer || !scope.is_unlimited() {
+            return Err(invalid(
                 "`listed_only` cannot be combined with `transfer` or with other limits",
-            )),
+            ));
         }
+        Ok(KeyScope::only_zones_listing_key())
     }
 
     pub(super) fn list_keys(&self, ctx: &OpContext) -> Vec<KeyDetails> {
@@ -181,11 +182,12 @@ impl App {
             .iter()
             .map(|project| ResourceRef::Project(project.id))
             .chain([ResourceRef::Root]);
-        if !resources.any(|resource| {
+        let has_dns_access = resources.any(|resource| {
             [LIST, CREATE, DELETE]
                 .into_iter()
                 .any(|action| ctx.check(action, &resource).is_ok())
-        }) {
+        });
+        if !has_dns_access {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
                 "permission denied: you have no access to any DNS zone",
@@ -205,11 +207,10 @@ impl App {
     /// revocation also revokes these keys.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
         for (name, tsig_key) in self.keys.load_full().iter() {
-            let Some(Ok(actor)) = tsig_key
-                .delegation
-                .is_none()
-                .then(|| tsig_key.actor(&self.authorizer))
-            else {
+            if tsig_key.delegation.is_some() {
+                continue;
+            }
+            let Ok(actor) = tsig_key.actor(&self.authorizer) else {
                 continue;
             };
             let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
@@ -269,13 +270,13 @@ impl App {
                 spec.algorithm
             ))
         })?;
+
         let subject = ctx.actor().subject();
         let keyring = self.keys.load();
         // Creating a `listed_only` key again with the same secret and settings succeeds without a change.
-        if let Some((existing, secret)) = keyring
-            .get(&name)
-            .zip(spec.secret.as_ref())
-            .filter(|_| spec.listed_only)
+        if spec.listed_only
+            && let Some(existing) = keyring.get(&name)
+            && let Some(secret) = &spec.secret
         {
             let is_same = existing.owner == *subject
                 && *existing.scope == scope
@@ -294,29 +295,9 @@ impl App {
                 transfer: false,
             });
         }
-        let is_importer = Self::may_manage_all_keys(ctx);
-        let has_importer_limit =
-            |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
-        let limit = if has_importer_limit(&scope) {
-            MAX_KEYS_PER_IMPORTER
-        } else {
-            MAX_KEYS_PER_OWNER
-        };
-        if keyring
-            .values()
-            .filter(|existing| {
-                existing.owner == *subject
-                    && has_importer_limit(&existing.scope) == has_importer_limit(&scope)
-            })
-            .count()
-            >= limit
-        {
-            return Err(ApiError::new(
-                ErrorKind::ResourceExhausted,
-                format!("you have reached the limit of {limit} TSIG keys"),
-            )
-            .hint("delete unused keys"));
-        }
+        Self::check_key_count(ctx, &keyring, &scope)?;
+
+        // Store the sealed key and its source in one transaction, so that the key is always revocable.
         let secret = decode_or_generate_secret(algorithm, spec.secret.as_deref())?;
         let owner = keys::KeyOwner {
             subject,
@@ -350,6 +331,32 @@ impl App {
         })
     }
 
+    /// Checks that the caller may own one more key with this scope. Each of the two limits counts only the
+    /// keys that fall under it.
+    fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
+        let is_importer = Self::may_manage_all_keys(ctx);
+        let limit_for = |scope: &KeyScope| {
+            if is_importer && *scope == KeyScope::only_zones_listing_key() {
+                MAX_KEYS_PER_IMPORTER
+            } else {
+                MAX_KEYS_PER_OWNER
+            }
+        };
+        let limit = limit_for(scope);
+        let count = keyring
+            .values()
+            .filter(|key| key.owner == *ctx.actor().subject() && limit_for(&key.scope) == limit)
+            .count();
+        if count >= limit {
+            return Err(ApiError::new(
+                ErrorKind::ResourceExhausted,
+                format!("you have reached the limit of {limit} TSIG keys"),
+            )
+            .hint("delete unused keys"));
+        }
+        Ok(())
+    }
+
     /// Returns a key that the caller may see and delete.
     pub(super) fn find_managed_key(&self, ctx: &OpContext, name: &DnsName) -> Result<KnownKey, ApiError> {
         self.find_key(ctx, "dns.key.delete", name)
@@ -381,8 +388,10 @@ impl App {
             tsig_key.scope.project,
             format!("owner: {}", tsig_key.owner_name),
         );
+
+        // A credential with a cap has only some of its owner's permissions, so owning the key is not enough.
         let has_same_source = tsig_key.delegation.as_ref().is_some_and(|source| {
-            (source.api_key, source.cap) == (self.authorizer.delegation_of(actor).api_key, actor.cap())
+            source.api_key == self.authorizer.delegation_of(actor).api_key && source.cap == actor.cap()
         });
         let is_administered = Self::may_manage_all_keys(ctx)
             || ctx
@@ -395,6 +404,7 @@ impl App {
             )
             .hint("sign in with `hearth login`"));
         }
+
         let txn = Txn::new().then([Op::delete(keys::key(&name)), Op::delete(key_source::key(&name))]);
         let response = self.store.txn(txn).await.map_err(store_error)?;
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, "key deleted");

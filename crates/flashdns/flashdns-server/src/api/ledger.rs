@@ -15,6 +15,8 @@ use hearth_types::ProjectId;
 
 /// The estimated size of a history entry without its records.
 const HISTORY_ENTRY_OVERHEAD_BYTES: u64 = 512;
+/// The estimated ratio of a record's size in the history to its wire size.
+const HISTORY_SIZE_FACTOR: u64 = 3;
 
 /// An amount of DNS data.
 #[derive(Clone, Copy, Debug, Default)]
@@ -59,7 +61,7 @@ impl Growth {
                 names: after.names.saturating_sub(before.names),
                 bytes,
             },
-            history_bytes: HISTORY_ENTRY_OVERHEAD_BYTES + 3 * (before.bytes + after.bytes),
+            history_bytes: HISTORY_ENTRY_OVERHEAD_BYTES + HISTORY_SIZE_FACTOR * (before.bytes + after.bytes),
         }
     }
 }
@@ -97,11 +99,14 @@ impl QuotaLedger {
     pub(super) fn add_history(&self, project: ProjectId, bytes: u64, threshold: u64) -> bool {
         let mut accounts = self.lock();
         let untrimmed_bytes = &mut accounts.entry(project).or_default().history_bytes;
-        let total = untrimmed_bytes
-            .map(|untrimmed_bytes| untrimmed_bytes + bytes)
-            .filter(|total| *total < threshold);
-        *untrimmed_bytes = Some(total.unwrap_or(0));
-        total.is_none()
+        if let Some(total) = untrimmed_bytes
+            && *total + bytes < threshold
+        {
+            *total += bytes;
+            return false;
+        }
+        *untrimmed_bytes = Some(0);
+        true
     }
 }
 

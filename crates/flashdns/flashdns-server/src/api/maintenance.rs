@@ -31,6 +31,7 @@ use super::{
     app::{App, store_error},
     catalogs,
     change::Editor,
+    primary::NameGuard,
     zone_ref::ZoneRef,
 };
 
@@ -42,6 +43,8 @@ const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
 const ORPHAN_SWEEP_INTERVAL: Duration = Duration::from_secs(3600);
 /// Delay before a zone's maintenance is retried after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// The network number of an address that is not in a private network.
+const NO_PRIVATE_NETWORK: u16 = 0;
 
 /// The state that is carried from one pass to the next.
 #[derive(Default)]
@@ -69,8 +72,10 @@ impl MaintenanceState {
             } else {
                 self.following.remove(&zone.id);
             }
-            if old.map(|zone| zone.options().distribution()) != new.map(|zone| zone.options().distribution())
-            {
+            let old_distribution = old.map(|zone| zone.options().distribution());
+            let new_distribution = new.map(|zone| zone.options().distribution());
+            // These options decide which catalogs list the zone.
+            if old_distribution != new_distribution {
                 full_check.insert(zone.id.clone());
                 for catalog in zones.catalogs(zone.head.project) {
                     due.entry(catalog.id.clone())
@@ -79,11 +84,14 @@ impl MaintenanceState {
                 }
             }
         }
+
+        // A new cluster ID means that Chainfire was restored; a new hosts revision, that addresses changed.
         if is_full || before.cluster != zones.cluster {
             full_check.extend(zones.by_id.keys().cloned());
         } else if before.hosts_revision != zones.hosts_revision {
             full_check.extend(self.following.iter().cloned());
         }
+
         for zone in full_check.iter().filter_map(|id| zones.by_id.get(id)) {
             let candidates = due.entry(zone.id.clone()).or_default();
             if zone.is_catalog() {
@@ -130,36 +138,52 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
 /// Returns the Chainfire key under which the followed VM or floating IP is published.
 fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
     let project = &zone.head.project_name;
-    let floating_ip = follow.floating_ip.clone().map(|name| AddressName {
+    if let Some(vm) = &follow.vm {
+        return names::key(project, vm);
+    }
+    let Some(floating_ip) = &follow.floating_ip else {
+        return String::new();
+    };
+    let name = AddressName {
         project: project.clone(),
         kind: AddressKind::FloatingIp,
-        name,
-    });
-    let vm = follow.vm.as_ref().map(|vm| names::key(project, vm));
-    vm.or(floating_ip.map(|name| name.key())).unwrap_or_default()
+        name: floating_ip.clone(),
+    };
+    name.key()
 }
 
 /// Sets a name's addresses to those of the VM or floating IP whose published entry is `value`. Addresses in a
 /// private network are meaningless outside the project, so only a private zone gets them.
 pub(super) fn set_addresses(data: &mut NameData, zone: &PrimaryZone, follow: &Follow, value: Option<&[u8]>) {
-    let vm = value.and_then(|value| names::parse(followed_key(zone, follow).as_bytes(), value).ok());
-    let host = vm
-        .filter(|vm| vm.network == 0 || zone.is_private())
-        .map(|vm| Host {
+    data.remove(Rtype::A);
+    data.remove(Rtype::AAAA);
+    if let Some(value) = value
+        && let Some(host) = parse_followed_host(zone, follow, value)
+    {
+        data.sets.extend(host.records());
+    }
+}
+
+fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, value: &[u8]) -> Option<Host> {
+    if let Ok(vm) = names::parse(followed_key(zone, follow).as_bytes(), value)
+        && (vm.network == NO_PRIVATE_NETWORK || zone.is_private())
+    {
+        return Some(Host {
             addresses: vm.addresses,
             ttl_s: follow.ttl_s,
             network: vm.network,
         });
-    let external = value.filter(|_| follow.floating_ip.is_some());
-    let external = external.and_then(|value| published_address(value).ok());
-    let host = host.or(external.map(|address| Host {
-        addresses: vec![address],
-        ttl_s: follow.ttl_s,
-        network: 0,
-    }));
-    data.remove(Rtype::A);
-    data.remove(Rtype::AAAA);
-    data.sets.extend(host.iter().flat_map(Host::records));
+    }
+    if follow.floating_ip.is_some()
+        && let Ok(address) = published_address(value)
+    {
+        return Some(Host {
+            addresses: vec![address],
+            ttl_s: follow.ttl_s,
+            network: NO_PRIVATE_NETWORK,
+        });
+    }
+    None
 }
 
 impl App {
@@ -190,6 +214,8 @@ impl App {
                 );
             }
         }
+
+        // Delete stored records that no zone refers to, such as those of a failed commit.
         if Instant::now() >= *next_sweep {
             *next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
             if let Err(error) = write::remove_orphans(&self.store, now_ms()).await {
@@ -231,11 +257,11 @@ impl App {
         if stale.is_empty() {
             return Ok(());
         }
+
         let update = |names: &mut Names| {
             for (name, follow, value) in &stale {
-                if let Some(data) = names
-                    .get_mut(*name)
-                    .filter(|data| data.follows.as_ref() == Some(*follow))
+                if let Some(data) = names.get_mut(*name)
+                    && data.follows.as_ref() == Some(*follow)
                 {
                     set_addresses(data, zone, follow, value.as_deref());
                 }
@@ -275,6 +301,8 @@ impl App {
             }
             Ok(change.is_some() || needs_serial(head))
         };
-        self.change_head(zone, false, &edit_head).await.map(|_| ())
+        self.change_head(zone, NameGuard::Skip, &edit_head)
+            .await
+            .map(|_| ())
     }
 }

@@ -1,5 +1,7 @@
 //! Checks which names and options a project may give a primary zone. No zone may shadow another tenant's
 //! names.
+//!
+//! The *registry* is one Chainfire key that serializes these checks; see [`App::guard_names`].
 
 use chainfire_client::{Compare, Op};
 use flashdns_client::zones::Visibility;
@@ -96,12 +98,16 @@ impl App {
                 format!("the limit of {MAX_ZONES} zones per cluster is reached"),
             ));
         }
+
+        // A private zone conflicts only with another private zone of its project.
         if head.options.visibility == Visibility::Private {
             let exists = primaries
                 .named(name)
                 .any(|zone| zone.id != id && zone.is_private() && zone.head.project == head.project);
             return if exists { Err(already_exists(name)) } else { Ok(()) };
         }
+
+        // Any other zone needs a name that is unique in the cluster.
         let secondaries = self.secondaries.load();
         if primaries.public(name).is_some_and(|zone| zone.id != id)
             || (!promotes && secondaries.get(name).is_some())
@@ -113,6 +119,7 @@ impl App {
         if name.labels().count() == 1 {
             require_approval(ctx, || format!("`{name}` is a top-level domain"))?;
         }
+
         let closest_above = std::iter::successors(name.parent(), DnsName::parent)
             .find_map(|ancestor| primaries.public(&ancestor));
         let below = primaries.within(name).filter(|zone| !zone.is_private());
@@ -126,20 +133,20 @@ impl App {
         Ok(())
     }
 
+    /// Checks a zone that is above or below a built-in or secondary zone.
     fn check_cluster_overlap(&self, ctx: &OpContext, head: &Head) -> Result<(), ApiError> {
         let name = &head.name;
-        let project_zone = self.zones.project_zone_of(name);
-        match project_zone
-            .as_ref()
-            .and_then(|zone| Some((zone, self.project_at(zone)?)))
+        if let Some(zone) = self.zones.project_zone_of(name)
+            && let Some(project) = self.project_at(&zone)
         {
-            Some((zone, _)) if zone == name => return Err(already_exists(name)),
-            Some((zone, project)) if project != head.project => {
+            if zone == *name {
+                return Err(already_exists(name));
+            }
+            if project != head.project {
                 return Err(invalid(format!(
                     "`{name}` lies in the zone `{zone}` of another project"
                 )));
             }
-            _ => {}
         }
         let secondaries = self.secondaries.load();
         let above = name.parent().and_then(|parent| secondaries.enclosing(&parent));
@@ -186,22 +193,24 @@ impl App {
         new: &ZoneOptions,
         key_owners: &mut Vec<Subject>,
     ) -> Result<(), ApiError> {
-        if new
-            .allow_transfer
-            .len()
-            .max(new.transfer_keys.len())
-            .max(new.notify.len())
-            > MAX_LIST_ENTRIES
-        {
+        let list_lengths = [
+            new.allow_transfer.len(),
+            new.transfer_keys.len(),
+            new.notify.len(),
+        ];
+        if list_lengths.iter().any(|&length| length > MAX_LIST_ENTRIES) {
             return Err(invalid(format!(
                 "a list in a zone's options has at most {MAX_LIST_ENTRIES} entries"
             )));
         }
+
+        // The addresses of ALIAS targets do not count, because the server stores them itself.
         let mut metadata = new.metadata.clone();
         metadata.remove(flashdns_nameserver::store::inputs::ALIAS_TARGETS);
         if serde_json::to_vec(&metadata).is_ok_and(|json| json.len() > MAX_METADATA_BYTES) {
             return Err(invalid("the metadata of a zone must not exceed 32 KiB"));
         }
+
         if new.visibility == Visibility::Private && !new.allow_transfer.is_empty() {
             return Err(invalid("a private zone can be transferred only with a key")
                 .hint("zones of several projects can have its name, and the key tells them apart"));
@@ -210,6 +219,8 @@ impl App {
             return Err(invalid("a private zone cannot notify its name servers")
                 .hint("list its secondaries in `notify`"));
         }
+
+        // Options whose effect reaches beyond the project need an administrator.
         if new.visibility == Visibility::Shared && old.visibility != Visibility::Shared {
             require_approval(ctx, || {
                 "a shared zone changes what other projects' guests resolve".to_owned()
@@ -230,6 +241,18 @@ impl App {
                 require_approval(ctx, || format!("`{target}` is local to the cluster's nodes"))?;
             }
         }
+        self.update_key_owners(ctx, old, new, key_owners)
+    }
+
+    /// Sets `key_owners` to the owners of the TSIG keys that `new` names. The caller must manage each key,
+    /// unless the zone already trusts it.
+    fn update_key_owners(
+        &self,
+        ctx: &OpContext,
+        old: &ZoneOptions,
+        new: &ZoneOptions,
+        key_owners: &mut Vec<Subject>,
+    ) -> Result<(), ApiError> {
         let keys =
             |options: &ZoneOptions| [&options.transfer_keys[..], options.notify_key.as_slice()].concat();
         let keyring = self.keys.load();
@@ -239,10 +262,11 @@ impl App {
             let already_trusted = keyring
                 .get(&name)
                 .filter(|key| old_keys.contains(&name) && key_owners.contains(&key.owner));
-            match already_trusted
-                .cloned()
-                .map_or_else(|| self.find_managed_key(ctx, &name), Ok)
-            {
+            if let Some(key) = already_trusted {
+                owners.push(key.owner.clone());
+                continue;
+            }
+            match self.find_managed_key(ctx, &name) {
                 Ok(key) => owners.push(key.owner),
                 // A key that was deleted must not block other changes.
                 Err(_) if old_keys.contains(&name) => {}

@@ -1,5 +1,9 @@
 //! Writes to primary zones. A change is computed from this server's copy of the zone once that copy is
 //! current, and commits only if the zone's head has not changed since.
+//!
+//! The *head* is the Chainfire entry with a zone's settings and the list of its *runs*, which are immutable
+//! batches of records. A commit writes a run and then swaps the head, so a crash in between leaves the old
+//! zone and an unused run, which `maintenance` deletes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -33,6 +37,14 @@ const IMPORT_ATTEMPTS: u32 = 8;
 /// Edits a zone's head. Returns whether the served data changes, in which case the serial is increased.
 pub(super) type HeadFn<'a> = &'a (dyn Fn(&mut Head) -> Result<bool, ApiError> + Sync);
 
+/// Whether a change of a head depends on the names of other zones.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NameGuard {
+    /// Retry if another zone is created or changes its visibility between the edit and the commit.
+    Hold,
+    Skip,
+}
+
 pub(super) fn primary_error(error: PrimaryError) -> ApiError {
     match error {
         PrimaryError::Store(error) => store_error(error),
@@ -64,15 +76,15 @@ pub(super) fn add_edits(
 ) -> Result<(String, usize), ApiError> {
     let added = plan.edits.iter().filter(|edit| edit.before.is_empty()).count();
     let removed = plan.edits.iter().filter(|edit| edit.after.is_empty()).count();
-    let after = plan.edits.iter().map(|edit| (&edit.name, &edit.after));
-    let rows = run::encode(&commit.head.name, after).map_err(primary_error)?;
-    let (before, after) = plan.edits.iter().fold((0, 0), |(before, after), edit| {
-        (before + edit.before.size(), after + edit.after.size())
-    });
-    let stored = commit.head.stored_bytes();
-    if current_name_count + added > MAX_NAMES_PER_PRIMARY + removed
-        || (after > before && stored + after > MAX_ZONE_BYTES + before)
-    {
+    let new_data = plan.edits.iter().map(|edit| (&edit.name, &edit.after));
+    let rows = run::encode(&commit.head.name, new_data).map_err(primary_error)?;
+
+    let old_bytes: usize = plan.edits.iter().map(|edit| edit.before.size()).sum();
+    let new_bytes: usize = plan.edits.iter().map(|edit| edit.after.size()).sum();
+    let has_too_many_names = current_name_count + added > MAX_NAMES_PER_PRIMARY + removed;
+    let grows_too_large =
+        new_bytes > old_bytes && commit.head.stored_bytes() + new_bytes > MAX_ZONE_BYTES + old_bytes;
+    if has_too_many_names || grows_too_large {
         return Err(ApiError::new(
             ErrorKind::ResourceExhausted,
             format!(
@@ -82,6 +94,7 @@ pub(super) fn add_edits(
         )
         .hint("delete unused records, or delegate a part to another zone"));
     }
+
     let history_entry = history::entry_ops([(commit.id.as_str(), plan.edits.as_slice())], &editor.author);
     let (history_ops, id) =
         history_entry.map_err(|error| ApiError::internal("recording the change", error))?;
@@ -118,7 +131,9 @@ impl App {
             self.wait_until_zone_served(revision).await;
         }
         if self.store.is_dry_run() && local().is_none() {
-            self.reload_zone(primary::head_key(id).as_bytes(), false).await?;
+            let is_in_order = false;
+            self.reload_zone(primary::head_key(id).as_bytes(), is_in_order)
+                .await?;
         }
         local().ok_or_else(|| {
             ApiError::new(
@@ -139,16 +154,16 @@ impl App {
         zone: &Arc<PrimaryZone>,
         plan: &ChangePlan,
     ) -> Result<(), ApiError> {
-        let mut gate = ChangeAuthorizer::new(self, editor);
+        let mut authorizer = ChangeAuthorizer::new(self, editor);
         let reference = [zone.reference()];
         let zone_ref = ZoneRef::Primary(zone.clone());
         for edit in &plan.edits {
-            gate.check(&zone_ref, &reference, edit, Some(zone.head.project))?;
+            authorizer.check(&zone_ref, &reference, edit, Some(zone.head.project))?;
         }
         Ok(())
     }
 
-    /// Checks a plan and prepares its commit.
+    /// Checks a plan and prepares its commit. Also returns the ID of the history entry.
     fn prepare(
         &self,
         editor: &Editor,
@@ -170,10 +185,10 @@ impl App {
         edit: EditFn<'_>,
         reserved: &mut Reservation,
     ) -> Result<Option<CommittedChange>, ApiError> {
-        let mut gate = ChangeAuthorizer::new(self, editor);
+        let mut authorizer = ChangeAuthorizer::new(self, editor);
         let reference = [zone.reference()];
         for name in names {
-            gate.check_access(&reference, name, Some(zone.head.project))?;
+            authorizer.check_access(&reference, name, Some(zone.head.project))?;
         }
         // Two kinds of change bypass group commit: an edit of the apex, which may test or set the serial, and
         // FlashDNS's own edits, which are exempt from the quota.
@@ -228,7 +243,7 @@ impl App {
                     plan.replace(&author, name, zone.get(name), None);
                 }
                 let (commit, _) = app.prepare(&author, &zone, &plan)?;
-                let transactions = usize::from(!plan.edits.is_empty());
+                let transactions = if plan.edits.is_empty() { 0 } else { 1 };
                 Ok::<_, ApiError>((commit, plan.into_replaced(&names, transactions)))
             };
             let (commit, replaced) = self.run_blocking(compare).await??;
@@ -243,12 +258,11 @@ impl App {
         }
     }
 
-    /// Changes a zone's head, and returns the zone as it is served afterwards. With `guards_names`, the
-    /// commit is retried if another zone is created or changes its visibility between `edit` and the commit.
+    /// Changes a zone's head, and returns the zone as it is served afterwards.
     pub(super) async fn change_head(
         &self,
         zone: &PrimaryZone,
-        guards_names: bool,
+        name_guard: NameGuard,
         edit: HeadFn<'_>,
     ) -> Result<Arc<PrimaryZone>, ApiError> {
         let _write_guard = self.zone_locks.lock(&zone.id).await;
@@ -257,10 +271,11 @@ impl App {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
             let zone = self.latest(zone).await?;
             let mut commit = commit_on(&zone.id, zone.revision, zone.head.clone());
-            if guards_names {
+            if name_guard == NameGuard::Hold {
                 self.guard_names(&mut commit).await?;
             }
-            if edit(&mut commit.head)? {
+            let changes_served_data = edit(&mut commit.head)?;
+            if changes_served_data {
                 self.advance_serial(&mut commit.head, None);
             } else if serde_json::to_value(&commit.head).ok() == serde_json::to_value(&zone.head).ok() {
                 return Ok(zone);

@@ -78,20 +78,33 @@ fn last_segment(kv: &KeyValue) -> String {
     kv.key_text().rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-/// Returns an operation that deletes `from` and writes `value` to `to`, and the size of the value. The
-/// operation does nothing if `from` has changed since it was read, or if any key in `must_be_absent` exists.
-fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> (Op, usize) {
+/// The atomic move of one value to another key.
+struct Move {
+    op: Op,
+    value_bytes: usize,
+}
+
+/// A project that had a zone's name before it was deleted.
+struct FormerOwner {
+    id: ProjectId,
+    deleted_ms: u64,
+}
+
+/// Returns a move that deletes `from` and writes `value` to `to`. It does nothing if `from` has changed since
+/// it was read, or if any key in `must_be_absent` exists.
+fn move_op(from: &KeyValue, to: &str, value: &[u8], must_be_absent: Vec<String>) -> Move {
     let txn = Txn::new()
         .when([Compare::mod_revision(&from.key).equal(from.mod_revision)])
-        .when(must_be_absent.into_iter().map(Compare::absent));
-    (
-        Op::txn(txn.then([Op::put(to, value), Op::delete(&from.key)])),
-        value.len(),
-    )
+        .when(must_be_absent.into_iter().map(Compare::absent))
+        .then([Op::put(to, value), Op::delete(&from.key)]);
+    Move {
+        op: Op::txn(txn),
+        value_bytes: value.len(),
+    }
 }
 
 /// Like [`move_op`], for a history entry. The record names in the entry are rewritten with `rename`.
-fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> (Op, usize) {
+fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Option<String>) -> Move {
     let value = history::with_names(&from.value, rename);
     move_op(
         from,
@@ -99,6 +112,41 @@ fn move_history_op(from: &KeyValue, to_prefix: &str, rename: &dyn Fn(&str) -> Op
         value.as_deref().unwrap_or(&from.value),
         Vec::new(),
     )
+}
+
+/// Returns the projects whose data may still be in a zone, oldest first. The data of those that preceded the
+/// recorded owner was archived before that owner was recorded.
+fn owners_to_archive(
+    deleted: &[&FormerName],
+    recorded_owner: Option<ProjectId>,
+    successor: Option<ProjectId>,
+) -> Vec<FormerOwner> {
+    let mut owners: Vec<FormerOwner> = deleted
+        .iter()
+        .map(|former| FormerOwner {
+            id: former.id,
+            deleted_ms: former.deleted_ms,
+        })
+        .collect();
+    let Some(recorded_owner) = recorded_owner else {
+        return owners;
+    };
+    if let Some(index) = owners.iter().position(|former| former.id == recorded_owner) {
+        return owners.split_off(index);
+    }
+
+    // The recorded owner is not among the deleted projects: either Chainfire was restored from a backup that
+    // predates the owner's purge, or the owner was restored under another name. IDs sort by creation time.
+    owners.retain(|former| former.id > recorded_owner);
+    let next = owners.first().map(|former| former.id).or(successor);
+    owners.insert(
+        0,
+        FormerOwner {
+            id: recorded_owner,
+            deleted_ms: latest_change_ms(recorded_owner, next),
+        },
+    );
+    owners
 }
 
 impl App {
@@ -128,6 +176,7 @@ impl App {
 
     /// Archives the zones of deleted projects, and restores the zones of projects that were restored.
     pub(super) async fn sync_builtin_zones(&self, deleted: &[FormerName]) -> Result<(), ApiError> {
+        // Collect the zones of deleted and live projects and those with an owner marker.
         let mut zones: BTreeMap<DnsName, Vec<&FormerName>> = BTreeMap::new();
         for former in deleted {
             if let Ok(zone) = self.zones.project_zone(&former.name) {
@@ -147,6 +196,8 @@ impl App {
         for zone in live_zones.chain(owners.keys().cloned()) {
             zones.entry(zone).or_default();
         }
+
+        // Hand over each zone whose marker is missing or names another project.
         for (zone, former_owners) in &zones {
             if owners
                 .get(zone)
@@ -155,6 +206,8 @@ impl App {
                 self.transfer_ownership(zone, former_owners).await?;
             }
         }
+
+        // A live project that has an archive was restored.
         for project in self.archived_projects().await? {
             if let Some(zone) = self.builtin_zone_of(project) {
                 self.unarchive(&zone, project).await?;
@@ -184,52 +237,43 @@ impl App {
             .txn(Txn::new().then(reads))
             .await
             .map_err(store_error)?;
+        let marker = response.get(0);
+        let policy_revision = response.get(1).map_or(0, |kv| kv.mod_revision);
+        let has_history = response.get(2).is_some();
+        let has_records = response.get(3).is_some();
+
         // Only data written up to this read's revision is moved, so the IAM snapshot that names the zone's
         // project must be at least as new as the read.
         self.authorizer
-            .at_least(
-                response.get(1).map_or(0, |kv| kv.mod_revision),
-                iam_client::MAX_STALE_MUTATION,
-            )
+            .at_least(policy_revision, iam_client::MAX_STALE_MUTATION)
             .await?;
-        let marker = response.get(0);
         let successor = self.project_at(zone);
         let owner = marker.and_then(parse_owner);
-        if successor == owner
-            && (successor.is_some() || response.get(2).or_else(|| response.get(3)).is_none())
-        {
+        let has_abandoned_data = successor.is_none() && (has_history || has_records);
+        if successor == owner && !has_abandoned_data {
             return Ok(());
         }
+
         let marker_unchanged =
             Compare::mod_revision(owner_key(zone)).equal(marker.map_or(0, |kv| kv.mod_revision));
-        let mut former_owners =
-            Vec::from_iter(former_owners.iter().map(|former| (former.id, former.deleted_ms)));
-        if let Some(owner) = owner {
-            match former_owners.iter().position(|(id, _)| *id == owner) {
-                Some(first) => drop(former_owners.drain(..first)),
-                // The recorded owner is not among the deleted projects: either Chainfire was restored from a
-                // backup that predates the owner's purge, or the owner was restored under another name.
-                None => {
-                    former_owners.retain(|(id, _)| *id > owner);
-                    let next = former_owners.first().map(|(id, _)| *id).or(successor);
-                    former_owners.insert(0, (owner, latest_change_ms(owner, next)));
-                }
-            }
-        }
-        for (index, &(former, deleted_ms)) in former_owners.iter().enumerate() {
+        let former_owners = owners_to_archive(former_owners, owner, successor);
+        for (index, former) in former_owners.iter().enumerate() {
             let is_last_owner = successor.is_none() && index + 1 == former_owners.len();
             let up_to = is_last_owner.then_some(response.revision);
             let is_in_use = successor.is_some() && owner.is_none();
             let moves = self
-                .archive_moves(zone, former, deleted_ms, up_to, is_in_use)
+                .archive_moves(zone, former.id, former.deleted_ms, up_to, is_in_use)
                 .await?;
-            let (name, mut guards) = current_name(&self.authorizer, former);
+            let (name, mut guards) = current_name(&self.authorizer, former.id);
+
+            // If the former owner has this name again, its data must stay.
             if !moves.is_empty() && self.zones.project_of_zone(zone) == Some(name) {
                 return Err(contended(zone));
             }
             guards.push(marker_unchanged.clone());
             self.run_moves(zone, &guards, moves).await?;
         }
+
         let update_marker = match (successor, owner) {
             (Some(project), _) => Op::put(owner_key(zone), project.to_string()),
             (None, Some(_)) => Op::delete(owner_key(zone)),
@@ -256,7 +300,7 @@ impl App {
         deleted_ms: u64,
         up_to: Option<i64>,
         is_in_use: bool,
-    ) -> Result<Vec<(Op, usize)>, ApiError> {
+    ) -> Result<Vec<Move>, ApiError> {
         let apex = zone.to_string();
         let changes = self.list_prefix(&history::prefix(&apex)).await?;
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
@@ -289,7 +333,10 @@ impl App {
             return Err(contended(zone));
         }
         let absolute = |name: &str| Some(format!("{name}{zone}"));
-        let mut moves = vec![(Op::put(owner_key(zone), project.to_string()), 0)];
+        let mut moves = vec![Move {
+            op: Op::put(owner_key(zone), project.to_string()),
+            value_bytes: 0,
+        }];
         for kv in self.list_prefix(&archived_names_prefix(project)).await? {
             if let Ok(name) = format!("{}{zone}", last_segment(&kv)).parse::<DnsName>() {
                 let must_be_absent = self
@@ -313,18 +360,13 @@ impl App {
 
     /// Commits `moves` in order, in batches that each require `guards`. Each move is atomic, so after a
     /// failure every value is at either its old or its new key.
-    async fn run_moves(
-        &self,
-        zone: &DnsName,
-        guards: &[Compare],
-        moves: Vec<(Op, usize)>,
-    ) -> Result<(), ApiError> {
+    async fn run_moves(&self, zone: &DnsName, guards: &[Compare], moves: Vec<Move>) -> Result<(), ApiError> {
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
         let count = moves.len();
-        for (index, (op, bytes)) in moves.into_iter().enumerate() {
+        for (index, Move { op, value_bytes }) in moves.into_iter().enumerate() {
             batch.push(op);
-            batch_bytes += bytes;
+            batch_bytes += value_bytes;
             let is_last = index + 1 == count;
             if is_last || batch.len() >= MAX_BATCH_MOVES || batch_bytes >= MAX_BATCH_BYTES {
                 batch_bytes = 0;

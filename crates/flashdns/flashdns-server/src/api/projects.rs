@@ -37,8 +37,8 @@ impl App {
             let key = kv.key_text().into_owned();
             let mut stored = Some(kv);
             let mut retry = Retry::new();
-            while let Some((mut head, revision)) =
-                stored.and_then(|kv| Some((primary::Head::parse(&kv.value).ok()?, kv.mod_revision)))
+            while let Some(entry) = stored
+                && let Ok(mut head) = primary::Head::parse(&entry.value)
             {
                 let (name, guards) = current_name(&self.authorizer, head.project);
                 if head.project_name == name {
@@ -46,7 +46,8 @@ impl App {
                 }
                 retry.attempt().await.map_err(|_| contended(&head.name))?;
                 head.project_name = name;
-                let mut commit = commit_on(key.rsplit('/').next().unwrap_or_default(), revision, head);
+                let zone_id = key.rsplit('/').next().unwrap_or_default();
+                let mut commit = commit_on(zone_id, entry.mod_revision, head);
                 commit.when = guards;
                 if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {
                     self.wait_until_zone_served(revision).await;
@@ -73,10 +74,10 @@ impl ProjectResources for App {
     ) -> Result<Vec<ResourceQuota>, ApiError> {
         self.load_registry().await?;
         let limits = self.limits(project).await?;
-        let builtin_prefix = self.builtin_zone_of(project).map_or_else(
-            || archived_names_prefix(project),
-            |zone| record::zone_prefix(&zone),
-        );
+        let builtin_prefix = match self.builtin_zone_of(project) {
+            Some(zone) => record::zone_prefix(&zone),
+            None => archived_names_prefix(project),
+        };
         let names = self.list_prefix(&builtin_prefix).await?;
         let primary = self.primary_usage(project);
         let bytes: usize = names.iter().map(|kv| kv.key.len() + kv.value.len()).sum();

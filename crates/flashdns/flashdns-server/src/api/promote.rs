@@ -38,6 +38,10 @@ const REFRESH_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const ZONEMD: Rtype = Rtype(63);
 /// The private record type in which BIND tracks its signing progress.
 const BIND_SIGNING_STATE: Rtype = Rtype(65_534);
+/// The position of the key tag in an RRSIG (RFC 4034, 3.1).
+const RRSIG_KEY_TAG: std::ops::Range<usize> = 16..18;
+/// In a DNSKEY, the algorithm and the public key follow the flags and the protocol.
+const DNSKEY_ALGORITHM_OFFSET: usize = 3;
 
 fn failed_precondition(message: String) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message)
@@ -45,14 +49,11 @@ fn failed_precondition(message: String) -> ApiError {
 
 /// Returns whether the old primary generates records of this type itself. A promotion drops them.
 fn is_generated(rtype: Rtype, is_apex: bool) -> bool {
-    matches!(
-        rtype,
-        Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3 | Rtype::NSEC3PARAM
-    ) || (is_apex
-        && matches!(
-            rtype,
-            Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY | ZONEMD | BIND_SIGNING_STATE
-        ))
+    match rtype {
+        Rtype::RRSIG | Rtype::NSEC | Rtype::NSEC3 | Rtype::NSEC3PARAM => true,
+        Rtype::DNSKEY | Rtype::CDS | Rtype::CDNSKEY | ZONEMD | BIND_SIGNING_STATE => is_apex,
+        _ => false,
+    }
 }
 
 fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
@@ -62,7 +63,7 @@ fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
 /// Returns whether the apex has an RRSIG that covers `rtype` and was made by the key with this `tag`.
 fn has_signed(apex: &NameData, tag: u16, rtype: Rtype) -> bool {
     let is_match = |rrsig: &[u8]| {
-        rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(16..18) == Some(&tag.to_be_bytes())
+        rrsig.starts_with(&rtype.0.to_be_bytes()) && rrsig.get(RRSIG_KEY_TAG) == Some(&tag.to_be_bytes())
     };
     rdatas(apex, Rtype::RRSIG).iter().any(|rrsig| is_match(rrsig))
 }
@@ -81,9 +82,9 @@ async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
     let mut pending = secondaries.to_vec();
     let refreshed = async {
         while !pending.is_empty() {
-            pending
-                .iter()
-                .for_each(|secondary| secondary.refresh.wake.notify_one());
+            for secondary in &pending {
+                secondary.refresh.wake.notify_one();
+            }
             tokio::time::sleep(REFRESH_POLL_INTERVAL).await;
             pending.retain(|secondary| {
                 secondary.refresh.status().problem.is_none()
@@ -171,7 +172,7 @@ impl App {
             .cloned()
             .ok_or_else(|| not_found(&name))?;
         let config = &secondary.definition;
-        let onward = secondary.onward.clone();
+        let outbound = secondary.onward.clone();
         // A catalog's member has no stored configuration.
         let config_revision = if config.catalog.is_some() {
             0
@@ -180,6 +181,7 @@ impl App {
         };
         let snapshot = secondary.records.tree().clone();
         let current_serial = secondary.records.serial().ok_or_else(|| not_transferred(&name))?;
+
         let update = request.options.unwrap_or_default();
         if update.producer.is_some() {
             return Err(invalid("a promoted zone cannot become a catalog zone"));
@@ -192,21 +194,23 @@ impl App {
         }
         let mut options = ZoneOptions {
             visibility: Visibility::Shared,
-            ..onward.options.clone()
+            ..outbound.options.clone()
         };
         apply_update(&update, &mut options)?;
-        let dnssec = match (
-            snapshot.is_signed(&name) && !request.unsigned,
-            request.keys.is_empty(),
-        ) {
-            (true, _) => Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &request.keys)?),
-            (false, true) => None,
-            (false, false) => {
-                return Err(invalid(format!(
-                    "keys were given, but `{name}` would not be signed"
-                )));
-            }
+
+        let stays_signed = snapshot.is_signed(&name) && !request.unsigned;
+        if !stays_signed && !request.keys.is_empty() {
+            return Err(invalid(format!(
+                "keys were given, but `{name}` would not be signed"
+            )));
+        }
+        let dnssec = if stays_signed {
+            Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &request.keys)?)
+        } else {
+            None
         };
+
+        // Copy the records, without those that the old primary generated.
         let apex = name.clone();
         let collect_names = move || -> Names {
             let name_entry = |name: DnsName| {
@@ -225,19 +229,13 @@ impl App {
             name,
             options,
         };
-        Ok(self.details(
-            &self
-                .create_or_promote(
-                    ctx,
-                    new_zone,
-                    Some(Promotion {
-                        config_revision,
-                        outbound: onward,
-                        dnssec,
-                    }),
-                )
-                .await?,
-        ))
+        let promotion = Promotion {
+            config_revision,
+            outbound,
+            dnssec,
+        };
+        let promoted = self.create_or_promote(ctx, new_zone, Some(promotion)).await?;
+        Ok(self.details(&promoted))
     }
 
     /// Builds the zone's DNSSEC state so that it publishes the same DNSKEY records as the old primary, and
@@ -254,17 +252,19 @@ impl App {
             // The real role comes from the zone's DNSKEY records, so a key that has neither a role nor a
             // DNSKEY gets a placeholder.
             let mut key = key.clone();
-            key.role = key.role.or(key
-                .dnskey
-                .is_none()
-                .then_some(flashdns_client::types::KeyRole::Zsk));
+            if key.role.is_none() && key.dnskey.is_none() {
+                key.role = Some(flashdns_client::types::KeyRole::Zsk);
+            }
             files.push(read_key(zone, &key, now_s)?);
         }
+
+        // Match each published DNSKEY with its private key, ignoring the flags.
         let mut foreign_keys = Vec::new();
         for dnskey in rdatas(apex, Rtype::DNSKEY) {
             let tag = keys::tag(dnskey);
-            let file_index = files.iter().position(|file_index| {
-                file_index.pair.is_some() && file_index.dnskey.get(3..) == dnskey.get(3..)
+            let file_index = files.iter().position(|file| {
+                file.pair.is_some()
+                    && file.dnskey.get(DNSKEY_ALGORITHM_OFFSET..) == dnskey.get(DNSKEY_ALGORITHM_OFFSET..)
             });
             let pair = file_index.and_then(|index| files.swap_remove(index).pair);
             if pair.is_none() && keys::is_secure_entry_point(dnskey) && has_signed(apex, tag, Rtype::DNSKEY) {
@@ -277,6 +277,7 @@ impl App {
                 is_inactive: !has_signed(apex, tag, Rtype::SOA),
             });
         }
+
         let mut stored = StoredZone::empty(now_s);
         stored
             .import(zone, &foreign_keys, self.sealer()?, now_s)

@@ -110,7 +110,8 @@ impl App {
     ) -> Result<(), ApiError> {
         let project = commit.head.project;
         let limits = self.limits(project).await?;
-        if commit.base_revision == 0 {
+        let creates_zone = commit.base_revision == 0;
+        if creates_zone {
             limits.admit_one(ResourceKind::DnsZones, self.primaries.load().usage(project).zones)?;
         }
         let mut growth = Growth::from_edits(edits.iter(), run::size(&commit.rows));
@@ -157,6 +158,8 @@ impl App {
                 check_bytes()?;
             }
         }
+
+        // Trim the history whenever half of its budget has been written.
         let budget = limits
             .get(ResourceKind::DnsBytes)
             .unwrap_or(u64::MAX)
@@ -194,35 +197,44 @@ impl App {
             self.builtin_zone_of(project)
                 .map(|zone| history::prefix(&zone.to_string())),
         );
-        for prefixes in [prefixes, HashSet::from([primary::serials_prefix(project)])] {
-            let belongs_to_project =
-                |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
-            let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
-                vec![history::PREFIX]
-            } else {
-                prefixes.iter().map(String::as_str).collect()
-            };
-            let mut entries = Vec::new();
-            for range in ranges {
-                let scan = self.store.list_pages(range, |page| {
-                    let matching = page.iter().filter(|kv| belongs_to_project(&kv.key_text()));
-                    entries.extend(matching.map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())));
-                });
-                scan.await.map_err(store_error)?;
+        self.delete_oldest(&prefixes, budget_bytes).await?;
+        let serials = HashSet::from([primary::serials_prefix(project)]);
+        self.delete_oldest(&serials, budget_bytes).await
+    }
+
+    /// Deletes the oldest entries under `prefixes` until the rest fit into `budget_bytes`.
+    async fn delete_oldest(&self, prefixes: &HashSet<String>, budget_bytes: u64) -> Result<(), ApiError> {
+        let belongs_to_project =
+            |key: &str| key.rfind('/').is_some_and(|end| prefixes.contains(&key[..=end]));
+        let ranges = if prefixes.len() > MAX_HISTORY_RANGES {
+            vec![history::PREFIX]
+        } else {
+            prefixes.iter().map(String::as_str).collect()
+        };
+        let mut entries = Vec::new();
+        for range in ranges {
+            let scan = self.store.list_pages(range, |page| {
+                let matching = page.iter().filter(|kv| belongs_to_project(&kv.key_text()));
+                entries.extend(matching.map(|kv| (kv.mod_revision, kv.key.to_vec(), kv.value.len())));
+            });
+            scan.await.map_err(store_error)?;
+        }
+
+        // Add up the sizes from the newest revision to the oldest.
+        entries.sort_unstable();
+        let mut total_bytes = 0;
+        let mut excess = Vec::new();
+        for (_, key, value_bytes) in entries.into_iter().rev() {
+            total_bytes += (key.len() + value_bytes) as u64;
+            if total_bytes > budget_bytes {
+                excess.push(Op::delete(key));
             }
-            entries.sort_unstable();
-            let mut total_bytes = 0;
-            let mut excess = Vec::new();
-            for (_, key, value_bytes) in entries.into_iter().rev() {
-                total_bytes += (key.len() + value_bytes) as u64;
-                excess.extend((total_bytes > budget_bytes).then(|| Op::delete(key)));
-            }
-            for deletes in excess.chunks(DELETES_PER_TXN) {
-                self.store
-                    .txn(Txn::new().then(deletes.to_vec()))
-                    .await
-                    .map_err(store_error)?;
-            }
+        }
+        for deletes in excess.chunks(DELETES_PER_TXN) {
+            self.store
+                .txn(Txn::new().then(deletes.to_vec()))
+                .await
+                .map_err(store_error)?;
         }
         Ok(())
     }

@@ -1,4 +1,6 @@
 //! The REST API's operations on records.
+//!
+//! A name can *follow* a VM or floating IP: the server then keeps the name's address records up to date.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -58,19 +60,18 @@ impl Precondition {
     fn holds(&self, rtype: Rtype, data: &NameData) -> bool {
         let set = data.set(rtype);
         let present = set.map_or(&[][..], RrSet::rdatas);
-        let contains_all = |superset: &[Box<[u8]>], subset: &[Box<[u8]>]| {
-            subset
-                .iter()
-                .all(|rdata| superset.iter().any(|other| same_record(rtype, rdata, other)))
-        };
-        let is_same = |expected: &Vec<_>| {
-            let follows = is_address(rtype) && data.follows.is_some();
-            !follows && expected.len() == present.len() && contains_all(expected, present)
-        };
-        self.rdatas.as_ref().is_none_or(is_same)
-            && self
-                .ttl_s
-                .is_none_or(|ttl_s| set.map(RrSet::ttl_s) == Some(ttl_s))
+        if let Some(expected) = &self.rdatas {
+            let is_following = is_address(rtype) && data.follows.is_some();
+            if is_following || expected.len() != present.len() {
+                return false;
+            }
+            for rdata in present {
+                if !expected.iter().any(|other| same_record(rtype, rdata, other)) {
+                    return false;
+                }
+            }
+        }
+        self.ttl_s.is_none() || self.ttl_s == set.map(RrSet::ttl_s)
     }
 }
 
@@ -137,7 +138,9 @@ fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record
         if type_filter.is_none_or(|type_filter| type_filter == rtype) {
             let mut record = stored_record(name, rtype, ttl_s, text);
             record.source = if *is_vm { Source::Vm } else { Source::Stored };
-            if let Some(follow) = data.follows.as_ref().filter(|_| is_address(rtype)) {
+            if let Some(follow) = &data.follows
+                && is_address(rtype)
+            {
                 record.vm = follow.vm.clone();
                 record.floating_ip = follow.floating_ip.clone();
             }
@@ -145,10 +148,8 @@ fn to_api_records(listed: &ListedName, type_filter: Option<Rtype>) -> Vec<Record
         }
     };
     // A name that follows a VM but has no addresses is listed as one A record with empty data.
-    if let Some(follow) = data
-        .follows
-        .as_ref()
-        .filter(|_| data.has_addresses_of(&NameData::default()))
+    if let Some(follow) = &data.follows
+        && data.has_addresses_of(&NameData::default())
     {
         add(Rtype::A, follow.ttl_s, String::new());
     }
@@ -178,27 +179,34 @@ fn paginate_names<'a>(
         return (vec![to_entry(name)], false);
     }
     let all = sorted_names();
-    let rest = &all[all.partition_point(|name| after.is_some_and(|after| **name <= *after))..];
+    let start = match after {
+        Some(after) => all.partition_point(|name| **name <= *after),
+        None => 0,
+    };
+    let rest = &all[start..];
     let names = rest.iter().take(limit).filter_map(|name| name.parse().ok());
     (names.map(to_entry).collect(), rest.len() > limit)
 }
 
 impl SetChange {
     fn apply(&self, zone: &ZoneRef, data: &mut NameData) -> Result<(), ApiError> {
-        let Self { name, rtype, .. } = self;
-        let type_name = text::format_type(*rtype);
-        let rtype = *rtype;
+        let name = &self.name;
+        let rtype = self.rtype;
+        let type_name = text::format_type(rtype);
         if !self.expected.holds(rtype, data) {
             let message = format!("the {type_name} records of `{name}` have changed since they were read");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("read them again, then repeat the change"));
         }
+
         let old = data.set(rtype).cloned();
         let ttl_s = self
             .ttl_s
             .or(old.as_ref().map(RrSet::ttl_s))
             .unwrap_or(DEFAULT_TTL_S);
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
+
+        // Any change of a name's addresses ends its following.
         let was_following = is_address(rtype) && data.follows.take().is_some();
         let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
             rdatas
@@ -216,6 +224,7 @@ impl SetChange {
             // Both the A and the AAAA records came from the VM, so both would go stale.
             data.sets.retain(|set| !is_address(set.rtype()));
         }
+
         match &self.action {
             Action::Create(rdata) if position(&rdatas, rdata).is_some() => {
                 return Err(ApiError::new(
@@ -228,9 +237,9 @@ impl SetChange {
             Action::Set(new) => rdatas.clone_from(new),
             Action::Follow(follow, vm) => {
                 data.follows = Some(follow.clone());
-                zone.primary()
-                    .into_iter()
-                    .for_each(|zone| set_addresses(data, zone, follow, vm.as_deref()));
+                if let Some(primary) = zone.primary() {
+                    set_addresses(data, primary, follow, vm.as_deref());
+                }
                 return Ok(());
             }
             Action::Delete(_) if rtype == Rtype::SOA => {
@@ -244,11 +253,12 @@ impl SetChange {
                 }
             }
         }
+
+        // Replace the stored set with the result.
         let has_others = data.sets.iter().any(|set| set.rtype() != rtype);
         data.remove(rtype);
-        if rtype == Rtype::CNAME
-            && (rdatas.len() > 1 || (has_others && matches!(self.action, Action::Create(_))))
-        {
+        let creates_beside_others = has_others && matches!(self.action, Action::Create(_));
+        if rtype == Rtype::CNAME && (rdatas.len() > 1 || creates_beside_others) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 format!("a CNAME cannot coexist with other records at `{name}`"),
@@ -298,7 +308,7 @@ impl App {
                 .await?
             }
         };
-        let last = names.last().filter(|_| has_more);
+        let last = if has_more { names.last() } else { None };
         let next_page = last
             .map(|last| PageToken::after(&last.name.to_string()))
             .transpose();
@@ -465,7 +475,7 @@ impl App {
     async fn parse_change(&self, zone: &ZoneRef, change: &RecordChange) -> Result<SetChange, ApiError> {
         let name = self.parse_name_in_zone(zone, &change.name)?;
         let rtype = parse_type(&change.rtype)?;
-        let parse_rdata = if change.action == RecordAction::Delete {
+        let parse_data = if change.action == RecordAction::Delete {
             parse_stored_rdata
         } else {
             check_owner(zone, &change.name)?;
@@ -474,8 +484,9 @@ impl App {
         if change.ttl_s.is_some_and(|ttl_s| i32::try_from(ttl_s).is_err()) {
             return Err(invalid(flashdns_core::rr::RrSetError::Ttl.to_string()));
         }
-        let rdatas = change.data.iter().flatten().map(|data| parse_rdata(rtype, data));
+        let rdatas = change.data.iter().flatten().map(|data| parse_data(rtype, data));
         let rdatas: Vec<Box<[u8]>> = rdatas.collect::<Result<_, _>>()?;
+
         if change.vm.is_some() && change.floating_ip.is_some() {
             return Err(invalid("a name cannot follow both a VM and a floating IP"));
         }
@@ -503,6 +514,7 @@ impl App {
                 ));
             }
         };
+
         let parse_all = |values: &Vec<String>| {
             values
                 .iter()
@@ -537,11 +549,9 @@ impl App {
             for (name, data) in names {
                 let needs_ns =
                     zone.primary().is_some() && name == zone.name() && data.set(Rtype::NS).is_some();
-                by_name
-                    .get(name)
-                    .into_iter()
-                    .flatten()
-                    .try_for_each(|change| change.apply(zone, data))?;
+                for change in by_name.get(name).into_iter().flatten() {
+                    change.apply(zone, data)?;
+                }
                 if needs_ns && data.set(Rtype::NS).is_none() {
                     return Err(LastNsError(name.clone()).into());
                 }

@@ -1,4 +1,7 @@
 //! Creates, shows, changes and deletes secondary zones. `flashdns_nameserver::transfer::secondary` refreshes them.
+//!
+//! A zone has two entries in Chainfire: where it is transferred from, and its *outbound* (or onward) options,
+//! which say who may transfer it from here.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -110,13 +113,13 @@ impl App {
             // If a catalog member has the same name as an unapproved zone, the member is the one that is
             // served. `NAME@PROJECT` still selects the unapproved zone.
             Ok(zone) if action == LIST && !text.contains('@') => {
-                let secondary_zone = self
-                    .secondaries
-                    .load()
-                    .get(zone.name())
-                    .cloned()
-                    .filter(|_| ctx.check(action, &ResourceRef::Root).is_ok());
-                Ok(secondary_zone.map_or(ReadableZone::Local(zone), ReadableZone::Secondary))
+                let secondary_zone = self.secondaries.load().get(zone.name()).cloned();
+                if let Some(secondary_zone) = secondary_zone
+                    && ctx.check(action, &ResourceRef::Root).is_ok()
+                {
+                    return Ok(ReadableZone::Secondary(secondary_zone));
+                }
+                Ok(ReadableZone::Local(zone))
             }
             result => result.map(ReadableZone::Local),
         }
@@ -138,7 +141,10 @@ impl App {
     ) -> Result<Names, ApiError> {
         self.run_blocking(move || {
             let tree = zone.records.tree();
-            let names = name_filter.map_or_else(|| tree.names_within(&zone.name), |name| vec![name]);
+            let names = match name_filter {
+                Some(name) => vec![name],
+                None => tree.names_within(&zone.name),
+            };
             names
                 .into_iter()
                 .map(|name| (name.clone(), tree.sets(&name).into()))
@@ -205,6 +211,7 @@ impl App {
             .filter(|zone| zone.definition.catalog.is_some())
             .map(|zone| zone.onward.clone());
         let outbound = self.updated_outbound_options(ctx, &member_options.unwrap_or_default(), options)?;
+
         let key = secondary::key(&zone);
         let value = definition
             .value()
@@ -298,6 +305,8 @@ impl App {
         mut update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
+
+        // Compute the new primaries and key. An empty key name removes the key.
         let primaries = update.primaries.take();
         let key_name = update.key.take();
         let key = secondary::key(zone);
@@ -318,16 +327,18 @@ impl App {
                 .filter(|name| !name.is_empty()),
             catalog: old.is_catalog,
         })?;
+
+        // Compute the new outbound options.
         let outbound_key = secondary::onward_key(zone);
         let stored_options = self.store.get(&outbound_key).await.map_err(store_error)?;
-        let old_outbound = stored_options
-            .as_ref()
-            .map(|kv| serde_json::from_slice::<OutboundTransferConfig>(&kv.value))
-            .transpose();
-        let old_outbound = old_outbound
-            .map_err(|error| ApiError::internal("reading the zone", error))?
-            .unwrap_or_default();
+        let old_outbound = match &stored_options {
+            Some(kv) => serde_json::from_slice(&kv.value)
+                .map_err(|error| ApiError::internal("reading the zone", error))?,
+            None => OutboundTransferConfig::default(),
+        };
         let outbound = self.updated_outbound_options(ctx, &old_outbound, &update)?;
+
+        // Write what differs, unless either entry has changed since it was read.
         let mut writes = Vec::new();
         if new != old {
             writes.push(Op::put(
@@ -357,6 +368,7 @@ impl App {
             }
             self.wait_until_zone_served(response.revision).await;
         }
+
         let details = describe(zone, &new, &outbound.options);
         Ok(match self.secondaries.load().get(zone) {
             Some(secondary_zone) => with_status(details, secondary_zone),

@@ -3,6 +3,8 @@
 //!
 //! Every server runs this task. Each update is a conditional write that raises the serial, so that
 //! secondaries transfer the zone again.
+//!
+//! A *tree* is a set of served records with one serial: either one primary zone, or all built-in zones.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -34,7 +36,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::app::{App, store_error};
+use super::{
+    app::{App, store_error},
+    primary::NameGuard,
+};
 
 const FULL_PASS_INTERVAL: Duration = Duration::from_secs(60);
 const DEBOUNCE_INTERVAL: Duration = Duration::from_millis(20);
@@ -54,14 +59,19 @@ enum LookupScope {
     All,
 }
 
-/// The IPv4 and IPv6 addresses of each target. `None` means that the lookup for that family failed.
-type LookupResults = HashMap<DnsName, [Option<Vec<IpAddr>>; 2]>;
+/// The addresses of an ALIAS target. `None` means that the lookup for that family failed.
+struct TargetAddresses {
+    v4: Option<Vec<IpAddr>>,
+    v6: Option<Vec<IpAddr>>,
+}
+
+type LookupResults = HashMap<DnsName, TargetAddresses>;
 
 struct Updater {
     app: App,
     context: SyncArc<ServerContext>,
-    /// Indexed by [`LookupScope`].
-    lookup_permits: [Semaphore; 2],
+    new_target_permits: Semaphore,
+    periodic_permits: Semaphore,
 }
 
 /// Runs until shutdown. `changes` is notified of every new snapshot.
@@ -71,10 +81,15 @@ pub(crate) async fn run(
     changes: watch::Receiver<u32>,
     tasks: Tasks,
 ) -> Result<(), TaskError> {
-    let lookup_permits = [MAX_LOOKUPS; 2].map(Semaphore::new);
+    let updater = Arc::new(Updater {
+        app,
+        context,
+        new_target_permits: Semaphore::new(MAX_LOOKUPS),
+        periodic_permits: Semaphore::new(MAX_LOOKUPS),
+    });
     tokio::select! {
         () = tasks.stopping() => {}
-        () = Arc::new(Updater { app, context, lookup_permits }).watch(changes) => {}
+        () = updater.watch(changes) => {}
     }
     Ok(())
 }
@@ -85,22 +100,23 @@ fn merge_lookup_results(tree: &Snapshot, mut targets: Targets, results: &LookupR
     let mut current_targets = tree.external_targets();
     current_targets.truncate(MAX_TARGETS);
     let per_family = MAX_ADDRESSES.min(MAX_STORED_ADDRESSES / 2 / current_targets.len().max(1));
-    let entry = |name: DnsName| {
+    let mut merged = Targets::default();
+    for name in current_targets {
         let old = targets.remove(&name);
         let new = results.get(&name);
-        let family = |family_index: usize| {
-            let addresses = new
-                .and_then(|families| families[family_index].as_ref())
-                .or(old.as_ref());
-            addresses
-                .into_iter()
-                .flatten()
-                .filter(move |address| usize::from(address.is_ipv6()) == family_index)
-                .take(per_family)
-        };
-        (old.is_some() || new.is_some()).then(|| (name, family(0).chain(family(1)).copied().collect()))
-    };
-    current_targets.into_iter().filter_map(entry).collect()
+        if old.is_none() && new.is_none() {
+            continue;
+        }
+        // The previous addresses are one list with both families.
+        let previous = old.unwrap_or_default();
+        let v4 = new.and_then(|new| new.v4.as_ref()).unwrap_or(&previous);
+        let v6 = new.and_then(|new| new.v6.as_ref()).unwrap_or(&previous);
+        let mut addresses = Vec::new();
+        addresses.extend(v4.iter().filter(|address| address.is_ipv4()).take(per_family));
+        addresses.extend(v6.iter().filter(|address| address.is_ipv6()).take(per_family));
+        merged.insert(name, addresses);
+    }
+    merged
 }
 
 impl Updater {
@@ -109,12 +125,12 @@ impl Updater {
         let mut next_pass = Instant::now() + FULL_PASS_INTERVAL;
         let mut seen_zones = Arc::<PrimaryZones>::default();
         let mut keys = self.app.keys.load_full();
-        let mut running = HashSet::new();
+        let mut running: HashSet<(TreeId, LookupScope)> = HashSet::new();
         let (done_tx, mut done_rx) = mpsc::channel(MAX_LOOKUPS);
         changes.mark_changed();
         loop {
             let mut scope = LookupScope::New;
-            let mut finished = Vec::new();
+            let mut finished: Vec<(TreeId, LookupScope)> = Vec::new();
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 _ = done_rx.recv_many(&mut finished, MAX_LOOKUPS) => {}
@@ -124,6 +140,7 @@ impl Updater {
                     next_pass = Instant::now() + FULL_PASS_INTERVAL;
                 }
             }
+
             // A new key or catalog may make any zone transferable, so reset `seen_zones` to revisit all zones.
             let old_keys = std::mem::replace(&mut keys, self.app.keys.load_full());
             if scope == LookupScope::All
@@ -133,12 +150,13 @@ impl Updater {
                 seen_zones = Arc::default();
             }
             let mut trees = TreeId::changed(&self.context, &mut seen_zones, Snapshot::uses_inputs);
-            trees.extend(
-                finished
-                    .into_iter()
-                    .filter_map(|job: (TreeId, LookupScope)| running.take(&job))
-                    .map(|(id, _)| id),
-            );
+            // A tree may have gained targets while its job was running, so check it again.
+            for job in finished {
+                if let Some((id, _scope)) = running.take(&job) {
+                    trees.push(id);
+                }
+            }
+
             for id in trees {
                 if let Err(error) = self.renew_signatures(&id, scope).await {
                     tracing::warn!(
@@ -195,9 +213,12 @@ impl Updater {
         let is_refresh =
             scope == LookupScope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty());
         let zone = id.zone(&self.context);
-        let is_used = (is_refresh || tree.aliases().next().is_some())
-            && (zone.as_ref().is_some_and(|zone| zone.head.serves_chain())
-                || self.context.may_be_transferred(zone.as_deref()));
+        if !is_refresh && tree.aliases().next().is_none() {
+            return false;
+        }
+        // Stored addresses are used only for transfers and for zones that serve their NSEC or NSEC3 chain.
+        let serves_chain = zone.as_ref().is_some_and(|zone| zone.head.serves_chain());
+        let is_used = serves_chain || self.context.may_be_transferred(zone.as_deref());
         is_used && (is_refresh || inputs::has_new_targets(tree).await)
     }
 
@@ -245,9 +266,14 @@ impl Updater {
         }
         names.truncate(MAX_TARGETS);
         names.retain(|name| scope == LookupScope::All || !known_targets.contains_key(name));
+
+        let permits = match scope {
+            LookupScope::New => &self.new_target_permits,
+            LookupScope::All => &self.periodic_permits,
+        };
         let guest = &guest;
         let look_up = move |name: DnsName| async move {
-            let _permit = self.lookup_permits[scope as usize].acquire().await;
+            let _permit = permits.acquire().await;
             let resolve = |rtype| {
                 self.context
                     .forwarder
@@ -257,7 +283,7 @@ impl Updater {
             if v4.is_none() || v6.is_none() {
                 tracing::warn!(target_name = %name, "cannot resolve an ALIAS target; secondaries keep its last addresses");
             }
-            (name, [v4, v6])
+            (name, TargetAddresses { v4, v6 })
         };
         Some(
             futures::stream::iter(names)
@@ -282,11 +308,13 @@ impl Updater {
         if let Some(zone) = id.zone(&self.context) {
             // Only the targets are set here: raising the serial also updates the signing time.
             let change = |head: &mut Head| {
-                Ok(apply_edit(head.inputs())
-                    .map(|new| head.set_targets(&new.targets))
-                    .is_some())
+                let Some(new) = apply_edit(head.inputs()) else {
+                    return Ok(false);
+                };
+                head.set_targets(&new.targets);
+                Ok(true)
             };
-            self.app.change_head(&zone, false, &change).await?;
+            self.app.change_head(&zone, NameGuard::Skip, &change).await?;
         } else if *id == TreeId::BuiltIn {
             let stored = self.app.store.get(inputs::KEY).await.map_err(store_error)?;
             let (revision, old) = stored
@@ -300,9 +328,8 @@ impl Updater {
             let txn = Txn::new()
                 .when([Compare::mod_revision(inputs::KEY).equal(revision)])
                 .then([Op::put(inputs::KEY, value)]);
-            self.app
-                .wait_until_served(self.app.store.txn(txn).await.map_err(store_error)?.revision)
-                .await;
+            let response = self.app.store.txn(txn).await.map_err(store_error)?;
+            self.app.wait_until_served(response.revision).await;
         }
         Ok(())
     }

@@ -23,10 +23,11 @@ pub(super) fn apply(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<()
         (UPDATE_KEYS, &update.update_keys),
         (UPDATE_SOURCES, &update.allow_update),
     ] {
-        match values {
-            Some(values) if values.is_empty() => drop(options.metadata.remove(kind)),
-            Some(values) => drop(options.metadata.insert(kind.to_owned(), values.clone())),
-            None => {}
+        let Some(values) = values else { continue };
+        if values.is_empty() {
+            options.metadata.remove(kind);
+        } else {
+            options.metadata.insert(kind.to_owned(), values.clone());
         }
     }
     Ok(())
@@ -34,7 +35,6 @@ pub(super) fn apply(update: &ZoneUpdate, options: &mut ZoneOptions) -> Result<()
 
 /// Returns the TSIG keys and the source networks that may send dynamic updates.
 pub(super) fn allowed_keys_and_networks(options: &ZoneOptions) -> (Vec<String>, Vec<String>) {
-    [UPDATE_KEYS, UPDATE_SOURCES]
-        .map(|kind| options.metadata.get(kind).cloned().unwrap_or_default())
-        .into()
+    let values = |kind: &str| options.metadata.get(kind).cloned().unwrap_or_default();
+    (values(UPDATE_KEYS), values(UPDATE_SOURCES))
 }

@@ -14,7 +14,9 @@ const MAX_CHECKED_ALIASES: usize = 10_000;
 fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> {
     let mut retained: Vec<String> = warnings.by_ref().take(MAX_WARNINGS).collect();
     let rest = warnings.count();
-    retained.extend((rest > 0).then(|| format!("and {rest} more")));
+    if rest > 0 {
+        retained.push(format!("and {rest} more"));
+    }
     retained
 }
 

@@ -104,22 +104,25 @@ impl App {
         action: &'static str,
         reference: &str,
     ) -> Result<ZoneRef, ApiError> {
-        let (name, project) = parse_reference(reference)?;
+        let (mut name, project) = parse_reference(reference)?;
         let check = |zone: &PrimaryZone| ctx.check(action, &self.resource(Some(zone.head.project)));
         let primaries = self.primaries.load();
+
         // Older releases used a network such as `192.0.2.0/24` as the zone's literal name. If the caller can
         // see such a zone, it takes precedence over the network's reverse zone.
-        let literal = reference
+        let literal: Option<DnsName> = reference
             .split('@')
             .next()
             .and_then(|reference| reference.parse().ok());
-        let is_visible = |literal: &DnsName| {
-            *literal != name
-                && primaries
-                    .named(literal)
-                    .any(|zone| check(zone) != Err(Denied::Invisible))
-        };
-        let name = literal.filter(is_visible).unwrap_or(name);
+        if let Some(literal) = literal
+            && literal != name
+            && primaries
+                .named(&literal)
+                .any(|zone| check(zone) != Err(Denied::Invisible))
+        {
+            name = literal;
+        }
+
         let mut visible: Vec<&Arc<PrimaryZone>> = primaries
             .named(&name)
             .filter(|zone| {
@@ -131,6 +134,8 @@ impl App {
             .collect();
         // Prefer the public zone for a plain name, and the private zone for `NAME@PROJECT`.
         visible.sort_by_key(|zone| zone.is_private() != project.is_some());
+
+        // A plain name without a public zone selects a built-in or secondary zone before a private one.
         if project.is_none() && visible.first().is_none_or(|zone| zone.is_private()) {
             match self.open_builtin(ctx, action, &name) {
                 Err(error) if error.kind == hearth_types::ErrorKind::NotFound && !visible.is_empty() => {}
@@ -158,6 +163,8 @@ impl App {
         }
         if let Some(secondary_error) = self.secondary_zone_error(name) {
             let permission = ctx.check(action, &ResourceRef::Root);
+
+            // Reporting the secondary zone as not found lets `open_zone` fall back to a private zone.
             let has_private = || self.primaries.load().named(name).next().is_some();
             return Err(match permission {
                 Ok(_) => secondary_error,

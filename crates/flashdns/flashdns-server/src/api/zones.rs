@@ -1,4 +1,6 @@
 //! Lists zones, and creates, changes and deletes primary zones.
+//!
+//! A primary zone's *head* is the Chainfire entry with its owner, options, serial and DNSSEC keys.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -29,7 +31,7 @@ use super::{
     change::{ChangePlan, Editor},
     ledger::Reservation,
     placement::APPROVE,
-    primary::{add_edits, commit_on, primary_error},
+    primary::{NameGuard, add_edits, commit_on, primary_error},
     secondary::{ReadableZone, secondary_details},
     zone_ref::{ZoneRef, parse_existing_zone, parse_zone},
 };
@@ -38,6 +40,11 @@ const CREATE: &str = "dns.zone.create";
 const UPDATE: &str = "dns.zone.update";
 /// The negative TTL in a new zone's SOA, in seconds.
 const NEGATIVE_TTL_S: u32 = 300;
+pub(super) const INITIAL_SERIAL: u32 = 1;
+/// Placeholder for Chainfire's cluster ID in a head that is not committed yet.
+const UNKNOWN_CLUSTER: u64 = 0;
+/// The revision of a key that does not exist.
+const ABSENT_REVISION: i64 = 0;
 
 /// A primary zone to create.
 #[derive(Debug)]
@@ -89,10 +96,11 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
     }
     super::update_access::apply(update, options)?;
     if let Some(name) = &update.notify_key {
-        options.notify_key = Some(name)
-            .filter(|name| !name.is_empty())
-            .map(parse_key_name)
-            .transpose()?;
+        options.notify_key = if name.is_empty() {
+            None
+        } else {
+            Some(parse_key_name(name)?)
+        };
     }
     if let Some(enabled) = update.notify_nameservers {
         options.set_notify_nameservers(enabled);
@@ -101,13 +109,11 @@ pub(super) fn apply_update(update: &ZoneUpdate, options: &mut ZoneOptions) -> Re
         options.set_producer(scope);
     }
     if let Some(name) = update.member_of.as_deref() {
-        options.set_member_of(
-            Some(name)
-                .filter(|name| !name.is_empty())
-                .map(parse_zone)
-                .transpose()?
-                .as_ref(),
-        );
+        if name.is_empty() {
+            options.set_member_of(None);
+        } else {
+            options.set_member_of(Some(&parse_zone(name)?));
+        }
     }
     Ok(())
 }
@@ -137,10 +143,13 @@ impl App {
         };
         let mut details = ZoneDetails::new(name.to_string(), kind, self.builtin_serial(zone));
         let Some(primary) = zone.primary() else {
-            details.project = self.zones.project_of_zone(name).filter(|_| zone.is_project());
+            if zone.is_project() {
+                details.project = self.zones.project_of_zone(name);
+            }
             details.signed = snapshot.is_signed(name);
             return details;
         };
+
         let options = primary.options();
         let mut primary_view = PrimaryDetails::default();
         primary_view.visibility = options.visibility;
@@ -161,6 +170,7 @@ impl App {
             .catalogs_of(primary)
             .map(|catalog| catalog.reference())
             .collect();
+
         details.id = zone.id();
         details.project = Some(primary.head.project_name.clone());
         details.serial = primary.serial();
@@ -238,22 +248,17 @@ impl App {
             if request.project.is_some() || !request.nameservers.is_empty() {
                 return Err(invalid("`project` and `nameservers` apply only to primary zones"));
             }
-            let name = request.name;
-            let key = request.key;
-            let catalog = request.catalog;
+            let new_zone = NewZone {
+                name: request.name,
+                primaries,
+                key: request.key,
+                catalog: request.catalog,
+            };
             return self
-                .create_secondary(
-                    ctx,
-                    NewZone {
-                        name,
-                        primaries,
-                        key,
-                        catalog,
-                    },
-                    &request.options.unwrap_or_default(),
-                )
+                .create_secondary(ctx, new_zone, &request.options.unwrap_or_default())
                 .await;
         }
+
         if request.key.is_some() || request.catalog {
             return Err(invalid(
                 "`key` and `catalog` apply only to secondary zones, which need `primaries`",
@@ -275,14 +280,14 @@ impl App {
         if servers.is_empty() && options.producer().is_some() {
             servers.push(parse_zone(catalog_zone::NAMESERVER)?);
         }
-        let apex = self.default_apex(&name, servers, update.serial.unwrap_or(1))?;
-        let request = NewPrimary {
+        let apex = self.default_apex(&name, servers, update.serial.unwrap_or(INITIAL_SERIAL))?;
+        let new_zone = NewPrimary {
             names: Names::from([(name.clone(), apex.into())]),
             project: request.project,
             name,
             options,
         };
-        Ok(self.details(&self.create_primary(ctx, request).await?))
+        Ok(self.details(&self.create_primary(ctx, new_zone).await?))
     }
 
     /// Returns the SOA and NS sets of a new zone. If `servers` is empty, the cluster's name servers are used.
@@ -318,7 +323,8 @@ impl App {
     fn owning_project(&self, ctx: &OpContext, name: Option<Name>) -> Result<ProjectRef, ApiError> {
         let authorizer = ctx.authorizer();
         if let Some(name) = name {
-            return Ok(authorizer.check_project(ctx.actor(), CREATE, &name)?.0);
+            let (project, _) = authorizer.check_project(ctx.actor(), CREATE, &name)?;
+            return Ok(project);
         }
         let mut projects = authorizer.projects_visible_to(ctx.actor());
         projects.retain(|project| ctx.check(CREATE, &ResourceRef::Project(project.id)).is_ok());
@@ -343,12 +349,14 @@ impl App {
         let mut head = Head::new(
             new.name.clone(),
             (project.id, project.name),
-            1,
-            0,
+            INITIAL_SERIAL,
+            UNKNOWN_CLUSTER,
             self.clock.now_s(),
         );
         head.options = new.options.clone();
-        self.check_placement(ctx, "", &head, false)?;
+        let unassigned_id = "";
+        let promotes = false;
+        self.check_placement(ctx, unassigned_id, &head, promotes)?;
         edits
             .iter()
             .try_for_each(|edit| super::change::validate_new(&new.name, edit))
@@ -376,17 +384,24 @@ impl App {
         self.zones
             .project_zone(&project.name)
             .map_err(|_| invalid("the project's name is too long for DNS"))?;
+
         let apex = names.entry(name.clone()).or_default();
         if apex.set(Rtype::SOA).is_none() {
+            let defaults = self.default_apex(&name, Vec::new(), INITIAL_SERIAL)?;
             apex.sets
-                .extend(self.default_apex(&name, Vec::new(), 1)?.into_iter().take(1));
+                .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
         }
-        let serial = apex.set(Rtype::SOA).and_then(serial::of_soa).unwrap_or(1);
+        let serial = apex
+            .set(Rtype::SOA)
+            .and_then(serial::of_soa)
+            .unwrap_or(INITIAL_SERIAL);
+
+        // Build the head. A zone that an administrator creates is approved from the start.
         let mut head = Head::new(
             name.clone(),
             (project.id, project.name),
             serial,
-            0,
+            UNKNOWN_CLUSTER,
             self.clock.now_s(),
         );
         head.options = options;
@@ -398,6 +413,8 @@ impl App {
             .unwrap_or_default();
         head.key_owners.clone_from(&inherited.key_owners);
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
+
+        // Plan and validate the initial records.
         if head.options.producer().is_some() {
             self.load_registry().await?;
             self.fill_catalog(&head, &mut names)?;
@@ -410,12 +427,15 @@ impl App {
         plan.edits
             .iter()
             .try_for_each(|edit| super::change::validate_new(&name, edit))?;
+
+        // Check the name and commit. If the set of zones changes in between, the commit fails and the checks
+        // run again.
         let mut reservation = Reservation::new(&self.ledger);
         let id = primary::new_id().map_err(primary_error)?;
         let mut retry = Retry::new();
         let revision = loop {
             retry.attempt().await.map_err(|_| contended(&name))?;
-            let mut commit = commit_on(&id, 0, head.clone());
+            let mut commit = commit_on(&id, ABSENT_REVISION, head.clone());
             self.guard_names(&mut commit).await?;
             self.check_placement(ctx, &id, &head, promotion.is_some())?;
             self.check_catalog_options(ctx, None, &head)?;
@@ -450,8 +470,8 @@ impl App {
     async fn continue_serial(&self, head: &mut Head) -> Result<(), ApiError> {
         let stored = self.store.get(head.serial_key()).await.map_err(store_error)?;
         let last_serial = stored.and_then(|kv| std::str::from_utf8(&kv.value).ok()?.parse::<u32>().ok());
-        if let Some(last_serial) =
-            last_serial.filter(|&last_serial| !serial::is_newer(head.soa_serial(), last_serial))
+        if let Some(last_serial) = last_serial
+            && !serial::is_newer(head.soa_serial(), last_serial)
         {
             head.serial = u64::from(last_serial) + 1;
         }
@@ -475,12 +495,16 @@ impl App {
             edit(&mut head.options)?;
             self.check_options(ctx, &old, &head.options, &mut head.key_owners)?;
             self.check_catalog_options(ctx, Some(&old), head)?;
-            if (old.visibility == Visibility::Private) != (head.options.visibility == Visibility::Private) {
-                self.check_placement(ctx, &primary.id, head, false)?;
+            let was_private = old.visibility == Visibility::Private;
+            let is_private = head.options.visibility == Visibility::Private;
+            if was_private != is_private {
+                let promotes = false;
+                self.check_placement(ctx, &primary.id, head, promotes)?;
             }
+            // The records are unchanged, so the serial stays.
             Ok(false)
         };
-        let changed = self.change_head(primary, true, &change).await?;
+        let changed = self.change_head(primary, NameGuard::Hold, &change).await?;
         if !self.store.is_dry_run() {
             tracing::info!(
                 actor = ctx.actor().name(),
@@ -499,6 +523,7 @@ impl App {
         update: ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         let mut zone = match self.open_zone(ctx, UPDATE, reference) {
+            // `open_zone` reports a secondary zone with this error.
             Err(error) if error.kind == ErrorKind::FailedPrecondition => {
                 return self
                     .update_secondary(ctx, &parse_existing_zone(reference)?, update)
@@ -506,17 +531,21 @@ impl App {
             }
             result => result?,
         };
+
+        // The options and the serial are separate writes, so validate the serial first.
         let mut options = update.clone();
         let new_serial = options.serial.take();
         let current_serial = self.details(&zone).serial;
-        if let Some(new_serial) = new_serial.filter(|&new_serial| {
-            new_serial != current_serial && !serial::may_follow(new_serial, current_serial)
-        }) {
+        if let Some(new_serial) = new_serial
+            && new_serial != current_serial
+            && !serial::may_follow(new_serial, current_serial)
+        {
             return Err(invalid(format!(
                 "the serial {new_serial} is not newer than the zone's serial {current_serial}"
             ))
             .hint("a serial can only rise, by less than 2147483648 at a time (RFC 1982)"));
         }
+
         if options != ZoneUpdate::default() {
             zone = self
                 .update_options(ctx, &zone, &|changed| apply_update(&options, changed))

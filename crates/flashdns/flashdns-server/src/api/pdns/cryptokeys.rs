@@ -19,6 +19,12 @@ use crate::api::app::invalid;
 const GET: &str = "dns.zone.get";
 const SIGN: &str = "dns.zone.sign";
 
+/// DNSKEY flags (RFC 4034, 2.1.1): the zone key bit, plus the secure entry point bit for a KSK.
+const ZSK_FLAGS: u16 = 256;
+const KSK_FLAGS: u16 = 257;
+/// In a DNSKEY, the public key follows the flags, the protocol and the algorithm.
+const PUBLIC_KEY_OFFSET: usize = 4;
+
 async fn status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
     if target.zone.is_none() {
         return Ok(None);
@@ -84,12 +90,16 @@ pub(super) async fn apply(call: &PdnsCall, id: &str, request: &PowerDnsZoneReque
         (None, Some(true)) => sign(call, id).await?.denial,
         (None, _) => return Ok(()),
     };
+
+    // An empty `nsec3param` selects NSEC; an absent one changes nothing.
     let ends_nsec3 = request.nsec3param.is_some() && current.mode == DenialMode::Nsec3;
-    let mut desired = nsec3.or_else(|| ends_nsec3.then(|| Denial::new(DenialMode::Nsec)));
-    if let Some(desired) = &mut desired {
-        desired.chain = current.chain && desired.mode == current.mode;
-    }
-    if let Some(desired) = desired.filter(|desired| *desired != current) {
+    let mut desired = match nsec3 {
+        Some(nsec3) => nsec3,
+        None if ends_nsec3 => Denial::new(DenialMode::Nsec),
+        None => return Ok(()),
+    };
+    desired.chain = current.chain && desired.mode == current.mode;
+    if desired != current {
         call.app.set_denial(&call.ctx, id, desired).await?;
     }
     Ok(())
@@ -99,8 +109,8 @@ pub(super) async fn apply(call: &PdnsCall, id: &str, request: &PowerDnsZoneReque
 fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
     // RFC 3110, 2: the exponent's length, the exponent, and the modulus.
     let modulus = dnskey
-        .get(4)
-        .and_then(|length| dnskey.get(5 + usize::from(*length)..));
+        .get(PUBLIC_KEY_OFFSET)
+        .and_then(|length| dnskey.get(PUBLIC_KEY_OFFSET + 1 + usize::from(*length)..));
     let rsa_bits = modulus
         .and_then(|modulus| u16::try_from(modulus.len() * 8).ok())
         .unwrap_or(0);
@@ -118,31 +128,31 @@ fn algorithm(dnskey: &[u8]) -> (&'static str, u16) {
 }
 
 fn to_cryptokeys(status: &DnssecStatus) -> Vec<PowerDnsCryptokey> {
-    let is_active_zsk =
-        |convert_key: &SigningKey| convert_key.role == KeyRole::Zsk && convert_key.phase == KeyPhase::Active;
-    let entry_type = if status.keys.iter().any(is_active_zsk) {
+    let is_active_zsk = |key: &SigningKey| key.role == KeyRole::Zsk && key.phase == KeyPhase::Active;
+
+    // Without an active ZSK, the KSK signs everything. PowerDNS calls it a combined signing key.
+    let ksk_type = if status.keys.iter().any(is_active_zsk) {
         "ksk"
     } else {
         "csk"
     };
-    let convert_key = |convert_key: &SigningKey| {
-        let is_ksk = convert_key.role == KeyRole::Ksk;
-        let (algorithm, bits) =
-            algorithm(&text::parse_rdata(Rtype::DNSKEY, &convert_key.dnskey).unwrap_or_default());
+    let to_cryptokey = |key: &SigningKey| {
+        let is_ksk = key.role == KeyRole::Ksk;
+        let (algorithm, bits) = algorithm(&text::parse_rdata(Rtype::DNSKEY, &key.dnskey).unwrap_or_default());
         PowerDnsCryptokey {
             object: "Cryptokey",
-            id: convert_key.tag,
-            keytype: if is_ksk { entry_type } else { "zsk" },
-            flags: if is_ksk { 257 } else { 256 },
+            id: key.tag,
+            keytype: if is_ksk { ksk_type } else { "zsk" },
+            flags: if is_ksk { KSK_FLAGS } else { ZSK_FLAGS },
             algorithm,
             bits,
-            active: is_ksk || is_active_zsk(convert_key),
+            active: is_ksk || is_active_zsk(key),
             published: true,
-            dnskey: convert_key.dnskey.clone(),
-            ds: convert_key.ds.iter().cloned().collect(),
+            dnskey: key.dnskey.clone(),
+            ds: key.ds.iter().cloned().collect(),
         }
     };
-    status.keys.iter().map(convert_key).collect()
+    status.keys.iter().map(to_cryptokey).collect()
 }
 
 async fn all_keys(call: &PdnsCall, target: &TargetZone) -> Result<Vec<PowerDnsCryptokey>, ApiError> {
@@ -197,23 +207,24 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
     if request.active != Some(true) || request.published == Some(false) {
         return unprocessable("inactive and unpublished keys are not supported; send `\"active\": true`");
     }
-    let is_default = |algorithm: &Value| {
+
+    let is_default_algorithm = |algorithm: &Value| {
         let name = algorithm
             .as_str()
             .map_or_else(|| algorithm.to_string(), str::to_ascii_lowercase);
         ["", "13", "ecdsa256", "ecdsap256sha256"].contains(&name.as_str())
     };
     let existing_keys = all_keys(&call, &target).await?;
-    let status = match request
+    let private_key = request
         .privatekey
         .or(request.content)
-        .filter(|key| !key.is_empty())
-    {
+        .filter(|key| !key.is_empty());
+    let status = match private_key {
         Some(key) => {
             app.import_keys(ctx, id, ImportKeys::new(vec![ImportedKey::new(key, role)]))
                 .await?
         }
-        None if !request.algorithm.iter().all(is_default) => {
+        None if !request.algorithm.iter().all(is_default_algorithm) => {
             return unprocessable(
                 "generated keys are ECDSAP256SHA256; import a key of another algorithm with `privatekey`",
             );
@@ -221,6 +232,8 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
         None if existing_keys.is_empty() => sign(&call, id).await?,
         None => app.roll_key(ctx, id, role).await?,
     };
+
+    // Signing a zone creates two keys. Respond with the one that has the requested role.
     let is_new = |key: &PowerDnsCryptokey| existing_keys.iter().all(|old| old.id != key.id);
     let created = to_cryptokeys(&status)
         .into_iter()

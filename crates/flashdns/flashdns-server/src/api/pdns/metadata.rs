@@ -67,11 +67,11 @@ pub(super) fn first_value(target: &TargetZone, key: &str) -> Option<String> {
 }
 
 pub(super) fn without_default_port(address: &str) -> String {
-    let default = address
-        .parse()
-        .ok()
-        .filter(|address: &SocketAddr| address.port() == 53);
-    default.map_or_else(|| address.to_owned(), |address| address.ip().to_string())
+    const DNS_PORT: u16 = 53;
+    match address.parse::<SocketAddr>() {
+        Ok(parsed) if parsed.port() == DNS_PORT => parsed.ip().to_string(),
+        _ => address.to_owned(),
+    }
 }
 
 fn values_of_kind(options: &ZoneOptions, kind: &str) -> Vec<String> {
@@ -108,8 +108,17 @@ fn secondary_values(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<
         .unwrap_or_default())
 }
 
-fn merge_values(existing: Vec<String>, values: &[String], append: bool) -> Vec<String> {
-    let mut new_values = if append { existing } else { Vec::new() };
+#[derive(Clone, Copy)]
+enum WriteMode {
+    Append,
+    Replace,
+}
+
+fn merge_values(existing: Vec<String>, values: &[String], mode: WriteMode) -> Vec<String> {
+    let mut new_values = match mode {
+        WriteMode::Append => existing,
+        WriteMode::Replace => Vec::new(),
+    };
     for value in values {
         if !new_values.contains(value) {
             new_values.push(value.clone());
@@ -151,13 +160,13 @@ fn unsupported(kind: &str) -> ApiError {
     invalid(format!("Unsupported metadata kind '{kind:.80}'")).hint("your own kinds start with `X-`")
 }
 
-/// Replaces the values of `kind`, or with `append`, adds to the existing ones.
+/// Replaces the values of `kind`, or adds to the existing ones.
 async fn write(
     call: &PdnsCall,
     target: &TargetZone,
     kind: &str,
     values: &[String],
-    append: bool,
+    mode: WriteMode,
 ) -> Result<PowerDnsMetadata, ApiError> {
     if !is_writable(kind) {
         return Err(unsupported(kind));
@@ -168,7 +177,8 @@ async fn write(
         return Err(invalid(error.to_string()));
     }
     let Some(zone) = &target.zone else {
-        let new_values = merge_values(secondary_values(call, target, kind)?, values, append);
+        // This is a secondary zone, which stores only its transfer options.
+        let new_values = merge_values(secondary_values(call, target, kind)?, values, mode);
         let mut update = ZoneUpdate::default();
         match kind {
             ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
@@ -184,14 +194,19 @@ async fn write(
             .await?;
         return read(call, target, kind).await;
     };
+
     let edit = |options: &mut ZoneOptions| {
-        let new_values = merge_values(values_of_kind(options, kind), values, append);
+        let new_values = merge_values(values_of_kind(options, kind), values, mode);
         let mut update = ZoneUpdate::default();
         match kind {
             ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
             ALSO_NOTIFY => update.notify = Some(new_values),
-            _ if new_values.is_empty() => drop(options.metadata.remove(kind)),
-            _ => drop(options.metadata.insert(kind.to_owned(), new_values)),
+            _ if new_values.is_empty() => {
+                options.metadata.remove(kind);
+            }
+            _ => {
+                options.metadata.insert(kind.to_owned(), new_values);
+            }
         }
         apply_update(&update, options)
     };
@@ -238,7 +253,7 @@ pub(super) async fn add(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, J
     let kind = kind.ok_or_else(|| invalid("metadata needs a `kind`"))?;
     Ok((
         StatusCode::CREATED,
-        Json(write(&call, &target, &kind, &metadata, true).await?),
+        Json(write(&call, &target, &kind, &metadata, WriteMode::Append).await?),
     ))
 }
 
@@ -268,7 +283,14 @@ pub(super) async fn replace(call: PdnsCall, body: Body) -> PdnsResult<Json<Power
     let target = call.managed_target("dns.zone.update")?;
     let request: PowerDnsMetadataRequest = json(body).await?;
     Ok(Json(
-        write(&call, &target, call.parameter("kind"), &request.metadata, false).await?,
+        write(
+            &call,
+            &target,
+            call.parameter("kind"),
+            &request.metadata,
+            WriteMode::Replace,
+        )
+        .await?,
     ))
 }
 
@@ -280,6 +302,6 @@ pub(super) async fn replace(call: PdnsCall, body: Body) -> PdnsResult<Json<Power
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.managed_target("dns.zone.update")?;
-    write(&call, &target, call.parameter("kind"), &[], false).await?;
+    write(&call, &target, call.parameter("kind"), &[], WriteMode::Replace).await?;
     Ok(StatusCode::OK)
 }

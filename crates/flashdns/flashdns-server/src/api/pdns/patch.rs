@@ -31,6 +31,7 @@ pub(super) async fn patch(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> 
     if !matches!(zone, ZoneRef::Cluster(_)) && !app.key_allows_zone(&call.key, &zone) {
         return Err(ApiError::from(Denied::Invisible).into());
     }
+
     let parser = RrSetParser {
         is_strict: zone.primary().is_some(),
         now_s: app.clock.now_s(),
@@ -81,6 +82,8 @@ fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>
         }
         changes.push((adds_records, change));
     }
+
+    // The order is: DELETE, then REPLACE without served records, then REPLACE with them.
     changes.sort_by_key(|(adds_records, change)| (change.kind == ChangeType::Replace, *adds_records));
     Ok(changes.into_iter().map(|(_, change)| change).collect())
 }

@@ -1,4 +1,7 @@
 //! Converts between PowerDNS's RRsets and the data stored at a name.
+//!
+//! What PowerDNS stores but DNS does not serve (disabled records, comments and the original text of records)
+//! is kept in an [`Annotation`] beside the served records.
 
 use std::collections::BTreeSet;
 
@@ -45,53 +48,57 @@ pub(super) fn to_rrsets(
         .iter()
         .map(RrSet::rtype)
         .chain(data.annotations.iter().map(|annotation| annotation.rtype));
-    let rrset = |rtype: Rtype| {
-        let set = data.set(rtype);
-        let annotation = data.annotation(rtype);
-        let served = set.map_or(&[][..], RrSet::rdatas);
-        // Another API may since have added a record that is disabled here. List it only once, as enabled.
-        let disabled = annotation
-            .iter()
-            .flat_map(|annotation| &annotation.disabled)
-            .filter(|rdata| !served.contains(rdata));
-        let spellings = annotation.iter().flat_map(|annotation| &annotation.spellings);
-        let spellings = Vec::from_iter(spellings.filter_map(|original_text| {
-            Some((text::parse_rdata(rtype, original_text).ok()?, original_text))
-        }));
-        let record = |rdata: &[u8], disabled| RecordPatch {
-            content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
-                Some((_, original_text)) => (*original_text).clone(),
-                None => format_content(rtype, rdata),
-            },
-            disabled: Some(disabled),
-        };
-        let comments = annotation
-            .iter()
-            .flat_map(|annotation| &annotation.comments)
-            .map(|comment| PowerDnsComment {
-                content: comment.content.clone(),
-                account: Some(comment.account.clone()),
-                modified_at: comment.modified_at_s.try_into().ok(),
-            });
-        let records = served.iter().map(|rdata| record(rdata, false));
-        PowerDnsRrSet {
-            name: names::format_name(name),
-            rtype: text::format_type(rtype),
-            ttl: set
-                .map(RrSet::ttl_s)
-                .or_else(|| annotation.map(|annotation| annotation.ttl_s))
-                .unwrap_or(0),
-            comments: comments.collect(),
-            records: records.chain(disabled.map(|rdata| record(rdata, true))).collect(),
-        }
-    };
-    let rrsets = BTreeSet::from_iter(types)
+    BTreeSet::from_iter(types)
         .into_iter()
         .filter(|rtype| include_type(*rtype))
-        .map(rrset);
-    rrsets
+        .map(|rtype| to_rrset(name, data, rtype))
         .filter(|rrset| !rrset.records.is_empty() || !rrset.comments.is_empty())
         .collect()
+}
+
+fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
+    let set = data.set(rtype);
+    let annotation = data.annotation(rtype);
+    let served = set.map_or(&[][..], RrSet::rdatas);
+    // Another API may since have added a record that is disabled here. List it only once, as enabled.
+    let disabled = annotation
+        .iter()
+        .flat_map(|annotation| &annotation.disabled)
+        .filter(|rdata| !served.contains(rdata));
+
+    // A record is shown as it was sent, if that text was stored.
+    let spellings = annotation.iter().flat_map(|annotation| &annotation.spellings);
+    let spellings =
+        Vec::from_iter(spellings.filter_map(|original_text| {
+            Some((text::parse_rdata(rtype, original_text).ok()?, original_text))
+        }));
+    let record = |rdata: &[u8], disabled| RecordPatch {
+        content: match spellings.iter().find(|(parsed, _)| **parsed == *rdata) {
+            Some((_, original_text)) => (*original_text).clone(),
+            None => format_content(rtype, rdata),
+        },
+        disabled: Some(disabled),
+    };
+
+    let comments = annotation
+        .iter()
+        .flat_map(|annotation| &annotation.comments)
+        .map(|comment| PowerDnsComment {
+            content: comment.content.clone(),
+            account: Some(comment.account.clone()),
+            modified_at: comment.modified_at_s.try_into().ok(),
+        });
+    let records = served.iter().map(|rdata| record(rdata, false));
+    PowerDnsRrSet {
+        name: names::format_name(name),
+        rtype: text::format_type(rtype),
+        ttl: set
+            .map(RrSet::ttl_s)
+            .or_else(|| annotation.map(|annotation| annotation.ttl_s))
+            .unwrap_or(0),
+        comments: comments.collect(),
+        records: records.chain(disabled.map(|rdata| record(rdata, true))).collect(),
+    }
 }
 
 /// The new records of an RRset.
@@ -182,13 +189,12 @@ impl RrSetParser {
                 spellings.push(record.content.clone());
             }
             if record.disabled == Some(true) {
-                &mut disabled
+                disabled.push(rdata);
             } else {
-                &mut served
+                served.push(rdata);
             }
-            .push(rdata);
         }
-        let to_rrset = |rdatas: Vec<Box<[u8]>>| {
+        let build_set = |rdatas: Vec<Box<[u8]>>| {
             if rdatas.is_empty() {
                 return Ok(None);
             }
@@ -197,14 +203,16 @@ impl RrSetParser {
                 .map(Some)
                 .map_err(|error| error.to_string())
         };
-        let combined = to_rrset([served.as_slice(), disabled.as_slice()].concat())?;
+
+        // An `RrSet` drops duplicates, so a shorter set means that a record was given twice.
+        let combined = build_set([served.as_slice(), disabled.as_slice()].concat())?;
         if self.is_strict && combined.is_some_and(|combined| combined.rdatas().len() < records.len()) {
             return Err("a record is given twice".to_owned());
         }
         spellings.sort_unstable();
         Ok(NewRecords {
-            served: to_rrset(served)?,
-            disabled: to_rrset(disabled)?,
+            served: build_set(served)?,
+            disabled: build_set(disabled)?,
             spellings,
         })
     }
@@ -213,6 +221,7 @@ impl RrSetParser {
 /// Returns whether the target of an NS, MX or SRV record is a host name. The root is accepted, because it
 /// means "no service".
 fn has_valid_target(rtype: Rtype, rdata: &[u8]) -> bool {
+    // The target follows the preference of an MX, and the priority, weight and port of an SRV.
     let offset = match rtype {
         Rtype::NS => 0,
         Rtype::MX => 2,

@@ -80,33 +80,34 @@ impl Search {
 
     fn search_rrset(&self, zone: &PowerDnsSearchResult, rrset: PowerDnsRrSet) -> Vec<PowerDnsSearchResult> {
         let name_matches = self.matches(&rrset.name);
-        let result = |object_type, content: String| {
-            (self.includes_type(object_type) && (name_matches || self.matches(&content))).then(|| {
-                PowerDnsSearchResult {
-                    object_type,
-                    name: rrset.name.clone(),
-                    zone: Some(zone.name.clone()),
-                    rtype: Some(rrset.rtype.clone()),
-                    content: Some(content),
-                    ..zone.clone()
-                }
-            })
+        let is_match = |object_type, content: &str| {
+            self.includes_type(object_type) && (name_matches || self.matches(content))
         };
-        let records = rrset.records.into_iter().filter_map(|record| {
-            Some(PowerDnsSearchResult {
-                ttl: Some(rrset.ttl),
-                disabled: record.disabled,
-                ..result("record", record.content)?
-            })
-        });
-        records
-            .chain(
-                rrset
-                    .comments
-                    .into_iter()
-                    .filter_map(|comment| result("comment", comment.content)),
-            )
-            .collect()
+        let to_result = |object_type, content| PowerDnsSearchResult {
+            object_type,
+            name: rrset.name.clone(),
+            zone: Some(zone.name.clone()),
+            rtype: Some(rrset.rtype.clone()),
+            content: Some(content),
+            ..zone.clone()
+        };
+
+        let mut results = Vec::new();
+        for record in rrset.records {
+            if is_match("record", &record.content) {
+                results.push(PowerDnsSearchResult {
+                    ttl: Some(rrset.ttl),
+                    disabled: record.disabled,
+                    ..to_result("record", record.content)
+                });
+            }
+        }
+        for comment in rrset.comments {
+            if is_match("comment", &comment.content) {
+                results.push(to_result("comment", comment.content));
+            }
+        }
+        results
     }
 }
 
@@ -137,6 +138,8 @@ pub(super) async fn search(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsSearch
     {
         return unprocessable("`object_type` must be all, zone, record or comment");
     }
+
+    // Matching zones come first.
     let targets = call.targets(LIST)?;
     let zone_results = Vec::from_iter(targets.iter().map(|target| PowerDnsSearchResult {
         object_type: "zone",
@@ -148,6 +151,8 @@ pub(super) async fn search(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsSearch
         .iter()
         .filter(|zone| search.includes_type("zone") && search.matches(&zone.name));
     let mut results: Vec<_> = matching.take(max).cloned().collect();
+
+    // Records and comments fill the rest of the response.
     for (target, zone) in targets.iter().zip(zone_results) {
         let remaining = max - results.len();
         let search = search.clone();

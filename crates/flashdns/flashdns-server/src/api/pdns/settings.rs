@@ -84,14 +84,14 @@ pub(super) fn apply(request: &PowerDnsZoneRequest, options: &mut ZoneOptions) ->
         _ => {}
     }
     if let Some(catalog) = request.catalog.as_deref() {
-        options.set_member_of(
-            Some(catalog)
-                .filter(|name| !name.is_empty())
-                .map(names::parse)
-                .transpose()?
-                .as_ref(),
-        );
+        if catalog.is_empty() {
+            options.set_member_of(None);
+        } else {
+            options.set_member_of(Some(&names::parse(catalog)?));
+        }
     }
+
+    // These settings are stored as metadata, so that tools read back what they sent.
     let kind = kind.map(|kind| if kind == Kind::Master { "Master" } else { "Native" });
     for (key, value) in [
         (metadata::KIND, kind),
@@ -136,6 +136,7 @@ pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode>
         target = call.target("dns.zone.update")?;
     }
     let Some(zone) = &target.zone else {
+        // The zone is a secondary zone, and stays one.
         if request
             .dnssec
             .is_some_and(|dnssec| dnssec != target.details.signed)
@@ -148,9 +149,12 @@ pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode>
         app.update_zone(ctx, &id, update).await?;
         return Ok(StatusCode::NO_CONTENT);
     };
+
     if matches!(kind, Some(Kind::Secondary { .. })) {
         return unprocessable("a primary zone cannot become a secondary zone; delete it and create it again");
     }
+
+    // Reject an invalid `nsec3param` before the options are changed.
     cryptokeys::parse_nsec3param(&request, target.details.signed)?;
     // A built-in zone has no options, but tools send back the defaults that they read. Only other values
     // count as a change.

@@ -102,11 +102,11 @@ pub(super) async fn read_zone_data(
     };
     // Hide the name server's default addresses. They cannot be deleted, so a tool that saw them would try to
     // delete them in every run.
-    if let (Some(ZoneRef::Cluster(_)), Ok(server), Ok(defaults)) =
-        (&target.zone, app.zones.nameserver(), app.zones.server_addresses())
-        && let Some(data) = zone_data
-            .get_mut(&server)
-            .filter(|data| defaults.iter().all(|set| data.sets.contains(set)))
+    if matches!(target.zone, Some(ZoneRef::Cluster(_)))
+        && let Ok(server) = app.zones.nameserver()
+        && let Ok(defaults) = app.zones.server_addresses()
+        && let Some(data) = zone_data.get_mut(&server)
+        && defaults.iter().all(|set| data.sets.contains(set))
     {
         data.sets.retain(|set| !defaults.contains(set));
     }
@@ -145,23 +145,20 @@ async fn describe(call: &PdnsCall, target: &TargetZone, query: ZoneQuery) -> Res
         slave_tsig_key_ids: Some(secondary_key.map(|key| names::to_id(key)).collect()),
         ..summary(target)
     };
+
     if query.rrsets != Some(false) {
         let name_filter = query.rrset_name.as_deref().map(names::parse).transpose()?;
-        let rtype = query
-            .rrset_type
-            .as_deref()
-            .filter(|_| name_filter.is_some())
-            .map(text::parse_type)
-            .transpose();
-        let type_filter = rtype
-            .map_err(|error| invalid(error.to_string()))?
-            .filter(|rtype| *rtype != Rtype::ANY);
+        let type_filter = match &query.rrset_type {
+            Some(rtype) if name_filter.is_some() => {
+                text::parse_type(rtype).map_err(|error| invalid(error.to_string()))?
+            }
+            _ => Rtype::ANY,
+        };
         let zone_data = read_zone_data(call, target, name_filter).await?;
         let scope = call.key.scope.clone();
         let collect_rrsets = move || {
-            let include_type = |rtype| {
-                scope.allows_type(rtype) && type_filter.is_none_or(|type_filter| type_filter == rtype)
-            };
+            let include_type =
+                |rtype| scope.allows_type(rtype) && (type_filter == Rtype::ANY || type_filter == rtype);
             let visible = zone_data.iter().filter(|(name, _)| scope.allows_name(name));
             visible
                 .flat_map(|(name, data)| rrsets::to_rrsets(name, data, &include_type))
@@ -224,9 +221,8 @@ pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsZone>> {
 )]
 pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode, Json<PowerDnsZone>)> {
     call.require_zone_management()?;
-    let app = &call.app;
     let query = call.query()?;
-    let mut request: PowerDnsZoneRequest = json(body).await?;
+    let request: PowerDnsZoneRequest = json(body).await?;
     let name = names::parse_canonical(
         request
             .name
@@ -243,47 +239,64 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
     }
     let kind =
         settings::parse_kind(&request)?.ok_or_else(|| invalid("a zone needs a `kind`, such as `Native`"))?;
-    let target = if let Kind::Secondary { catalog } = kind {
-        call.require_unlimited_key()?;
-        let options = settings::secondary_options(&request)?;
-        let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
-        if request.rrsets.iter().flatten().next().is_some()
-            || request.zone.is_some_and(|text| !text.is_empty())
-            || request.dnssec == Some(true)
-        {
-            return unprocessable("a secondary zone gets its records and signatures from its primary");
-        }
-        let new_zone = NewZone {
-            name: name.to_string(),
-            key,
-            primaries: request.masters.unwrap_or_default(),
-            catalog,
-        };
-        let details = app.create_secondary(&call.ctx, new_zone, &options).await?;
-        TargetZone { details, zone: None }
-    } else {
-        let mut options = ZoneOptions::default();
-        request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
-        settings::apply(&request, &mut options)?;
-        cryptokeys::parse_nsec3param(&request, false)?;
-        let new_zone = NewPrimary {
-            names: initial_records(&call, &name, &mut request).await?,
-            project: call
-                .key
-                .scope
-                .project
-                .map(|id| iam_client::projects::service::current_name(&app.authorizer, id).0),
-            name,
-            options,
-        };
-        let id = app.create_primary(&call.ctx, new_zone).await?.id();
-        if let Err(error) = cryptokeys::apply(&call, &id, &request).await {
-            app.delete_zone(&call.ctx, &id).await?;
-            return Err(error.into());
-        }
-        call.open(LIST, &id)?
+    let target = match kind {
+        Kind::Secondary { catalog } => create_secondary(&call, name, request, catalog).await?,
+        _ => create_primary(&call, name, request).await?,
     };
     Ok((StatusCode::CREATED, Json(describe(&call, &target, query).await?)))
+}
+
+async fn create_secondary(
+    call: &PdnsCall,
+    name: DnsName,
+    request: PowerDnsZoneRequest,
+    catalog: bool,
+) -> PdnsResult<TargetZone> {
+    call.require_unlimited_key()?;
+    let options = settings::secondary_options(&request)?;
+    let key = settings::secondary_key(&request)?.filter(|key| !key.is_empty());
+    let has_rrsets = request.rrsets.is_some_and(|rrsets| !rrsets.is_empty());
+    let has_zone_file = request.zone.is_some_and(|text| !text.is_empty());
+    if has_rrsets || has_zone_file || request.dnssec == Some(true) {
+        return unprocessable("a secondary zone gets its records and signatures from its primary");
+    }
+    let new_zone = NewZone {
+        name: name.to_string(),
+        key,
+        primaries: request.masters.unwrap_or_default(),
+        catalog,
+    };
+    let details = call.app.create_secondary(&call.ctx, new_zone, &options).await?;
+    Ok(TargetZone { details, zone: None })
+}
+
+/// Creates a primary zone and applies its DNSSEC settings. If those fail, the zone is deleted again.
+async fn create_primary(
+    call: &PdnsCall,
+    name: DnsName,
+    mut request: PowerDnsZoneRequest,
+) -> PdnsResult<TargetZone> {
+    let app = &call.app;
+    let mut options = ZoneOptions::default();
+    request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
+    settings::apply(&request, &mut options)?;
+    let is_signed = false;
+    cryptokeys::parse_nsec3param(&request, is_signed)?;
+    let new_zone = NewPrimary {
+        names: initial_records(call, &name, &mut request).await?,
+        project: call.key.scope.project.map(|id| {
+            let (project_name, _guards) = iam_client::projects::service::current_name(&app.authorizer, id);
+            project_name
+        }),
+        name,
+        options,
+    };
+    let id = app.create_primary(&call.ctx, new_zone).await?.id();
+    if let Err(error) = cryptokeys::apply(call, &id, &request).await {
+        app.delete_zone(&call.ctx, &id).await?;
+        return Err(error.into());
+    }
+    Ok(call.open(LIST, &id)?)
 }
 
 /// Builds a new zone's records from the request's zone file or RRsets and its `nameservers`, and adds a
@@ -293,10 +306,8 @@ async fn initial_records(
     apex: &DnsName,
     request: &mut PowerDnsZoneRequest,
 ) -> Result<Names, ApiError> {
-    let mut zone_data = match (
-        request.zone.take().filter(|text| !text.is_empty()),
-        &request.rrsets,
-    ) {
+    let zone_file = request.zone.take().filter(|text| !text.is_empty());
+    let mut zone_data = match (zone_file, &request.rrsets) {
         (Some(_), Some(_)) => return Err(invalid("give either `rrsets` or `zone`, not both")),
         (Some(text), None) => {
             let _slot = call.app.reader_slot().await?;
@@ -307,6 +318,7 @@ async fn initial_records(
         }
         (None, _) => Names::new(),
     };
+
     let parser = RrSetParser {
         is_strict: true,
         now_s: call.app.clock.now_s(),
@@ -317,7 +329,9 @@ async fn initial_records(
         let existing = data.set(change.rtype).cloned();
         change.apply(data);
         // Clients that convert a zone file send one entry per record.
-        if let Some(existing) = existing.filter(|_| change.records.is_some()) {
+        if let Some(existing) = existing
+            && change.records.is_some()
+        {
             let added = data.set(change.rtype).map_or(&[][..], RrSet::rdatas);
             let merged = RrSet::new(
                 change.rtype,
@@ -330,6 +344,8 @@ async fn initial_records(
             );
         }
     }
+
+    // Complete the apex with the NS records and the SOA.
     let servers = request
         .nameservers
         .iter()
