@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use crate::common::{RunningServer, TestCluster, TestRng, dig_until};
+use crate::common::{Response, RunningServer, TestCluster, TestRng};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -55,10 +55,7 @@ async fn start_api_server() -> Option<(TestCluster, RunningServer, UserTokens)> 
     let server = cluster
         .serve_with(cluster.data.path().to_owned(), Some(iam.authorizer()))
         .await;
-    dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-        answer.status == "NOERROR"
-    })
-    .await;
+    server.wait_until_serving().await;
     Some((cluster, server, user_tokens))
 }
 
@@ -84,7 +81,7 @@ async fn records_are_served_when_the_call_returns() {
         ("TYPE65280", "\\# 2 abcd"),
     ] {
         let record = json!({"name": "www.p.hearth.internal", "type": rtype, "ttl_s": 60, "data": data});
-        let (status, text) = create(record).await;
+        let Response { status, body: text } = create(record).await;
         assert_eq!(status, 201, "{text}");
     }
     let answer = server.dig(&["www.p.hearth.internal", "A"]);
@@ -101,47 +98,56 @@ async fn records_are_served_when_the_call_returns() {
         "\\# 2 ABCD"
     );
 
+    // A wildcard CNAME is followed: the answer has the CNAME and both addresses.
     let wildcard =
         json!({"name": "*.apps.p.hearth.internal", "type": "CNAME", "data": "www.p.hearth.internal"});
-    assert_eq!(create(wildcard).await.0, 201);
+    assert_eq!(create(wildcard).await.status, 201);
     let answer = server.dig(&["a.b.apps.p.hearth.internal", "A"]);
     assert_eq!(answer.answer.len(), 3, "{}", answer.text);
 
-    let (_, text) = server
+    // `limit` counts names, so the second page has all six records of `www`.
+    let text = server
         .call(&cluster.pki, "GET", &format!("{zone}?limit=1"), operator, None)
-        .await;
+        .await
+        .body;
     let page: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(page["records"].as_array().unwrap().len(), 1);
     assert_eq!(page["records"][0]["name"], "*.apps.p.hearth.internal.");
     let next = page["next_page"].as_str().unwrap();
     let path = format!("{zone}?limit=1&page={next}");
-    let (_, text) = server.call(&cluster.pki, "GET", &path, operator, None).await;
+    let text = server.call(&cluster.pki, "GET", &path, operator, None).await.body;
     let page: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(
-        (page["records"].as_array().unwrap().len(), &page["next_page"]),
-        (6, &Value::Null)
-    );
+    assert_eq!(page["records"].as_array().unwrap().len(), 6);
+    assert_eq!(page["next_page"], Value::Null);
 
+    // `data` selects one record of a set for deletion.
     let record_path = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
     assert_eq!(
         server
             .call(&cluster.pki, "DELETE", &record_path, operator, None)
             .await
-            .0,
+            .status,
         204
     );
     assert_eq!(
         server
             .call(&cluster.pki, "DELETE", &record_path, operator, None)
             .await
-            .0,
+            .status,
         404
     );
     assert_eq!(server.dig(&["www.p.hearth.internal", "A"]).answer.len(), 1);
     server.stop().await;
 }
 
-/// Sends `request` (`METHOD PATH`) with one extra header. Returns the status, the ETag and the body.
+#[derive(Debug, PartialEq, Eq)]
+struct TaggedResponse {
+    status: u16,
+    etag: String,
+    body: String,
+}
+
+/// Sends `request` (`METHOD PATH`) with one extra header.
 async fn send_with_header(
     cluster: &TestCluster,
     server: &RunningServer,
@@ -149,7 +155,8 @@ async fn send_with_header(
     request: &str,
     header: (&str, &str),
     body: &str,
-) -> (u16, String, String) {
+) -> TaggedResponse {
+    let (header_name, header_value) = header;
     let (method, path) = request.split_once(' ').unwrap();
     let url = format!("https://127.0.0.1:{}{path}", server.api.port());
     let request = cluster
@@ -159,17 +166,17 @@ async fn send_with_header(
         .bearer_auth(token);
     let request = request
         .header("content-type", "application/json")
-        .header(header.0, header.1);
+        .header(header_name, header_value);
     let reply = request.body(body.to_owned()).send().await.unwrap();
     let etag = reply
         .headers()
         .get("etag")
         .map(|etag| etag.to_str().unwrap().to_owned());
-    (
-        reply.status().as_u16(),
-        etag.unwrap_or_default(),
-        reply.text().await.unwrap(),
-    )
+    TaggedResponse {
+        status: reply.status().as_u16(),
+        etag: etag.unwrap_or_default(),
+        body: reply.text().await.unwrap(),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -184,7 +191,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         send_with_header(&cluster, &server, token, request, header, body).await
     };
     let get = async |path: &str| {
-        serde_json::from_str::<Value>(&send(&format!("GET {path}"), DEFAULT_HEADER, "").await.2).unwrap()
+        serde_json::from_str::<Value>(&send(&format!("GET {path}"), DEFAULT_HEADER, "").await.body).unwrap()
     };
     let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
 
@@ -192,15 +199,15 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let create = format!("POST {ZONE}/records");
     let www = record("www.p.hearth.internal", "192.0.2.1");
     let first = send(&create, ("idempotency-key", "one"), &www).await;
-    assert_eq!(first.0, 201, "{first:?}");
+    assert_eq!(first.status, 201, "{first:?}");
     assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
-    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.0, 409);
+    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.status, 409);
 
     // `If-Match` prevents deleting a record set that has changed since it was read.
     let set = format!("{ZONE}/records/www.p.hearth.internal/A");
     let read = format!("GET {set}");
     let delete = format!("DELETE {set}");
-    let stale_etag = send(&read, DEFAULT_HEADER, "").await.1;
+    let stale_etag = send(&read, DEFAULT_HEADER, "").await.etag;
     assert_eq!(
         send(
             &create,
@@ -208,15 +215,17 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
             &record("www.p.hearth.internal", "192.0.2.2")
         )
         .await
-        .0,
+        .status,
         201
     );
-    assert_eq!(send(&delete, ("if-match", &stale_etag), "").await.0, 412);
+    assert_eq!(send(&delete, ("if-match", &stale_etag), "").await.status, 412);
     assert_eq!(get(&set).await["records"].as_array().unwrap().len(), 2);
 
     // A zone file's ETag changes with its own zone, but not with other zones. The padding makes the file
     // larger than the limit for JSON bodies.
-    let (_, etag, mut file) = send(&format!("GET {ZONE}/file"), DEFAULT_HEADER, "").await;
+    let TaggedResponse {
+        etag, body: mut file, ..
+    } = send(&format!("GET {ZONE}/file"), DEFAULT_HEADER, "").await;
     file += &"; padding\n".repeat(10_000);
     file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
     let other_zone_record = record("www.hearth.internal", "192.0.2.9");
@@ -227,23 +236,25 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
             &other_zone_record
         )
         .await
-        .0,
+        .status,
         201
     );
     let import = format!("PUT {ZONE}/file");
-    assert_eq!(send(&import, ("if-match", &etag), &file).await.0, 200);
-    assert_eq!(send(&import, ("if-match", &etag), &file).await.0, 412);
-    assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.0, 200);
+    assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 200);
+    assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 412);
+    assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.status, 200);
     assert_eq!(
         send(&create, DEFAULT_HEADER, &(www.clone() + &" ".repeat(100_000)))
             .await
-            .0,
+            .status,
         413
     );
-    let current_etag = send(&read, DEFAULT_HEADER, "").await.1;
-    assert_eq!(send(&delete, ("if-match", &current_etag), "").await.0, 204);
+    let current_etag = send(&read, DEFAULT_HEADER, "").await.etag;
+    assert_eq!(send(&delete, ("if-match", &current_etag), "").await.status, 204);
 
-    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.0, 201);
+    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.status, 201);
+
+    // Paging through a list one item at a time gives the same items as one request.
     for (path, field) in [
         ("/v1/zones".to_owned(), "zones"),
         (format!("{ZONE}/records"), "records"),
@@ -262,6 +273,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         assert!(items.len() > 1, "{path}");
         assert_eq!(get(&path).await[field], json!(items));
     }
+
     let change = &get(&format!("{ZONE}/history")).await["changes"][0];
     let created_at = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
     assert_eq!(change["created_at"], json!(created_at));
@@ -281,9 +293,10 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
 
     // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
     // API. That API has its own error format.
-    let (_, document) = server
+    let document = server
         .call(&cluster.pki, "GET", "/openapi.json", None, None)
-        .await;
+        .await
+        .body;
     let document: Value = serde_json::from_str(&document).unwrap();
     let paths = document["paths"].as_object().unwrap();
     let powerdns: Vec<_> = paths
@@ -296,7 +309,7 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
             let path = path
                 .replace("{server}", "localhost")
                 .replace("{zone}", "hearth.internal");
-            let (status, _, body) =
+            let TaggedResponse { status, body, .. } =
                 send(&format!("{} {path}", method.to_uppercase()), DEFAULT_HEADER, "").await;
             assert!(
                 status == 401 && body.starts_with(r#"{"error":"invalid API key"#),
@@ -321,8 +334,8 @@ async fn invalid_requests_are_rejected_with_a_reason() {
     };
     let project_zone = "p.hearth.internal";
     let txt = |name: &str| json!({"name": name, "type": "TXT", "data": "x"});
-    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 201);
-    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.0, 409);
+    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.status, 201);
+    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.status, 409);
     for (zone, record, status, expected_message) in [
         (
             project_zone,
@@ -422,23 +435,30 @@ async fn invalid_requests_are_rejected_with_a_reason() {
         ),
     ] {
         let request_body = record.to_string();
-        let (actual_status, text) = call(zone, record).await;
+        let Response {
+            status: actual_status,
+            body: text,
+        } = call(zone, record).await;
         assert_eq!(actual_status, status, "{request_body}: {text}");
         assert!(text.contains(expected_message), "{request_body}: {text}");
     }
+
     let large = json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "x".repeat(100_000)});
-    assert_eq!(call(project_zone, large).await.0, 413);
+    assert_eq!(call(project_zone, large).await.status, 413);
     for path in [
         "/v1/zones/%2e%2e/records",
         "/v1/zones/a%2Fb/records",
         "/v1/zones/%00/records",
         "/v1/nothing",
     ] {
-        let (status, text) = server.call(&cluster.pki, "GET", path, root, None).await;
+        let Response { status, body: text } = server.call(&cluster.pki, "GET", path, root, None).await;
         assert!(status == 404 || status == 400, "{path}: {status} {text}");
     }
     assert_eq!(
-        server.call(&cluster.pki, "PUT", "/v1/zones", root, None).await.0,
+        server
+            .call(&cluster.pki, "PUT", "/v1/zones", root, None)
+            .await
+            .status,
         405
     );
     server.stop().await;
@@ -452,7 +472,7 @@ async fn chainfire_outage_fails_changes_but_not_reads_or_queries() {
     cluster.chainfire.kill_all();
     let record = json!({"name": "a.p.hearth.internal", "type": "A", "data": "192.0.2.1"});
     let path = "/v1/zones/p.hearth.internal/records";
-    let (status, text) = server
+    let Response { status, body: text } = server
         .call(
             &cluster.pki,
             "POST",
@@ -462,9 +482,10 @@ async fn chainfire_outage_fails_changes_but_not_reads_or_queries() {
         )
         .await;
     assert!(status == 503 || status == 504, "{status}: {text}");
-    let (status, _) = server
+    let status = server
         .call(&cluster.pki, "GET", path, user_tokens.token("admin"), None)
-        .await;
+        .await
+        .status;
     assert_eq!(status, 200);
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
     server.stop().await;
@@ -485,13 +506,13 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
             server
                 .call(&cluster.pki, "POST", &path, admin, Some(record))
                 .await
-                .0,
+                .status,
             201
         );
     };
     let history = async |query: &str| {
         let path = format!("{zone}/history{query}");
-        let (status, text) = server.call(&cluster.pki, "GET", &path, admin, None).await;
+        let Response { status, body: text } = server.call(&cluster.pki, "GET", &path, admin, None).await;
         assert_eq!(status, 200, "{text}");
         let list: Value = serde_json::from_str(&text).unwrap();
         list["changes"].as_array().unwrap().clone()
@@ -501,6 +522,7 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
         server.call(&cluster.pki, "POST", &path, admin, None).await
     };
     let addresses = || server.dig(&[www, "A", "+short"]).text;
+
     post("192.0.2.1").await;
     post("192.0.2.2").await;
     let changes = history("").await;
@@ -508,52 +530,53 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
     let newest = &changes[0]["changed"][0];
     assert_eq!(newest["before"], json!(["300 A 192.0.2.1"]));
     assert_eq!(newest["after"], json!(["300 A 192.0.2.1", "300 A 192.0.2.2"]));
-    assert_eq!(
-        (&changes[0]["actor"], &changes[0]["what"]),
-        (&json!("admin"), &json!("record added"))
-    );
+    assert_eq!(changes[0]["actor"], json!("admin"));
+    assert_eq!(changes[0]["what"], json!("record added"));
     // The older change cannot be undone before the newer one, and the attempt changes nothing.
-    let (status, error) = undo(&changes[1]).await;
+    let Response { status, body: error } = undo(&changes[1]).await;
     assert!(
         status == 412 && error.contains("changed again"),
         "{status} {error}"
     );
     assert_eq!(addresses().lines().count(), 2);
-    assert_eq!(undo(&changes[0]).await.0, 200);
+    assert_eq!(undo(&changes[0]).await.status, 200);
     assert_eq!(addresses(), "192.0.2.1\n");
+
     // An undo is itself a change, and can be undone.
     let undo_entry = history("").await.remove(0);
     assert_eq!(undo_entry["undoes"], changes[0]["id"]);
-    assert_eq!(undo(&undo_entry).await.0, 200);
+    assert_eq!(undo(&undo_entry).await.status, 200);
     assert_eq!(addresses().lines().count(), 2);
+
     // A zone file import is a single change.
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\na A 192.0.2.3\nb A 192.0.2.4\n";
     assert_eq!(
         server
             .import(&cluster.pki, "p.hearth.internal.", admin, file)
             .await
-            .0,
+            .status,
         200
     );
     assert_eq!(addresses(), "");
     let imported = history("?limit=1").await.remove(0);
-    assert_eq!(
-        (&imported["names"], imported["changed"].as_array().unwrap().len()),
-        (&json!(3), 3)
-    );
-    assert_eq!(undo(&imported).await.0, 200);
+    assert_eq!(imported["names"], json!(3));
+    assert_eq!(imported["changed"].as_array().unwrap().len(), 3);
+    assert_eq!(undo(&imported).await.status, 200);
     assert_eq!(addresses().lines().count(), 2);
     assert_eq!(server.dig(&["a.p.hearth.internal", "A"]).status, "NXDOMAIN");
+
+    // `before` selects older changes, and invalid parameters are refused.
     let older = history(&format!("?before={}", imported["id"].as_str().unwrap())).await;
     assert_eq!(older.len(), 4);
     for query in ["?limit=0", "?limit=101", "?before=x"] {
         let path = format!("{zone}/history{query}");
         assert_eq!(
-            server.call(&cluster.pki, "GET", &path, admin, None).await.0,
+            server.call(&cluster.pki, "GET", &path, admin, None).await.status,
             400,
             "{query}"
         );
     }
+
     // History is stored outside the watched prefix, so writing it does not raise the serial.
     let history_entries = cluster.store.list("/flashdns/history/v1/").await.unwrap().kvs;
     assert_eq!(history_entries.len(), 6);
@@ -584,6 +607,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
     let token = user_tokens.token("root-admin").unwrap();
     let browser = cluster.pki.browser();
     let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
+
     // The primary is `::1` so that corrupting the body does not turn it into the address of a real host.
     let zone = json!({"name": "a.example", "primaries": ["::1"], "key": null});
     let sets = json!({"rrsets": [{"name": "y.p.hearth.internal.", "type": "A", "ttl": 5, "changetype": "REPLACE",
@@ -604,6 +628,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
             endpoints.extend(methods.as_object().unwrap().keys().map(|method| (method, path)));
         }
     }
+
     let zones = [
         "p.hearth.internal.",
         "hearth.internal.",
@@ -630,6 +655,8 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
                 rng.pick(&URL_FRAGMENTS),
             );
         }
+
+        // Corrupt a valid body: flip a bit, truncate it, or repeat its beginning.
         let mut body = bodies[rng.below(bodies.len() as u64) as usize]
             .clone()
             .into_bytes();
@@ -644,6 +671,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
                 }
             }
         }
+
         let content_type = rng.pick(&["application/json", "text/dns", "", "application/json; charset=x"]);
         let request = browser
             .request(

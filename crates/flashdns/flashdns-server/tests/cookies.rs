@@ -6,7 +6,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until};
+use flashdns_core::Rtype;
+
+use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, wire};
 use flashdns_server::Config;
 use test_env::wait;
 
@@ -23,10 +25,7 @@ fn config(cluster: &TestCluster, data_dir: &str) -> Config {
 
 async fn serve(cluster: &TestCluster, config: &Config) -> RunningServer {
     let server = cluster.serve_config(config, None).await;
-    dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-        answer.status == "NOERROR"
-    })
-    .await;
+    server.wait_until_serving().await;
     server
 }
 
@@ -50,10 +49,12 @@ async fn cookie_from_one_server_is_valid_at_another() {
     let first = serve(&cluster, &config(&cluster, "one")).await;
     let second = serve(&cluster, &config(&cluster, "two")).await;
     let client_cookie = "0102030405060708";
+
     // Each server uses its own secret until it has loaded the shared one from Chainfire.
     wait::until_async("the servers have the same secret", WAIT_TIMEOUT, async || {
         let issued = fetch_cookie(&first, client_cookie);
-        assert_eq!((issued.len(), &issued[..16]), (48, client_cookie));
+        assert_eq!(issued.len(), 48);
+        assert_eq!(&issued[..16], client_cookie);
         fetch_cookie(&second, &issued) == issued
     })
     .await;
@@ -66,6 +67,8 @@ async fn cookie_from_one_server_is_valid_at_another() {
     let last = if issued.ends_with('0') { "1" } else { "0" };
     let forged = format!("{}{last}", &issued[..47]);
     assert_ne!(fetch_cookie(&first, &forged), forged);
+
+    // A cookie has 8 bytes, or 16 to 40 (RFC 7873, 4).
     for length in [1, 7, 9, 15, 41] {
         let option = format!("+ednsopt=10:{}", "01".repeat(length));
         let answer = first.dig(&["hearth.internal", "SOA", "+nocookie", &option]);
@@ -75,53 +78,66 @@ async fn cookie_from_one_server_is_valid_at_another() {
     second.stop().await;
 }
 
-/// Sends `query` repeatedly. Returns the number of complete replies, the number of truncated replies, and the
-/// total bytes received.
-fn flood(server: &RunningServer, query: &[u8], queries: usize) -> (usize, usize, usize) {
+/// The replies to a [`flood`].
+#[derive(Default)]
+struct ReplyCounts {
+    complete: usize,
+    truncated: usize,
+    bytes: usize,
+}
+
+impl ReplyCounts {
+    /// Counts replies until none arrives for `timeout`.
+    fn receive(&mut self, socket: &UdpSocket, timeout: Duration) {
+        socket.set_read_timeout(Some(timeout)).unwrap();
+        let mut reply = [0; 2048];
+        while let Ok(length) = socket.recv(&mut reply) {
+            self.bytes += length;
+            if wire::is_truncated(&reply) {
+                self.truncated += 1;
+            } else {
+                self.complete += 1;
+            }
+        }
+    }
+}
+
+/// Sends `query` repeatedly, and counts the replies.
+fn flood(server: &RunningServer, query: &[u8], queries: usize) -> ReplyCounts {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(server.dns).unwrap();
-    socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
-    let mut complete = 0;
-    let mut truncated = 0;
-    let mut bytes = 0;
-    let mut reply = [0; 2048];
-    let mut count_reply = |length: usize, reply: &[u8]| {
-        bytes += length;
-        if reply[2] & 2 == 0 {
-            complete += 1
-        } else {
-            truncated += 1
-        }
-    };
+    let mut counts = ReplyCounts::default();
     for number in 0..queries {
         socket.send(query).unwrap();
         // Drain the replies every 16 queries, so that no socket buffer overflows.
         if number % 16 == 15 {
-            socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
-            while let Ok(length) = socket.recv(&mut reply) {
-                count_reply(length, &reply);
-            }
+            counts.receive(&socket, Duration::from_millis(20));
         }
     }
-    socket.set_read_timeout(Some(REPLY_TIMEOUT)).unwrap();
-    while let Ok(length) = socket.recv(&mut reply) {
-        count_reply(length, &reply);
-    }
-    (complete, truncated, bytes)
+    counts.receive(&socket, REPLY_TIMEOUT);
+    counts
 }
 
-/// Builds the query `hearth.internal SOA` with EDNS and an optional cookie.
 fn soa_query(cookie: Option<&str>) -> Vec<u8> {
-    let mut query =
-        b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\x01\x06hearth\x08internal\0\0\x06\0\x01\0\0\x29\x04\xd0\0\0\0\0"
-            .to_vec();
-    let option: Vec<u8> = cookie.map_or_else(Vec::new, |cookie| {
-        let bytes = (0..cookie.len())
-            .step_by(2)
-            .map(|offset| u8::from_str_radix(&cookie[offset..offset + 2], 16).unwrap());
-        let bytes: Vec<u8> = bytes.collect();
-        [&[0, 10, 0, u8::try_from(bytes.len()).unwrap()][..], &bytes].concat()
-    });
+    edns_query("hearth.internal", Rtype::SOA, cookie)
+}
+
+/// Builds a query with EDNS and an optional cookie, which is given in hex.
+fn edns_query(name: &str, rtype: Rtype, cookie: Option<&str>) -> Vec<u8> {
+    const COOKIE_OPTION: u16 = 10;
+    let mut option = Vec::new();
+    if let Some(cookie) = cookie {
+        option.extend(COOKIE_OPTION.to_be_bytes());
+        option.extend(u16::try_from(cookie.len() / 2).unwrap().to_be_bytes());
+        for offset in (0..cookie.len()).step_by(2) {
+            option.push(u8::from_str_radix(&cookie[offset..offset + 2], 16).unwrap());
+        }
+    }
+
+    let mut query = wire::query(0xbeef, name, rtype);
+    // The header ends with the number of additional records. Add one: OPT, with a UDP size of 1232.
+    query[wire::HEADER_BYTES - 1] = 1;
+    query.extend(b"\0\0\x29\x04\xd0\0\0\0\0");
     query.extend(u16::try_from(option.len()).unwrap().to_be_bytes());
     query.extend(option);
     query
@@ -135,9 +151,15 @@ async fn clients_without_a_cookie_are_rate_limited() {
     config.flashdns.udp_threads = 1;
     config.flashdns.response_rate.per_second = 10;
     let server = serve(&cluster, &config).await;
+
     let sent = 800;
     let started = Instant::now();
-    let (complete, truncated, bytes) = flood(&server, &soa_query(None), sent);
+    let ReplyCounts {
+        complete,
+        truncated,
+        bytes,
+    } = flood(&server, &soa_query(None), sent);
+
     // The limit is a burst of two seconds' worth, then ten replies per second. Every second reply above the
     // limit is truncated, and the others are dropped.
     let max_complete = 20 + 10 * (usize::try_from(started.elapsed().as_secs()).unwrap() + 1);
@@ -171,20 +193,21 @@ async fn clients_without_a_cookie_are_rate_limited() {
         .find_map(|line| line.strip_prefix("; COOKIE: "))
         .unwrap();
     let valid_cookie = line.split(' ').next().unwrap();
-    assert_eq!(
-        flood(&server, &soa_query(Some(valid_cookie)), 200),
-        (200, 0, 200 * reply_length(&server, valid_cookie))
-    );
+    let replies = flood(&server, &soa_query(Some(valid_cookie)), 200);
+    assert_eq!(replies.complete, 200);
+    assert_eq!(replies.truncated, 0);
+    assert_eq!(replies.bytes, 200 * reply_length(&server, valid_cookie));
     server.stop().await;
 
+    // Exempt networks are not limited either.
     config.flashdns.response_rate.exempt_networks = vec!["127.0.0.0/8".to_owned()];
     let server = serve(&cluster, &config).await;
-    assert_eq!(flood(&server, &soa_query(None), 200).0, 200);
+    assert_eq!(flood(&server, &soa_query(None), 200).complete, 200);
     server.stop().await;
 }
 
 fn reply_length(server: &RunningServer, cookie: &str) -> usize {
-    flood(server, &soa_query(Some(cookie)), 1).2
+    flood(server, &soa_query(Some(cookie)), 1).bytes
 }
 
 /// An attacker who spoofs the source address would request the longest available answer.
@@ -192,6 +215,8 @@ fn reply_length(server: &RunningServer, cookie: &str) -> usize {
 async fn long_answers_do_not_amplify_traffic_without_a_cookie() {
     let Some(cluster) = TestCluster::new() else { return };
     cluster.wait_until_ready().await;
+
+    // Store a TXT record with four strings of 250 bytes, in hex.
     let text = "fa".to_owned() + &"78".repeat(250);
     let value = format!(
         r#"{{"version":1,"sets":[{{"type":16,"ttl_s":60,"data":["{}"]}}]}}"#,
@@ -203,11 +228,13 @@ async fn long_answers_do_not_amplify_traffic_without_a_cookie() {
     config.flashdns.udp_threads = 1;
     config.flashdns.response_rate.per_second = 1;
     let server = serve(&cluster, &config).await;
-    let long_query = b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\x01\x04long\x06hearth\x08internal\0\0\x10\0\x01\0\0\x29\x04\xd0\0\0\0\0\0\0";
-    let (first_replies, _, length) = flood(&server, long_query, 1);
-    assert!(first_replies == 1 && length > 1000, "{length} bytes");
+    let long_query = edns_query("long.hearth.internal", Rtype::TXT, None);
+    let first = flood(&server, &long_query, 1);
+    assert_eq!(first.complete, 1);
+    assert!(first.bytes > 1000, "{} bytes", first.bytes);
+
     let sent = 2000;
-    let (complete, _, bytes) = flood(&server, long_query, sent);
+    let ReplyCounts { complete, bytes, .. } = flood(&server, &long_query, sent);
     let ratio = bytes as f64 / (sent * long_query.len()) as f64;
     println!("{complete} of {sent} complete; {ratio:.2} bytes received per byte sent");
     assert!(ratio < 1.5, "{ratio}");

@@ -7,7 +7,9 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use crate::common::{DigOutput, RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed};
+use crate::common::{
+    DigOutput, Response, RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed,
+};
 use crate::signed;
 use flashdns_server::{Clock, Config, Server};
 use hearth_types::PrincipalId;
@@ -74,16 +76,19 @@ impl DnssecFixture {
         self.iam.token(self.root).unwrap()
     }
 
-    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
+    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Response<Value> {
         self.call_as(&self.root_token(), method, path, body).await
     }
 
-    async fn call_as(&self, token: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
-        let (status, text) = self
+    async fn call_as(&self, token: &str, method: &str, path: &str, body: Option<Value>) -> Response<Value> {
+        let Response { status, body: text } = self
             .server
             .call(&self.cluster.pki, method, path, Some(token), body)
             .await;
-        (status, serde_json::from_str(&text).unwrap_or(Value::Null))
+        Response {
+            status,
+            body: serde_json::from_str(&text).unwrap_or(Value::Null),
+        }
     }
 
     async fn import(&self, zone: &str, file: &str) {
@@ -91,11 +96,14 @@ impl DnssecFixture {
             .server
             .import(&self.cluster.pki, zone, Some(&self.root_token()), file)
             .await;
-        assert_eq!(response.0, 200, "{}", response.1);
+        assert_eq!(response.status, 200, "{}", response.body);
     }
 
     async fn sign(&self, zone: &str) -> Value {
-        let (status, signed_status) = self.call("POST", &format!("/v1/zones/{zone}/dnssec"), None).await;
+        let Response {
+            status,
+            body: signed_status,
+        } = self.call("POST", &format!("/v1/zones/{zone}/dnssec"), None).await;
         assert_eq!(status, 201, "{signed_status}");
         signed_status
     }
@@ -128,10 +136,16 @@ fn dnskeys(zone: &str, signed_status: &Value) -> Vec<String> {
         .collect()
 }
 
+/// Returns a name, relative to [`ZONE`], that is close to the length limit. Its last label repeats `filler`.
+fn long_name(filler: &str) -> String {
+    let full_label = "x".repeat(63);
+    let last_label = filler.repeat(252 - 3 * 64 - ZONE.len());
+    format!("{full_label}.{full_label}.{full_label}.{last_label}")
+}
+
 /// Returns a zone file with one example of every case that needs a different DNSSEC proof.
 fn example_zone_file() -> String {
-    let long = "x".repeat(63);
-    let longest = format!("{0}.{0}.{0}.{1}", long, "_".repeat(252 - 3 * 64 - ZONE.len()));
+    let longest = long_name("_");
     format!(
         "$TTL 300\n@ SOA x y 1 2 3 4 5\n@ MX 10 Mail\n@ TXT \"top\"\nmail A 192.0.2.1\nmail AAAA 2001:db8::1\n\
          MiXed MX 5 MAIL\n\
@@ -161,17 +175,10 @@ async fn every_kind_of_answer_validates() {
     assert!(!before.text.contains("RRSIG"), "{}", before.text);
     let dnssec_status = fixture.sign(ZONE).await;
     let ds = ksk_ds(&dnssec_status);
-    let long = "x".repeat(63);
-    let longest = format!(
-        "{0}.{0}.{0}.{1}.{ZONE}",
-        long,
-        "_".repeat(252 - 3 * 64 - ZONE.len())
-    );
-    let too_long = format!(
-        "{0}.{0}.{0}.{1}.{ZONE}",
-        long,
-        "z".repeat(252 - 3 * 64 - ZONE.len())
-    );
+    let longest = format!("{}.{ZONE}", long_name("_"));
+    let missing_long_name = format!("{}.{ZONE}", long_name("z"));
+
+    // Each case has a name, a type, and the verdict that `signed/verify.py` must reach.
     let cases = [
         ("@", "SOA", "answer"),
         ("@", "NS", "answer"),
@@ -231,7 +238,7 @@ async fn every_kind_of_answer_validates() {
         ("default", "A", "no type"),
         (&longest, "A", "answer"),
         (&longest, "AAAA", "no type"),
-        (&too_long, "A", "no name"),
+        (&missing_long_name, "A", "no name"),
     ];
     let fully_qualified = |name: &str| match name {
         "@" => ZONE.to_owned(),
@@ -284,8 +291,10 @@ async fn every_kind_of_answer_validates() {
         let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds, &question);
         assert!(output.contains(expected), "{question:?}: {output}");
     }
+
     let plain = fixture.dig(&["nothing.hearth.internal", "A", "+noedns"]);
-    assert_eq!((plain.status.as_str(), plain.authority.len()), ("NXDOMAIN", 1));
+    assert_eq!(plain.status, "NXDOMAIN");
+    assert_eq!(plain.authority.len(), 1);
     let plain = fixture.dig(&["mail.hearth.internal", "A", "+nodnssec"]);
     assert_eq!(plain.answer.len(), 1);
     let response = fixture.dig(&["mail.hearth.internal", "TYPE128"]);
@@ -326,6 +335,7 @@ fn check_zone_transfer(fixture: &DnssecFixture, dnssec_status: &Value, dir: &Pat
         verification.is_err() || !installed("ldns-verify-zone"),
         "ldns-verify-zone accepted a zone without DNSKEY records"
     );
+
     // A secondary with the current serial gets only the SOA. One with an older serial gets the full zone.
     let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
     let serial = serial.split(' ').nth(2).unwrap().to_owned();
@@ -451,11 +461,12 @@ async fn a_chain_that_goes_through_one_dname_twice_validates() {
     let ds = [ksk_ds(&fixture.sign(ZONE).await)];
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nold DNAME new\na.new CNAME b.old\nb.new A 192.0.2.1\n";
     fixture.import(ZONE, file).await;
-    let query = [("a.old.hearth.internal.".to_owned(), "A".to_owned())];
+    let name = "a.old.hearth.internal.";
+    let query = [(name.to_owned(), "A".to_owned())];
     let verdicts = signed::verdicts(fixture.server.dns, ZONE, &ds, system_time_s(), &query);
     assert_eq!(verdicts, ["alias answer"]);
     let dir = tempfile::tempdir().unwrap();
-    let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds[0], &[&query[0].0, "A"]);
+    let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds[0], &[name, "A"]);
     assert!(
         output.contains("; fully validated") && output.contains("192.0.2.1"),
         "{output}"
@@ -470,34 +481,38 @@ async fn check_rejected_requests(fixture: &DnssecFixture) {
         ("DELETE", "/v1/zones/hearth.internal/dnssec?force=true"),
         ("POST", "/v1/zones/p.hearth.internal/dnssec"),
     ] {
-        let (status, error) = fixture.call_as(&fixture.operator_token, method, path, None).await;
+        let Response { status, body: error } =
+            fixture.call_as(&fixture.operator_token, method, path, None).await;
         assert!(status == 403 || status == 404, "{status} {error}");
     }
     let path = "/v1/zones/hearth.internal/dnssec";
     let signed_again = fixture.call("POST", path, None).await;
-    assert_eq!(signed_again.0, 409, "{}", signed_again.1);
+    assert_eq!(signed_again.status, 409, "{}", signed_again.body);
     let project_zone = fixture
         .call("POST", "/v1/zones/p.hearth.internal/dnssec", None)
         .await;
-    assert_eq!(project_zone.0, 400, "{}", project_zone.1);
+    assert_eq!(project_zone.status, 400, "{}", project_zone.body);
     let unsigned_zone = fixture
         .call("GET", &format!("/v1/zones/{REVERSE}/dnssec"), None)
         .await;
-    assert_eq!(unsigned_zone.0, 404, "{}", unsigned_zone.1);
+    assert_eq!(unsigned_zone.status, 404, "{}", unsigned_zone.body);
     let ds = fixture
         .call("PUT", &format!("{path}/ds"), Some(json!({"tag": 1})))
         .await;
-    assert_eq!(ds.0, 412, "{}", ds.1);
+    assert_eq!(ds.status, 412, "{}", ds.body);
     let record = json!({"name": "x.hearth.internal", "type": "NSEC", "data": "y. A"});
     let nsec_record = fixture
         .call("POST", "/v1/zones/hearth.internal/records", Some(record))
         .await;
-    assert_eq!(nsec_record.0, 400, "{}", nsec_record.1);
+    assert_eq!(nsec_record.status, 400, "{}", nsec_record.body);
 }
 
 impl DnssecFixture {
     async fn dnssec_status(&self) -> Value {
-        let (status, signed_status) = self.call("GET", "/v1/zones/hearth.internal/dnssec", None).await;
+        let Response {
+            status,
+            body: signed_status,
+        } = self.call("GET", "/v1/zones/hearth.internal/dnssec", None).await;
         assert_eq!(status, 200, "{signed_status}");
         signed_status
     }
@@ -521,7 +536,10 @@ impl DnssecFixture {
 
     async fn confirm_ds(&self, tag: Option<u64>) {
         let path = "/v1/zones/hearth.internal/dnssec/ds";
-        let (status, signed_status) = self.call("PUT", path, Some(json!({"tag": tag}))).await;
+        let Response {
+            status,
+            body: signed_status,
+        } = self.call("PUT", path, Some(json!({"tag": tag}))).await;
         assert_eq!(status, 200, "{signed_status}");
     }
 
@@ -548,9 +566,11 @@ impl DnssecFixture {
             ("www.hearth.internal", "; fully validated"),
             ("no.hearth.internal", "; negative response, fully validated"),
         ];
-        for (question, expected) in delv.into_iter().filter(|_| ahead_s == 0) {
-            let output = signed::delv(self.server.dns, dir, ZONE, ds, &[question, "A"]);
-            assert!(output.contains(expected), "{output}");
+        if ahead_s == 0 {
+            for (question, expected) in delv {
+                let output = signed::delv(self.server.dns, dir, ZONE, ds, &[question, "A"]);
+                assert!(output.contains(expected), "{output}");
+            }
         }
         let zone = self.dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer"]).text;
         let keys: Vec<String> = zone
@@ -600,14 +620,17 @@ async fn keys_roll_and_every_step_validates() {
     let first_tag = tags(&dnssec_status, "ksk")[0];
     let mut ahead_s = 0;
     let old_ds = ds_of(&dnssec_status, first_tag);
+
+    // Until the first KSK is ready, no DS is offered and none can be confirmed.
     assert!(dnssec_status["ds"].as_array().unwrap().is_empty() && fixture.cds().is_empty());
-    let early = json!({"tag": first_tag});
+    let confirmation = json!({"tag": first_tag});
     let early = fixture
-        .call("PUT", "/v1/zones/hearth.internal/dnssec/ds", Some(early))
+        .call("PUT", "/v1/zones/hearth.internal/dnssec/ds", Some(confirmation))
         .await;
-    assert!(early.0 == 400 || early.0 == 409 || early.0 == 412, "{early:?}");
+    assert!(matches!(early.status, 400 | 409 | 412), "{early:?}");
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
+    // The KSK becomes ready, and its DS is confirmed.
     ahead_s += DAY + 2 * HOUR;
     let ready = fixture
         .wait_for_keys_at(ahead_s, &["ksk ready", "zsk active"])
@@ -619,9 +642,12 @@ async fn keys_roll_and_every_step_validates() {
 
     // KSK rollover: both KSKs sign the DNSKEY set until the old DS has expired from all caches.
     let path = "/v1/zones/hearth.internal/dnssec/rolls";
-    let (status, rolling) = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
+    let Response {
+        status,
+        body: rolling,
+    } = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
     assert_eq!(status, 201, "{rolling}");
-    let (status, again) = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
+    let Response { status, body: again } = fixture.call("POST", path, Some(json!({"role": "ksk"}))).await;
     assert!(
         status == 400 || status == 409 || status == 412,
         "{status} {again}"
@@ -636,6 +662,8 @@ async fn keys_roll_and_every_step_validates() {
     assert!(ready["ds"][0].as_str().unwrap().to_lowercase().ends_with(&new_ds));
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+
+    // Time alone does not finish the rollover: it waits for the new DS.
     ahead_s += 5 * DAY;
     fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"])
@@ -670,14 +698,17 @@ async fn keys_roll_and_every_step_validates() {
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
 
     // Unsign the zone.
-    let (status, _) = fixture
+    let status = fixture
         .call("DELETE", "/v1/zones/hearth.internal/dnssec", None)
-        .await;
+        .await
+        .status;
     assert_eq!(status, 204);
     let leaving = fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
         .await;
     assert_eq!(leaving["leaving"], true);
+
+    // This CDS asks the parent to delete its DS (RFC 8078, 4).
     assert_eq!(fixture.cds(), ["0 0 0 00"]);
     fixture.assert_validates(dir.path(), ahead_s, &new_ds);
     fixture.confirm_ds(None).await;
@@ -691,6 +722,7 @@ async fn keys_roll_and_every_step_validates() {
         |answer| !answer.text.contains("RRSIG"),
     );
     assert_eq!(unsigned.await.answer.len(), 1);
+
     // A secondary gets a full transfer, because it has to drop all signatures.
     let full_transfer = fixture.dig(&[ZONE, &ixfr_query, "+noall", "+answer"]).text;
     assert_eq!(full_transfer.matches("\tSOA\t").count(), 2, "{full_transfer}");
@@ -702,7 +734,7 @@ async fn keys_roll_and_every_step_validates() {
         fixture
             .call("GET", "/v1/zones/hearth.internal/dnssec", None)
             .await
-            .0,
+            .status,
         404
     );
     fixture.server.stop().await;
@@ -725,12 +757,8 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
         for name in &query_names {
             let answer = fixture.dig(&[name, "A", "+dnssec"]);
             let is_signed = answer.text.contains("RRSIG");
-            assert_eq!(
-                (answer.status == "SERVFAIL", is_signed),
-                (!can_sign, can_sign),
-                "{}",
-                answer.text
-            );
+            assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
+            assert_eq!(is_signed, can_sign, "{}", answer.text);
             assert!(
                 can_sign || answer.answer.len() + answer.authority.len() == 0,
                 "{}",
@@ -746,14 +774,17 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
         assert_eq!(transfer.contains("Transfer failed"), !can_sign, "{transfer}");
         // Other zones are not affected.
         let other = fixture.dig(&[REVERSE, "SOA", "+dnssec"]);
-        assert_eq!((other.status.as_str(), other.answer.len()), ("NOERROR", 1));
+        assert_eq!(other.status, "NOERROR");
+        assert_eq!(other.answer.len(), 1);
     };
     check(&fixture, true);
+
     // Set the clock to before the keys were created.
     fixture.clock.set_offset(-10 * 365 * 86_400);
     check(&fixture, false);
     fixture.clock.set_offset(0);
     check(&fixture, true);
+
     // Start servers with a wrong seal key and with none. They load the keys from Chainfire and from their
     // saved state.
     let mut other = config(&fixture.cluster, [8; 32]);
@@ -775,6 +806,7 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
             .await;
         assert_eq!(unsignable, 1);
     }
+
     // Corrupt the zone's DNSSEC entry.
     let key = "/flashdns/v1/dnssec/hearth.internal.";
     for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
@@ -784,6 +816,7 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
     let good = config(&fixture.cluster, [7; 32]);
     let (server, _) = serve(&fixture.cluster, &good, None).await;
     std::mem::replace(&mut fixture.server, server).stop().await;
+
     // The server may start from saved state that predates the corruption.
     dig_until(
         fixture.server.dns,
@@ -792,6 +825,7 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
     )
     .await;
     check(&fixture, false);
+
     // A missing entry means that it was deleted on purpose, so the zone is served unsigned.
     fixture.cluster.store.delete(key).await.unwrap();
     dig_until(

@@ -7,8 +7,10 @@ use std::{
     time::{Duration, Instant},
 };
 
+use flashdns_core::Rtype;
+
 use crate::common;
-use crate::common::{RunningServer, TestCluster, dig_until, installed, skip};
+use crate::common::{RunningServer, TestCluster, installed, skip, wire};
 use flashdns_server::{Server, config::FlashDnsConfig};
 use test_env::wait;
 
@@ -40,10 +42,7 @@ impl EncryptedFixture {
         let dot = server.dot_addresses()[0];
         let doh = server.doh_addresses()[0];
         let server = cluster.start(server, None);
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         Some(Self {
             cluster,
             server,
@@ -96,6 +95,7 @@ async fn over_tls_and_https_answers_are_the_same() {
         let output = query(&["example.", "A"]);
         assert!(output.contains("status: REFUSED"), "{transport_args:?}: {output}");
     }
+
     // Several queries on one connection, then zone transfers.
     let output = fixture.kdig(
         fixture.dot,
@@ -126,12 +126,11 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
     let Some(fixture) = EncryptedFixture::new().await else {
         return;
     };
+
     // Send plain DNS to the TLS port, then connect without sending anything.
     let started = Instant::now();
-    for first_bytes in [
-        &b"\0\x1d\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01"[..],
-        b"",
-    ] {
+    let plain_query = wire::framed(&wire::query(0xbeef, "hearth.internal", Rtype::SOA));
+    for first_bytes in [plain_query.as_slice(), b""] {
         let mut stream = TcpStream::connect(fixture.dot).unwrap();
         stream.set_read_timeout(Some(common::WAIT_TIMEOUT)).unwrap();
         stream.write_all(first_bytes).unwrap();
@@ -141,30 +140,32 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
         assert!(received.len() < 16, "{received:?}");
     }
     assert!(started.elapsed() < common::WAIT_TIMEOUT + Duration::from_secs(5));
+
     let tls =
         hearth_service::tls::anonymous_client_config(&fixture.cluster.pki.dir.path().join("ca.crt")).unwrap();
-    let client = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
+    let client = hearth_service::http_client::direct_with_tls(&tls)
         .build()
         .unwrap();
     let url = format!("https://127.0.0.1:{}/dns-query", fixture.doh.port());
-    let content_type = ("content-type", "application/dns-message");
+    let content_type = "application/dns-message";
     let post = |body: Vec<u8>| {
         client
             .post(&url)
-            .header(content_type.0, content_type.1)
+            .header("content-type", content_type)
             .body(body)
             .send()
     };
-    let query = b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
+
+    // A valid DoH response may be cached for its TTL.
+    let query = wire::query(0, "hearth.internal", Rtype::SOA);
     let good = post(query.clone()).await.unwrap();
-    assert_eq!(
-        (good.status().as_u16(), &good.headers()["content-type"]),
-        (200, &content_type.1.parse().unwrap())
-    );
+    assert_eq!(good.status().as_u16(), 200);
+    assert_eq!(good.headers()["content-type"], content_type);
     assert_eq!(good.headers()["cache-control"], "max-age=3600");
-    let missing = post(b"\0\0\x01\0\0\x01\0\0\0\0\0\0\x02no\x06hearth\x08internal\0\0\x01\0\x01".to_vec());
+    let missing = post(wire::query(0, "no.hearth.internal", Rtype::A));
     assert_eq!(missing.await.unwrap().headers()["cache-control"], "max-age=5");
+
+    // Invalid bodies: empty, shorter than a header, a response instead of a query, and too large.
     assert_eq!(post(vec![]).await.unwrap().status(), 400);
     assert_eq!(post(vec![0; 11]).await.unwrap().status(), 400);
     assert_eq!(post(vec![0x80; 40]).await.unwrap().status(), 400);
@@ -213,6 +214,8 @@ async fn custom_certificate_is_served_and_reloaded_after_renewal() {
         async || verified() == [true; 2],
     )
     .await;
+
+    // A certificate without its key prevents the start.
     let mut config = fixture.cluster.config(fixture.cluster.data.path().join("other"));
     config.flashdns.tls_certificate = Some(config.tls.cert.clone());
     let error = hearth_service::tasks::chain(&Server::bind(&config).await.unwrap_err()).to_string();

@@ -3,7 +3,7 @@
 
 use std::{fmt::Write, process::Command};
 
-use crate::common::{RunningServer, TestCluster, dig_until, installed, skip};
+use crate::common::{Response, RunningServer, TestCluster, dig_until, installed, skip};
 use flashdns_core::zonefile::{self, ZoneFile};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
@@ -61,10 +61,7 @@ impl ZoneFileFixture {
         let server = cluster
             .serve_with(cluster.data.path().to_owned(), Some(iam.authorizer()))
             .await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         Some(Self {
             cluster,
             server,
@@ -73,7 +70,7 @@ impl ZoneFileFixture {
         })
     }
 
-    async fn import(&self, zone: &str, file: impl Into<Vec<u8>>) -> (u16, String) {
+    async fn import(&self, zone: &str, file: impl Into<Vec<u8>>) -> Response {
         self.server
             .import(&self.cluster.pki, zone, Some(&self.root_token), file)
             .await
@@ -81,14 +78,14 @@ impl ZoneFileFixture {
 
     /// Imports `file`, asserts success, and returns the report.
     async fn import_ok(&self, zone: &str, file: &str) -> Value {
-        let (status, text) = self.import(zone, file).await;
+        let Response { status, body: text } = self.import(zone, file).await;
         assert_eq!(status, 200, "{text}");
         serde_json::from_str(&text).unwrap()
     }
 
     async fn export(&self, zone: &str) -> String {
         let path = format!("/v1/zones/{zone}/file");
-        let (status, text) = self
+        let Response { status, body: text } = self
             .server
             .call(&self.cluster.pki, "GET", &path, Some(&self.root_token), None)
             .await;
@@ -97,16 +94,28 @@ impl ZoneFileFixture {
     }
 }
 
-fn counts(report: &Value) -> [u64; 6] {
-    [
-        "added",
-        "changed",
-        "removed",
-        "unchanged",
-        "passed_over",
-        "transactions",
-    ]
-    .map(|name| report[name].as_u64().unwrap())
+/// The numbers in an import report.
+#[derive(Debug, Default, PartialEq, Eq)]
+struct Counts {
+    added: u64,
+    changed: u64,
+    removed: u64,
+    unchanged: u64,
+    /// The apex SOA and NS sets that were skipped because the server manages them.
+    passed_over: u64,
+    transactions: u64,
+}
+
+fn counts(report: &Value) -> Counts {
+    let count = |field: &str| report[field].as_u64().unwrap();
+    Counts {
+        added: count("added"),
+        changed: count("changed"),
+        removed: count("removed"),
+        unchanged: count("unchanged"),
+        passed_over: count("passed_over"),
+        transactions: count("transactions"),
+    }
 }
 
 /// Masks the SOA serial, which depends on Chainfire's revision.
@@ -162,7 +171,7 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         return;
     };
     fixture.cluster.publish("runs", &["10.77.0.5"]).await;
-    let (status, text) = fixture
+    let Response { status, body: text } = fixture
         .server
         .import(
             &fixture.cluster.pki,
@@ -173,15 +182,28 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         .await;
     assert_eq!(status, 200, "{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(counts(&report), [12, 0, 0, 0, 2, 1]);
+    assert_eq!(
+        counts(&report),
+        Counts {
+            added: 12,
+            passed_over: 2,
+            transactions: 1,
+            ..Counts::default()
+        }
+    );
     let answer = fixture.server.dig(&["www.p.hearth.internal", "HTTPS", "+short"]);
     assert!(answer.text.contains("alpn=\"h2,h3\""), "{}", answer.text);
 
+    // Importing the export changes nothing.
     let first = fixture.export(PROJECT_ZONE).await;
     check_with_external_tools(PROJECT_ZONE, &first);
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &first).await),
-        [0, 0, 0, 12, 2, 0]
+        Counts {
+            unchanged: 12,
+            passed_over: 2,
+            ..Counts::default()
+        }
     );
     assert_eq!(fixture.export(PROJECT_ZONE).await, first);
     dig_until(
@@ -195,7 +217,12 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, soa).await),
-        [0, 0, 12, 0, 1, 1]
+        Counts {
+            removed: 12,
+            passed_over: 1,
+            transactions: 1,
+            ..Counts::default()
+        }
     );
     assert!(!fixture.export(PROJECT_ZONE).await.contains("www"));
     fixture.import_ok(PROJECT_ZONE, &first).await;
@@ -215,7 +242,12 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
         counts(&fixture.import_ok("hearth.internal.", domain).await),
-        [1, 2, 0, 0, 0, 1]
+        Counts {
+            added: 1,
+            changed: 2,
+            transactions: 1,
+            ..Counts::default()
+        }
     );
     let exported = fixture.export("hearth.internal.").await;
     assert!(
@@ -288,19 +320,22 @@ async fn bad_input_changes_nothing_and_reports_its_position() {
             "line 2, column 6: cannot add a DNAME at the apex of the zone",
         ),
     ] {
-        let (status, reply) = fixture.import(zone, text.clone()).await;
+        let Response { status, body: reply } = fixture.import(zone, text.clone()).await;
         assert_eq!(status, 400, "{text}: {reply}");
         let reply: Value = serde_json::from_str(&reply).unwrap();
         let message = reply["error"]["message"].as_str().unwrap();
         assert!(message.contains(expected_message), "{text}: {message}");
     }
-    let (status, text) = fixture.import(PROJECT_ZONE, *b"\xff\xfea\0\n\0\0\xd8").await;
+
+    // UTF-16 with an unpaired surrogate on its second line.
+    let Response { status, body: text } = fixture.import(PROJECT_ZONE, *b"\xff\xfea\0\n\0\0\xd8").await;
     assert!(status == 400 && text.contains("line 2"), "{status} {text}");
+
     let mut oversized = soa.to_owned();
     for name in 0..10_003 {
         writeln!(oversized, "n{name} 1 A 192.0.2.1").unwrap();
     }
-    let (status, text) = fixture.import(PROJECT_ZONE, oversized).await;
+    let Response { status, body: text } = fixture.import(PROJECT_ZONE, oversized).await;
     assert!(text.contains("10000 names"), "{status} {text}");
     assert_eq!(fixture.export(PROJECT_ZONE).await, before);
     fixture.server.stop().await;
@@ -317,7 +352,7 @@ async fn large_import_reports_its_transaction_count() {
     }
     let path = format!("/v1/zones/{PROJECT_ZONE}/file?dry_run=true");
     let body = Some(("text/dns", file.clone().into_bytes()));
-    let (status, text) = fixture
+    let Response { status, body: text } = fixture
         .server
         .send(
             &fixture.cluster.pki,
@@ -330,18 +365,33 @@ async fn large_import_reports_its_transaction_count() {
     assert_eq!(status, 200, "{text}");
     let dry: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(
-        (counts(&dry), &dry["dry_run"]),
-        ([1000, 0, 0, 0, 1, 1], &Value::Bool(true))
+        counts(&dry),
+        Counts {
+            added: 1000,
+            passed_over: 1,
+            transactions: 1,
+            ..Counts::default()
+        }
     );
+    assert_eq!(dry["dry_run"], Value::Bool(true));
     assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 3);
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
-        [1000, 0, 0, 0, 1, 1]
+        Counts {
+            added: 1000,
+            passed_over: 1,
+            transactions: 1,
+            ..Counts::default()
+        }
     );
     assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 1003);
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
-        [0, 0, 0, 1000, 1, 0]
+        Counts {
+            unchanged: 1000,
+            passed_over: 1,
+            ..Counts::default()
+        }
     );
 
     // Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
@@ -352,7 +402,7 @@ async fn large_import_reports_its_transaction_count() {
         fixture.import(PROJECT_ZONE, files[0].clone()),
         fixture.import(PROJECT_ZONE, files[1].clone())
     );
-    for ((status, text), file) in [&a, &b].into_iter().zip(&files) {
+    for (Response { status, body: text }, file) in [&a, &b].into_iter().zip(&files) {
         assert!(*status == 200 || *status == 409, "{status} {text}");
         if *status == 409 {
             fixture.import_ok(PROJECT_ZONE, file).await;
@@ -371,28 +421,39 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     };
     let import = async |token: &str, request: Value| {
         let path = "/v1/zones/example.com/import";
-        let (status, text) = fixture
+        let Response { status, body: text } = fixture
             .server
             .call(&fixture.cluster.pki, "POST", path, Some(token), Some(request))
             .await;
-        (status, serde_json::from_str::<Value>(&text).unwrap())
+        Response {
+            status,
+            body: serde_json::from_str::<Value>(&text).unwrap(),
+        }
     };
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
-    assert_eq!(import(&fixture.root_token, request.clone()).await.0, 404);
+    assert_eq!(import(&fixture.root_token, request.clone()).await.status, 404);
+
+    // A dry run shows the new records, but creates no zone.
     request["create"] = json!(true);
     request["dry_run"] = json!(true);
-    assert_eq!(import(&fixture.operator_token, request.clone()).await.0, 404);
-    let (_, planned) = import(&fixture.root_token, request.clone()).await;
+    assert_eq!(import(&fixture.operator_token, request.clone()).await.status, 404);
+    let planned = import(&fixture.root_token, request.clone()).await.body;
     assert_eq!(planned["diff"].as_array().unwrap().len(), 4, "{planned}");
     assert_eq!(fixture.server.dig(&["example.com", "SOA"]).status, "REFUSED");
 
+    // The real import creates the zone, and reports the lines that it skipped.
     request["dry_run"] = json!(false);
-    let (_, report) = import(&fixture.root_token, request.clone()).await;
+    let report = import(&fixture.root_token, request.clone()).await.body;
     assert_eq!(
-        (counts(&report), &report["created"]),
-        ([3, 0, 0, 0, 0, 1], &json!(true))
+        counts(&report),
+        Counts {
+            added: 3,
+            transactions: 1,
+            ..Counts::default()
+        }
     );
+    assert_eq!(report["created"], json!(true));
     let skipped = report["skipped"].as_array().unwrap().iter();
     let skipped = Vec::from_iter(skipped.map(|note| json!([note["file"], note["lines"]])));
     assert_eq!(json!(skipped), json!([[null, [6]], [null, [5]], ["hosts", [2]]]));
@@ -408,14 +469,19 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
             .contains(" 2026122501 ")
     );
     assert_eq!(
-        counts(&import(&fixture.operator_token, request).await.1),
-        [0, 0, 0, 3, 0, 0]
+        counts(&import(&fixture.operator_token, request).await.body),
+        Counts {
+            unchanged: 3,
+            ..Counts::default()
+        }
     );
 
     // Without an SOA, a file may change and add records but not delete RRsets.
     let fragment = "h1.lab 60 A 192.0.2.7\n";
     assert_eq!(
-        import(&fixture.root_token, json!({"file": fragment})).await.0,
+        import(&fixture.root_token, json!({"file": fragment}))
+            .await
+            .status,
         400
     );
     let all_rrsets = json!({"file": format!("{fragment}h2.lab A 192.0.2.2\n"), "dry_run": true});
@@ -424,11 +490,14 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
         "+h1.lab.example.com. 60 IN A 192.0.2.7",
     ];
     assert_eq!(
-        import(&fixture.root_token, all_rrsets).await.1["diff"],
+        import(&fixture.root_token, all_rrsets).await.body["diff"],
         json!(diff)
     );
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
-        assert_eq!(import(&fixture.root_token, json!({"file": empty})).await.0, 400);
+        assert_eq!(
+            import(&fixture.root_token, json!({"file": empty})).await.status,
+            400
+        );
     }
     fixture
         .import_ok("example.com", "@ 60 SOA ns h 1 2 3 4 5\n")
@@ -453,7 +522,7 @@ async fn check_samples_round_trip(fixture: &ZoneFileFixture) {
         if path.extension().unwrap() != "zone" || text.contains("$INCLUDE") {
             continue;
         }
-        let (status, reply) = fixture.import("example.com", bytes).await;
+        let Response { status, body: reply } = fixture.import("example.com", bytes).await;
         assert_eq!(status, 200, "{path:?}: {reply}");
         let parsed = ZoneFile::read(&text, &apex).unwrap();
         let mut names = parsed.names().clone();

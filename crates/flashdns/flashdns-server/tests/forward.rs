@@ -1,5 +1,7 @@
 //! Tests of forwarding and caching guests' queries for external names.
 
+use flashdns_core::Rtype;
+
 use crate::common::{TestCluster, dig_until};
 use crate::primaries::{Primary, zones};
 use crate::secondaries;
@@ -30,18 +32,13 @@ async fn external_names_are_forwarded_and_cached() {
         }],
     };
     let server = cluster.serve_config(&config, None).await;
-    dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-        answer.status == "NOERROR"
-    })
-    .await;
+    server.wait_until_serving().await;
+
+    // A forwarded answer is not authoritative.
     let www = format!("www.{zone}");
     let response = dig_until(server.dns, &[&www, "A"], |answer| answer.status == "NOERROR").await;
-    assert_eq!(
-        (response.flags.as_str(), response.answer.len()),
-        ("qr rd ra", 1),
-        "{}",
-        response.text
-    );
+    assert_eq!(response.flags, "qr rd ra", "{}", response.text);
+    assert_eq!(response.answer.len(), 1, "{}", response.text);
     // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
     let long = format!("long.{zone}");
     let truncated = server.dig(&[&long, "TXT", "+ignore"]);
@@ -53,12 +50,8 @@ async fn external_names_are_forwarded_and_cached() {
     let complete = server.dig(&[&long, "TXT"]);
     assert!(complete.answer[0].len() > 1400, "{}", complete.text);
     let negative = server.dig(&[&format!("none.{zone}"), "A"]);
-    assert_eq!(
-        (negative.status.as_str(), negative.authority.len()),
-        ("NXDOMAIN", 1),
-        "{}",
-        negative.text
-    );
+    assert_eq!(negative.status, "NXDOMAIN", "{}", negative.text);
+    assert_eq!(negative.authority.len(), 1, "{}", negative.text);
 
     // Queries are not forwarded for clients outside `networks`, without the RD flag, or for names in local
     // zones.
@@ -69,20 +62,18 @@ async fn external_names_are_forwarded_and_cached() {
         (vec!["elsewhere.example.org", "A"], "SERVFAIL", "qr rd ra"),
     ] {
         let answer = server.dig(&args);
-        assert_eq!(
-            (answer.status.as_str(), answer.flags.as_str()),
-            (status, flags),
-            "{}",
-            answer.text
-        );
+        assert_eq!(answer.status, status, "{}", answer.text);
+        assert_eq!(answer.flags, flags, "{}", answer.text);
     }
 
     // The server follows a local CNAME to an external name, because guests' stub resolvers do not.
     let target: flashdns_core::DnsName = www.parse().unwrap();
-    let target: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
-    let alias = format!("{{\"version\":1,\"sets\":[{{\"type\":5,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
+    let target_hex: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
+    let stored_record = |Rtype(number)| {
+        format!(r#"{{"version":1,"sets":[{{"type":{number},"ttl_s":60,"data":["{target_hex}"]}}]}}"#)
+    };
     let key = "/flashdns/v1/zones/hearth.internal./names/alias.hearth.internal.";
-    cluster.store.put(key, alias).await.unwrap();
+    cluster.store.put(key, stored_record(Rtype::CNAME)).await.unwrap();
     for transport in ["+notcp", "+tcp"] {
         dig_until(server.dns, &["alias.hearth.internal", "A", transport], |answer| {
             answer.answer.len() == 2 && answer.flags == "qr rd ra"
@@ -91,10 +82,10 @@ async fn external_names_are_forwarded_and_cached() {
     }
 
     // An ALIAS to an external name is answered authoritatively, for all clients.
-    let value =
-        format!("{{\"version\":1,\"sets\":[{{\"type\":65401,\"ttl_s\":60,\"data\":[\"{target}\"]}}]}}");
+    let value = stored_record(Rtype::ALIAS);
     let key = "/flashdns/v1/zones/hearth.internal./names/hearth.internal.";
     cluster.store.put(key, value).await.unwrap();
+
     // Until the target's addresses are cached, a client outside `networks` must retry over TCP.
     let args = [
         "hearth.internal",
@@ -105,13 +96,13 @@ async fn external_names_are_forwarded_and_cached() {
         "127.0.0.2",
     ];
     dig_until(server.dns, &args, |answer| answer.flags.contains("tc")).await;
-    for args in [
+    for [transport, source] in [
         ["+notcp", "127.0.0.1"],
         ["+tcp", "127.0.0.1"],
         ["+notcp", "127.0.0.2"],
         ["+tcp", "127.0.0.2"],
     ] {
-        let args = ["hearth.internal", "A", "+norecurse", args[0], "-b", args[1]];
+        let args = ["hearth.internal", "A", "+norecurse", transport, "-b", source];
         let response = dig_until(server.dns, &args, |answer| answer.answer.len() == 1).await;
         assert!(
             response.flags == "qr aa" && response.answer[0].ends_with("A 192.0.2.1"),
@@ -120,12 +111,8 @@ async fn external_names_are_forwarded_and_cached() {
         );
     }
     let negative = server.dig(&["hearth.internal", "AAAA"]);
-    assert_eq!(
-        (negative.status.as_str(), negative.authority.len()),
-        ("NOERROR", 1),
-        "{}",
-        negative.text
-    );
+    assert_eq!(negative.status, "NOERROR", "{}", negative.text);
+    assert_eq!(negative.authority.len(), 1, "{}", negative.text);
 
     // Cached answers are still served after the upstream has stopped.
     drop(upstream);

@@ -11,15 +11,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until, installed, skip};
+use crate::common::{
+    RunningServer, TestCluster, WAIT_TIMEOUT, dig_until, installed, skip,
+    wire::{self, NOERROR, NXDOMAIN, SERVFAIL},
+};
 use flashdns_core::{Rtype, forward::ForwardQuery};
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
 use plasmavmc_dns::{names::PublishedName, relay::Origin};
 
-const NOERROR: u8 = 0;
-const SERVFAIL: u8 = 2;
-const NXDOMAIN: u8 = 3;
-
+/// Describes a guest as its node does when it relays a query. `network` is 0 outside private networks.
 pub(crate) fn guest(project: &str, network: u16, address: [u8; 4]) -> Origin {
     Origin {
         project: Some(project.parse().unwrap()),
@@ -58,9 +58,8 @@ impl RelayNode {
             .unwrap();
     }
 
-    /// Sends the query over UDP and TCP, and asserts that the replies are equal. Returns the response code
-    /// and the reply.
-    pub(crate) fn query(&self, origin: &Origin, name: &str, rtype: Rtype) -> (u8, Vec<u8>) {
+    /// Sends the query over UDP and TCP, and asserts that the replies are equal. Returns the reply.
+    pub(crate) fn query(&self, origin: &Origin, name: &str, rtype: Rtype) -> Vec<u8> {
         let guest_query = build_query(name, rtype, QUERY_ID);
         self.send(origin, &guest_query);
         let mut reply = vec![0; 4096];
@@ -71,6 +70,7 @@ impl RelayNode {
             }
         };
         reply.truncate(length);
+
         let mut stream = TcpStream::connect(self.server).unwrap();
         let framed = [
             &origin.header(true),
@@ -81,12 +81,9 @@ impl RelayNode {
         for part in framed.concat().chunks(9) {
             stream.write_all(part).unwrap();
         }
-        let mut length = [0; 2];
-        stream.read_exact(&mut length).unwrap();
-        let mut tcp_reply = vec![0; u16::from_be_bytes(length).into()];
-        stream.read_exact(&mut tcp_reply).unwrap();
+        let tcp_reply = wire::read_framed(&mut stream).unwrap();
         assert_eq!(reply, tcp_reply, "{name}");
-        (reply[3] & 0xf, reply)
+        reply
     }
 }
 
@@ -103,6 +100,7 @@ fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
     let body = move || {
         let (mut stream, _) = listener.accept().unwrap();
         let mut read_control_frame = || {
+            // A control frame starts with four zero bytes, its length, and its type, of four bytes each.
             let mut head = [0; 8];
             stream.read_exact(&mut head).unwrap();
             let mut body = vec![0; usize::from(head[7])];
@@ -154,6 +152,7 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
             .await
             .unwrap();
     }
+
     let silent_upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
     let refusing_upstream = "127.0.0.1:1";
     let dir = tempfile::tempdir().unwrap();
@@ -232,8 +231,8 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
         // Guests' queries for external names are forwarded. The upstream refuses them.
         (&default_guest, "elsewhere.example", Rtype::A, SERVFAIL, None),
     ] {
-        let (actual_code, reply) = node.query(origin, name, rtype);
-        assert_eq!(actual_code, code, "{name}");
+        let reply = node.query(origin, name, rtype);
+        assert_eq!(wire::rcode(&reply), code, "{name}");
         assert!(
             data.is_none_or(|data| contains_bytes(&reply, data)),
             "{name}: {reply:?}"
@@ -248,13 +247,12 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
             let name = format!("n{batch}x{number}.silent.example");
             node.send(&default_guest, &build_query(&name, Rtype::A, [0; 2]));
         }
-        assert_eq!(
-            node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A).0,
-            NOERROR
-        );
+        let reply = node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A);
+        assert_eq!(wire::rcode(&reply), NOERROR);
     }
     let started = Instant::now();
-    assert_eq!(node.query(&shop_guest, "other.example", Rtype::A).0, SERVFAIL);
+    let reply = node.query(&shop_guest, "other.example", Rtype::A);
+    assert_eq!(wire::rcode(&reply), SERVFAIL);
     assert!(
         started.elapsed() < Duration::from_secs(5),
         "{:?}",
@@ -265,6 +263,8 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
 
     server.stop().await;
     let dnstap_log = dnstap_thread.join().unwrap();
+
+    // `CQ` marks a client's query, and `CR` the response.
     for (kind, name) in [
         (" CQ ", "web.default.hearth.internal/IN/A"),
         (" CR ", "web.default.hearth.internal/IN/A"),

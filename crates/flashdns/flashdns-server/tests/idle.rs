@@ -78,6 +78,8 @@ async fn an_idle_server_is_small_and_sleeps() {
     let Some(cluster) = TestCluster::new() else { return };
     cluster.wait_until_ready().await;
     cluster.publish("web", &["10.77.0.5"]).await;
+
+    // Run the server in a process of its own, so that only its threads are measured.
     let config = cluster.config(cluster.data.path().join("flashdns"));
     let file = cluster.data.path().join("flashdns.toml");
     fs::write(&file, toml::to_string(&config).unwrap()).unwrap();
@@ -98,28 +100,28 @@ async fn an_idle_server_is_small_and_sleeps() {
     let server = ServerProcess(child);
     let mut lines = output.lines().map(Result::unwrap);
     let line = lines.find(|line| line.starts_with("listening ")).unwrap();
-    let dns = line.split_once(' ').unwrap().1.parse().unwrap();
+    let dns = line.strip_prefix("listening ").unwrap().parse().unwrap();
     dig_until(dns, &["web.default.hearth.internal", "A"], |answer| {
         answer.answer.len() == 1
     })
     .await;
+
+    // Let the start-up work finish before measuring.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let before = server.context_switches();
     tokio::time::sleep(MEASUREMENT_WINDOW).await;
     let after = server.context_switches();
     let memory = server.memory_kib();
-    let wakeups: Vec<(String, u64)> = after
-        .iter()
-        .map(|(id, (name, after))| {
-            (
-                name.clone(),
-                after - before.get(id).map_or(0, |(_, count)| *count),
-            )
-        })
-        .collect();
+    let mut wakeups = Vec::new();
+    for (id, (name, final_count)) in &after {
+        let initial_count = before.get(id).map_or(0, |(_, count)| *count);
+        wakeups.push((name.clone(), final_count - initial_count));
+    }
+
     println!("idle: {memory} KiB private; wake-ups in {MEASUREMENT_WINDOW:?}: {wakeups:?}");
     assert!(memory < MAX_MEMORY_KIB, "{memory} KiB");
     let total_wakeups: u64 = wakeups.iter().map(|(_, count)| count).sum();
+
     // The policy watch checks its freshness once a second. The timer, the request and the reply each cause a
     // wake-up.
     assert!(total_wakeups <= 8 * MEASUREMENT_WINDOW.as_secs(), "{wakeups:?}");

@@ -11,7 +11,7 @@ use std::{
     process::{Child, Command, Output, Stdio},
 };
 
-use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig_until, installed, skip};
+use crate::common::{Response, RunningServer, TestCluster, WAIT_TIMEOUT, installed, skip};
 use iam_client::{Node, Role, testing::TestWorld};
 use plasmavmc_dns::names::PublishedName;
 use serde_json::{Value, json};
@@ -21,10 +21,13 @@ const ZONE: &str = "p.hearth.internal.";
 const SERVER_PATH: &str = "/api/v1/servers/localhost";
 
 fn has_programs(programs: &[&str]) -> bool {
-    let missing = programs.iter().find(|program| !installed(program));
-    missing
-        .map(|program| skip(&format!("{program} is not installed; see scripts/packages")))
-        .is_none()
+    for program in programs {
+        if !installed(program) {
+            skip(&format!("{program} is not installed; see scripts/packages"));
+            return false;
+        }
+    }
+    true
 }
 
 /// A third-party server process that is killed on drop.
@@ -75,7 +78,7 @@ struct PowerDnsFixture {
 
 async fn create_key(cluster: &TestCluster, server: &RunningServer, token: &str, request: Value) -> String {
     let name = request["name"].as_str().unwrap().to_owned();
-    let (status, text) = server
+    let Response { status, body: text } = server
         .call(&cluster.pki, "POST", "/v1/keys", Some(token), Some(request))
         .await;
     assert_eq!(status, 201, "{text}");
@@ -103,10 +106,7 @@ impl PowerDnsFixture {
         std::fs::write(&seal_key_path, [7; 32]).unwrap();
         config.flashdns.seal_key_file = Some(seal_key_path);
         let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         let key =
             async |token: &str, name: &str| create_key(&cluster, &server, token, json!({"name": name})).await;
         Some(Self {
@@ -125,11 +125,10 @@ impl PowerDnsFixture {
         create_key(&self.cluster, &self.server, &self.owner_token, request).await
     }
 
-    async fn call(&self, key: &str, method: &str, path: &str, body: Option<Value>) -> (u16, Value) {
+    async fn call(&self, key: &str, method: &str, path: &str, body: Option<Value>) -> Response<Value> {
         let ca = self.cluster.pki.dir.path().join("ca.crt");
         let tls = hearth_service::tls::anonymous_client_config(&ca).unwrap();
-        let client = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
+        let client = hearth_service::http_client::direct_with_tls(&tls)
             .build()
             .unwrap();
         let url = format!("https://127.0.0.1:{}{path}", self.server.api.port());
@@ -142,10 +141,13 @@ impl PowerDnsFixture {
         let reply = request.send().await.unwrap();
         let status = reply.status().as_u16();
         let text = reply.text().await.unwrap();
-        (status, serde_json::from_str(&text).unwrap_or(Value::String(text)))
+        Response {
+            status,
+            body: serde_json::from_str(&text).unwrap_or(Value::String(text)),
+        }
     }
 
-    async fn patch(&self, rrsets: Value) -> (u16, Value) {
+    async fn patch(&self, rrsets: Value) -> Response<Value> {
         let path = format!("{SERVER_PATH}/zones/{ZONE}");
         self.call(
             &self.operator_key,
@@ -177,30 +179,36 @@ async fn patch_is_atomic() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
-    let (status, server) = fixture
+    let Response { status, body: server } = fixture
         .call(&fixture.operator_key, "GET", SERVER_PATH, None)
         .await;
-    assert_eq!((status, &server["daemon_type"]), (200, &json!("authoritative")));
+    assert_eq!(status, 200);
+    assert_eq!(server["daemon_type"], json!("authoritative"));
     for key in ["", "tools", "tools:x", "tools:AAAA", "other:AAAA"] {
-        let (status, error) = fixture.call(key, "GET", SERVER_PATH, None).await;
+        let Response { status, body: error } = fixture.call(key, "GET", SERVER_PATH, None).await;
         assert!(
             status == 401 && error["error"].is_string(),
             "{key}: {status} {error}"
         );
     }
+
+    // A valid patch is served when the call returns.
     let rrsets = [
         rrset_change("www", "A", &["192.0.2.1", "192.0.2.2"]),
         rrset_change("www", "TXT", &["\"a b\""]),
         rrset_change("mail", "MX", &["10 www.p.hearth.internal."]),
     ];
-    assert_eq!(fixture.patch(json!(rrsets)).await.0, 204);
+    assert_eq!(fixture.patch(json!(rrsets)).await.status, 204);
     assert_eq!(fixture.dig_short("www", "A").lines().count(), 2);
     assert_eq!(fixture.dig_short("mail", "MX"), "10 www.p.hearth.internal.\n");
     let alias = rrset_change("site", "ALIAS", &["www.p.hearth.internal."]);
-    assert_eq!(fixture.patch(json!([alias])).await.0, 204);
+    assert_eq!(fixture.patch(json!([alias])).await.status, 204);
     assert_eq!(fixture.dig_short("site", "A").lines().count(), 2);
     assert_eq!(
-        fixture.patch(json!([rrset_change("site", "ALIAS", &[])])).await.0,
+        fixture
+            .patch(json!([rrset_change("site", "ALIAS", &[])]))
+            .await
+            .status,
         204
     );
     assert_eq!(fixture.dig_short("site", "A"), "");
@@ -221,7 +229,7 @@ async fn patch_is_atomic() {
             "Not in expected format",
         ),
     ] {
-        let (status, error) = fixture
+        let Response { status, body: error } = fixture
             .patch(json!([rrset_change("good", "A", &["192.0.2.9"]), invalid_rrset]))
             .await;
         let text = error["error"].as_str().unwrap_or_default();
@@ -232,17 +240,18 @@ async fn patch_is_atomic() {
         assert_eq!(fixture.dig_short("good", "A"), "");
     }
     check_absent_records_differ_from_empty(&fixture).await;
+
     // One request can replace other types with a CNAME, even if the CNAME comes before the deletions.
     let swap = [
         rrset_change("www", "CNAME", &["x.example."]),
         rrset_change("www", "A", &[]),
         rrset_change("www", "TXT", &[]),
     ];
-    assert_eq!(fixture.patch(json!(swap)).await.0, 204);
+    assert_eq!(fixture.patch(json!(swap)).await.status, 204);
     assert_eq!(fixture.dig_short("www", "CNAME"), "x.example.\n");
 
     let zone = format!("{SERVER_PATH}/zones/{ZONE}");
-    let (_, zone_body) = fixture.call(&fixture.operator_key, "GET", &zone, None).await;
+    let zone_body = fixture.call(&fixture.operator_key, "GET", &zone, None).await.body;
     let mut kinds: Vec<&str> = zone_body["rrsets"]
         .as_array()
         .unwrap()
@@ -251,6 +260,7 @@ async fn patch_is_atomic() {
         .collect();
     kinds.sort_unstable();
     assert_eq!(kinds, ["CNAME", "MX", "NS", "SOA"]);
+
     // Sending the RRsets back unchanged is a no-op, even for those that the server generates.
     let unchanged: Vec<Value> = zone_body["rrsets"]
         .as_array()
@@ -263,14 +273,14 @@ async fn patch_is_atomic() {
         })
         .collect();
     let before = fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text;
-    assert_eq!(fixture.patch(json!(unchanged)).await.0, 204);
+    assert_eq!(fixture.patch(json!(unchanged)).await.status, 204);
     assert_eq!(
         fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text,
         before
     );
     let new_ns = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "ns.example.", "disabled": false}]}]);
-    assert_eq!(fixture.patch(new_ns).await.0, 422);
+    assert_eq!(fixture.patch(new_ns).await.status, 422);
     check_endpoint_statuses(&fixture, &zone).await;
     fixture.server.stop().await;
 }
@@ -280,6 +290,7 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
     let other_records = json!([{"content": "192.0.2.9"}]);
     let unchanged = "192.0.2.7\n";
     let no_change = "No change for RRset kept.p.hearth.internal. IN A";
+
     // Each case has the change type and the other fields of the RRset, then the expected status, error and
     // addresses.
     for (changetype, mut rrset, status, error, expected_addresses) in [
@@ -336,13 +347,16 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
             fixture
                 .patch(json!([rrset_change("kept", "A", &["192.0.2.7"])]))
                 .await
-                .0,
+                .status,
             204
         );
         rrset["name"] = json!(format!("kept.{ZONE}"));
         rrset["type"] = json!("A");
         rrset["changetype"] = json!(changetype);
-        let (actual_status, body) = fixture.patch(json!([rrset])).await;
+        let Response {
+            status: actual_status,
+            body,
+        } = fixture.patch(json!([rrset])).await;
         assert_eq!(actual_status, status, "{rrset}: {body}");
         assert!(
             body["error"].as_str().unwrap_or_default().contains(error),
@@ -444,7 +458,7 @@ async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
             422,
         ),
     ] {
-        let (status, reply) = fixture.call(key, method, &path, body).await;
+        let Response { status, body: reply } = fixture.call(key, method, &path, body).await;
         assert_eq!(status, expected_status, "{method} {path}: {reply}");
     }
 }
@@ -556,15 +570,17 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
         assert!(second.contains("No changes were planned"), "{second}");
         assert_eq!(answer("example.org", "SOA"), soa);
     }
+
     // The cluster's domain has records that no tool can delete.
-    let (_, domain) = fixture
+    let domain = fixture
         .call(
             &fixture.admin_key,
             "GET",
             &format!("{SERVER_PATH}/zones/hearth.internal."),
             None,
         )
-        .await;
+        .await
+        .body;
     assert_eq!(domain["rrsets"].as_array().unwrap().len(), 2, "{domain}");
     fixture.server.stop().await;
 }
@@ -600,13 +616,18 @@ async fn octodns_syncs_a_zone_with_its_files() {
         "{records}s._domainkey: {{type: TXT, value: p={}}}\n",
         "A".repeat(400)
     );
-    (0..150).for_each(|n| writeln!(records, "h{n}: {{type: A, value: 192.0.2.{n}}}").unwrap());
+    for n in 0..150 {
+        writeln!(records, "h{n}: {{type: A, value: 192.0.2.{n}}}").unwrap();
+    }
+
+    // The first run creates the records, and the second finds nothing to do.
     let first = sync(&records);
     assert!(first.contains("Create"), "{first}");
     assert_eq!(fixture.dig_short("www", "A").lines().count(), 2, "{first}");
     assert_eq!(fixture.dig_short("x.wild", "AAAA"), "2001:db8::1\n");
     let second = sync(&records);
     assert!(second.contains("No changes were planned"), "{second}");
+
     // Replace types at existing names, and delete the other names.
     let third =
         sync("---\nwww:\n  type: CNAME\n  value: mail.example.\nalias:\n  type: A\n  value: 192.0.2.9\n");
@@ -614,6 +635,7 @@ async fn octodns_syncs_a_zone_with_its_files() {
     assert_eq!(fixture.dig_short("www", "A"), "mail.example.\n");
     assert_eq!(fixture.dig_short("alias", "A"), "192.0.2.9\n");
     assert_eq!(fixture.dig_short("mail", "MX"), "");
+
     // The record of a running VM is hidden from octoDNS, so it is not deleted.
     assert_eq!(fixture.dig_short("vm", "A"), "10.77.0.9\n");
     fixture.server.stop().await;

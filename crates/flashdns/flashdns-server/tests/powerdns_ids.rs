@@ -9,7 +9,8 @@ fn ids_escape_all_but_host_name_characters() {
         ("_a.b.@p", "=5Fa.b.=40p"),
         ("a=b.", "a=3Db."),
     ] {
-        assert_eq!((to_id(reference).as_str(), from_id(id).as_str()), (id, reference));
+        assert_eq!(to_id(reference), id);
+        assert_eq!(from_id(id), reference);
     }
     assert_eq!(from_id("a=é=z="), "a=é=z=");
 }

@@ -3,18 +3,20 @@
 
 use std::{
     collections::HashMap,
-    io::{Read, Write},
+    io::Write,
     net::{SocketAddr, TcpListener, TcpStream},
     sync::Arc,
 };
 
 use crate::common;
-use crate::common::{RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed, skip};
+use crate::common::{
+    Response, RunningServer, TestCluster, WAIT_TIMEOUT, dig, dig_until, installed, skip, wire,
+};
 use crate::primaries::{KNOT_CATALOG, Primary, zones};
 use crate::secondaries;
 use crate::secondaries::{ServerKind, records};
 use flashdns_core::{
-    Catalog, DnsName, Snapshot, Transport, answer,
+    Catalog, DnsName, Rtype, Snapshot, Transport, answer,
     transfer::{self, Transfer},
     zonefile::ZoneFile,
 };
@@ -53,10 +55,7 @@ impl SecondaryFixture {
         config.flashdns.transfers.allow_networks = vec!["127.0.0.0/8".to_owned()];
         config.flashdns.listen_dns = vec![secondaries::free_address()];
         let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         Some(Self {
             cluster,
             config,
@@ -66,7 +65,7 @@ impl SecondaryFixture {
         })
     }
 
-    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> (u16, String) {
+    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Response {
         self.server
             .call(&self.cluster.pki, method, path, Some(&self.root_token), body)
             .await
@@ -107,7 +106,7 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
         return;
     };
     let key = json!({"name": KEY, "secret": SECRET});
-    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.0, 201);
+    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.status, 201);
     let dir = tempfile::tempdir().unwrap();
     let mut primaries = Vec::new();
     for kind in &kinds {
@@ -116,9 +115,9 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
             // The first primary is unreachable.
             let addresses = ["127.0.0.1:1".to_owned(), primary.server.address.to_string()];
             let zone = json!({"name": name, "primaries": addresses, "key": KEY});
-            let (status, text) = fixture.call("POST", "/v1/zones", Some(zone.clone())).await;
+            let Response { status, body: text } = fixture.call("POST", "/v1/zones", Some(zone.clone())).await;
             assert_eq!(status, 201, "{text}");
-            assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 409);
+            assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 409);
         }
         primaries.push(primary);
     }
@@ -126,14 +125,11 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
         for zone in zones(primary.server.kind) {
             fixture.wait_until_in_sync(&zone, primary).await;
             let www = fixture.server.dig(&[&format!("www.{zone}"), "A"]);
-            assert_eq!(
-                (www.answer.len(), www.flags.as_str()),
-                (1, "qr aa rd"),
-                "{}",
-                www.text
-            );
+            assert_eq!(www.answer.len(), 1, "{}", www.text);
+            assert_eq!(www.flags, "qr aa rd", "{}", www.text);
         }
     }
+
     // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
     let before = fixture.refresh_count("changes").await;
     for address in ["192.0.2.2", "192.0.2.3"] {
@@ -147,9 +143,13 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
             fixture.wait_until_in_sync(&zone, primary).await;
         }
     }
+
+    // Knot and BIND send the two changes by IXFR.
     let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
+
     // A transfer is counted when it is done, which is after its records are served.
     let mut changes = 0;
+
     // The assertions below report a timeout.
     let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
         changes = fixture.refresh_count("changes").await - before;
@@ -159,16 +159,17 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     println!("{changes} incremental transfers");
     assert!(changes >= 2 * ixfr_primaries as u64, "{changes}");
 
+    // A secondary zone is read-only, and is listed with the time of its last refresh.
     let Some(primary) = primaries.first() else { return };
     let [long_lived, _] = zones(primary.server.kind);
     let record = json!({"name": format!("x.{long_lived}"), "type": "A", "data": "192.0.2.9"});
     let path = format!("/v1/zones/{long_lived}/records");
-    let (status, text) = fixture.call("POST", &path, Some(record)).await;
+    let Response { status, body: text } = fixture.call("POST", &path, Some(record)).await;
     assert!(
         status == 412 && text.contains("is a secondary zone"),
         "{status} {text}"
     );
-    let (_, text) = fixture.call("GET", "/v1/zones", None).await;
+    let text = fixture.call("GET", "/v1/zones", None).await.body;
     let listed: Value = serde_json::from_str(&text).unwrap();
     let refreshed_zones = listed["zones"].as_array().unwrap().iter();
     let refreshed_zones =
@@ -198,12 +199,14 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
         })
         .await;
     }
+
+    // A deleted zone is no longer served.
     for zone in kinds.iter().flat_map(|kind| zones(*kind)) {
         let path = format!("/v1/zones/{zone}");
         let deletion = server
             .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
             .await;
-        assert_eq!(deletion.0, 204, "{}", deletion.1);
+        assert_eq!(deletion.status, 204, "{}", deletion.body);
         assert_eq!(dig(server.dns, &[&zone, "SOA"]).status, "REFUSED");
     }
     server.stop().await;
@@ -238,37 +241,37 @@ async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
             "no key",
         ),
     ] {
-        let (status, text) = fixture.call("POST", "/v1/zones", Some(zone)).await;
+        let Response { status, body: text } = fixture.call("POST", "/v1/zones", Some(zone)).await;
         assert!(
             status == 400 && text.contains(expected_message),
             "{status} {text}"
         );
     }
+
     // The zone list reports an unreachable primary.
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
-    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 201);
+    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 201);
     wait::until_async("the failure is shown", WAIT_TIMEOUT, async || {
-        let (_, text) = fixture.call("GET", "/v1/zones", None).await;
+        let text = fixture.call("GET", "/v1/zones", None).await.body;
         wait::require(text.contains("cannot connect to 127.0.0.1:1"), || text)
     })
     .await;
     assert!(fixture.refresh_count("failed").await > 0);
-    // A NOTIFY from a host that is not a primary gets REFUSED (5), and one for an unknown zone gets NOTAUTH
-    // (9).
-    let notify = b"\xbe\xef\x20\0\0\x01\0\0\0\0\0\0\x01a\x07example\0\0\x06\0\x01";
+
+    // A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH.
     let socket = std::net::UdpSocket::bind("127.0.0.2:0").unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    let send_notify = |message: &[u8]| {
-        socket.send_to(message, fixture.server.dns).unwrap();
+    let send_notify = |zone: &str| {
+        let mut message = wire::query(0xbeef, zone, Rtype::SOA);
+        message[2] = wire::OPCODE_NOTIFY << 3;
+        socket.send_to(&message, fixture.server.dns).unwrap();
         let mut reply = [0; 512];
         let length = socket.recv(&mut reply).unwrap();
-        assert!(length >= 12 && reply[2] & 0xf8 == 0xa0);
-        reply[3] & 0xf
+        assert!(length >= wire::HEADER_BYTES && wire::is_response_to(wire::OPCODE_NOTIFY, &reply));
+        wire::rcode(&reply)
     };
-    assert_eq!(send_notify(notify), 5);
-    let mut unknown_zone = notify.to_vec();
-    unknown_zone[13] = b'b';
-    assert_eq!(send_notify(&unknown_zone), 9);
+    assert_eq!(send_notify("a.example"), wire::REFUSED);
+    assert_eq!(send_notify("b.example"), wire::NOTAUTH);
     fixture.server.stop().await;
 }
 
@@ -302,11 +305,10 @@ pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -
 }
 
 fn answer_one_query(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
-    let mut length = [0; 2];
-    stream.read_exact(&mut length)?;
-    let mut query = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut query)?;
-    let snapshot = &trees[&query[12..][..flashdns_core::name::wire_len(&query[12..]).unwrap()]];
+    let query = wire::read_framed(stream)?;
+    let question = &query[wire::HEADER_BYTES..];
+    let name_length = flashdns_core::name::wire_len(question).unwrap();
+    let snapshot = &trees[&question[..name_length]];
     let mut reply = Vec::new();
     let mut send = |reply: &[u8]| {
         stream.write_all(&u16::try_from(reply.len()).unwrap().to_be_bytes())?;
@@ -344,6 +346,7 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
         &[serve_one_zone("again.example", 7, "192.0.2.1")],
     )
     .await;
+
     // The first primary has an old serial, and keeps reporting that nothing has changed.
     let two_primaries = [
         serve_one_zone("both.example", 7, "192.0.2.1"),
@@ -354,6 +357,7 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
     dig_until(server.dns, &["www.again.example", "A"], has_address("192.0.2.1")).await;
     dig_until(server.dns, &["www.both.example", "A"], has_address("192.0.2.3")).await;
     server.stop().await;
+
     // While the server is down, delete the zone and create it again with a primary that has different data
     // under the same serial.
     cluster
@@ -380,20 +384,21 @@ async fn catalog_members_are_transferred() {
         return;
     };
     let key = json!({"name": KEY, "secret": SECRET});
-    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.0, 201);
+    assert_eq!(fixture.call("POST", "/v1/keys", Some(key)).await.status, 201);
     let dir = tempfile::tempdir().unwrap();
     let primary = Primary::start(ServerKind::Knot, dir.path(), fixture.server.dns, KEY, SECRET);
     let address = primary.server.address.to_string();
     let catalog = json!({"name": KNOT_CATALOG, "primaries": [address], "key": KEY, "catalog": true});
-    let (status, text) = fixture.call("POST", "/v1/zones", Some(catalog)).await;
+    let Response { status, body: text } = fixture.call("POST", "/v1/zones", Some(catalog)).await;
     assert_eq!(status, 201, "{text}");
     let [zone, _] = zones(ServerKind::Knot);
     fixture.wait_until_in_sync(&zone, &primary).await;
-    let (status, text) = fixture.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
+    let Response { status, body: text } = fixture.call("DELETE", &format!("/v1/zones/{zone}"), None).await;
     assert!(
         status == 412 && text.contains("member of a catalog"),
         "{status} {text}"
     );
+
     // The member is still served after a restart without the primary.
     drop(primary);
     let SecondaryFixture {
@@ -411,7 +416,7 @@ async fn catalog_members_are_transferred() {
     let deletion = server
         .call(&cluster.pki, "DELETE", &path, Some(&root_token), None)
         .await;
-    assert_eq!(deletion.0, 204, "{}", deletion.1);
+    assert_eq!(deletion.status, 204, "{}", deletion.body);
     dig_until(server.dns, &[&www, "A"], |answer| answer.status == "REFUSED").await;
     server.stop().await;
 }
@@ -438,7 +443,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
         }
     };
     let call = async |fixture: &SecondaryFixture, method, path: &str, body| {
-        let (status, text) = fixture.call(method, &format!("/v1/zones{path}"), body).await;
+        let Response { status, body: text } = fixture.call(method, &format!("/v1/zones{path}"), body).await;
         assert!(status < 300, "{path}: {text}");
         text
     };
@@ -453,6 +458,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     }
     all_are_served().await;
 
+    // With an unreachable primary, the existing copies are still served, also after a restart.
     for path in ["/plain.example", "/catalog.test"] {
         call(&fixture, "PATCH", path, Some(json!({"primaries": [unreachable]}))).await;
     }
@@ -516,16 +522,18 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         .map(|zone| (zone.as_str(), "5.0.77 PTR host"))
         .chain([("catalog.test", catalog.as_str())]);
     let primary = serve_zones(7, 3600, &Vec::from_iter(zones));
+
+    // The first primary accepts connections, but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let zone = json!({"name": "catalog.test", "primaries": [silent.local_addr().unwrap(), primary], "catalog": true});
-    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.0, 201);
+    assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 201);
     common::wait_for_zones("by transfer", fixture.server.dns, &members);
 
     for (zone, warning) in [
         ("catalog.test", "the member `web.hearth.internal.` is left out"),
         ("10.in-addr.arpa", "the zone `77.10.in-addr.arpa.` hides"),
     ] {
-        let (_, text) = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await;
+        let text = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await.body;
         assert!(text.contains(warning), "{text}");
     }
     assert_eq!(
@@ -534,12 +542,13 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         "the transfer must not include child zones"
     );
 
+    // Without a working primary, a restarted server loads its copies from disk.
     let only_silent = json!({"primaries": [silent.local_addr().unwrap()]});
     assert_eq!(
         fixture
             .call("PATCH", "/v1/zones/catalog.test", Some(only_silent))
             .await
-            .0,
+            .status,
         200
     );
     fixture.server.stop().await;
@@ -548,8 +557,13 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
         .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
     common::wait_for_zones("from disk", fixture.server.dns, &members);
+
+    // Deleting the catalog deletes all copies.
     assert_eq!(
-        fixture.call("DELETE", "/v1/zones/catalog.test", None).await.0,
+        fixture
+            .call("DELETE", "/v1/zones/catalog.test", None)
+            .await
+            .status,
         204
     );
     dig_until(fixture.server.dns, &["corp.test", "SOA"], |answer| {

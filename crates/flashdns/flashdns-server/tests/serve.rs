@@ -1,16 +1,20 @@
 //! Tests of the running server: publishing and removing VM names, restarts, Chainfire outages and metrics.
 
 use std::{
-    io::{Read, Write},
+    io::Write,
     net::{TcpStream, UdpSocket},
     process::Command,
     time::{Duration, Instant},
 };
 
+use flashdns_core::Rtype;
 use test_env::wait;
 
 use crate::common;
-use crate::common::{Proxy, RunningServer, TestCluster, dig_until, installed, skip};
+use crate::common::{
+    Proxy, RunningServer, TestCluster, dig_until, installed, skip,
+    wire::{self, NOERROR, NXDOMAIN},
+};
 
 /// The time within which a change must be visible, according to docs/benchmarks.md.
 const MAX_PROPAGATION_DELAY: Duration = Duration::from_millis(100);
@@ -27,10 +31,8 @@ async fn vm_names_are_served_until_they_are_unpublished() {
     .await;
 
     let missing = server.dig(&["web.default.hearth.internal", "A"]);
-    assert_eq!(
-        (missing.status.as_str(), missing.flags.as_str()),
-        ("NXDOMAIN", "qr aa rd")
-    );
+    assert_eq!(missing.status, "NXDOMAIN");
+    assert_eq!(missing.flags, "qr aa rd");
     assert!(missing.authority[0].starts_with("hearth.internal. 5 IN SOA ns.hearth.internal. hostmaster."));
 
     let published = cluster.publish("web", &["10.77.0.5", "fd00:77::5"]).await;
@@ -55,6 +57,8 @@ async fn vm_names_are_served_until_they_are_unpublished() {
             reverse.text
         );
     }
+
+    // Cross-check with a second client.
     if installed("drill") {
         for (args, expected) in [
             (vec!["-D", "Web.default.hearth.internal", "A"], "A\t10.77.0.5"),
@@ -79,8 +83,11 @@ async fn vm_names_are_served_until_they_are_unpublished() {
     } else {
         skip("drill is not installed (apt install ldnsutils)");
     }
+
+    // The project's name exists without records of its own.
     let project = server.dig(&["default.hearth.internal", "A"]);
-    assert_eq!((project.status.as_str(), project.answer.len()), ("NOERROR", 0));
+    assert_eq!(project.status, "NOERROR");
+    assert_eq!(project.answer.len(), 0);
     assert_eq!(server.dig(&["example.com", "A"]).status, "REFUSED");
     let servers = server.dig(&["77.10.in-addr.arpa", "NS"]);
     assert_eq!(
@@ -113,28 +120,27 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
     let mut sockets = Vec::new();
     for dir in &dirs {
         let server = cluster.serve_from(dir.path().to_owned()).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
         socket.connect(server.dns).unwrap();
         sockets.push(socket);
         servers.push(server);
     }
+
     let mut delays = Vec::new();
     for round in 0..test_env::size(20_usize, 1000) {
         let name = format!("vm{round}");
         cluster.publish(&name, &["10.77.1.1"]).await;
         let written = Instant::now();
         for socket in &sockets {
-            while query_rcode(socket, &name) != 0 {
+            while query_rcode(socket, &name) != NOERROR {
                 assert!(written.elapsed() < common::WAIT_TIMEOUT, "never visible");
             }
         }
         delays.push(written.elapsed());
     }
+
     delays.sort();
     let percentile = |percent: usize| delays[(delays.len() - 1) * percent / 100];
     println!(
@@ -145,6 +151,7 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
         percentile(100),
         delays.len()
     );
+
     // Only the median is asserted, because other tests may be loading the host.
     assert!(
         percentile(50) < MAX_PROPAGATION_DELAY,
@@ -157,13 +164,7 @@ async fn a_change_is_visible_on_every_server_within_100_ms() {
 }
 
 fn a_query(name: &str) -> Vec<u8> {
-    let mut query = vec![0x12, 0x34, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-    for label in [name, "default", "hearth", "internal"] {
-        query.push(u8::try_from(label.len()).unwrap());
-        query.extend(label.as_bytes());
-    }
-    query.extend([0, 0, 1, 0, 1]);
-    query
+    wire::query(0x1234, &format!("{name}.default.hearth.internal"), Rtype::A)
 }
 
 /// Sends an A query for a VM, and returns the response code.
@@ -171,8 +172,8 @@ fn query_rcode(socket: &UdpSocket, name: &str) -> u8 {
     socket.send(&a_query(name)).unwrap();
     let mut reply = [0; 512];
     let length = socket.recv(&mut reply).unwrap();
-    assert!(length >= 12);
-    reply[3] & 0xf
+    assert!(length >= wire::HEADER_BYTES);
+    wire::rcode(&reply)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -224,6 +225,7 @@ async fn after_a_crash_saved_state_is_served_only_if_chainfire_is_unreachable() 
     cluster.publish("web", &["10.77.0.5"]).await;
     let args = ["web.default.hearth.internal", "A"];
     let file = cluster.data.path().join("state");
+
     // A directory at the file's path makes the first save fail. The save must be retried without a further
     // change.
     std::fs::create_dir(&file).unwrap();
@@ -294,6 +296,7 @@ async fn state_is_resynced_after_an_outage_with_compaction() {
     })
     .await;
 
+    // While the server is cut off, change names and compact Chainfire, so that its watches cannot resume.
     proxy.set_connected(false);
     cluster.store.delete(removed.key()).await.unwrap();
     cluster.publish("comes", &["10.77.0.3"]).await;
@@ -320,13 +323,14 @@ async fn state_is_resynced_after_an_outage_with_compaction() {
         "10.77.0.4"
     );
     wait_for_feeds(&server, &cluster, 2).await;
+
     // A period without changes must not be mistaken for a lost connection to Chainfire.
     tokio::time::sleep(Duration::from_secs(12)).await;
     wait_for_feeds(&server, &cluster, 2).await;
     server.stop().await;
 }
 
-/// Waits until the `flashdns_feeds` metric reports this number of live feeds.
+/// Waits until the `flashdns_feeds` metric reports this number of live watches of Chainfire.
 async fn wait_for_feeds(server: &RunningServer, cluster: &TestCluster, expected: u64) {
     wait::until_async(
         &format!("there are {expected} feeds"),
@@ -350,21 +354,20 @@ async fn query_counters_match_the_queries_sent() {
     socket.set_read_timeout(Some(Duration::from_secs(2))).unwrap();
     socket.connect(server.dns).unwrap();
     for _ in 0..500 {
-        assert_eq!(query_rcode(&socket, "web"), 0);
-        assert_eq!(query_rcode(&socket, "none"), 3);
+        assert_eq!(query_rcode(&socket, "web"), NOERROR);
+        assert_eq!(query_rcode(&socket, "none"), NXDOMAIN);
     }
+
     let mut stream = TcpStream::connect(server.dns).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
     let query = a_query("web");
-    let frame = [&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat();
+    let frame = wire::framed(&query);
     stream.write_all(&frame.repeat(300)).unwrap();
     for _ in 0..300 {
-        let mut length = [0; 2];
-        stream.read_exact(&mut length).unwrap();
-        let mut reply = vec![0; u16::from_be_bytes(length).into()];
-        stream.read_exact(&mut reply).unwrap();
-        assert_eq!(reply[3] & 0xf, 0);
+        let reply = wire::read_framed(&mut stream).unwrap();
+        assert_eq!(wire::rcode(&reply), NOERROR);
     }
+
     let metric = |labels: &str| format!("flashdns_queries_total{{{labels}}}");
     for (labels, sent) in [
         ("transport=\"udp\",rcode=\"NOERROR\",type=\"A\"", 500),

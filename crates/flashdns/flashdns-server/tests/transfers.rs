@@ -2,17 +2,22 @@
 //! secondaries.
 
 use std::{
-    net::{SocketAddr, UdpSocket},
+    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
 use crate::common;
-use crate::common::{DigOutput, RunningServer, TestCluster, TestRng, WAIT_TIMEOUT, dig_until};
+use crate::common::{
+    DigOutput, Response, RunningServer, TestCluster, TestRng, WAIT_TIMEOUT, dig_until, wire,
+};
 use crate::secondaries;
 use crate::secondaries::{PeerServer, PrimaryConfig, ServerKind, records};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flashdns_core::tsig::{Algorithm, Key, Signer};
+use flashdns_core::{
+    Rtype,
+    tsig::{Algorithm, Key, Signer},
+};
 use flashdns_server::Config;
 use iam_client::{Authorizer, Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
@@ -88,7 +93,7 @@ impl TransferFixture {
                 Some(&self.root_token),
                 body.clone(),
             );
-            let (status, text) = call.await;
+            let Response { status, body: text } = call.await;
             wait::require(status < 500, || format!("{status} {text}")).map(|()| status)
         })
         .await
@@ -107,7 +112,7 @@ impl TransferFixture {
 
     /// Creates a TSIG key, and returns its secret.
     async fn create_key(&self, token: &str, key: Value) -> String {
-        let (status, text) = self
+        let Response { status, body: text } = self
             .server
             .call(&self.cluster.pki, "POST", "/v1/keys", Some(token), Some(key))
             .await;
@@ -132,13 +137,30 @@ impl TransferFixture {
     }
 }
 
+/// Checks that a query signed an hour ago gets a BADTIME error with the server's time (RFC 8945, 5.2.3).
+fn check_stale_signature(server: SocketAddr, algorithm: &str, key_name: &str, secret: &str) {
+    const BADTIME: u8 = 18;
+    let secret = STANDARD.decode(secret).unwrap();
+    let algorithm = Algorithm::from_name(algorithm).unwrap();
+    let key = Arc::new(Key::new(key_name.parse().unwrap(), algorithm, &secret));
+    let mut stale_query = wire::query(0xbeef, DOMAIN, Rtype::SOA);
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
+    Signer::request(key).sign(&mut stale_query, now - 3600);
+
+    let reply = common::exchange(server, &stale_query);
+    assert_eq!(wire::rcode(&reply), wire::NOTAUTH);
+    // The TSIG record ends with the error, the length of the time, and the six bytes of the time.
+    let before_time = &reply[..reply.len() - 6];
+    assert!(before_time.ends_with(&[0, BADTIME, 0, 6]), "{reply:?}");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     let Some(fixture) = TransferFixture::new(&[], &[]).await else {
         return;
     };
     let file = "$TTL 60\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n_w TXT \"x\"\n";
-    let (status, text) = fixture
+    let Response { status, body: text } = fixture
         .server
         .import(&fixture.cluster.pki, DOMAIN, Some(&fixture.root_token), file)
         .await;
@@ -163,15 +185,13 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         // An ordinary query gets a signed reply over both transports, and dig verifies the signature.
         for transport in ["+notcp", "+tcp"] {
             let answer = fixture.dig(&["www.hearth.internal", "A", transport, "-y", &tsig_arg]);
-            assert_eq!(
-                (&*answer.status, answer.answer.len()),
-                ("NOERROR", 1),
-                "{}",
-                answer.text
-            );
+            assert_eq!(answer.status, "NOERROR", "{}", answer.text);
+            assert_eq!(answer.answer.len(), 1, "{}", answer.text);
             assert!(answer.text.contains("TSIG PSEUDOSECTION"), "{}", answer.text);
             assert!(!answer.text.contains("verify"), "{}", answer.text);
         }
+
+        // A wrong secret gets neither an answer nor the zone.
         let wrong_secret = format!(
             "{algorithm}:{name}:{}",
             "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA="
@@ -185,25 +205,10 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         );
         let zone = fixture.dig(&[DOMAIN, "AXFR", "-y", &wrong_secret]).text;
         assert!(!zone.contains("www."), "{zone}");
-        // A query signed an hour ago gets a signed BADTIME error that includes the server's time (RFC 8945,
-        // 5.2.3).
-        let secret = STANDARD.decode(&secret).unwrap();
-        let algorithm = Algorithm::from_name(algorithm).unwrap();
-        let key = Arc::new(Key::new(name.parse().unwrap(), algorithm, &secret));
-        let mut stale_query =
-            b"\xbe\xef\x01\0\0\x01\0\0\0\0\0\0\x06hearth\x08internal\0\0\x06\0\x01".to_vec();
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-        Signer::request(key).sign(&mut stale_query, now - 3600);
-        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-        socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-        socket.send_to(&stale_query, fixture.server.dns).unwrap();
-        let mut reply = [0; 1232];
-        let length = socket.recv(&mut reply).unwrap();
-        assert_eq!(
-            (reply[3] & 0xf, &reply[length - 10..length - 6]),
-            (9, &[0, 18, 0, 6][..])
-        );
+        check_stale_signature(fixture.server.dns, algorithm, name, &secret);
     }
+
+    // An unknown key and a missing key are refused.
     let unknown_key = "hmac-sha256:nobody.:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
     let answer = fixture.dig(&["www.hearth.internal", "A", "-y", unknown_key]).text;
     assert!(
@@ -234,9 +239,11 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
     assert_eq!(
         call("POST", "/v1/keys", &fixture.operator_token, transfer_key)
             .await
-            .0,
+            .status,
         403
     );
+
+    // Invalid keys cannot be created.
     for (key, expected_message) in [
         (json!({"name": "a."}), "already"),
         (
@@ -248,7 +255,7 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         (json!({"name": "d..e"}), "invalid key name"),
         (json!({"name": "."}), "needs a name"),
     ] {
-        let (status, text) = call("POST", "/v1/keys", &fixture.root_token, Some(key)).await;
+        let Response { status, body: text } = call("POST", "/v1/keys", &fixture.root_token, Some(key)).await;
         assert!(
             status >= 400 && text.contains(expected_message),
             "{status} {text}"
@@ -264,22 +271,24 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         .unwrap()
         .unwrap();
     assert!(!String::from_utf8_lossy(&stored.value).contains(&secret));
-    let (_, text) = call("GET", "/v1/keys", &fixture.operator_token, None).await;
+    let text = call("GET", "/v1/keys", &fixture.operator_token, None).await.body;
     let keys: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(keys["keys"].as_array().unwrap().len(), 1, "{text}");
     assert!(!text.contains(&secret));
-    let (_, text) = call("GET", "/v1/keys", &fixture.root_token, None).await;
+    let text = call("GET", "/v1/keys", &fixture.root_token, None).await.body;
     assert!(text.contains("b.example.") && text.contains("plain."), "{text}");
+
+    // An operator can delete only their own key, which then stops working.
     assert_eq!(
         call("DELETE", "/v1/keys/a.", &fixture.operator_token, None)
             .await
-            .0,
+            .status,
         404
     );
     assert_eq!(
         call("DELETE", "/v1/keys/plain.", &fixture.operator_token, None)
             .await
-            .0,
+            .status,
         204
     );
     let answer = fixture.dig(&["www.hearth.internal", "A", "-y", &plain]).text;
@@ -320,6 +329,7 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
         "{reverse:?}"
     );
 
+    // The IXFR of one added record has that record and four SOAs.
     fixture.cluster.publish("db", &["10.77.0.6"]).await;
     dig_until(
         fixture.server.dns,
@@ -332,7 +342,8 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     let changes = fixture.dig(&[DOMAIN, &ixfr_query, "+noall", "+answer"]).text;
     let lines: Vec<&str> = changes.lines().filter(|line| !line.starts_with(';')).collect();
     let soas = lines.iter().filter(|line| line.contains("SOA")).count();
-    assert_eq!((lines.len(), soas), (5, 4), "{changes}");
+    assert_eq!(lines.len(), 5, "{changes}");
+    assert_eq!(soas, 4, "{changes}");
     // A client with the current serial, or a newer one, gets only the SOA.
     for serial in [
         new_serial.parse::<u32>().unwrap(),
@@ -344,6 +355,7 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
         let lines = current.lines().filter(|line| line.contains("SOA")).count();
         assert_eq!(lines, 1, "{current}");
     }
+
     // An unknown serial gets the full zone. A name that is not a served zone is refused.
     let full_transfer = fixture.dig(&[DOMAIN, "IXFR=1", "+noall", "+answer"]).text;
     assert!(
@@ -353,6 +365,7 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     for zone in ["web.default.hearth.internal.", "example."] {
         assert!(fixture.dig(&[zone, "AXFR"]).text.contains("Transfer failed"));
     }
+
     // IXFR over UDP is answered with only the SOA.
     let udp = fixture
         .dig(&[DOMAIN, &ixfr_query, "+notcp", "+noall", "+answer"])
@@ -386,6 +399,7 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         dig_until(server, &[&name, "A"], |answer| answer.answer.len() == 1).await;
         published
     };
+
     // Wait for the entries that the server writes at its first start, because they also raise the serial.
     let deadline = Instant::now() + WAIT_TIMEOUT;
     for key in ["cookies", "served"] {
@@ -396,6 +410,7 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         })
         .await;
     }
+
     let short_lived = publish(&fixture.cluster, fixture.server.dns, "a", "10.77.0.1").await;
     let first = fixture.serial(DOMAIN);
     publish(&fixture.cluster, fixture.server.dns, "b", "10.77.0.2").await;
@@ -409,6 +424,7 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     .await;
     let third = fixture.serial(DOMAIN);
     let transferred = ixfr_records(fixture.server.dns, DOMAIN, &first);
+
     // The current SOA, two one-record changes with two SOAs each, and the current SOA again.
     assert_eq!(transferred.len(), 8, "{transferred:?}");
 
@@ -490,6 +506,7 @@ async fn add_permanent_record(fixture: &TransferFixture, number: usize) -> Strin
     let status = fixture
         .call_with_retry("POST", "/v1/zones/p.hearth.internal./records", Some(body))
         .await;
+
     // 409 means that Chainfire committed the record, but the response was lost with the leader.
     assert!(matches!(status, 201 | 409), "{status}");
     format!("{name} 60 in a 192.0.2.7")
@@ -522,12 +539,10 @@ fn wait_until_in_sync(fixture: &TransferFixture, servers: &[PeerServer]) {
 /// Returns the number of incremental and of full transfers to a secondary since the server started.
 async fn transfer_counts(fixture: &TransferFixture, server: &PeerServer) -> (u64, u64) {
     let key = format!("{}.", server.kind.name());
-    let counts = (
-        fixture.transfer_count(&key, "changes").await,
-        fixture.transfer_count(&key, "whole").await,
-    );
-    println!("{key} {} incremental transfers, {} full", counts.0, counts.1);
-    counts
+    let incremental = fixture.transfer_count(&key, "changes").await;
+    let full = fixture.transfer_count(&key, "whole").await;
+    println!("{key} {incremental} incremental transfers, {full} full");
+    (incremental, full)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -546,6 +561,8 @@ async fn secondaries_follow_random_edits_incrementally() {
     for _ in 0..20 {
         random_edit(&fixture, &mut rng).await;
     }
+
+    // Start the secondaries, each with its own key.
     let zones = [DOMAIN, REVERSE];
     let dir = tempfile::tempdir().unwrap();
     let mut servers = Vec::new();
@@ -564,6 +581,8 @@ async fn secondaries_follow_random_edits_incrementally() {
         servers.push(PeerServer::start(*kind, *address, dir.path(), &primary));
     }
     wait_until_in_sync(&fixture, &servers);
+
+    // Edit at random while Chainfire's leader is killed repeatedly.
     let edits = test_env::size(60_usize, 1000);
     let mut permanent_records = Vec::new();
     for round in 0..edits {
@@ -590,6 +609,8 @@ async fn secondaries_follow_random_edits_incrementally() {
         permanent_records.iter().all(|line| zone.contains(line)),
         "an acknowledged record is missing: {zone:#?}"
     );
+
+    // Most transfers must have been incremental.
     println!("{edits} edits, {kills} Chainfire leaders killed");
     for server in &servers {
         let (incremental, full) = transfer_counts(&fixture, server).await;
@@ -607,6 +628,7 @@ async fn secondaries_follow_random_edits_incrementally() {
             server.log()
         );
     }
+
     // After a restart of the primary, the secondaries still get incremental transfers only.
     let fixture = fixture
         .restart(async |cluster| {
@@ -636,6 +658,7 @@ async fn secondaries_follow_random_edits_incrementally() {
 #[tokio::test(flavor = "multi_thread")]
 async fn secondaries_load_the_zones_in_the_catalog() {
     const CATALOG: &str = "catalog.invalid.";
+
     // NSD supports catalogs from version 4.9, which is newer than Debian 12's.
     let kinds = [ServerKind::Knot, ServerKind::Bind]
         .into_iter()
@@ -668,6 +691,7 @@ async fn secondaries_load_the_zones_in_the_catalog() {
     }
     fixture.cluster.publish("web", &["10.77.0.5"]).await;
     wait_until_in_sync(&fixture, &secondaries);
+
     // Add a reverse network. The secondaries must pick up its zone without being reconfigured.
     let networks = &mut fixture.config.flashdns.reverse_networks;
     networks.push("10.78.0.0/16".to_owned());

@@ -2,12 +2,14 @@
 //! codes and record comparison.
 
 use std::{
-    io::{Read, Write},
+    io::Write,
     net::{TcpStream, UdpSocket},
     time::Duration,
 };
 
-use crate::common::{RunningServer, TestCluster, dig_until, installed, nsupdate, skip};
+use flashdns_core::{Rtype, Transport};
+
+use crate::common::{Response, RunningServer, TestCluster, dig_until, installed, nsupdate, skip, wire};
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
@@ -45,10 +47,7 @@ impl UpdateFixture {
         std::fs::write(&seal_key_path, [7; 32]).unwrap();
         config.flashdns.seal_key_file = Some(seal_key_path);
         let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |answer| {
-            answer.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         Some(Self {
             cluster,
             server,
@@ -59,7 +58,7 @@ impl UpdateFixture {
     }
 
     async fn create_key(&self, token: &str, name: &str) -> KeyArgument {
-        let (status, text) = self
+        let Response { status, body: text } = self
             .server
             .call(
                 &self.cluster.pki,
@@ -74,8 +73,8 @@ impl UpdateFixture {
         format!("hmac-sha256:{name}:{}", created["secret"].as_str().unwrap())
     }
 
-    fn update(&self, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
-        nsupdate(self.server.dns, key, over_tcp, lines)
+    fn update(&self, key: Option<&str>, transport: Transport, lines: &str) -> String {
+        nsupdate(self.server.dns, key, transport, lines)
     }
 
     fn answers(&self, args: &[&str]) -> Vec<String> {
@@ -99,81 +98,82 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         |answer| answer.answer.len() == 1,
     )
     .await;
-    // The cases run in order. Each has a key, whether to use TCP, a script, and the expected error (empty for
+
+    // The cases run in order. Each has a key, a transport, a script, and the expected error (empty for
     // success).
     let zone = "zone p.hearth.internal";
     let add = format!("{zone}\nupdate add {} 60 A 192.0.2.1", fqdn("www"));
     let conflicting_cname = format!("{zone}\nupdate add {} 60 CNAME x.", fqdn("www"));
-    for (key, over_tcp, script, expected) in [
-        (Some(&operator_key), false, add.clone(), ""),
+    for (key, transport, script, expected) in [
+        (Some(&operator_key), Transport::Udp, add.clone(), ""),
         (
             Some(&operator_key),
-            true,
+            Transport::Tcp,
             format!("{zone}\nupdate add {} 60 A 192.0.2.2", fqdn("www")),
             "",
         ),
         // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!("update add {} 60 TXT \"a b\"", fqdn("txt")),
             "",
         ),
-        (Some(&operator_key), false, conflicting_cname, ""),
-        (None, false, add.clone(), "REFUSED"),
-        (Some(&viewer_key), false, add.clone(), "REFUSED"),
+        (Some(&operator_key), Transport::Udp, conflicting_cname, ""),
+        (None, Transport::Udp, add.clone(), "REFUSED"),
+        (Some(&viewer_key), Transport::Udp, add.clone(), "REFUSED"),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             "update add x.q.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "REFUSED",
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "REFUSED",
         ),
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
             "",
         ),
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.".to_owned(),
             "",
         ),
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "update add hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "update add *.hearth.internal. 60 DNAME x.example.".to_owned(),
             "REFUSED",
         ),
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "zone example.\nupdate add a.example. 60 A 192.0.2.1".to_owned(),
             "NOTAUTH",
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!("{zone}\nupdate add x.hearth.internal. 60 A 192.0.2.1"),
             "NOTZONE",
         ),
         // Each kind of prerequisite fails once, and then they all pass.
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq nxdomain {}\nupdate add {} 60 A 192.0.2.3",
                 fqdn("www"),
@@ -183,7 +183,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq yxdomain {}\nupdate add {} 60 A 192.0.2.3",
                 fqdn("none"),
@@ -193,7 +193,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq nxrrset {} A\nupdate add {} 60 A 192.0.2.3",
                 fqdn("www"),
@@ -203,7 +203,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq yxrrset {} MX\nupdate add {} 60 A 192.0.2.3",
                 fqdn("www"),
@@ -213,7 +213,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq yxrrset {} A 192.0.2.1\nupdate add {} 60 A 192.0.2.3",
                 fqdn("www"),
@@ -223,7 +223,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "{zone}\nprereq yxrrset {www} A 192.0.2.2\nprereq yxrrset {www} A 192.0.2.1\nprereq yxdomain {www}\n\
                  prereq nxdomain {new}\nprereq nxrrset {www} MX\nprereq yxrrset {www} A\nupdate add {new} 60 A 192.0.2.9",
@@ -235,7 +235,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         // A prerequisite cannot probe another project's names.
         (
             Some(&operator_key),
-            false,
+            Transport::Udp,
             format!(
                 "prereq yxdomain vm.default.hearth.internal.\nupdate add {} 60 A 192.0.2.3",
                 fqdn("www")
@@ -245,13 +245,13 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         // A running VM's name counts as in use, although it has no stored records.
         (
             Some(&root_key),
-            false,
+            Transport::Udp,
             "prereq nxdomain vm.default.hearth.internal.\nupdate add y.hearth.internal. 60 A 192.0.2.3"
                 .to_owned(),
             "YXDOMAIN",
         ),
     ] {
-        let output = fixture.update(key.map(String::as_str), over_tcp, &script);
+        let output = fixture.update(key.map(String::as_str), transport, &script);
         let is_expected = if expected.is_empty() {
             output.is_empty()
         } else {
@@ -282,7 +282,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         ),
     ] {
         assert_eq!(
-            fixture.update(Some(&operator_key), false, &script),
+            fixture.update(Some(&operator_key), Transport::Udp, &script),
             "",
             "{script}"
         );
@@ -298,16 +298,22 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             "{name}"
         );
     }
+
+    // One update may change more than a hundred names.
     let many_adds: String = (0..120)
         .map(|n| format!("\nupdate add n{n}.{} 60 A 192.0.2.1", fqdn("m")))
         .collect();
     assert_eq!(
-        fixture.update(Some(&operator_key), true, &format!("{zone}{many_adds}")),
+        fixture.update(Some(&operator_key), Transport::Tcp, &format!("{zone}{many_adds}")),
         ""
     );
     assert_eq!(fixture.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
     let larger_script = format!("{zone}{many_adds}\nupdate add last.{} 60 A 192.0.2.1", fqdn("m"));
-    assert_eq!(fixture.update(Some(&operator_key), true, &larger_script), "");
+    assert_eq!(
+        fixture.update(Some(&operator_key), Transport::Tcp, &larger_script),
+        ""
+    );
+
     // A deleted key can no longer make changes.
     let deletion = fixture
         .server
@@ -319,8 +325,12 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             None,
         )
         .await;
-    assert_eq!(deletion.0, 204);
-    assert!(!fixture.update(Some(&operator_key), false, &add).is_empty());
+    assert_eq!(deletion.status, 204);
+    assert!(
+        !fixture
+            .update(Some(&operator_key), Transport::Udp, &add)
+            .is_empty()
+    );
     let refused = fixture
         .server
         .metric(&fixture.cluster.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
@@ -336,13 +346,18 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
     };
     let key = fixture.create_key(&fixture.root_token, "root.").await;
     assert_eq!(
-        fixture.update(Some(&key), false, "update add a.hearth.internal. 60 A 192.0.2.1"),
+        fixture.update(
+            Some(&key),
+            Transport::Udp,
+            "update add a.hearth.internal. 60 A 192.0.2.1"
+        ),
         ""
     );
+
     // Every unsigned update is rejected, whatever its shape.
-    let zone = b"\x06hearth\x08internal\0\0\x06\0\x01";
+    let zone = wire::question("hearth.internal", Rtype::SOA);
     let header = |counts: [u16; 4]| {
-        let mut message = vec![1, 2, 0x28, 0];
+        let mut message = vec![1, 2, wire::OPCODE_UPDATE << 3, 0];
         message.extend(counts.iter().flat_map(|count| count.to_be_bytes()));
         message
     };
@@ -350,6 +365,9 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
     socket.connect(fixture.server.dns).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     let mut reply = [0; 512];
+
+    // The header's counts of zones, prerequisites, updates and additional records. Each message is also sent
+    // cut off at every length.
     for counts in [
         [1, 0, 0, 0],
         [1, 65_535, 0, 0],
@@ -358,27 +376,38 @@ async fn malformed_updates_change_nothing_and_do_not_crash_the_server() {
         [65_535, 0, 0, 0],
         [1, 0, 0, 65_535],
     ] {
-        let message = [header(counts), zone.to_vec()].concat();
-        for end in 12..=message.len() {
+        let message = [header(counts), zone.clone()].concat();
+        for end in wire::HEADER_BYTES..=message.len() {
             socket.send(&message[..end]).unwrap();
             let length = socket.recv(&mut reply).unwrap();
-            assert!(length >= 12 && reply[2] & 0xf8 == 0xa8, "{counts:?}");
-            assert!(matches!(reply[3] & 0xf, 1 | 5 | 9), "{counts:?} {}", reply[3]);
+            assert!(
+                length >= wire::HEADER_BYTES && wire::is_response_to(wire::OPCODE_UPDATE, &reply),
+                "{counts:?}"
+            );
+            let rcode = wire::rcode(&reply);
+            assert!(
+                matches!(rcode, wire::FORMERR | wire::REFUSED | wire::NOTAUTH),
+                "{counts:?} {rcode}"
+            );
         }
     }
+
     // 64 kB over TCP.
     let mut stream = TcpStream::connect(fixture.server.dns).unwrap();
     stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
-    let mut large = [header([1, 5000, 0, 0]), zone.to_vec()].concat();
+    let mut large = [header([1, 5000, 0, 0]), zone.clone()].concat();
     while large.len() < 65_000 {
+        // The prerequisite that the zone's name is in use.
         large.extend(b"\xc0\x0c\0\xff\0\xff\0\0\0\0\0\0");
     }
     stream
         .write_all(&u16::try_from(large.len()).unwrap().to_be_bytes())
         .unwrap();
     stream.write_all(&large).unwrap();
-    stream.read_exact(&mut reply[..14]).unwrap();
-    assert_eq!((reply[4] & 0xf8, reply[5] & 0xf), (0xa8, 5));
+    let reply = wire::read_framed(&mut stream).unwrap();
+    assert!(reply.len() >= wire::HEADER_BYTES);
+    assert!(wire::is_response_to(wire::OPCODE_UPDATE, &reply));
+    assert_eq!(wire::rcode(&reply), wire::REFUSED);
     assert_eq!(fixture.answers(&["a.hearth.internal", "A"]).len(), 1);
     fixture.server.stop().await;
 }
@@ -394,7 +423,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     let name = "app.p.hearth.internal.";
     let update = |lines: &str| {
         let script = format!("zone p.hearth.internal\n{}", lines.replace('@', name));
-        fixture.update(Some(&key), true, &script)
+        fixture.update(Some(&key), Transport::Tcp, &script)
     };
     let records = |rtype: &str| {
         let text = fixture.server.dig(&[name, rtype, "+short", "+tcp"]).text;
@@ -403,6 +432,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
         lines
     };
 
+    // Deleting port 8001 leaves port 8033.
     let mut services: Vec<String> = (8000..8100)
         .map(|port| format!("0 0 {port} h.example."))
         .collect();
@@ -416,6 +446,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     services.remove(1);
     assert_eq!(records("SRV"), services);
 
+    // The preference must match exactly, and the host in any case.
     assert_eq!(update("add @ 60 MX 70 Mail.Example."), "");
     assert_eq!(
         update("prereq yxrrset @ MX 102 Mail.Example."),
@@ -431,11 +462,13 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     );
     assert_eq!(records("MX"), ["70 mail.example."]);
 
+    // Case distinguishes text, but not names.
     assert_eq!(
         update("add @ 60 TXT a\nadd @ 60 TXT A\nadd @ 60 KX 1 A.example.\nadd @ 60 KX 1 a.example."),
         ""
     );
-    assert_eq!((records("TXT").len(), records("KX").len()), (2, 1));
+    assert_eq!(records("TXT").len(), 2);
+    assert_eq!(records("KX").len(), 1);
 
     // The REST API finds a record regardless of the letter case that an update used.
     let path = "/v1/zones/p.hearth.internal/records";
@@ -450,7 +483,7 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
                 body,
             )
             .await
-            .0
+            .status
     };
     let duplicate = json!({"name": name, "type": "MX", "data": "70 mail.example."});
     assert_eq!(call("POST", path, Some(duplicate)).await, 409);

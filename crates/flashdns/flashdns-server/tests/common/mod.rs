@@ -10,6 +10,8 @@
     reason = "each test file uses a part of the helpers; in tests a failure is a panic"
 )]
 
+pub mod wire;
+
 use std::{
     io::Write,
     net::{IpAddr, SocketAddr},
@@ -19,6 +21,7 @@ use std::{
 };
 
 use chainfire_client::{Client, ClientConfig};
+use flashdns_core::Transport;
 use flashdns_server::{Config, Server};
 use hearth_service::tasks::{Kind, Tasks};
 use iam_client::Authorizer;
@@ -93,7 +96,22 @@ pub struct RunningServer {
     tasks: Tasks,
 }
 
+/// An HTTP response, whose body is text or parsed JSON.
+#[derive(Debug)]
+pub struct Response<Body = String> {
+    pub status: u16,
+    pub body: Body,
+}
+
 impl RunningServer {
+    /// Waits until the server answers for the cluster's domain.
+    pub async fn wait_until_serving(&self) {
+        dig_until(self.dns, &["hearth.internal", "SOA"], |answer| {
+            answer.status == "NOERROR"
+        })
+        .await;
+    }
+
     pub async fn stop(self) {
         self.tasks.stop("test");
         assert!(self.tasks.finished(WAIT_TIMEOUT).await, "some tasks did not stop");
@@ -111,10 +129,10 @@ impl RunningServer {
     }
 
     pub async fn get(&self, pki: &Pki, path: &str) -> String {
-        self.call(pki, "GET", path, None, None).await.1
+        self.call(pki, "GET", path, None, None).await.body
     }
 
-    /// Sends an API request with an optional JSON body. Returns the status and the response body.
+    /// Sends an API request with an optional JSON body.
     pub async fn call(
         &self,
         pki: &Pki,
@@ -122,19 +140,19 @@ impl RunningServer {
         path: &str,
         token: Option<&str>,
         body: Option<serde_json::Value>,
-    ) -> (u16, String) {
+    ) -> Response {
         let body = body.map(|body| ("application/json", body.to_string().into_bytes()));
         self.send(pki, method, path, token, body).await
     }
 
-    /// Imports a zone file. Returns the status and the response body.
+    /// Imports a zone file.
     pub async fn import(
         &self,
         pki: &Pki,
         zone: &str,
         token: Option<&str>,
         file: impl Into<Vec<u8>>,
-    ) -> (u16, String) {
+    ) -> Response {
         let path = format!("/v1/zones/{zone}/file");
         self.send(pki, "PUT", &path, token, Some(("text/dns", file.into())))
             .await
@@ -148,7 +166,7 @@ impl RunningServer {
         path: &str,
         token: Option<&str>,
         body: Option<(&str, Vec<u8>)>,
-    ) -> (u16, String) {
+    ) -> Response {
         let url = format!("https://127.0.0.1:{}{path}", self.api.port());
         let mut request = pki.browser().request(method.parse().unwrap(), url);
         if let Some(token) = token {
@@ -158,7 +176,10 @@ impl RunningServer {
             request = request.header("content-type", content_type).body(body);
         }
         let reply = request.send().await.unwrap();
-        (reply.status().as_u16(), reply.text().await.unwrap())
+        Response {
+            status: reply.status().as_u16(),
+            body: reply.text().await.unwrap(),
+        }
     }
 }
 
@@ -330,6 +351,7 @@ pub fn dig(server: SocketAddr, args: &[&str]) -> DigOutput {
         .output()
         .unwrap();
     let text = String::from_utf8(output.stdout).unwrap();
+
     // The server rotates addresses, so sort those in `+short` output too.
     let address = |line: &&str| line.trim().parse::<IpAddr>().ok();
     let mut lines: Vec<&str> = text.split_inclusive('\n').collect();
@@ -337,6 +359,7 @@ pub fn dig(server: SocketAddr, args: &[&str]) -> DigOutput {
         run.sort_by_key(address);
     }
     let text = lines.concat();
+
     let text_after = |mark: &str, end: char| {
         let rest = text.split_once(mark).map_or("", |(_, rest)| rest);
         rest.split(end).next().unwrap_or("").trim().to_owned()
@@ -375,10 +398,10 @@ pub async fn dig_until(
 }
 
 /// Runs `nsupdate` with the script `lines`, and returns its output, which is empty on success.
-pub fn nsupdate(server: SocketAddr, key: Option<&str>, over_tcp: bool, lines: &str) -> String {
+pub fn nsupdate(server: SocketAddr, key: Option<&str>, transport: Transport, lines: &str) -> String {
     let mut command = Command::new("nsupdate");
     command.args(["-t", "20", "-r", "2"]);
-    if over_tcp {
+    if matches!(transport, Transport::Tcp) {
         command.arg("-v");
     }
     if let Some(key) = key {

@@ -9,7 +9,7 @@ use std::{
 use serde_json::json;
 
 use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
-use crate::common::free_port;
+use crate::common::{Response, free_port};
 
 const NAMES: [&str; 3] = ["www.example.org", "*.apps.example.org", "apps.example.org"];
 
@@ -85,7 +85,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         return;
     };
     let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
-    let (status, body) = fixture
+    let Response { status, body } = fixture
         .call(
             &fixture.owner_key,
             "POST",
@@ -94,6 +94,8 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         )
         .await;
     assert_eq!(status, 201, "{body}");
+
+    // The key may change only the TXT records of the two challenges.
     let challenges = [
         "_acme-challenge.www.example.org",
         "_acme-challenge.apps.example.org",
@@ -106,6 +108,8 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
     let dns = fixture.server.dns.to_string();
     let (_pebble, url) = start_pebble(&fixture).await;
     let api = format!("https://localhost:{}", fixture.server.api.port());
+
+    // lego works through both the PowerDNS API and dynamic updates.
     let lego = |provider: &str, names: &[&str]| {
         let mut lego = isolated_command("lego", directory);
         lego.args([
@@ -136,6 +140,8 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         let certificate = directory.join(provider).join("certificates/www.example.org.crt");
         obtain_certificate(&fixture, &mut lego(provider, &NAMES), &certificate);
     }
+
+    // A name outside the key's limits gets no certificate.
     let refused = lego("pdns", &["mail.example.org"]).output().unwrap();
     assert!(
         !refused.status.success() && combined_output(&refused).contains("403"),
@@ -143,6 +149,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         combined_output(&refused)
     );
 
+    // certbot uses dynamic updates.
     let credentials = format!(
         "dns_rfc2136_server = 127.0.0.1\ndns_rfc2136_port = {}\ndns_rfc2136_name = acme.\n\
          dns_rfc2136_secret = {secret}\ndns_rfc2136_algorithm = HMAC-SHA256\n",

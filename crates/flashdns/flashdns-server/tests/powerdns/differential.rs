@@ -5,7 +5,7 @@ use std::{fs::File, net::SocketAddr, process::Command};
 use serde_json::{Value, json};
 
 use super::{Daemon, PowerDnsFixture, SERVER_PATH, has_programs};
-use crate::common::{dig, free_port};
+use crate::common::{Response, dig, free_port};
 
 const SCHEMA: &str = "/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql";
 const ZONE: &str = "zones/example.org.";
@@ -21,7 +21,7 @@ struct Peer {
 impl Peer {
     /// Sends a request without a content type, as curl does, and returns the status and the normalized body.
     /// A leading `Z` in `path` stands for the test zone.
-    async fn send(&self, method: &str, path: &str, body: &str) -> (u16, Value) {
+    async fn send(&self, method: &str, path: &str, body: &str) -> Response<Value> {
         let path = match path.strip_prefix('Z') {
             Some(rest) => format!("{SERVER_PATH}/{ZONE}{rest}"),
             None if path.starts_with('/') => path.to_owned(),
@@ -43,7 +43,7 @@ impl Peer {
         let lines = lines.map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
         let mut value = serde_json::from_str(&text).unwrap_or_else(|_| json!(Vec::from_iter(lines)));
         normalize(&mut value);
-        (status, value)
+        Response { status, body: value }
     }
 
     fn answer(&self, name: &str, rtype: &str) -> (String, Vec<String>) {
@@ -79,6 +79,8 @@ fn normalize(value: &mut Value) {
                 Some("Cryptokey") => fields.retain(|field, _| field != "id" && field != "privatekey"),
                 _ => {}
             }
+
+            // Compare only the DS records with digest type 2, SHA-256.
             if let Some(Value::Array(digests)) = fields.get_mut("ds") {
                 digests.retain(|ds| ds.as_str().unwrap().split(' ').nth(2) == Some("2"));
             }
@@ -86,6 +88,7 @@ fn normalize(value: &mut Value) {
             fields.values_mut().for_each(normalize);
         }
         Value::String(text) => {
+            // Mask the serial in an SOA record.
             let mut words: Vec<&str> = text.split(' ').collect();
             if let [.., mailbox, serial, _, _, _, _] = &mut words[..]
                 && mailbox.ends_with('.')
@@ -109,6 +112,7 @@ async fn start_powerdns(fixture: &PowerDnsFixture) -> (Daemon, Peer) {
     assert!(created.unwrap().success());
     let dns_port = free_port();
     let api_port = free_port();
+
     // An empty `--security-poll-suffix` stops PowerDNS from polling powerdns.com.
     let options = format!(
         "--no-config --launch=gsqlite3 --gsqlite3-dnssec --gsqlite3-pragma-synchronous=0 --local-address=127.0.0.1 \
@@ -143,6 +147,7 @@ async fn responses_match_powerdns() {
         key: fixture.admin_key.clone(),
         dns: fixture.server.dns,
     };
+
     let requests = include_str!("requests.txt").replace("LONG", &"A".repeat(400));
     let requests = requests.replace("NOTIFY_PORT", &free_port().to_string());
     let mut differences = Vec::new();
@@ -156,7 +161,9 @@ async fn responses_match_powerdns() {
             None => (None, line.trim_start_matches('~')),
         };
         let mut words = request.splitn(3, ' ');
-        let [method, path, body] = [(); 3].map(|()| words.next().unwrap_or_default());
+        let method = words.next().unwrap_or_default();
+        let path = words.next().unwrap_or_default();
+        let body = words.next().unwrap_or_default();
         let mut compare = |powerdns: String, flashdns: String| {
             if powerdns != flashdns {
                 differences.push(format!(
@@ -164,6 +171,8 @@ async fn responses_match_powerdns() {
                 ));
             }
         };
+
+        // `DIG NAME TYPE` compares DNS answers instead.
         if method == "DIG" {
             compare(
                 format!("{:?}", powerdns.answer(path, body)),
@@ -174,19 +183,25 @@ async fn responses_match_powerdns() {
         let expected = powerdns.send(method, path, body).await;
         let actual = flashdns.send(method, path, body).await;
         assert!(
-            actual.0 < 400 || actual.1["error"].is_string(),
+            actual.status < 400 || actual.body["error"].is_string(),
             "{line}: {actual:?}"
         );
-        let format_response = |(status, body): &(u16, Value)| format!("{status} {body}");
+        let format_response = |Response { status, body }: &Response<Value>| format!("{status} {body}");
+        let ignores_body = actual.status >= 400 || line.starts_with('~');
         match known_difference {
-            Some(statuses) => compare(statuses.to_owned(), format!("{}/{}", expected.0, actual.0)),
-            None if expected.0 == actual.0 && (actual.0 >= 400 || line.starts_with('~')) => {}
+            Some(statuses) => compare(
+                statuses.to_owned(),
+                format!("{}/{}", expected.status, actual.status),
+            ),
+            None if expected.status == actual.status && ignores_body => {}
             None => compare(format_response(&expected), format_response(&actual)),
         }
+
+        // After a change, both servers must hold the same zone.
         if method != "GET" {
             let expected = powerdns.send("GET", "Z", "").await;
             let actual = flashdns.send("GET", "Z", "").await;
-            if (expected.0, actual.0) != (404, 404) {
+            if expected.status != 404 || actual.status != 404 {
                 compare(format_response(&expected), format_response(&actual));
             }
         }

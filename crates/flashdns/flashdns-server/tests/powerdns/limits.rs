@@ -5,10 +5,17 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{PowerDnsFixture, SERVER_PATH};
+use crate::common::Response;
 
 const ZONE: &str = "zones/example.org.";
 
-async fn call(fixture: &PowerDnsFixture, key: &str, method: &str, path: &str, body: Value) -> (u16, Value) {
+async fn call(
+    fixture: &PowerDnsFixture,
+    key: &str,
+    method: &str,
+    path: &str,
+    body: Value,
+) -> Response<Value> {
     fixture
         .call(key, method, &format!("{SERVER_PATH}/{path}"), Some(body))
         .await
@@ -39,37 +46,45 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
+
+    // An administrator's key may create a zone, but an operator's may not.
     let mut zone = replace_rrset("www.example.org.", "A", "192.0.2.1");
     zone["name"] = json!("example.org.");
     zone["kind"] = json!("Native");
     assert_eq!(
         call(&fixture, &fixture.operator_key, "POST", "zones", zone.clone())
             .await
-            .0,
+            .status,
         403
     );
     assert_eq!(
-        call(&fixture, &fixture.owner_key, "POST", "zones", zone).await.0,
+        call(&fixture, &fixture.owner_key, "POST", "zones", zone)
+            .await
+            .status,
         201
     );
+
+    // `acme` is limited to challenge records, and `dhcp` to the zones that list it.
     let acme = fixture
         .create_owner_key(
             json!({"name": "acme", "names": ["_acme-challenge.*.example.org"], "types": ["TXT"]}),
         )
         .await;
-    let (_, created) = call(
+    let created = call(
         &fixture,
         &fixture.owner_key,
         "POST",
         "tsigkeys",
         json!({"name": "dhcp", "algorithm": "hmac-sha256"}),
     )
-    .await;
+    .await
+    .body;
     let secret = created["key"].as_str().unwrap();
     let keys = [&fixture.viewer_key, &acme, &format!("dhcp:{secret}")];
     let challenge = replace_rrset("_acme-challenge.www.example.org.", "TXT", "\"t\"");
     let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
     let new_zone = json!({"name": "other.example.", "kind": "Native"});
+
     // Each case lists the expected status for each of `keys`. `Z` in a path stands for the test zone.
     for (method, path, body, expected) in [
         ("GET", "Z", Value::Null, [200, 200, 404]),
@@ -107,12 +122,14 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         ("DELETE", "tsigkeys/owner.", Value::Null, [404, 403, 403]),
     ] {
         for (key, expected) in keys.iter().zip(expected) {
-            let (status, reply) =
+            let Response { status, body: reply } =
                 call(&fixture, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
             assert_eq!(status, expected, "{key:.4} {method} {path}: {reply}");
         }
     }
-    let (_, visible_zone) = call(&fixture, &acme, "GET", ZONE, Value::Null).await;
+
+    // Reads reveal neither records outside a key's limits, nor secrets, nor the cluster's zones.
+    let visible_zone = call(&fixture, &acme, "GET", ZONE, Value::Null).await.body;
     assert_eq!(
         visible_zone["rrsets"].as_array().unwrap().len(),
         1,
@@ -121,19 +138,21 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     assert_eq!(
         call(&fixture, &fixture.owner_key, "GET", "tsigkeys/dhcp.", Value::Null)
             .await
-            .1["key"],
+            .body["key"],
         ""
     );
-    let (_, actual) = call(
+    let actual = call(
         &fixture,
         &fixture.viewer_key,
         "GET",
         "search-data?q=*&object_type=zone",
         Value::Null,
     )
-    .await;
+    .await
+    .body;
     assert_eq!(actual.as_array().unwrap().len(), 2, "{actual}");
 
+    // `dhcp` may send updates once the zone lists it.
     assert!(!try_dynamic_update(&fixture, secret));
     let path = format!("{ZONE}/metadata/TSIG-ALLOW-DNSUPDATE");
     assert_eq!(
@@ -145,7 +164,7 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
             json!({"metadata": ["dhcp"]})
         )
         .await
-        .0,
+        .status,
         200
     );
     assert!(try_dynamic_update(&fixture, secret));
@@ -153,6 +172,8 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         fixture.server.dig(&["pc.example.org", "+short"]).text,
         "192.0.2.7\n"
     );
+
+    // The zone can also restrict the sender's address, which is 127.0.0.1 here.
     let path = format!("{ZONE}/metadata/ALLOW-DNSUPDATE-FROM");
     for (sources, status, is_applied) in [
         (json!(["192.0.2.0/24"]), 200, false),
@@ -161,19 +182,17 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         (json!(["0.0.0.0/0", "!127.0.0.0/8"]), 200, false),
         (json!([]), 200, true),
     ] {
-        let (actual, _) = call(
+        let actual = call(
             &fixture,
             &fixture.owner_key,
             "PUT",
             &path,
             json!({"metadata": sources}),
         )
-        .await;
-        assert_eq!(
-            (actual, try_dynamic_update(&fixture, secret)),
-            (status, is_applied),
-            "{sources}"
-        );
+        .await
+        .status;
+        assert_eq!(actual, status, "{sources}");
+        assert_eq!(try_dynamic_update(&fixture, secret), is_applied, "{sources}");
     }
     fixture.server.stop().await;
 }

@@ -29,15 +29,18 @@ impl ServerKind {
 
     /// Returns the package name, which also names the server's TSIG key and directory.
     pub fn name(self) -> &'static str {
-        self.package().0
+        match self {
+            Self::Nsd => "nsd",
+            Self::Knot => "knot",
+            Self::Bind => "bind9",
+        }
     }
 
-    /// Returns the Debian package and the path of the program.
-    fn package(self) -> (&'static str, &'static str) {
+    fn program(self) -> &'static str {
         match self {
-            Self::Nsd => ("nsd", "/usr/sbin/nsd"),
-            Self::Knot => ("knot", "/usr/sbin/knotd"),
-            Self::Bind => ("bind9", "/usr/sbin/named"),
+            Self::Nsd => "/usr/sbin/nsd",
+            Self::Knot => "/usr/sbin/knotd",
+            Self::Bind => "/usr/sbin/named",
         }
     }
 
@@ -52,8 +55,8 @@ impl ServerKind {
 
     /// Returns whether the server is installed, and reports a skip if it is not.
     pub fn is_installed(self) -> bool {
-        let (package, program) = self.package();
-        let exists = Path::new(program).is_file();
+        let package = self.name();
+        let exists = Path::new(self.program()).is_file();
         if !exists {
             skip(&format!("{package} is not installed (apt install {package})"));
         }
@@ -104,7 +107,7 @@ impl PeerServer {
 
     /// Starts a server with `config`. The configuration file and the log are written to `dir`.
     pub fn start_with_config(kind: ServerKind, address: SocketAddr, dir: &Path, config: String) -> Self {
-        let (_, program) = kind.package();
+        let program = kind.program();
         let arguments: &[&str] = match kind {
             ServerKind::Nsd => &["-d"],
             ServerKind::Knot => &[],

@@ -6,14 +6,15 @@ use std::{
 };
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use flashdns_core::{DnsName, tsig};
+use flashdns_core::{DnsName, Rtype, tsig};
 use hearth_service::clock::now_s;
 use serde_json::{Value, json};
 
-use super::ZoneFixture;
-use crate::common::{WAIT_TIMEOUT, dig_until};
-
-const YXDOMAIN: u8 = 6;
+use super::{ZoneFixture, secret_of};
+use crate::common::{
+    WAIT_TIMEOUT, dig_until,
+    wire::{self, NOERROR, YXDOMAIN},
+};
 
 /// Sends dynamic updates without waiting for their responses.
 pub(super) struct Updater {
@@ -25,7 +26,7 @@ pub(super) struct Updater {
 impl Updater {
     pub(super) async fn new(fixture: &ZoneFixture, zone: &str) -> Self {
         let credentials = fixture.create_key("p-admin", json!({"name": "updater"})).await;
-        let secret = STANDARD.decode(credentials.rsplit(':').next().unwrap()).unwrap();
+        let secret = STANDARD.decode(secret_of(&credentials)).unwrap();
         let key = tsig::Key::new(
             "updater".parse().unwrap(),
             tsig::Algorithm::from_name("hmac-sha256").unwrap(),
@@ -45,17 +46,22 @@ impl Updater {
     pub(super) fn send(&self, server: SocketAddr, id: u16, label: &str, if_unused: bool) {
         let [high, low] = id.to_be_bytes();
         let name = self.zone.child(label).unwrap();
-        // The header (opcode 5, UPDATE) and the zone section. The prerequisite and the update follow.
-        let mut message = [
-            &[high, low, 5 << 3, 0, 0, 1, 0, if_unused.into(), 0, 1, 0, 0],
-            self.zone.wire(),
-            &[0, 6, 0, 1],
-        ]
-        .concat();
-        if if_unused {
-            message.extend([name.wire(), &[0, 255, 0, 254, 0, 0, 0, 0, 0, 0]].concat());
+        // The header: the ID, the opcode, and the number of entries in each section.
+        let mut message = vec![high, low, wire::OPCODE_UPDATE << 3, 0];
+        let prerequisites = u16::from(if_unused);
+        for count in [1, prerequisites, 1, 0] {
+            message.extend(count.to_be_bytes());
         }
-        message.extend([name.wire(), &[0, 1, 0, 1, 0, 0, 0, 60, 0, 4, 10, 0, high, low]].concat());
+        message.extend(wire::question(&self.zone.to_string(), Rtype::SOA));
+        if if_unused {
+            // Type ANY, class NONE, TTL 0 and no data (RFC 2136, 2.4.5).
+            message.extend(name.wire());
+            message.extend([0, 255, 0, 254, 0, 0, 0, 0, 0, 0]);
+        }
+        // Type A, class IN, TTL 60 and four bytes of data.
+        message.extend(name.wire());
+        message.extend([0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
+        message.extend([10, 0, high, low]);
         tsig::Signer::request(self.key.clone()).sign(&mut message, now_s());
         self.socket.send_to(&message, server).unwrap();
     }
@@ -64,7 +70,7 @@ impl Updater {
     pub(super) fn receive(&self) -> u8 {
         let mut reply = [0; 512];
         self.socket.recv(&mut reply).unwrap();
-        reply[3] & 0xf
+        wire::rcode(&reply)
     }
 }
 
@@ -83,6 +89,9 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     })
     .await;
     let initial_serial = fixture.serial("busy.example");
+
+    // Across two servers, 80 updates add an address to `pool`, and 20 race to create `lock`. Exactly one of
+    // those may win, which makes 81 changes.
     for id in 0..100 {
         let server = if id % 3 == 0 {
             second.dns
@@ -94,17 +103,20 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     }
     let mut codes = Vec::from_iter((0..100).map(|_| updater.receive()));
     codes.sort_unstable();
-    assert_eq!(codes, [&[0; 81][..], &[YXDOMAIN; 19]].concat());
+    assert_eq!(codes, [&[NOERROR; 81][..], &[YXDOMAIN; 19]].concat());
     for (name, count) in [("pool.busy.example", 80), ("lock.busy.example", 1)] {
         dig_until(fixture.server.dns, &[name, "+norecurse", "+tcp"], |response| {
             response.answer.len() == count
         })
         .await;
     }
+
+    // Each transaction raises the serial by one.
     let transactions = fixture.serial("busy.example") - initial_serial;
     println!("81 changes in {transactions} transactions");
     assert!(transactions < 81);
 
+    // Every change still has its own history entry and audit record.
     let history = fixture
         .call(
             "p-admin",

@@ -3,7 +3,10 @@
 
 use serde_json::{Value, json};
 
-use super::{ZoneFixture, tenants::resolve_as_each_client};
+use super::{
+    ZoneFixture,
+    tenants::{Answers, resolve_as_each_client},
+};
 use crate::secondaries::records;
 
 const DOMAIN: &str = "hearth.internal";
@@ -21,12 +24,20 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
     fixture.set_records("root", DOMAIN, &names, 200).await;
     assert_eq!(
         resolve_as_each_client(&fixture, "api.staging.hearth.internal"),
-        [1; 4]
+        Answers::all(1)
     );
-    assert_eq!(resolve_as_each_client(&fixture, "x.apps.hearth.internal"), [2; 4]);
+    assert_eq!(
+        resolve_as_each_client(&fixture, "x.apps.hearth.internal"),
+        Answers::all(2)
+    );
     assert_eq!(
         resolve_as_each_client(&fixture, "db.p.hearth.internal"),
-        [3, 0, 3, 3]
+        Answers {
+            p_guest: Some(3),
+            q_guest: None,
+            node: Some(3),
+            direct: Some(3)
+        }
     );
     fixture
         .call(
@@ -36,6 +47,7 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             204,
         )
         .await;
+
     // A project that is created later does not take over existing records of the cluster's domain below its
     // name.
     fixture.iam.project("staging").unwrap();
@@ -57,9 +69,15 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         .await;
     assert_eq!(
         resolve_as_each_client(&fixture, "db.staging.hearth.internal"),
-        [0, 0, 9, 9]
+        Answers {
+            p_guest: None,
+            q_guest: None,
+            node: Some(9),
+            direct: Some(9)
+        }
     );
 
+    // Stored records replace the default SOA, NS and name server address.
     let apex_records = [
         "hearth.internal SOA ns1.example.net. admin.example.net. 2026122501 7200 900 1209600 60",
         "hearth.internal NS ns1.example.net.",
@@ -77,6 +95,8 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         fixture.set_records("root", DOMAIN, &apex_records, 200).await,
         json!({})
     );
+
+    // Deleting the stored address restores the default, and an IXFR carries only that change.
     fixture
         .call(
             "root",
@@ -124,12 +144,15 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
         .call("p-operator", "POST /v1/keys", key_request.clone(), 403)
         .await;
     let key = fixture.create_key("p-admin", key_request).await;
+
     // Add more names than fit into one plain transaction. The update is addressed to the zone that the SOA
     // names.
     let lines: String = (0..150)
         .map(|n| format!("\nupdate add h{n}.p.hearth.internal 60 A 192.0.2.1"))
         .collect();
     assert_eq!(fixture.update(&key, &format!("zone hearth.internal{lines}")), "");
+
+    // The project's key can change nothing else in the domain.
     for name in ["www", "x.q", "x.staging"] {
         let output = fixture.update(
             &key,
@@ -137,6 +160,8 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
         );
         assert_eq!(output, "update failed: REFUSED", "{name}");
     }
+
+    // The key transfers only its project's zone: 150 hosts, and the SOA, NS and MX.
     let transferred_count = |zone| {
         records(fixture.server.dns, zone, &["-y", &key])
             .iter()

@@ -7,9 +7,9 @@ use flashdns_nameserver::{catalog_zone, store::primary};
 use serde_json::{Value, json};
 use test_env::wait;
 
-use super::ZoneFixture;
+use super::{ZoneFixture, powerdns_api_key, secret_of};
 use crate::{
-    common::{WAIT_TIMEOUT, dig_until, wait_for_zones},
+    common::{WAIT_TIMEOUT, dig_until, wait_for_zones, wire},
     secondaries::{self, PeerServer, ServerKind, records},
 };
 
@@ -20,7 +20,8 @@ fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
         let catalog_records = records(fixture.server.dns, catalog, &[]);
         let mut members: Vec<&str> = catalog_records
             .iter()
-            .filter_map(|line| line.split_once(" ptr ")?.1.strip_suffix(".test."))
+            .filter_map(|line| line.split_once(" ptr "))
+            .filter_map(|(_, member)| member.strip_suffix(".test."))
             .collect();
         members.sort_unstable();
         wait::require(members == expected && !catalog_records.is_empty(), || {
@@ -55,6 +56,8 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
             .await
     };
     let is_transferable = |zone| !records(fixture.server.dns, zone, &[]).is_empty();
+
+    // A catalog with the scope `project` lists its project's public zones; an `assigned` one starts empty.
     fixture.create_zone("p-admin", json!({"name": "a.test"})).await;
     for (name, scope) in [("all.invalid", "project"), ("some.invalid", "assigned")] {
         fixture
@@ -79,6 +82,7 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
         [true, false, false]
     );
 
+    // Foreign and private zones cannot join, a zone cannot become a catalog, and members cannot be forged.
     let assign = || json!({"member_of": "some.invalid"});
     patch("q-admin", "q.test", assign(), 400).await;
     patch("p-admin", "private.test", assign(), 400).await;
@@ -91,6 +95,8 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
             400,
         )
         .await;
+
+    // An assigned zone is listed only in its own catalog.
     patch("p-admin", "b.test", assign(), 200).await;
     wait_for_members(&fixture, "all.invalid", &["a"]);
     wait_for_members(&fixture, "some.invalid", &["b"]);
@@ -114,7 +120,7 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
             fixture.server.api
         ));
         let response = request
-            .header("x-api-key", key.split_once(':').unwrap().1)
+            .header("x-api-key", powerdns_api_key(&key))
             .json(&zone)
             .send()
             .await
@@ -167,12 +173,12 @@ async fn the_cluster_catalog_includes_approved_zones() {
         .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
     wait_for_members(&fixture, "catalog.invalid", &["a"]);
+
+    // Wait for the NOTIFY for `a.test`. Every NOTIFY must come from the configured source address.
     let mut message = [0; 512];
-    while !message[12..].starts_with(b"\x01a\x04test\0") {
-        assert_eq!(
-            secondary.recv_from(&mut message).unwrap().1.ip().to_string(),
-            "127.0.0.7"
-        );
+    while !message[wire::HEADER_BYTES..].starts_with(b"\x01a\x04test\0") {
+        let (_, sender) = secondary.recv_from(&mut message).unwrap();
+        assert_eq!(sender.ip().to_string(), "127.0.0.7");
     }
     fixture
         .call("root", "PATCH /v1/zones/q.test", json!({"approved": true}), 200)
@@ -182,6 +188,7 @@ async fn the_cluster_catalog_includes_approved_zones() {
         .await;
     wait_for_members(&fixture, "catalog.invalid", &["q"]);
 
+    // While a zone is unreadable, the catalog is not transferred at all.
     let repair = corrupt_head(&fixture, "q.test.").await;
     wait::until("the catalog is withheld", WAIT_TIMEOUT, || {
         let catalog_records = records(fixture.server.dns, "catalog.invalid", &[]);
@@ -226,13 +233,11 @@ async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
 fn cpu_time() -> Duration {
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap();
     let fields = stat.rsplit(") ").next().unwrap().split(' ');
-    Duration::from_millis(
-        10 * fields
-            .skip(11)
-            .take(2)
-            .map(|ticks| ticks.parse::<u64>().unwrap())
-            .sum::<u64>(),
-    )
+
+    // After the command's name, `utime` and `stime` are the 12th and 13th fields, in ticks of 10 ms.
+    let user_and_system = fields.skip(11).take(2);
+    let ticks: u64 = user_and_system.map(|field| field.parse::<u64>().unwrap()).sum();
+    Duration::from_millis(10 * ticks)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -260,6 +265,8 @@ async fn knot_replicates_a_project_with_many_zones() {
     let (count, changes) = test_env::size((100, 5), (10_000, 100_u32));
     let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
     post("", json!({"name": zones[0], "project": "p"})).await;
+
+    // Grow the project to a tenth of the zones, then to all, and print the cost of a change at each size.
     for (first, size) in [(1, count / 10), (count / 10, count)] {
         copy_zone(&fixture, &zones[0], &zones[first..size - 1]).await;
         post("", json!({"name": zones[size - 1], "project": "p"})).await;
@@ -286,10 +293,12 @@ async fn knot_replicates_a_project_with_many_zones() {
             (cpu_time() - before) / changes
         );
     }
+
+    // Knot knows only the catalog, and must load all zones and follow their changes.
     let primary = secondaries::PrimaryConfig {
         address: fixture.server.dns,
         key: "knot",
-        secret: key.rsplit(':').next().unwrap(),
+        secret: secret_of(&key),
         zones: &[],
         catalog: Some("catalog.invalid."),
     };

@@ -36,9 +36,14 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         let run = json!({"requests": requests.collect::<Vec<_>>()});
         let result = fixture.call(user, "POST /v1/dry-run/flashdns", run, 200).await;
         for (index, step) in steps.iter().enumerate() {
-            assert_eq!(result["responses"][index]["status"], step.2, "{step:?}: {result}");
+            let (_, _, status) = step;
+            assert_eq!(
+                result["responses"][index]["status"], *status,
+                "{step:?}: {result}"
+            );
         }
     };
+
     // Dry-run the remaining steps before each real step. Every step is thus tested after both simulated and
     // real changes.
     for (index, (request, body, status)) in steps.iter().enumerate() {

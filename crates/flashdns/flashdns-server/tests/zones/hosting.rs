@@ -2,9 +2,9 @@
 
 use serde_json::{Value, json};
 
-use super::ZoneFixture;
+use super::{ZoneFixture, secret_of};
 use crate::{
-    common::{TestCluster, dig_until},
+    common::{Response, TestCluster, dig_until},
     secondaries::{self, PeerServer, PrimaryConfig, ServerKind, records},
 };
 
@@ -20,9 +20,12 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         .call("p-operator", "POST /v1/zones", new_zone.clone(), 403)
         .await;
     let zone = fixture.create_zone("p-admin", new_zone.clone()).await;
-    assert_eq!((&zone["project"], &zone["serial"]), (&json!("p"), &json!(1)));
+    assert_eq!(zone["project"], json!("p"));
+    assert_eq!(zone["serial"], json!(1));
     let client_zone: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
     assert_eq!(client_zone.name, "example.org.");
+
+    // The zone serves deep names, wildcards, delegations and an ALIAS to a VM.
     let initial_records = [
         "example.org MX 10 mail.example.org.",
         "_25._tcp.mail.example.org TXT \"deep\"",
@@ -69,13 +72,10 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
             .await,
         json!({})
     );
-    assert_eq!(
-        (
-            fixture.send_query("ok.example.org A").as_str(),
-            fixture.serial(ZONE)
-        ),
-        ("", 2)
-    );
+    assert_eq!(fixture.send_query("ok.example.org A"), "");
+    assert_eq!(fixture.serial(ZONE), 2);
+
+    // A newer serial is adopted. An older serial and an undo only increment it.
     fixture
         .set_records(
             "p-operator",
@@ -108,6 +108,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         )
         .await;
 
+    // Paging returns every record, in order.
     let mut names = Vec::new();
     let mut token = String::new();
     loop {
@@ -133,6 +134,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
     }
     assert!(names.len() == 9 && names.is_sorted(), "{names:?}");
 
+    // Deletion needs an administrator and removes the records. A new zone of that name continues the serial.
     fixture
         .call("p-operator", "DELETE /v1/zones/example.org", Value::Null, 403)
         .await;
@@ -156,6 +158,7 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
     );
     assert_eq!(fixture.send_query("example.org MX"), "");
 
+    // A classless reverse zone (RFC 2317) has a slash in its name.
     fixture
         .create_zone("p-admin", json!({"name": "0/25.2.0.192.in-addr.arpa"}))
         .await;
@@ -184,6 +187,7 @@ async fn a_name_follows_a_floating_ip() {
     fixture
         .call("p-operator", "POST /v1/zones/example.org/changes", change, 200)
         .await;
+
     // The record must follow the floating IP, not a VM of the same name.
     fixture.publish_vm("web", Some("10.77.0.5")).await;
     let store = &fixture.env.store;
@@ -198,6 +202,8 @@ async fn a_name_follows_a_floating_ip() {
     assert_eq!(fixture.send_query("web.ip.p.hearth.internal A"), "192.0.2.7");
     let heads = store.list("/flashdns/v1/primaries/").await.unwrap().kvs;
     assert!(heads[0].value.starts_with(br#"{"version":2,"#));
+
+    // Both names lose the address when the floating IP is withdrawn.
     store.delete(&key).await.unwrap();
     dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
         response.answer.is_empty()
@@ -221,10 +227,10 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
     fixture
         .call("p-operator", "POST /v1/zones/example.org/changes", change, 200)
         .await;
-    assert_eq!(
-        (fixture.send_query("example.org A").as_str(), fixture.serial(ZONE)),
-        ("10.77.0.5", 2)
-    );
+    assert_eq!(fixture.send_query("example.org A"), "10.77.0.5");
+    assert_eq!(fixture.serial(ZONE), 2);
+
+    // The VM stops, and starts again with another address.
     for (address, expected) in [(None, 0), (Some("10.77.0.6"), 1)] {
         fixture.publish_vm("web", address).await;
         dig_until(fixture.server.dns, &[ZONE, "+norecurse"], |response| {
@@ -232,7 +238,7 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
         })
         .await;
         // After an export and import of the zone, the record still follows the VM.
-        let (_, file) = fixture
+        let file = fixture
             .server
             .call(
                 &fixture.env.pki,
@@ -241,20 +247,21 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
                 fixture.token("root"),
                 None,
             )
-            .await;
+            .await
+            .body;
         assert_eq!(
             fixture
                 .server
                 .import(&fixture.env.pki, ZONE, fixture.token("root"), file)
                 .await
-                .0,
+                .status,
             200
         );
     }
-    assert_eq!(
-        (fixture.send_query("example.org A").as_str(), fixture.serial(ZONE)),
-        ("10.77.0.6", 4)
-    );
+    assert_eq!(fixture.send_query("example.org A"), "10.77.0.6");
+    assert_eq!(fixture.serial(ZONE), 4);
+
+    // Deleting the addresses by a dynamic update ends the following.
     let key = fixture.create_key("p-operator", json!({"name": "k"})).await;
     assert_eq!(
         fixture.update(&key, "zone example.org\nupdate delete example.org A"),
@@ -273,10 +280,10 @@ async fn a_name_follows_its_vm_until_its_addresses_are_edited() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
-    let Some(fixture) = ZoneFixture::new()
-        .await
-        .filter(|_| ServerKind::Knot.is_installed())
-    else {
+    if !ServerKind::Knot.is_installed() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     let key = fixture.create_key("p-admin", json!({"name": "knot"})).await;
@@ -299,6 +306,7 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
             400,
         )
         .await;
+
     // Only a cluster administrator may set a NOTIFY target that is an address of the nodes themselves.
     let notify = json!({"notify": [address.to_string()]});
     fixture
@@ -307,6 +315,8 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     fixture
         .call("root", "PATCH /v1/zones/example.org", notify, 200)
         .await;
+
+    // Only the listed key may transfer, and only the zone that lists it.
     let transfer = |zone, dig_args: &[&str]| {
         records(fixture.server.dns, zone, dig_args)
             .into_iter()
@@ -321,10 +331,12 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
     ] {
         assert_eq!(transfer(zone, dig_args), [""; 0], "{zone} {dig_args:?}");
     }
+
+    // Knot needs one full transfer, and then follows incrementally.
     let primary = PrimaryConfig {
         address: fixture.server.dns,
         key: "knot",
-        secret: key.rsplit(':').next().unwrap(),
+        secret: secret_of(&key),
         zones: &["example.org."],
         catalog: None,
     };
@@ -413,6 +425,7 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
         (2_000_000..2_700_000).contains(&bytes),
         "only the second version should be stored: {bytes}"
     );
+
     // Simulate a writer that was killed before its commit. The data that it left behind must never be served.
     let orphan = format!(
         "{}/ffffffffffff/000000",
@@ -422,6 +435,8 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
     fixture
         .set_records("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)
         .await;
+
+    // Restart from the saved state alone.
     fixture.server.stop().await;
     fixture.env.chainfire.kill_all();
     fixture.server = fixture
@@ -457,7 +472,7 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     let file: String = std::iter::once("$TTL 60\n@ SOA a. b. 7 1 2 3 4\n@ NS a.\n".to_owned())
         .chain(lines)
         .collect();
-    let (status, text) = fixture
+    let Response { status, body: text } = fixture
         .server
         .import(&fixture.env.pki, ZONE, fixture.token("p-operator"), file)
         .await;
@@ -472,10 +487,8 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     let zone = fixture
         .call("p-operator", "GET /v1/zones/example.org", Value::Null, 200)
         .await;
-    assert_eq!(
-        (&zone["serial"], &zone["primary"]["names"]),
-        (&json!(8), &json!(1_010_001))
-    );
+    assert_eq!(zone["serial"], json!(8));
+    assert_eq!(zone["primary"]["names"], json!(1_010_001));
     fixture
         .call("p-admin", "DELETE /v1/zones/example.org", Value::Null, 204)
         .await;
@@ -483,6 +496,7 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
         response.answer.is_empty()
     })
     .await;
+
     // A change of this size in a built-in zone needs nested transactions.
     let records: Vec<String> = (0..3000)
         .map(|n| format!("h{n}.p.hearth.internal A 192.0.2.1"))

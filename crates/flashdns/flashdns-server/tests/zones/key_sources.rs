@@ -5,7 +5,7 @@ use iam_client::{Cap, Node, Role, records::project_key};
 use serde_json::{Value, json};
 use test_env::wait;
 
-use super::ZoneFixture;
+use super::{ZoneFixture, powerdns_api_key};
 
 const ZONE: &str = "r.hearth.internal";
 
@@ -24,7 +24,7 @@ impl ZoneFixture {
         let url = format!("https://{}/api/v1/servers/localhost/{path}", self.server.api);
         let request = self.env.pki.browser().request(method.parse().unwrap(), url);
         let request = request
-            .header("x-api-key", key.split_once(':').unwrap().1)
+            .header("x-api-key", powerdns_api_key(key))
             .body(body.to_string());
         request.send().await.unwrap().status().as_u16()
     }
@@ -57,15 +57,17 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
             )
             .unwrap()
     };
-    let viewer = api_key(Role::Viewer);
-    let operator = api_key(Role::Operator);
+    let (_, viewer_secret) = api_key(Role::Viewer);
+    let (operator_key_id, operator_secret) = api_key(Role::Operator);
     fixture.tokens.extend([
-        ("viewer", viewer.1),
-        ("operator", operator.1),
+        ("viewer", viewer_secret),
+        ("operator", operator_secret),
         ("ada", fixture.iam.dns_keys_token(ada).unwrap()),
         ("ordinary", fixture.iam.token(ada).unwrap()),
         ("nobody", fixture.iam.dns_keys_token(nobody).unwrap()),
     ]);
+
+    // Ada is a cluster administrator, but her API keys are capped to one role in project `r`.
     let viewer_key = fixture.create_key("viewer", json!({"name": "reads"})).await;
     let operator_key = fixture.create_key("operator", json!({"name": "writes"})).await;
     let admin_key = fixture.create_key("ada", json!({"name": "own"})).await;
@@ -76,11 +78,14 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
     fixture
         .call("nobody", "POST /v1/keys", json!({"name": "k"}), 403)
         .await;
+
     // The CLI of release 2da93797 creates keys with an ordinary session token, which must keep working.
     let session_key = fixture
         .create_key("ordinary", json!({"name": "of-session"}))
         .await;
     assert!(fixture.can_update(&session_key, ZONE));
+
+    // A capped credential cannot delete its owner's other keys.
     fixture
         .call("viewer", "DELETE /v1/keys/own", Value::Null, 403)
         .await;
@@ -91,6 +96,7 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
         403
     );
 
+    // A key that was created with another TSIG key is revoked with that key.
     let child = json!({"name": "child", "algorithm": "hmac-sha256"});
     assert_eq!(
         fixture.powerdns_status(&viewer_key, "POST tsigkeys", child).await,
@@ -102,7 +108,8 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
         .await;
     assert!(fixture.is_revoked("child").await);
 
-    fixture.iam.revoke_api_key(operator.0);
+    // Revoking an API key revokes the TSIG keys that it created.
+    fixture.iam.revoke_api_key(operator_key_id);
     assert!(!fixture.can_update(&operator_key, ZONE));
     assert_eq!(
         fixture
@@ -123,6 +130,7 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
     assert!(!fixture.can_update(&admin_key, ZONE));
     assert!(!fixture.can_update(&session_key, "p.hearth.internal"));
 
+    // With this setting, an ordinary session token cannot create keys.
     fixture.config.flashdns.keys_need_credentials_token = true;
     let strict_server = fixture.start_second_server().await;
     std::mem::replace(&mut fixture.server, strict_server).stop().await;
@@ -160,6 +168,8 @@ async fn a_transfer_key_stops_working_without_its_owners_access_or_its_project()
             json!({"name": "example.org", "options": {"transfer_keys": ["listed"]}}),
         )
         .await;
+
+    // Ada's keys stop working when she loses her role or is disabled.
     let allowed = || {
         [
             fixture.can_transfer(&ada_key, ZONE),
@@ -173,6 +183,7 @@ async fn a_transfer_key_stops_working_without_its_owners_access_or_its_project()
     fixture.iam.disable(ada, "ada").unwrap();
     assert_eq!(allowed(), [false; 2]);
 
+    // A project's key does not work in a later project of the same name.
     assert!(fixture.can_transfer(&root_key, ZONE));
     let authorizer = fixture.iam.authorizer();
     authorizer.apply(authorizer.revision() + 1, [(project_key(project).as_str(), None)]);

@@ -28,6 +28,7 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         .create_key("p-operator", json!({"name": "zoned", "zones": ["example.net"]}))
         .await;
     let foreign_key = fixture.create_key("q-admin", json!({"name": "foreign"})).await;
+
     for (key, line, is_allowed) in [
         (&acme, "add _acme-challenge.example.org 60 TXT a", true),
         (&acme, "add _acme-challenge.www.example.org 60 TXT a", true),
@@ -54,6 +55,7 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         fixture.send_query("_acme-challenge.kept.example.org A"),
         "192.0.2.1"
     );
+
     // RFC 2136, 3.4.2.3: the apex keeps its SOA and NS.
     assert_eq!(
         fixture.update(&zone_key, "zone example.net\nupdate delete example.net"),
@@ -61,6 +63,7 @@ async fn a_limited_key_changes_only_its_names_and_types() {
     );
     assert_eq!(fixture.send_query("example.net NS"), "ns.hearth.internal.");
 
+    // A project's administrator manages the keys that are limited to that project.
     assert_eq!(
         fixture
             .call("p-admin", "GET /v1/keys/acme", Value::Null, 200)
@@ -80,6 +83,7 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         fixture.call("p-admin", "POST /v1/keys", limits, 400).await;
     }
 
+    // The older algorithms work too.
     for algorithm in ["hmac-md5", "hmac-sha1", "hmac-sha224"] {
         let key = fixture
             .create_key("p-operator", json!({"name": algorithm, "algorithm": algorithm}))

@@ -24,9 +24,15 @@ use std::{
 use flashdns_core::Rtype;
 use serde_json::{Value, json};
 
-use super::{ZoneFixture, unbound::Unbound};
+use super::{
+    ZoneFixture,
+    unbound::{Resolution, Unbound},
+};
 use crate::{
-    common::{dig, dig_until, installed, skip},
+    common::{
+        dig, dig_until, installed, skip,
+        wire::{NOERROR, NXDOMAIN},
+    },
     secondaries::{self, PeerServer, ServerKind, records},
 };
 
@@ -37,20 +43,34 @@ const ZONE_FILE: &str = "$TTL 300\n@ SOA ns hostmaster 2026122501 3600 1 604800 
 
 /// Probe queries as (name, type, expected response code, expected number of answers). A `#` in the name is
 /// replaced by the round number, so that the name is not cached yet.
-const QUERIES: [(&str, Rtype, u8, u8); 12] = [
-    ("www", Rtype::A, 0, 1),
-    ("www", Rtype::MX, 0, 0),
-    ("alias", Rtype::TXT, 0, 2),
-    ("n#.wild", Rtype::A, 0, 1),
-    ("n#.n.wild", Rtype::MX, 0, 0),
-    ("n#.via", Rtype::A, 0, 2),
-    ("b.deep", Rtype::A, 0, 0),
-    ("missing#", Rtype::A, 3, 0),
-    ("x.n#.b.deep", Rtype::A, 3, 0),
-    ("\\000.www", Rtype::A, 3, 0),
-    ("plain", Rtype::DS, 0, 0),
-    ("safe", Rtype::DS, 0, 1),
+const QUERIES: [(&str, Rtype, u8, u16); 12] = [
+    ("www", Rtype::A, NOERROR, 1),
+    ("www", Rtype::MX, NOERROR, 0),
+    ("alias", Rtype::TXT, NOERROR, 2),
+    ("n#.wild", Rtype::A, NOERROR, 1),
+    ("n#.n.wild", Rtype::MX, NOERROR, 0),
+    ("n#.via", Rtype::A, NOERROR, 2),
+    ("b.deep", Rtype::A, NOERROR, 0),
+    ("missing#", Rtype::A, NXDOMAIN, 0),
+    ("x.n#.b.deep", Rtype::A, NXDOMAIN, 0),
+    ("\\000.www", Rtype::A, NXDOMAIN, 0),
+    ("plain", Rtype::DS, NOERROR, 0),
+    ("safe", Rtype::DS, NOERROR, 1),
 ];
+
+/// Sends each of [`QUERIES`] to the resolver with this `index`, and checks the responses.
+fn probe(resolver: &Unbound, index: usize, round: &str, has_opt_out: bool) {
+    for (label, rtype, rcode, answers) in QUERIES {
+        let name = format!("{}.{ZONE}", label.replace('#', round));
+        let actual = resolver.send_query(&name, rtype);
+        let context = || format!("resolver {index}, {label} {rtype:?}:\n{}", resolver.log());
+        assert_eq!(actual.rcode, rcode, "{}", context());
+        assert_eq!(actual.answers, answers, "{}", context());
+        let proves_absence = label.contains('#') || rcode == NXDOMAIN || label == "plain";
+        let may_be_insecure = has_opt_out && proves_absence;
+        assert!(actual.is_validated || may_be_insecure, "{}", context());
+    }
+}
 
 /// Queries the resolvers continuously, and panics at the first response that is wrong or not validated.
 struct Prober {
@@ -70,19 +90,7 @@ impl Prober {
             while !stop.load(Relaxed) {
                 let round = count.load(Relaxed).to_string();
                 for (index, resolver) in resolvers.iter().enumerate() {
-                    for (label, rtype, rcode, answers) in QUERIES {
-                        let actual =
-                            resolver.send_query(&format!("{}.{ZONE}", label.replace('#', &round)), rtype);
-                        let may_be_insecure =
-                            has_opt_out && (label.contains('#') || rcode == 3 || label == "plain");
-                        let actual = (actual.0, actual.1, actual.2 || may_be_insecure);
-                        assert_eq!(
-                            actual,
-                            (rcode, answers, true),
-                            "resolver {index}, {label} {rtype:?}:\n{}",
-                            resolver.log()
-                        );
-                    }
+                    probe(resolver, index, &round, has_opt_out);
                 }
                 count.fetch_add(1, Relaxed);
                 std::thread::sleep(Duration::from_millis(200));
@@ -158,7 +166,9 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
 /// with its default policy.
 async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
     std::fs::write(dir.join(ZONE), ZONE_FILE).unwrap();
-    commands.iter().for_each(|command| drop(run(dir, command)));
+    for command in commands {
+        run(dir, command);
+    }
     let zone = match commands {
         [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
         _ => format!("file \"{ZONE}.signed\";"),
@@ -171,6 +181,7 @@ async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
         address.port()
     );
     let bind = PeerServer::start_with_config(ServerKind::Bind, address, dir, config);
+
     // BIND signs in canonical order, so the last name is signed last.
     dig_until(address, &["www.moving.example", "TXT", "+dnssec"], |response| {
         response.answer.len() > 1
@@ -210,14 +221,16 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     if !["unbound", "dnssec-keygen"].into_iter().all(installed) {
         return skip("unbound or dnssec-keygen is not installed (apt install unbound bind9-utils)");
     }
-    let Some(fixture) = ZoneFixture::new()
-        .await
-        .filter(|_| ServerKind::Bind.is_installed() && ServerKind::Knot.is_installed())
-    else {
+    if !ServerKind::Bind.is_installed() || !ServerKind::Knot.is_installed() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     let data = fixture.env.data.path();
     let flashdns = fixture.server.dns;
+
+    // BIND is the primary, and FlashDNS and Knot are its secondaries.
     let bind = start_bind(&ServerKind::Bind.create_dir(data), commands).await;
     let (keys, ds) = read_key_files(&ServerKind::Bind.create_dir(data));
     let knot = start_knot(
@@ -241,15 +254,19 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     ] {
         resolvers.push(Unbound::start(data, ZONE, &ds, servers, max_ttl_s).await);
     }
-    let prober = Prober::start(resolvers, commands.iter().any(|command| command.contains(" -A ")));
+    let has_opt_out = commands.iter().any(|command| command.contains(" -A "));
+    let prober = Prober::start(resolvers, has_opt_out);
     prober.wait_for_rounds("secondary").await;
 
+    // A promotion needs the private keys and a cluster administrator.
     let promote = "POST /v1/zones/moving.example/promote";
     let options = json!({"allow_transfer": ["127.0.0.1"], "notify": [knot.address.to_string()]});
     fixture.call("root", promote, json!({"project": "p"}), 412).await;
     fixture
         .call("p-admin", promote, json!({"project": "p", "keys": keys}), 403)
         .await;
+
+    // Stop BIND and promote the zone. Its keys, DS and denial mode must stay the same.
     let published_dnskeys = |server| {
         records(server, ZONE, &[])
             .into_iter()
@@ -277,10 +294,10 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
         status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(&ds),
         "{status} {ds}"
     );
-    assert_eq!(
-        status["denial"]["mode"] == "nsec3",
-        commands.iter().any(|command| command.contains(" -3 "))
-    );
+    let uses_nsec3 = commands.iter().any(|command| command.contains(" -3 "));
+    assert_eq!(status["denial"]["mode"] == "nsec3", uses_nsec3);
+
+    // A change on FlashDNS reaches Knot.
     fixture
         .set_records("p-operator", ZONE, &["www.moving.example A 192.0.2.9"], 200)
         .await;
@@ -328,7 +345,11 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     let resolver = Unbound::start(data, ZONE, &ds, &[flashdns], 1).await;
     assert_eq!(
         resolver.send_query("missing.moving.example", Rtype::A),
-        (3, 0, true),
+        Resolution {
+            rcode: NXDOMAIN,
+            answers: 0,
+            is_validated: true
+        },
         "{}",
         resolver.log()
     );

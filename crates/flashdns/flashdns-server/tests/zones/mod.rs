@@ -22,11 +22,12 @@ mod unbound;
 
 use std::net::UdpSocket;
 
+use flashdns_core::Transport;
 use flashdns_server::Config;
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
-use crate::common::{RunningServer, TestCluster, dig_until, nsupdate};
+use crate::common::{Response, RunningServer, TestCluster, nsupdate};
 
 /// A server with a seal key, the projects `p` and `q`, and the users `root`, `p-admin`, `p-operator` and `q-admin`.
 struct ZoneFixture {
@@ -55,6 +56,18 @@ fn start_upstream() -> String {
         }
     });
     address
+}
+
+/// Returns the secret of a key from [`ZoneFixture::create_key`].
+fn secret_of(key: &str) -> &str {
+    let (_, secret) = key.rsplit_once(':').unwrap();
+    secret
+}
+
+/// Converts a key from [`ZoneFixture::create_key`] to `NAME:SECRET`, as the PowerDNS API expects it.
+fn powerdns_api_key(key: &str) -> &str {
+    let (_algorithm, name_and_secret) = key.split_once(':').unwrap();
+    name_and_secret
 }
 
 impl ZoneFixture {
@@ -89,10 +102,7 @@ impl ZoneFixture {
         config.flashdns.forward.upstreams = vec![start_upstream()];
         configure(&mut config);
         let server = env.serve_config(&config, Some(iam.authorizer())).await;
-        dig_until(server.dns, &["hearth.internal", "SOA"], |response| {
-            response.status == "NOERROR"
-        })
-        .await;
+        server.wait_until_serving().await;
         Self {
             env,
             server,
@@ -110,15 +120,19 @@ impl ZoneFixture {
     }
 
     fn token(&self, user: &str) -> Option<&str> {
-        Some(&self.tokens.iter().find(|(name, _)| *name == user).unwrap().1)
+        let (_, token) = self.tokens.iter().find(|(name, _)| *name == user).unwrap();
+        Some(token)
     }
 
     /// Sends `request`, such as `GET /v1/zones`, as `user` and asserts the status. `Value::Null` sends no
     /// body.
     async fn call(&self, user: &str, request: &str, body: Value, status: u16) -> Value {
         let (method, path) = request.split_once(' ').unwrap();
-        let body = Some(body).filter(|body| !body.is_null());
-        let (actual_status, text) = self
+        let body = if body.is_null() { None } else { Some(body) };
+        let Response {
+            status: actual_status,
+            body: text,
+        } = self
             .server
             .call(&self.env.pki, method, path, self.token(user), body)
             .await;
@@ -154,7 +168,7 @@ impl ZoneFixture {
 
     /// Runs `nsupdate` over TCP with `key`. Returns its output, which is empty on success.
     fn update(&self, key: &str, lines: &str) -> String {
-        nsupdate(self.server.dns, Some(key), true, lines)
+        nsupdate(self.server.dns, Some(key), Transport::Tcp, lines)
     }
 
     /// Sends a non-recursive query, such as `www.example.org A`, and returns the data of the answer records,
@@ -180,9 +194,10 @@ impl ZoneFixture {
         let vm = json!({
             "project": "p", "name": name, "vm": "0190d0c0-0000-7000-8000-000000000001", "addresses": [address], "ttl_s": 30,
         });
-        match address {
-            Some(_) => drop(self.env.store.put(key, vm.to_string()).await.unwrap()),
-            None => drop(self.env.store.delete(key).await.unwrap()),
+        if address.is_some() {
+            self.env.store.put(key, vm.to_string()).await.unwrap();
+        } else {
+            self.env.store.delete(key).await.unwrap();
         }
     }
 }

@@ -7,11 +7,12 @@ use serde_json::{Value, json};
 use tokio::net::UdpSocket;
 
 use super::ZoneFixture;
+use crate::common::wire;
 
 const ZONE: &str = "a.example";
 /// Offset of the SOA record's RDLENGTH in a NOTIFY: after the header, the question, and the record's name,
 /// type, class and TTL.
-const SOA_RDLENGTH_OFFSET: usize = 12 + (ZONE.len() + 2 + 4) + 10;
+const SOA_RDLENGTH_OFFSET: usize = wire::HEADER_BYTES + (ZONE.len() + 2 + 4) + 10;
 
 /// Changes the zone, and returns whether the NOTIFY with the new serial has a TSIG record.
 async fn is_next_notify_signed(fixture: &ZoneFixture, secondary: &UdpSocket, record: &str) -> bool {
@@ -24,7 +25,7 @@ async fn is_next_notify_signed(fixture: &ZoneFixture, secondary: &UdpSocket, rec
             // The SOA record ends with five numbers, the serial first. Only a signature follows it.
             let soa_end = SOA_RDLENGTH_OFFSET + 2 + usize::from(buffer[SOA_RDLENGTH_OFFSET + 1]);
             if buffer[soa_end - 20..][..4] == serial {
-                return buffer[10..12] != [0, 0];
+                return wire::additional_count(&buffer) > 0;
             }
         }
     };

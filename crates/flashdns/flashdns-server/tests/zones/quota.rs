@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use super::ZoneFixture;
 
 const QUOTA_BYTES: usize = 45_000;
+const MIB: usize = 1 << 20;
 
 /// Sets 60 TXT records, which take about 16 kB.
 async fn fill(fixture: &ZoneFixture, prefix: &str, round: usize, status: u16) {
@@ -41,6 +42,8 @@ async fn records_and_history_are_bounded_and_deleting_frees_quota() {
     let quota = json!({"v": 1, "limits": {"dns_bytes": QUOTA_BYTES}, "floors": {}});
     store.put(DEFAULT_QUOTA_KEY, quota.to_string()).await.unwrap();
     fixture.create_zone("p-admin", json!({"name": "p.test"})).await;
+
+    // The quota holds two batches but not three. Another project is unaffected.
     fill(&fixture, "a", 0, 200).await;
     fill(&fixture, "b", 0, 200).await;
     fill(&fixture, "c", 0, 429).await;
@@ -53,6 +56,7 @@ async fn records_and_history_are_bounded_and_deleting_frees_quota() {
         )
         .await;
 
+    // Deleting records makes room for the third batch, which can then be rewritten many times.
     for n in 0..45 {
         fixture
             .call(
@@ -69,5 +73,8 @@ async fn records_and_history_are_bounded_and_deleting_frees_quota() {
     assert_eq!(fixture.send_query("a0.p.test TXT"), "");
     assert_eq!(fixture.send_query("b0.p.test TXT"), format!("\"{:0250}\"", 0));
     assert!(stored_bytes("/flashdns/v1/runs/").await < 2 * QUOTA_BYTES);
-    assert!((1 << 19..2 << 20).contains(&stored_bytes("/flashdns/history/").await));
+
+    // The history is trimmed to about its minimum budget of 1 MiB.
+    let history_bytes = stored_bytes("/flashdns/history/").await;
+    assert!((MIB / 2..2 * MIB).contains(&history_bytes));
 }

@@ -2,24 +2,28 @@
 
 use std::time::Duration;
 
+use flashdns_core::Transport;
 use hearth_service::tls::Identity;
 use iam_client::{Authorizer, AuthorizerConfig, Snapshot};
 use serde_json::{Value, json};
 
-use super::ZoneFixture;
-use crate::common::{TestCluster, dig_until, nsupdate};
+use super::{ZoneFixture, powerdns_api_key, secret_of};
+use crate::common::{Response, TestCluster, dig_until, nsupdate};
 use crate::secondary::serve_zones;
 
 const REFUSED: &str = "update failed: REFUSED";
 
 /// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
-async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> (u16, String) {
+async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> Response {
     let (method, path) = request.split_once(' ').unwrap();
     let url = format!("https://{}/api/v1/servers/localhost/{path}", fixture.server.api);
     let request = fixture.env.pki.browser().request(method.parse().unwrap(), url);
-    let request = request.header("x-api-key", key.split_once(':').unwrap().1);
+    let request = request.header("x-api-key", powerdns_api_key(key));
     let response = request.body(body.to_string()).send().await.unwrap();
-    (response.status().as_u16(), response.text().await.unwrap())
+    Response {
+        status: response.status().as_u16(),
+        body: response.text().await.unwrap(),
+    }
 }
 
 fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
@@ -98,15 +102,15 @@ async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) 
             .call("p-admin", &request, json!({"allow_update": sources}), 200)
             .await;
         for key in keys {
-            for (over_tcp, line) in [
-                (true, format!("update add n{index}.{zone} 60 TXT a")),
-                (false, format!("update delete n{index}.{zone} TXT")),
-                (true, format!("prereq nxrrset n{index}.{zone} A")),
+            for (transport, line) in [
+                (Transport::Tcp, format!("update add n{index}.{zone} 60 TXT a")),
+                (Transport::Udp, format!("update delete n{index}.{zone} TXT")),
+                (Transport::Tcp, format!("prereq nxrrset n{index}.{zone} A")),
             ] {
                 let output = nsupdate(
                     fixture.server.dns,
                     Some(*key),
-                    over_tcp,
+                    transport,
                     &format!("zone {zone}\n{line}"),
                 );
                 assert_eq!(output, response, "{key:.20} {sources}: {line}");
@@ -151,33 +155,35 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     let types_key = fixture
         .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
-    let status =
-        async |key: &str, request: &str, body: &Value| call_powerdns(&fixture, key, request, body).await.0;
+    let status = async |key: &str, request: &str, body: &Value| {
+        call_powerdns(&fixture, key, request, body).await.status
+    };
     let read = async |key: &str, path: &str| {
         call_powerdns(&fixture, key, &format!("GET {path}"), &Value::Null).await
     };
 
+    // A limited key sees only the zones and records within its limits.
     for (key, limit) in [
         (&project_key, "project"),
         (&zones_key, "zones"),
         (&names_key, "names"),
     ] {
-        assert_eq!(read(key, "zones/a.example.").await.0, 200, "{limit}");
-        assert_eq!(read(key, "zones/b.example.").await.0, 404, "{limit}");
-        assert_eq!(read(key, "zones/copy.example.").await.0, 404, "{limit}");
-        let (_, list) = read(key, "zones").await;
+        assert_eq!(read(key, "zones/a.example.").await.status, 200, "{limit}");
+        assert_eq!(read(key, "zones/b.example.").await.status, 404, "{limit}");
+        assert_eq!(read(key, "zones/copy.example.").await.status, 404, "{limit}");
+        let list = read(key, "zones").await.body;
         assert!(
             !list.contains("b.example") && !list.contains("copy.example"),
             "{limit}: {list}"
         );
     }
-    assert_eq!(read(&unlimited_key, "zones/b.example.").await.0, 200);
-    assert_eq!(read(&unlimited_key, "zones/copy.example.").await.0, 200);
+    assert_eq!(read(&unlimited_key, "zones/b.example.").await.status, 200);
+    assert_eq!(read(&unlimited_key, "zones/copy.example.").await.status, 200);
     for (key, visible, hidden) in [
         (&names_key, "192.0.2.1", "post"),
         (&types_key, "post", "192.0.2.1"),
     ] {
-        let (_, zone) = read(key, "zones/a.example.").await;
+        let zone = read(key, "zones/a.example.").await.body;
         assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
     }
     let patch = json!({"rrsets": [{"name": "mail.a.example.", "type": "A", "ttl": 60, "changetype": "REPLACE",
@@ -248,11 +254,12 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
         "p"
     );
 
-    let other_secret = project_key.rsplit_once(':').unwrap().1;
+    // One key's secret does not authenticate another key.
+    let other_secret = secret_of(&project_key);
     assert_eq!(
         read(&format!("hmac-sha256:unlimited:{other_secret}"), "zones")
             .await
-            .0,
+            .status,
         401
     );
     fixture.server.stop().await;
@@ -278,7 +285,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     fixture
         .tokens
         .push(("viewer", fixture.iam.dns_keys_token(viewer).unwrap()));
-    let project = fixture
+    let project_key = fixture
         .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
     let zones_key = fixture
@@ -291,11 +298,11 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
         .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
     let tenant_key = fixture.create_key("p-admin", json!({"name": "tenant"})).await;
-    let viewer = fixture.create_key("viewer", json!({"name": "viewer"})).await;
+    let viewer_key = fixture.create_key("viewer", json!({"name": "viewer"})).await;
 
     // The cluster's zone spans all projects, and a prerequisite reveals whether a name exists.
     let update = |key: &str, line: &str| fixture.update(key, &format!("zone hearth.internal\n{line}"));
-    for key in [&project, &zones_key, &names_key, &tenant_key] {
+    for key in [&project_key, &zones_key, &names_key, &tenant_key] {
         for (name, response) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", "")] {
             for line in [
                 format!("prereq nxrrset {name}.hearth.internal A"),
@@ -305,11 +312,12 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
             }
         }
     }
+
     // An update needs permission even if it would change nothing.
     for (key, line, response) in [
-        (&viewer, "update add x.p.hearth.internal 60 TXT a", REFUSED),
-        (&viewer, "update delete x.p.hearth.internal A", REFUSED),
-        (&viewer, "prereq yxdomain x.p.hearth.internal", ""),
+        (&viewer_key, "update add x.p.hearth.internal 60 TXT a", REFUSED),
+        (&viewer_key, "update delete x.p.hearth.internal A", REFUSED),
+        (&viewer_key, "prereq yxdomain x.p.hearth.internal", ""),
         (&types_key, "update delete x.p.hearth.internal A", REFUSED),
         (&types_key, "update delete x.p.hearth.internal TXT", ""),
     ] {
@@ -339,21 +347,22 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     fixture.create_zone("p-admin", private).await;
     check_update_sources(&fixture, "private.example", &[tenant_key.as_str()]).await;
 
-    let secret = |key: &str| key.rsplit_once(':').unwrap().1.to_owned();
-    let recreate_request = |secret: String| json!({"name": "listed", "listed_only": true, "secret": secret});
+    // A key can be created again only with the same owner, secret and settings (409 otherwise), and its
+    // limits must not contradict each other (400).
+    let recreate_request = |secret: &str| json!({"name": "listed", "listed_only": true, "secret": secret});
     for (user, key, status) in [
-        ("p-admin", recreate_request(secret(&listed_key)), 409),
-        ("root", recreate_request(secret(&unlisted_key)), 409),
-        ("root", recreate_request(secret(&listed_key)), 201),
+        ("p-admin", recreate_request(secret_of(&listed_key)), 409),
+        ("root", recreate_request(secret_of(&unlisted_key)), 409),
+        ("root", recreate_request(secret_of(&listed_key)), 201),
         ("p-admin", json!({"name": "listed"}), 409),
         (
             "root",
-            json!({"name": "types", "listed_only": true, "secret": secret(&types_key)}),
+            json!({"name": "types", "listed_only": true, "secret": secret_of(&types_key)}),
             409,
         ),
         (
             "root",
-            json!({"name": "listed", "listed_only": true, "secret": secret(&listed_key), "algorithm": "hmac-sha512"}),
+            json!({"name": "listed", "listed_only": true, "secret": secret_of(&listed_key), "algorithm": "hmac-sha512"}),
             409,
         ),
         (
@@ -403,6 +412,8 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
     fixture
         .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
+
+    // Neither the owner's other key nor another user's key with the listed name may transfer.
     assert!(can_transfer(&fixture, &listed_key, "a.example"));
     assert!(!can_transfer(&fixture, &sibling_key, "a.example"));
     fixture
@@ -410,6 +421,7 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
         .await;
     let recreated_key = fixture.create_key("p-operator", json!({"name": "listed"})).await;
     assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
+
     // Changing an unrelated option must not grant access to the new key of the same name.
     let unrelated = json!({"allow_update": ["127.0.0.1"]});
     fixture
@@ -417,6 +429,7 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
         .await;
     assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
 
+    // A secondary zone needs a transfer key without limits, whose owner still has a role at the root.
     add_secondary(&fixture, "copy.example").await;
     let owner = fixture.iam.user("owner").unwrap();
     let binding = fixture
@@ -444,6 +457,7 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
     fixture.iam.unbind(binding);
     assert!(!can_transfer(&fixture, &unlimited_key, "copy.example"));
 
+    // A NOTIFY from an address other than the primary's needs the zone's own key.
     fixture
         .call(
             "root",
@@ -486,10 +500,8 @@ async fn internal_routes_accept_only_the_expected_service_certificate() {
         ("service/aegis", "POST", "projects", 200),
         ("service/monitor", "POST", "projects", 403),
     ] {
-        let tls = identity(caller).client_config().as_ref().clone();
-        let http = reqwest::Client::builder()
-            .no_proxy()
-            .tls_backend_preconfigured(tls)
+        let tls = identity(caller).client_config();
+        let http = hearth_service::http_client::direct_with_tls(&tls)
             .build()
             .unwrap();
         let request = http.request(

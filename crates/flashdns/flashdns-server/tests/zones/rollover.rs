@@ -2,7 +2,7 @@
 //! and TCP queries during transfers.
 
 use std::{
-    io::{Read, Write},
+    io::Write,
     net::{Shutdown, TcpStream},
     sync::mpsc,
     time::{Duration, Instant},
@@ -14,11 +14,15 @@ use serde_json::{Value, json};
 use super::{
     ZoneFixture,
     batches::Updater,
+    secret_of,
     signing::{DAY_S, ZONE, has_tools, validate},
     unbound::Unbound,
 };
 use crate::{
-    common::WAIT_TIMEOUT,
+    common::{
+        WAIT_TIMEOUT,
+        wire::{self, NOERROR, NXDOMAIN},
+    },
     secondaries::{self, PeerServer, PrimaryConfig, ServerKind, records},
 };
 
@@ -34,17 +38,20 @@ fn validate_until_settled(fixture: &ZoneFixture, secondaries: &[PeerServer], res
     let mut round = || {
         for unbound in resolvers {
             validate(unbound);
-            let (rcode, _, is_validated) = unbound.send_query(&format!("u{}.{ZONE}", rounds * 7), Rtype::A);
-            assert!(matches!(rcode, 0 | 3) && is_validated, "{}", unbound.log());
+
+            // The concurrent updates may or may not have added this name yet.
+            let response = unbound.send_query(&format!("u{}.{ZONE}", rounds * 7), Rtype::A);
+            assert!(matches!(response.rcode, NOERROR | NXDOMAIN), "{}", unbound.log());
+            assert!(response.is_validated, "{}", unbound.log());
         }
         rounds += 1;
         std::thread::sleep(Duration::from_millis(test_env::size(200, 50)));
     };
     std::thread::scope(|scope| {
         let wait = scope.spawn(|| {
-            secondaries
-                .iter()
-                .for_each(|secondary| secondary.wait_for_serial(ZONE, &serial))
+            for secondary in secondaries {
+                secondary.wait_for_serial(ZONE, &serial);
+            }
         });
         while !wait.is_finished() {
             round();
@@ -71,7 +78,7 @@ async fn start_secondaries(fixture: &ZoneFixture) -> [PeerServer; 2] {
     let key = fixture
         .create_key("root", json!({"name": "xfr", "transfer": true}))
         .await;
-    let secret = key.rsplit(':').next().unwrap();
+    let secret = secret_of(&key);
     let primary = PrimaryConfig {
         address: fixture.server.dns,
         key: "xfr",
@@ -87,9 +94,9 @@ async fn start_secondaries(fixture: &ZoneFixture) -> [PeerServer; 2] {
             &primary,
         )
     });
-    servers
-        .iter()
-        .for_each(|secondary| secondary.wait_for_serial(ZONE, "1"));
+    for secondary in &servers {
+        secondary.wait_for_serial(ZONE, "1");
+    }
     let notify = json!({"notify": servers.each_ref().map(|secondary| secondary.address)});
     fixture
         .call("root", &format!("PATCH /v1/zones/{ZONE}"), notify, 200)
@@ -105,30 +112,36 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
+
     // Start 15 days in the past so that the rollover ends at the current time, because the resolvers' clock
     // cannot be set.
     let old_ds = fixture
         .create_signed_zone(test_env::size(100, 10_000), -15 * DAY_S)
         .await;
     let secondaries = start_secondaries(&fixture).await;
+
+    // Add names in the background until `stop` is dropped.
     let updater = Updater::new(&fixture, ZONE).await;
     let server = fixture.server.dns;
     let (stop, stop_receiver) = mpsc::channel::<()>();
     let pause = Duration::from_millis(test_env::size(300, 100));
     let updates = std::thread::spawn(move || {
-        let ids =
-            (0..).take_while(|_| stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout));
-        ids.inspect(|id| updater.send(server, *id, &format!("u{id}"), false))
-            .map(|_| updater.receive())
-            .collect::<Vec<u8>>()
+        let if_unused = false;
+        let mut codes = Vec::new();
+        let mut id = 0;
+        while stop_receiver.recv_timeout(pause) == Err(mpsc::RecvTimeoutError::Timeout) {
+            updater.send(server, id, &format!("u{id}"), if_unused);
+            codes.push(updater.receive());
+            id += 1;
+        }
+        codes
     });
     let advance_to_stage = async |days: i64, stage: Value| {
         fixture.server.clock.set_offset(days * DAY_S);
-        fixture
-            .wait_for_dnssec_status(|status| (status["algorithm_rollover"]["stage"] == stage).then_some(()))
-            .await;
+        fixture.wait_for_rollover_stage(stage).await;
     };
 
+    // Go through the stages of the rollover, and validate in each.
     let mut validators = start_resolvers(&fixture, &old_ds, &secondaries).await;
     let mut rounds = validate_until_settled(&fixture, &secondaries, &validators);
     fixture
@@ -145,6 +158,7 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     let new_ds = fixture.confirm_ds().await;
     validators.extend(start_resolvers(&fixture, &new_ds, &secondaries).await);
     rounds += validate_until_settled(&fixture, &secondaries, &validators);
+
     // The old DS expires, so drop the three resolvers that trust it.
     validators.drain(..3);
     for (days, stage) in [(-2, json!("old_signatures")), (0, Value::Null)] {
@@ -153,8 +167,9 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     }
     drop(stop);
     let codes = updates.join().unwrap();
-    assert!(codes.iter().all(|code| *code == 0), "{codes:?}");
+    assert!(codes.iter().all(|code| *code == NOERROR), "{codes:?}");
 
+    // Only signatures with algorithm 15, Ed25519, remain, and the secondaries hold the same records.
     let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
     assert!(
         primary_records
@@ -191,7 +206,8 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
 
 fn send(mut stream: &TcpStream, rtype: Rtype) {
     let query = ForwardQuery::new(ZONE.parse().unwrap(), rtype).to_message([1, 2]);
-    let mut framed = [&u16::try_from(query.len()).unwrap().to_be_bytes()[..], &query].concat();
+    let mut framed = wire::framed(&query);
+
     // Clear the RD flag.
     framed[4] = 0;
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
@@ -200,11 +216,8 @@ fn send(mut stream: &TcpStream, rtype: Rtype) {
 
 /// Reads the next message and returns its number of answer records.
 fn receive(mut stream: &TcpStream) -> Option<usize> {
-    let mut length = [0; 2];
-    stream.read_exact(&mut length).ok()?;
-    let mut message = vec![0; u16::from_be_bytes(length).into()];
-    stream.read_exact(&mut message).ok()?;
-    Some(u16::from_be_bytes([message[6], message[7]]).into())
+    let message = wire::read_framed(&mut stream).ok()?;
+    Some(wire::answer_count(&message).into())
 }
 
 /// The server has one worker thread, and each transfer needs 20 000 RSA signatures.
@@ -218,13 +231,19 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "rsasha256"}), 200)
         .await;
+
+    // Start two transfers, and count their records in the background.
     let transfers = [(); 2].map(|()| TcpStream::connect(fixture.server.dns).unwrap());
-    transfers.iter().for_each(|stream| send(stream, Rtype::AXFR));
+    for stream in &transfers {
+        send(stream, Rtype::AXFR);
+    }
     let readers = transfers.each_ref().map(|stream| {
         let stream = stream.try_clone().unwrap();
         assert!(receive(&stream).unwrap() > 1);
         std::thread::spawn(move || std::iter::from_fn(|| receive(&stream)).sum::<usize>())
     });
+
+    // The queries must finish well before the transfers do.
     let client = TcpStream::connect(fixture.server.dns).unwrap();
     let start = Instant::now();
     for _ in 0..50 {
@@ -232,9 +251,9 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
         assert_eq!(receive(&client), Some(1));
     }
     println!("50 queries in {:?}", start.elapsed());
-    transfers
-        .iter()
-        .for_each(|stream| stream.shutdown(Shutdown::Both).unwrap());
+    for stream in &transfers {
+        stream.shutdown(Shutdown::Both).unwrap();
+    }
     for reader in readers {
         assert!(
             reader.join().unwrap() < 5 * HOSTS,

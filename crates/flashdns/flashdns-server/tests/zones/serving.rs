@@ -2,12 +2,15 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use flashdns_core::tsig;
+use flashdns_core::{Rtype, tsig};
 use serde_json::{Value, json};
 
 use super::ZoneFixture;
 use crate::{
-    common::{exchange, wait_for_zones},
+    common::{
+        Response, exchange, wait_for_zones,
+        wire::{self, NOERROR},
+    },
     secondaries::records,
     secondary::serve_zones,
 };
@@ -31,13 +34,13 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         ),
         ""
     );
-    for label in *b"wc" {
-        let query = [
-            b"\0\0\0\0\0\x01\0\0\0\0\0\0\x01",
-            &[label][..],
-            b"\x01z\x04test\0\0\x01\0\x01",
-        ]
-        .concat();
+
+    // The addresses appear in all three rotations, also behind a CNAME.
+    for name in ["w.z.test", "c.z.test"] {
+        let mut query = wire::query(0, name, Rtype::A);
+        // Clear the RD flag.
+        query[2] = 0;
+        // The response ends with three A records of 16 bytes. Take the last byte of each address.
         let order = |_| {
             let response = exchange(fixture.server.dns, &query);
             [33, 17, 1].map(|offset_from_end| response[response.len() - offset_from_end])
@@ -48,9 +51,12 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         );
     }
 
-    // One TXT record of 100 strings.
-    let mut update =
-        b"\0\x01\x28\0\0\x01\0\0\0\x01\0\0\x01z\x04test\0\0\x06\0\x01\xc0\x0c\0\x10\0\x01\0\0\0\x3c".to_vec();
+    // An update that adds one TXT record of 100 strings. `x` is 120, so it also serves as each length byte.
+    let header = [0, 1, wire::OPCODE_UPDATE << 3, 0, 0, 1, 0, 0, 0, 1, 0, 0];
+    let mut update = header.to_vec();
+    update.extend(wire::question("z.test", Rtype::SOA));
+    // A pointer to the zone's name, type TXT, class IN and TTL 60.
+    update.extend(b"\xc0\x0c\0\x10\0\x01\0\0\0\x3c");
     update.extend(12_100_u16.to_be_bytes());
     update.extend([b'x'; 12_100]);
     let key = Arc::new(tsig::Key::new(
@@ -59,7 +65,8 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         &[0; 24],
     ));
     tsig::Signer::request(key).sign(&mut update, hearth_service::clock::now_s());
-    assert_eq!(exchange(fixture.server.dns, &update)[3] & 0xf, 0);
+    let response = exchange(fixture.server.dns, &update);
+    assert_eq!(wire::rcode(&response), NOERROR);
     assert_eq!(fixture.send_query("z.test TXT +tcp").matches('x').count(), 12_000);
     fixture.server.stop().await;
 }
@@ -72,12 +79,14 @@ async fn records_that_a_closer_zone_hides_are_reported() {
     fixture
         .create_zone("root", json!({"name": "10.in-addr.arpa", "project": "p"}))
         .await;
+
+    // The built-in zone `77.10.in-addr.arpa` hides a record below it. A delegation causes no warning.
     for (record, lines) in [
         ("5.0.77 PTR b.test.", json!([4])),
         ("77 NS ns.test.", Value::Null),
     ] {
         let file = format!("$TTL 60\n@ SOA ns h 1 9 9 99 9\n5.0.76 PTR a.test.\n{record}\n");
-        let (status, text) = fixture
+        let Response { status, body: text } = fixture
             .server
             .import(&fixture.env.pki, "10.in-addr.arpa", fixture.token("root"), file)
             .await;
@@ -116,6 +125,8 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
         fixture.server.dns,
         &zones.map(str::to_owned),
     );
+
+    // A cluster administrator may read the records, but a project's administrator may not.
     for path in ["records", "records/www.s.test/A", "file"] {
         let path = format!("/v1/zones/s.test/{path}");
         let get = |user| {
@@ -123,11 +134,13 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
                 .server
                 .call(&fixture.env.pki, "GET", &path, fixture.token(user), None)
         };
-        assert!(get("root").await.1.contains("192.0.2.1"), "{path}");
-        assert!(matches!(get("p-admin").await.0, 403 | 404), "{path}");
+        assert!(get("root").await.body.contains("192.0.2.1"), "{path}");
+        assert!(matches!(get("p-admin").await.status, 403 | 404), "{path}");
     }
 
     let key = fixture.create_key("root", json!({"name": "k"})).await;
+
+    // Returns whether a transfer works from 127.0.0.1, from 127.0.0.2, and with the key.
     let access = |zone| {
         [["-b", "127.0.0.1"], ["-b", "127.0.0.2"], ["-y", &key]]
             .map(|dig_args| records(fixture.server.dns, zone, &dig_args).len() >= 3)
@@ -160,6 +173,7 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
         "a promoted zone keeps its secondaries"
     );
 
+    // A zone that is deleted and created again does not inherit the old options.
     fixture
         .call("root", "PATCH /v1/zones/lab.s.test", options, 200)
         .await;

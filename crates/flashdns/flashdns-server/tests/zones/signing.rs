@@ -8,9 +8,15 @@ use hearth_service::clock::now_s;
 use serde_json::{Value, json};
 use test_env::wait;
 
-use super::{ZoneFixture, unbound::Unbound};
+use super::{
+    ZoneFixture,
+    unbound::{Resolution, Unbound},
+};
 use crate::{
-    common::{WAIT_TIMEOUT, dig, dig_until, installed, skip},
+    common::{
+        Response, WAIT_TIMEOUT, dig, dig_until, installed, skip,
+        wire::{NOERROR, NXDOMAIN},
+    },
     secondaries::records,
     signed,
 };
@@ -36,7 +42,7 @@ impl ZoneFixture {
             "$TTL 300\n@ SOA ns1 admin 100 7200 900 2419200 300\n@ NS ns1\nns1 A 127.0.0.1\nwww A 192.0.2.80\n@ ALIAS www\n\
              *.wild A 192.0.2.81\ncut NS ns1\n$GENERATE 1-{hosts} h$ A 10.0.0.1\n"
         );
-        let (status, text) = self
+        let Response { status, body: text } = self
             .server
             .import(&self.env.pki, ZONE, self.token("p-admin"), file)
             .await;
@@ -65,17 +71,24 @@ impl ZoneFixture {
         .await
     }
 
-    /// Waits for a key in the phase `ready_key_tag`, confirms that the parent has published its DS, and returns the
+    /// Waits until the algorithm rollover is in `stage`. `Value::Null` means that it has ended.
+    pub(super) async fn wait_for_rollover_stage(&self, stage: Value) {
+        wait::until_async("the rollover's stage", WAIT_TIMEOUT, async || {
+            let status = self.call_dnssec("GET", "", Value::Null, 200).await;
+            wait::require(status["algorithm_rollover"]["stage"] == stage, || {
+                status.to_string()
+            })
+        })
+        .await;
+    }
+
+    /// Waits for a key in the phase `ready`, confirms that the parent has published its DS, and returns the
     /// DS record.
     pub(super) async fn confirm_ds(&self) -> String {
         let ready_key_tag = |status: &Value| {
-            Some(
-                status["keys"]
-                    .as_array()?
-                    .iter()
-                    .find(|key| key["phase"] == "ready")?["tag"]
-                    .clone(),
-            )
+            let keys = status["keys"].as_array()?;
+            let ready = keys.iter().find(|key| key["phase"] == "ready")?;
+            Some(ready["tag"].clone())
         };
         let tag = self.wait_for_dnssec_status(ready_key_tag).await;
         self.call_dnssec("PUT", "/ds", json!({"tag": tag}), 200).await["ds"][0]
@@ -136,9 +149,13 @@ impl StrictSecondary {
             lines.len() == 1 || lines[1].contains(" in soa "),
             "not incremental: {text:.2000}"
         );
+
+        // Between the first and the last SOA, each SOA switches between deletions and additions (RFC 1995).
         let mut is_adding = true;
         for line in lines.iter().take(lines.len() - 1).skip(1) {
-            is_adding ^= line.contains(" in soa ");
+            if line.contains(" in soa ") {
+                is_adding = !is_adding;
+            }
             let was_applied = if is_adding {
                 self.records.insert(line.clone())
             } else {
@@ -146,6 +163,8 @@ impl StrictSecondary {
             };
             assert!(was_applied, "{line}");
         }
+
+        // The output of `dig` ends with `bytes N)`.
         text.rsplit("bytes ")
             .next()
             .unwrap()
@@ -178,6 +197,7 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     fixture
         .set_records("p-admin", ZONE, &["new.signed.example A 192.0.2.1"], 200)
         .await;
+
     // The second server starts after the change, so it has never served the version that the secondary has.
     let second = fixture.start_second_server().await;
     dig_until(second.dns, &["new.signed.example", "+norecurse"], |response| {
@@ -196,6 +216,8 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
         .set_records("p-admin", ZONE, &["www.signed.example A 192.0.2.2"], 200)
         .await;
     secondary.sync_until(fixture.server.dns, "signed.example. 300 in a 192.0.2.2");
+
+    // A day later, some signatures are renewed, but less than a tenth of the records change.
     let yesterday = secondary.records.clone();
     let serial = format!(" {} ", secondary.serial());
     fixture.server.clock.set_offset(DAY_S);
@@ -204,7 +226,8 @@ async fn any_server_sends_a_small_ixfr_of_a_signed_zone() {
     })
     .await;
     secondary.sync_until(fixture.server.dns, ZONE);
-    assert!((10..yesterday.len() / 10).contains(&secondary.records.difference(&yesterday).count()));
+    let renewed = secondary.records.difference(&yesterday).count();
+    assert!((10..yesterday.len() / 10).contains(&renewed));
 
     // A secondary that loses its primary at the end of this day must have valid signatures for 28 more days.
     let file = fixture
@@ -280,6 +303,8 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
                 200,
             )
             .await;
+
+        // The apex's own A record hides the target's, but the AAAA record comes from the target.
         assert_eq!(
             [
                 fixture.send_query(&format!("{zone} A")),
@@ -305,6 +330,7 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
         return;
     };
     fixture.create_signed_zone(1, 0).await;
+
     // Simulate a write by an earlier release, which increments the serial and leaves the metadata unchanged.
     let stored = fixture
         .env
@@ -318,6 +344,8 @@ async fn no_ixfr_starts_at_a_version_of_an_earlier_release() {
     let serial = head["serial"].as_u64().unwrap() + 1;
     head["serial"] = serial.into();
     fixture.env.store.put(stored.key, head.to_string()).await.unwrap();
+
+    // From that version the transfer is full (two SOAs); from the next one it is incremental (four).
     for (from_serial, soa_count) in [(serial, 2), (serial + 1, 4)] {
         fixture
             .set_records(
@@ -356,9 +384,7 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
     assert_eq!(set_algorithm("ecdsap256sha256", 200).await, before);
     set_algorithm("ed25519", 200).await;
     fixture.server.clock.set_offset(9 * DAY_S);
-    fixture
-        .wait_for_dnssec_status(|status| (status["algorithm_rollover"]["stage"] == "new_keys").then_some(()))
-        .await;
+    fixture.wait_for_rollover_stage(json!("new_keys")).await;
     set_algorithm("ecdsap256sha256", 412).await;
     fixture.server.stop().await;
 }
@@ -375,20 +401,24 @@ pub(super) fn has_tools() -> bool {
 /// delegation.
 pub(super) fn validate(unbound: &Unbound) {
     for (label, rtype, rcode, answers) in [
-        ("", Rtype::A, 0, 1),
-        ("", Rtype::AAAA, 0, 0),
-        ("h7.", Rtype::A, 0, 1),
-        ("h7.", Rtype::MX, 0, 0),
-        ("h7x.", Rtype::A, 3, 0),
-        ("a.b.zzz.", Rtype::A, 3, 0),
-        ("x.wild.", Rtype::A, 0, 1),
-        ("y.wild.", Rtype::MX, 0, 0),
-        ("wild.", Rtype::A, 0, 0),
-        ("cut.", Rtype::DS, 0, 0),
+        ("", Rtype::A, NOERROR, 1),
+        ("", Rtype::AAAA, NOERROR, 0),
+        ("h7.", Rtype::A, NOERROR, 1),
+        ("h7.", Rtype::MX, NOERROR, 0),
+        ("h7x.", Rtype::A, NXDOMAIN, 0),
+        ("a.b.zzz.", Rtype::A, NXDOMAIN, 0),
+        ("x.wild.", Rtype::A, NOERROR, 1),
+        ("y.wild.", Rtype::MX, NOERROR, 0),
+        ("wild.", Rtype::A, NOERROR, 0),
+        ("cut.", Rtype::DS, NOERROR, 0),
     ] {
         assert_eq!(
             unbound.send_query(&format!("{label}{ZONE}"), rtype),
-            (rcode, answers, true),
+            Resolution {
+                rcode,
+                answers,
+                is_validated: true
+            },
             "{label} {rtype:?}: {}",
             unbound.log()
         );
@@ -397,7 +427,10 @@ pub(super) fn validate(unbound: &Unbound) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_chain_is_served_only_on_request_and_validates() {
-    let Some(fixture) = ZoneFixture::new().await.filter(|_| has_tools()) else {
+    if !has_tools() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     let ds = fixture.create_signed_zone(20, 0).await;
@@ -414,6 +447,8 @@ async fn the_chain_is_served_only_on_request_and_validates() {
         .await;
         validate(&Unbound::start(fixture.env.data.path(), ZONE, &ds, &[fixture.server.dns], 1).await);
     }
+
+    // The chain reveals neighbouring names, but only while it is turned on.
     let reveals_names = || {
         fixture
             .server
@@ -439,7 +474,10 @@ async fn the_chain_is_served_only_on_request_and_validates() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bind_signs_with_exported_keys() {
-    let Some(fixture) = ZoneFixture::new().await.filter(|_| has_tools()) else {
+    if !has_tools() {
+        return;
+    }
+    let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     for algorithm in ["rsasha256", "ecdsap384sha384", "ed25519"] {
@@ -449,11 +487,9 @@ async fn bind_signs_with_exported_keys() {
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), 200)
             .await;
         fixture.server.clock.set_offset(-DAY_S);
-        fixture
-            .wait_for_dnssec_status(|status| {
-                (status["algorithm_rollover"]["stage"] == "new_keys").then_some(())
-            })
-            .await;
+        fixture.wait_for_rollover_stage(json!("new_keys")).await;
+
+        // Write the keys of both algorithms to files with BIND's names.
         for key in fixture.call_dnssec("POST", "/export", Value::Null, 200).await["keys"]
             .as_array()
             .unwrap()
@@ -466,6 +502,8 @@ async fn bind_signs_with_exported_keys() {
                 std::fs::write(file, key[field].as_str().unwrap()).unwrap();
             }
         }
+
+        // BIND must sign a zone with these keys, and accept the zone that FlashDNS has signed.
         let transferred_zone = fixture
             .server
             .dig(&[ZONE, "AXFR", "+onesoa", "+noall", "+answer", "+time=60"])

@@ -6,20 +6,45 @@ use serde_json::{Value, json};
 use super::ZoneFixture;
 use crate::guests::{RelayNode, guest};
 
-/// Resolves `name` as a guest of `p`, a guest of `q`, a node and a direct client. Returns the last byte of
-/// the address that each one gets, or 0 if it gets none.
-pub(super) fn resolve_as_each_client(fixture: &ZoneFixture, name: &str) -> [u8; 4] {
+/// The last byte of the address that each kind of client gets for a name.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Answers {
+    pub(super) p_guest: Option<u8>,
+    pub(super) q_guest: Option<u8>,
+    /// A recursive query from a node.
+    pub(super) node: Option<u8>,
+    /// A non-recursive query.
+    pub(super) direct: Option<u8>,
+}
+
+impl Answers {
+    pub(super) fn all(last_byte: u8) -> Self {
+        Self {
+            p_guest: Some(last_byte),
+            q_guest: Some(last_byte),
+            node: Some(last_byte),
+            direct: Some(last_byte),
+        }
+    }
+}
+
+pub(super) fn resolve_as_each_client(fixture: &ZoneFixture, name: &str) -> Answers {
     let node = RelayNode::new(&fixture.server);
-    let [p, q] = ["p", "q"].map(|project| {
-        let (_, reply) = node.query(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
+    let as_guest = |project| {
+        let reply = node.query(&guest(project, 0, [10, 77, 0, 9]), name, Rtype::A);
         let address = reply.windows(4).find(|bytes| bytes.starts_with(&[192, 0, 2]));
-        address.map_or(0, |address| address[3])
-    });
-    let [on_node, direct] = ["+recurse", "+norecurse"].map(|flag| {
+        address.map(|address| address[3])
+    };
+    let with_dig = |flag| {
         let text = fixture.server.dig(&[name, flag, "+short"]).text;
-        text.trim().rsplit('.').next().unwrap().parse().unwrap_or(0)
-    });
-    [p, q, on_node, direct]
+        text.trim().rsplit('.').next().unwrap().parse().ok()
+    };
+    Answers {
+        p_guest: as_guest("p"),
+        q_guest: as_guest("q"),
+        node: with_dig("+recurse"),
+        direct: with_dig("+norecurse"),
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -35,7 +60,16 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     fixture
         .set_records("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
         .await;
-    assert_eq!(www(), [1, 0, 0, 1]);
+    assert_eq!(
+        www(),
+        Answers {
+            p_guest: Some(1),
+            q_guest: None,
+            node: None,
+            direct: Some(1)
+        }
+    );
+
     // An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
     let alias_records = [
         "alias.hearth.internal ALIAS www.corp.example.",
@@ -46,16 +80,35 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         .await;
     assert_eq!(
         resolve_as_each_client(&fixture, "alias.hearth.internal"),
-        [1, 0, 0, 0]
+        Answers {
+            p_guest: Some(1),
+            q_guest: None,
+            node: None,
+            direct: None
+        }
     );
     assert_eq!(
         resolve_as_each_client(&fixture, "cname.hearth.internal"),
-        [1, 0, 0, 0]
+        Answers {
+            p_guest: Some(1),
+            q_guest: None,
+            node: None,
+            direct: None
+        }
     );
 
+    // Only a cluster administrator can extend the zone to the nodes and to other projects.
     for (change, expected) in [
-        (json!({"approved": true}), [1, 0, 1, 1]),
-        (json!({"visibility": "shared"}), [1, 1, 1, 1]),
+        (
+            json!({"approved": true}),
+            Answers {
+                p_guest: Some(1),
+                q_guest: None,
+                node: Some(1),
+                direct: Some(1),
+            },
+        ),
+        (json!({"visibility": "shared"}), Answers::all(1)),
     ] {
         fixture
             .call("p-admin", "PATCH /v1/zones/corp.example", change.clone(), 403)
@@ -68,11 +121,21 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     fixture
         .call("q-admin", "GET /v1/zones/corp.example", Value::Null, 404)
         .await;
+
+    // A private zone of the same name takes precedence, but only for its own project's guests.
     fixture.create_zone("q-admin", private.clone()).await;
     fixture
         .set_records("q-admin", "corp.example", &["www.corp.example A 192.0.2.2"], 200)
         .await;
-    assert_eq!(www(), [1, 2, 1, 1]);
+    assert_eq!(
+        www(),
+        Answers {
+            p_guest: Some(1),
+            q_guest: Some(2),
+            node: Some(1),
+            direct: Some(1)
+        }
+    );
     assert_eq!(
         fixture.create_zone("p-admin", private.clone()).await["id"],
         "corp.example.@p"
@@ -94,7 +157,15 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             404,
         )
         .await;
-    assert_eq!(www(), [3, 2, 1, 1]);
+    assert_eq!(
+        www(),
+        Answers {
+            p_guest: Some(3),
+            q_guest: Some(2),
+            node: Some(1),
+            direct: Some(1)
+        }
+    );
     fixture
         .call(
             "q-admin",
@@ -103,10 +174,20 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             409,
         )
         .await;
+
+    // Without the public zone, only the private ones answer, and the plain name is ambiguous.
     fixture
         .call("p-admin", "DELETE /v1/zones/corp.example", Value::Null, 204)
         .await;
-    assert_eq!(www(), [3, 2, 0, 0]);
+    assert_eq!(
+        www(),
+        Answers {
+            p_guest: Some(3),
+            q_guest: Some(2),
+            node: None,
+            direct: None
+        }
+    );
     fixture
         .call("root", "GET /v1/zones/corp.example", Value::Null, 400)
         .await;
@@ -199,6 +280,7 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
             )
             .await;
     }
+
     // The closest enclosing zone answers, except for the DS record, which the parent serves.
     let ds = format!("1 13 2 {}", "AB".repeat(16) + " " + &"AB".repeat(16));
     let delegation = [

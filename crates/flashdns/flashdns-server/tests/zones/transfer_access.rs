@@ -26,6 +26,7 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
         config.flashdns.transfers.allow_networks = vec![format!("{TRUSTED_ADDRESS}/32")];
     })
     .await;
+
     // The keys' owner may read every zone, so a refusal can only come from a key's own limits.
     let plain_key = fixture
         .create_key("root", json!({"name": "plain", "project": "p"}))
@@ -58,6 +59,7 @@ async fn each_address_and_key_transfers_exactly_its_zones() {
     let zone_key = json!({"name": "zone", "transfer": true, "zones": ["public.example"]});
     let zone_key = fixture.create_key("root", zone_key).await;
 
+    // `dig` takes the source address with `-b`, and the key with `-y`.
     let transferable_zones = |option: &str, value: &str| -> Vec<&str> {
         let is_sent = |zone: &&str| {
             fixture

@@ -9,7 +9,7 @@ use std::{
 use flashdns_core::{Rtype, forward::ForwardQuery};
 
 use crate::{
-    common::{WAIT_TIMEOUT, dig_until},
+    common::{WAIT_TIMEOUT, dig_until, wire},
     secondaries,
 };
 
@@ -17,6 +17,14 @@ pub(super) struct Unbound {
     address: SocketAddr,
     child: Child,
     log: PathBuf,
+}
+
+/// A summary of the resolver's response.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Resolution {
+    pub(super) rcode: u8,
+    pub(super) answers: u16,
+    pub(super) is_validated: bool,
 }
 
 impl Drop for Unbound {
@@ -68,9 +76,8 @@ impl Unbound {
         unbound
     }
 
-    /// Sends a query. Returns the response code, the number of answers, and whether the response was
-    /// validated (the AD flag).
-    pub(super) fn send_query(&self, name: &str, rtype: Rtype) -> (u8, u8, bool) {
+    /// Sends a query. The AD flag in the query asks the resolver to report whether it validated the response.
+    pub(super) fn send_query(&self, name: &str, rtype: Rtype) -> Resolution {
         const AD_FLAG: u8 = 0x20;
         let mut query = ForwardQuery::new(name.parse().unwrap(), rtype).to_message([1, 2]);
         query[3] |= AD_FLAG;
@@ -79,7 +86,11 @@ impl Unbound {
         socket.send_to(&query, self.address).unwrap();
         let mut reply = [0; 4096];
         socket.recv(&mut reply).unwrap();
-        (reply[3] & 0xf, reply[7], reply[3] & AD_FLAG != 0)
+        Resolution {
+            rcode: wire::rcode(&reply),
+            answers: wire::answer_count(&reply),
+            is_validated: reply[3] & AD_FLAG != 0,
+        }
     }
 
     pub(super) fn log(&self) -> String {
