@@ -1,5 +1,7 @@
 //! Downloads the installation files into memory over plain HTTP, and verifies them against the signed
 //! manifest.
+//!
+//! An [`Order`] is the installation plan from Kindling. It has the files' URL and the manifest's public key.
 
 use std::fs::File;
 use std::io::Write;

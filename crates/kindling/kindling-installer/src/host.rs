@@ -87,6 +87,7 @@ impl Host {
             .collect();
         names.sort();
         let mut disks: Vec<LocalDisk> = names.iter().filter_map(|name| self.disk(name)).collect();
+
         // The namespaces of an NVMe drive share its serial number, and some disks have none. Identify such
         // disks by their WWID, or failing that, by their bus path.
         for fallback in [Self::wwid, Self::bus_path] {
@@ -95,13 +96,15 @@ impl Host {
                 .map(|local_disk| local_disk.disk.serial.clone())
                 .collect();
             for LocalDisk { disk, .. } in &mut disks {
-                if disk.serial.is_empty()
-                    || serials.iter().filter(|serial| **serial == disk.serial).count() > 1
+                let is_shared = serials.iter().filter(|serial| **serial == disk.serial).count() > 1;
+                if (disk.serial.is_empty() || is_shared)
+                    && let Some(id) = fallback(self, &disk.name)
                 {
-                    disk.serial = fallback(self, &disk.name).unwrap_or(disk.serial.clone());
+                    disk.serial = id;
                 }
             }
         }
+
         for LocalDisk { disk, .. } in &mut disks {
             let excess = disk.serial.chars().count().saturating_sub(MAX_ID_CHARS);
             disk.serial = disk
@@ -157,29 +160,32 @@ impl Host {
     fn bus_path(&self, name: &str) -> Option<String> {
         let dir = self.sys.join("block").join(name);
         let device = dir.join("device").canonicalize().ok()?;
-        let part = |path: &Path| path.file_name()?.to_str().map(str::to_owned);
-        let is_pci = |part: &String| part.matches(':').count() == 2 && part.contains('.');
-        let pci = device.ancestors().filter_map(part).find(is_pci)?;
-        let port = device.ancestors().find_map(|path| {
-            let port = part(path).filter(|part| part.starts_with("ata"))?;
-            Some(read_attribute(&path.join("ata_port").join(port).join("port_no")))
-        });
-        let scsi = part(&device).filter(|part| part.matches(':').count() == 3);
-        let scsi = scsi.and_then(|address| Some(address.split_once(':')?.1.to_owned()));
-        let parts = [
-            Some(format!("pci-{pci}")),
-            port,
-            scsi,
-            Some(read_attribute(&dir.join("nsid"))),
-        ];
-        Some(
-            parts
-                .into_iter()
-                .flatten()
-                .filter(|part| !part.is_empty())
-                .collect::<Vec<_>>()
-                .join("-"),
-        )
+        let file_name = |path: &Path| path.file_name()?.to_str().map(str::to_owned);
+
+        // A PCI address looks like `0000:00:1f.2`.
+        let is_pci = |name: &String| name.matches(':').count() == 2 && name.contains('.');
+        let pci = device.ancestors().filter_map(file_name).find(is_pci)?;
+        let mut parts = vec![format!("pci-{pci}")];
+
+        for path in device.ancestors() {
+            if let Some(port) = file_name(path)
+                && port.starts_with("ata")
+            {
+                parts.push(read_attribute(&path.join("ata_port").join(port).join("port_no")));
+                break;
+            }
+        }
+        // A SCSI address is `HOST:CHANNEL:TARGET:LUN`.
+        if let Some(address) = file_name(&device)
+            && address.matches(':').count() == 3
+            && let Some((_host, rest)) = address.split_once(':')
+        {
+            parts.push(rest.to_owned());
+        }
+        parts.push(read_attribute(&dir.join("nsid")));
+
+        parts.retain(|part| !part.is_empty());
+        Some(parts.join("-"))
     }
 
     pub(crate) fn is_uefi(&self) -> bool {
@@ -228,8 +234,11 @@ impl Host {
             .lines()
             .find_map(|line| line.strip_prefix("MemTotal:"))
             .and_then(|rest| rest.split_whitespace().next()?.parse::<u64>().ok());
-        let cpus = fs::read_to_string(self.proc.join("cpuinfo")).unwrap_or_default();
-        let cpus = cpus.lines().filter(|line| line.starts_with("processor")).count();
+        let cpuinfo = fs::read_to_string(self.proc.join("cpuinfo")).unwrap_or_default();
+        let cpus = cpuinfo
+            .lines()
+            .filter(|line| line.starts_with("processor"))
+            .count();
         Facts {
             model: format!("{} {}", read_dmi("sys_vendor"), read_dmi("product_name"))
                 .trim()
@@ -338,11 +347,10 @@ pub(crate) mod tests {
                 ("vda", "VIRT", false)
             ]
         );
-        assert_eq!((facts.cpus, facts.memory_bytes), (2, 2 << 20));
-        assert_eq!(
-            (facts.model.as_str(), facts.firmware.as_str()),
-            ("Maker Model", "bios")
-        );
+        assert_eq!(facts.cpus, 2);
+        assert_eq!(facts.memory_bytes, 2 << 20);
+        assert_eq!(facts.model, "Maker Model");
+        assert_eq!(facts.firmware, "bios");
     }
 
     #[test]

@@ -27,6 +27,7 @@ pub(crate) struct Installer<'a> {
     pub(crate) kindling: &'a KindlingClient,
     /// `ADDRESS:PORT` of the Kindling server through which the installed system will join.
     pub(crate) kindling_address: &'a str,
+    /// The MAC address and secret with which this machine authenticates to Kindling.
     pub(crate) claim: Claim,
     /// In-memory directory for the downloaded files.
     pub(crate) download_dir: &'a Path,
@@ -35,15 +36,10 @@ pub(crate) struct Installer<'a> {
 impl Installer<'_> {
     /// Runs all installation steps, from verifying the manifest to making the disks bootable.
     pub(crate) async fn install(&self, order: &Order, layout: &Layout) -> Result<()> {
-        self.run_step(Step::Verify, async {
-            Ok((
-                (),
-                fetch::download_all(self.kindling, order, self.download_dir).await?,
-            ))
-        })
-        .await?;
+        let download = fetch::download_all(self.kindling, order, self.download_dir);
+        self.run_step(Step::Verify, download).await?;
         let storage = self
-            .run_step(Step::Disk, async {
+            .run_step_with_value(Step::Disk, async {
                 layout.validate()?;
                 system::unmount_all()?;
                 let storage = Storage::select(self.host, &order.disk, layout, order.wipe)?;
@@ -59,14 +55,14 @@ impl Installer<'_> {
             files: self.download_dir,
             image: system::image_id(self.download_dir)?,
         };
+
+        // From here on, the disks are overwritten.
         self.run_step(Step::Partition, async {
-            Ok(((), storage.partition(Some(&self.claim.secret))?))
+            storage.partition(Some(&self.claim.secret))
         })
         .await?;
-        self.run_step(Step::Format, async { Ok(((), storage.format()?)) })
-            .await?;
-        self.run_step(Step::Copy, async { Ok(((), system.unpack()?)) })
-            .await?;
+        self.run_step(Step::Format, async { storage.format() }).await?;
+        self.run_step(Step::Copy, async { system.unpack() }).await?;
         self.run_step(Step::Configure, async {
             let lease = fs::read_to_string(DHCP_LEASE_FILE)
                 .with_context(|| format!("cannot read `{DHCP_LEASE_FILE}`"))?;
@@ -75,17 +71,19 @@ impl Installer<'_> {
             // The join token is written last, to a file that only root can read.
             let join_token = with_retries(async || self.kindling.claim_token(&self.claim).await).await?;
             write_private(&config_dir.join("token"), join_token.token.as_bytes())?;
-            Ok(((), String::new()))
+            Ok(String::new())
         })
         .await?;
         self.run_step(Step::Boot, async {
-            Ok(((), system.make_bootable(&order.kernel_args, self.host.is_uefi())?))
+            system.make_bootable(&order.kernel_args, self.host.is_uefi())
         })
         .await?;
         self.run_step(Step::Finish, async {
-            Ok((system::unmount_all()?, String::new()))
+            system::unmount_all()?;
+            Ok(String::new())
         })
         .await?;
+
         // Remove the secret only after Kindling has recorded the last step. If power fails before that, the
         // machine needs the secret to authenticate again.
         storage.remove_secret()
@@ -110,14 +108,26 @@ impl Installer<'_> {
                 ));
             }
             ensure!(!failed, "{}", log.join("\n"));
-            Ok(((), log.join("\n")))
+            Ok(log.join("\n"))
         })
         .await
     }
 
-    /// Reports the start of a step, runs it, and reports its outcome. `work` returns a value and the step's
-    /// log text.
-    async fn run_step<T>(&self, step: Step, work: impl Future<Output = Result<(T, String)>>) -> Result<T> {
+    /// Reports the start of a step, runs it, and reports its outcome. `work` returns the step's log text.
+    async fn run_step(&self, step: Step, work: impl Future<Output = Result<String>>) -> Result<()> {
+        let work = async {
+            let log = work.await?;
+            Ok(((), log))
+        };
+        self.run_step_with_value(step, work).await
+    }
+
+    /// Like [`Self::run_step`], for `work` that returns a value and the log text.
+    async fn run_step_with_value<T>(
+        &self,
+        step: Step,
+        work: impl Future<Output = Result<(T, String)>>,
+    ) -> Result<T> {
         self.report(step, Outcome::Begun, String::new()).await?;
         match work.await {
             Ok((value, log)) => {

@@ -147,6 +147,8 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
         "`{}` is not a domain name such as `hearth.internal`",
         args.domain
     );
+
+    // Select the disks and verify the medium before anything is written.
     let boot = &usable_disk(&args.disk, &facts, &devices)?.serial;
     let layout = args.layout().resolve(boot, machine, &facts, &devices)?;
     let storage = Storage::select(host, boot, &layout, args.wipe)?;
@@ -172,13 +174,17 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     storage.format()?;
     println!("hearth: copying");
     system.unpack()?;
-    system.configure("", &format!("BEGIN=yes\nDOMAIN={}\n", args.domain))?;
+
+    // `BEGIN=yes` makes the first boot create a cluster instead of joining one.
+    let no_dhcp_lease = "";
+    system.configure(no_dhcp_lease, &format!("BEGIN=yes\nDOMAIN={}\n", args.domain))?;
     let publish_dir = Path::new(system::SLOTS_DIR).join(&system.image).join(PUBLISH_DIR);
     fs::create_dir_all(&publish_dir)?;
     for name in ARTIFACTS {
         fs::copy(system.files.join(name), publish_dir.join(name))
             .with_context(|| format!("cannot copy `{name}`"))?;
     }
+
     // The installed system inherits the kernel arguments, except those that are specific to booting the ISO.
     let is_iso_argument = |word: &str| {
         ["hearth.iso=", "initrd=", "BOOT_IMAGE="]

@@ -1,4 +1,6 @@
 //! The disks of an installation: selection, partitions, RAID arrays and file systems.
+//!
+//! A *system slot* holds one unpacked OS image, so that an update can be staged beside the running system.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -24,6 +26,20 @@ const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
 /// Size of the partition for the system slots. Only disks of at least `MIN_DISK_FOR_SLOTS_MIB` get one.
 const SLOTS_MIB: u64 = 6 << 10;
 const MIN_DISK_FOR_SLOTS_MIB: u64 = 16 << 10;
+/// The space of the boot partition and of the two copies of the partition table.
+const BOOT_AND_TABLES_MIB: u64 = 514;
+
+/// Partition numbers on a boot disk.
+const ROOT_PARTITION_NUMBER: u32 = 2;
+const SLOTS_PARTITION_NUMBER: u32 = 3;
+/// A data disk has only one partition.
+const DATA_PARTITION_NUMBER: u32 = 1;
+
+#[derive(Clone, Copy, Debug)]
+enum VolumeKind {
+    Root,
+    Data,
+}
 
 /// The partition for the system slots, which is the last one on an unmirrored boot disk. Without it, the
 /// slots are in the root file system.
@@ -39,11 +55,13 @@ impl SlotPartition {
     fn for_disks(disks: &[LocalDisk]) -> Option<Self> {
         let [only] = disks else { return None };
         let disk_mib = only.disk.size_bytes >> 20;
-        (disk_mib >= MIN_DISK_FOR_SLOTS_MIB).then(|| Self {
-            device: partition_device(&only.device, 3),
+        if disk_mib < MIN_DISK_FOR_SLOTS_MIB {
+            return None;
+        }
+        Some(Self {
+            device: partition_device(&only.device, SLOTS_PARTITION_NUMBER),
             uuid: new_uuid(),
-            // The boot partition and the two copies of the partition table take 514 MiB.
-            root_mib: disk_mib - SLOTS_MIB - 514,
+            root_mib: disk_mib - SLOTS_MIB - BOOT_AND_TABLES_MIB,
         })
     }
 }
@@ -51,7 +69,7 @@ impl SlotPartition {
 /// A file system, on one disk or on an array of several.
 #[derive(Debug)]
 pub(crate) struct Volume {
-    is_root: bool,
+    kind: VolumeKind,
     pub(crate) disks: Vec<LocalDisk>,
     level: Option<RaidLevel>,
     /// The file system is mounted by UUID, because the disks of an older installation have the same labels.
@@ -80,6 +98,8 @@ impl Storage {
             );
             disks.push(local_disk);
         }
+
+        // The layout lists the data disks last.
         let data = disks.split_off(disks.len() - layout.data_disks.len());
         if let Some(local_disk) = disks
             .iter()
@@ -92,8 +112,12 @@ impl Storage {
         }
         let mirror = layout.mirror.as_ref().map(|_| RaidLevel::Raid1);
         Ok(Self {
-            root: Volume::new(true, disks, mirror),
-            data: (!data.is_empty()).then(|| Volume::new(false, data, layout.data_level())),
+            root: Volume::new(VolumeKind::Root, disks, mirror),
+            data: if data.is_empty() {
+                None
+            } else {
+                Some(Volume::new(VolumeKind::Data, data, layout.data_level()))
+            },
         })
     }
 
@@ -147,10 +171,13 @@ impl Storage {
 }
 
 impl Volume {
-    fn new(is_root: bool, disks: Vec<LocalDisk>, level: Option<RaidLevel>) -> Self {
+    fn new(kind: VolumeKind, disks: Vec<LocalDisk>, level: Option<RaidLevel>) -> Self {
         Self {
-            slots: SlotPartition::for_disks(&disks).filter(|_| is_root),
-            is_root,
+            slots: match kind {
+                VolumeKind::Root => SlotPartition::for_disks(&disks),
+                VolumeKind::Data => None,
+            },
+            kind,
             disks,
             level,
             uuid: new_uuid(),
@@ -159,7 +186,10 @@ impl Volume {
     }
 
     const fn label(&self) -> &'static str {
-        if self.is_root { "hearth" } else { "hearth-data" }
+        match self.kind {
+            VolumeKind::Root => "hearth",
+            VolumeKind::Data => "hearth-data",
+        }
     }
 
     /// Returns the UUID of the volume's RAID array, if it has one.
@@ -169,7 +199,10 @@ impl Volume {
 
     /// Returns the partition of `disk` that belongs to this volume.
     fn member(&self, disk: &Path) -> PathBuf {
-        partition_device(disk, if self.is_root { 2 } else { 1 })
+        match self.kind {
+            VolumeKind::Root => partition_device(disk, ROOT_PARTITION_NUMBER),
+            VolumeKind::Data => partition_device(disk, DATA_PARTITION_NUMBER),
+        }
     }
 
     fn members(&self) -> Vec<String> {
@@ -182,31 +215,35 @@ impl Volume {
 
     /// The block device of the file system. The installed system gives its arrays the same names.
     pub(crate) fn device(&self) -> String {
-        match (self.level, self.is_root) {
+        match (self.level, self.kind) {
+            // Without an array there is exactly one member.
             (None, _) => self.members().concat(),
-            (Some(_), true) => "/dev/md0".to_owned(),
-            (Some(_), false) => "/dev/md1".to_owned(),
+            (Some(_), VolumeKind::Root) => "/dev/md0".to_owned(),
+            (Some(_), VolumeKind::Data) => "/dev/md1".to_owned(),
         }
     }
 
-    fn partition(&self, device: &Path) -> Result<String> {
-        let (boot_partition, non_raid_type) = if self.is_root {
-            (BOOT_PARTITION, ROOT_TYPE)
-        } else {
-            ("", DATA_TYPE)
+    /// Returns the `sfdisk` script for each disk of this volume. The last partition takes the remaining space.
+    fn partition_table(&self) -> String {
+        let partition_type = match (self.level, self.kind) {
+            (Some(_), _) => RAID_TYPE,
+            (None, VolumeKind::Root) => ROOT_TYPE,
+            (None, VolumeKind::Data) => DATA_TYPE,
         };
-        let partition_type = self.level.map_or(non_raid_type, |_| RAID_TYPE);
-        let slots = self.slots.as_ref().map(|slots| {
-            format!(
-                ", size={}MiB\nname=hearth-system, type={DATA_TYPE}",
-                slots.root_mib
-            )
-        });
-        let table = format!(
-            "label: gpt\n{boot_partition}name={}, type={partition_type}{}\n",
-            self.label(),
-            slots.unwrap_or_default()
-        );
+        let mut table = String::from("label: gpt\n");
+        if matches!(self.kind, VolumeKind::Root) {
+            table += BOOT_PARTITION;
+        }
+        table += &format!("name={}, type={partition_type}", self.label());
+        if let Some(slots) = &self.slots {
+            table += &format!(", size={}MiB\n", slots.root_mib);
+            table += &format!("name=hearth-system, type={DATA_TYPE}");
+        }
+        table + "\n"
+    }
+
+    fn partition(&self, device: &Path) -> Result<String> {
+        let table = self.partition_table();
         let log = run(
             "sfdisk",
             &[

@@ -1,4 +1,6 @@
 //! The installed system: its files, the settings that its boot scripts read, and its kernel arguments.
+//!
+//! The OS image is unpacked into a *slot*: a directory beside which a later update can stage another image.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -91,12 +93,12 @@ impl System<'_> {
     pub(crate) fn make_bootable(&self, base_args: &str, is_uefi: bool) -> Result<String> {
         let root = &self.storage.root;
         let mut arguments = vec![format!("hearth.root=UUID={}", root.uuid)];
-        arguments.extend(root.array_uuid().map(|uuid| format!("hearth.raid={uuid}")));
-        arguments.extend(
-            root.slots
-                .as_ref()
-                .map(|slots| format!("hearth.system=UUID={}", slots.uuid)),
-        );
+        if let Some(uuid) = root.array_uuid() {
+            arguments.push(format!("hearth.raid={uuid}"));
+        }
+        if let Some(slots) = &root.slots {
+            arguments.push(format!("hearth.system=UUID={}", slots.uuid));
+        }
         arguments.extend(kernel_arguments(base_args, self.layout));
         let mut log = vec![];
         for disk in &root.disks {
@@ -107,7 +109,9 @@ impl System<'_> {
                 &arguments.join(" "),
             )?);
         }
-        log.extend(is_uefi.then(|| boot::add_entries(&root.disks)));
+        if is_uefi {
+            log.push(boot::add_entries(&root.disks));
+        }
         Ok(log.join("\n"))
     }
 }
@@ -136,12 +140,16 @@ fn shell_variables<const N: usize>(entries: [(&str, Option<String>); N]) -> Stri
 fn network_overrides(layout: &Layout) -> String {
     let list = |items: &[String]| (!items.is_empty()).then(|| items.join(" "));
     let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
-    let gateway = layout.gateway.map(|gateway| gateway.to_string());
+    let gateway = match layout.gateway {
+        Some(gateway) => Some(gateway.to_string()),
+        // The lease's gateway is not on the VLAN, so clear it.
+        None if layout.vlan.is_some() => Some(String::new()),
+        None => None,
+    };
     let mode = layout.bond_mode.unwrap_or_default();
     shell_variables([
         ("ADDRESS", layout.address.clone()),
-        // The lease's gateway is not on the VLAN, so clear it unless the layout sets one.
-        ("GATEWAY", gateway.or(layout.vlan.map(|_| String::new()))),
+        ("GATEWAY", gateway),
         ("DNS", list(&dns)),
         ("BOND", list(&layout.bond)),
         ("BOND_MODE", (!layout.bond.is_empty()).then(|| mode.to_string())),
@@ -160,7 +168,9 @@ fn kernel_arguments(base_args: &str, layout: &Layout) -> Vec<String> {
     if let Some(console) = &layout.console {
         // The last `console=` argument becomes `/dev/console`.
         words.push("console=tty0".to_owned());
-        words.extend((console != "tty0").then(|| format!("console={console}")));
+        if console != "tty0" {
+            words.push(format!("console={console}"));
+        }
     }
     words.extend(layout.ntp.iter().map(|server| format!("hearth.ntp={server}")));
     words

@@ -29,7 +29,7 @@ use crate::metal::RegistrationLimiter;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
-use crate::store::{REQUESTS_PREFIX, Store};
+use crate::store::{ABSENT_REVISION, REQUESTS_PREFIX, Store};
 
 const IDENTITY: &str = "service/kindling";
 const AEGIS_KEY: [u8; 32] = [7; 32];
@@ -52,6 +52,7 @@ pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
     std::fs::write(&config.seal_key_file, AEGIS_KEY).unwrap();
     std::fs::write(&config.dns_seal_key_file, DNS_KEY).unwrap();
     let client = chainfire.client(IDENTITY);
+    let is_drill = false;
     App::new(Inner {
         store: Store::new(&client),
         authorizer: iam.authorizer(),
@@ -63,8 +64,18 @@ pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
             .join(kindling_client::release::FOLDER),
         address,
         registration_limiter: RegistrationLimiter::default(),
-        bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, false),
+        bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, is_drill),
     })
+}
+
+/// Creates a cluster administrator, and returns the context of a request from that user.
+pub(crate) fn admin_context(app: &App, iam: &TestWorld) -> OpContext {
+    let ada = iam.user("ada").unwrap();
+    iam.bind(ada, Role::Admin, Node::Root);
+    let actor = app
+        .authorizer
+        .authenticate(&iam.token(ada).unwrap(), SystemTime::now());
+    OpContext::new(actor.unwrap(), "test", Instant::now(), iam.authorizer())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,6 +115,7 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
         .token
         .parse()
         .unwrap();
+
     let error_kind = async |secret: &str| {
         let request = serde_json::from_value(json!({"node": token.node, "secret": secret})).unwrap();
         app.join_plan(&request).await.err().map(|error| error.kind)
@@ -114,11 +126,13 @@ async fn a_join_token_is_invalid_after_expiry_or_without_its_creators_permission
         Some(ErrorKind::PermissionDenied)
     );
 
+    // The token works only while its creator may add nodes.
     iam.unbind(binding);
     assert_eq!(error_kind(&token.secret).await, Some(ErrorKind::PermissionDenied));
     iam.bind(creator, Role::Admin, Node::Root);
     assert_eq!(error_kind(&token.secret).await, None);
 
+    // An expired token is refused.
     let stored = app.store.machine(&token.node).await.unwrap().unwrap();
     let expired = stored.value.with_stage(Stage::Invited { expires_s: 1 });
     assert!(
@@ -152,10 +166,11 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
     };
     assert!(
         app.store
-            .put(&"node02".parse().unwrap(), 0, &record)
+            .put(&"node02".parse().unwrap(), ABSENT_REVISION, &record)
             .await
             .unwrap()
     );
+
     let (_, csr) = signing_request("node/node02").unwrap();
     let (_, other_csr) = signing_request("node/node02").unwrap();
     let sign = |authority: &Authority, path: &str, machine: &str, lifetime_s| {
@@ -173,6 +188,8 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
     let foreign_ca = Authority::create(DOMAIN, SystemTime::now()).unwrap();
     let valid = sign(cluster_ca, "node/node02", MACHINE, HOUR_S);
     let expired = sign(cluster_ca, "node/node02", MACHINE, 30);
+
+    // Each request fails a different check.
     for (certificate, csr, source, reason) in [
         (
             sign(&foreign_ca, "node/node02", MACHINE, HOUR_S),

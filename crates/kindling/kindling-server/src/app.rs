@@ -37,6 +37,12 @@ pub(crate) struct Inner {
     pub(crate) bmcs: crate::bmc::Bmcs,
 }
 
+pub(crate) struct CaCertificates {
+    pub(crate) pem: String,
+    /// The bytes whose hash join tokens pin.
+    pub(crate) pinned: Vec<u8>,
+}
+
 impl std::ops::Deref for App {
     type Target = Inner;
 
@@ -75,11 +81,11 @@ impl App {
         Self(SyncArc::new(inner))
     }
 
-    /// Returns the currently trusted CA certificates: as PEM, and as the bytes whose hash join tokens pin.
-    pub(crate) fn ca_certificates(&self) -> Result<(String, Vec<u8>), ApiError> {
+    /// Returns the currently trusted CA certificates.
+    pub(crate) fn ca_certificates(&self) -> Result<CaCertificates, ApiError> {
         let result = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
             let pinned = kindling_client::pinned(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
-            Ok((pem, pinned))
+            Ok(CaCertificates { pem, pinned })
         });
         result.map_err(|error| ApiError::internal("reading the CA certificate", error))
     }

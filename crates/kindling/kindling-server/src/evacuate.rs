@@ -36,6 +36,13 @@ struct ImageReport {
     missing_images: BTreeSet<String>,
 }
 
+/// The two steps in which a FlareDB store is retired.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RetireStep {
+    Drain,
+    Remove,
+}
+
 /// The draining of one machine that is being removed.
 pub(crate) struct Evacuation {
     node: Name,
@@ -75,7 +82,7 @@ impl Evacuation {
     /// conflict; the data keeps moving, and the caller can repeat the request.
     pub(crate) async fn drain(&self, has_images: bool) -> Result<(), ApiError> {
         let deadline = Instant::now() + DRAIN_TIMEOUT;
-        self.retire_store(false, deadline).await?;
+        self.retire_store(RetireStep::Drain, deadline).await?;
         if !has_images {
             return Ok(());
         }
@@ -89,7 +96,8 @@ impl Evacuation {
 
     /// Removes the drained store from FlareDB.
     pub(crate) async fn finish(&self) -> Result<(), ApiError> {
-        self.retire_store(true, Instant::now() + PD_TIMEOUT).await
+        self.retire_store(RetireStep::Remove, Instant::now() + PD_TIMEOUT)
+            .await
     }
 
     fn still_draining_error(&self, remaining_data: &str) -> ApiError {
@@ -100,11 +108,12 @@ impl Evacuation {
         .hint("its data is moving to the other nodes; keep it running, and repeat the request")
     }
 
-    async fn retire_store(&self, remove: bool, deadline: Instant) -> Result<(), ApiError> {
+    /// Repeats the request to FlareDB's placement driver until the store has no regions left.
+    async fn retire_store(&self, step: RetireStep, deadline: Instant) -> Result<(), ApiError> {
         let request = RetireRequest {
             node: self.node.to_string(),
             address: self.address.to_string(),
-            remove,
+            remove: step == RetireStep::Remove,
         };
         loop {
             match self.pd.retire(&request).await {
@@ -127,14 +136,22 @@ impl Evacuation {
     async fn check_images(&self) -> Result<(), ApiError> {
         let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
         // The images that none of the responding machines has.
-        let missing = reports.into_iter().flatten().reduce(|a, b| &a & &b);
+        let missing = reports
+            .into_iter()
+            .flatten()
+            .reduce(|common, report| common.intersection(&report).cloned().collect());
+        if missing.as_ref().is_some_and(BTreeSet::is_empty) {
+            return Ok(());
+        }
         let connect = timeout(
             REPORT_TIMEOUT,
             TcpStream::connect((self.address, self.kindling_port)),
         );
-        if missing.as_ref().is_some_and(BTreeSet::is_empty) || !matches!(connect.await, Ok(Ok(_))) {
+        let is_up = matches!(connect.await, Ok(Ok(_)));
+        if !is_up {
             return Ok(());
         }
+
         // Images that the departing machine lacks too are already lost, and must not block the removal.
         let Some((missing, already_lost)) = missing.zip(self.missing_images(self.address).await) else {
             let message = format!(

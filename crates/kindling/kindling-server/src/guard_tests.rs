@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use crate::record::{MachineRecord, VERSION};
 use crate::release::store_release;
 use crate::restore::remove_lost_machines;
-use crate::store::Store;
+use crate::store::{ABSENT_REVISION, Store};
 
 fn admitted_record(machine: &str) -> MachineRecord {
     let stage = json!({"admitted": {"keys": "", "address": "192.0.2.1"}});
@@ -20,8 +20,10 @@ async fn stale_writes_fail_and_a_removed_machine_cannot_be_stored_again() {
     let store = Store::new(&chainfire.client("service/kindling"));
     let node = "node02".parse().unwrap();
     let record = admitted_record("node02-1");
-    assert!(store.put(&node, 0, &record).await.unwrap());
-    assert!(!store.put(&node, 0, &record).await.unwrap());
+    assert!(store.put(&node, ABSENT_REVISION, &record).await.unwrap());
+    assert!(!store.put(&node, ABSENT_REVISION, &record).await.unwrap());
+
+    // A removal needs the current revision.
     let stale = store.machine(&node).await.unwrap().unwrap();
     assert!(store.put(&node, stale.revision, &record).await.unwrap());
     assert!(!store.remove(&node, &stale).await.unwrap());
@@ -31,11 +33,18 @@ async fn stale_writes_fail_and_a_removed_machine_cannot_be_stored_again() {
             .await
             .unwrap()
     );
+
+    // The removed machine is revoked, but another machine may take its node name.
     assert!(
-        !store.put(&node, 0, &record).await.unwrap(),
+        !store.put(&node, ABSENT_REVISION, &record).await.unwrap(),
         "the machine was removed"
     );
-    assert!(store.put(&node, 0, &admitted_record("node02-2")).await.unwrap());
+    assert!(
+        store
+            .put(&node, ABSENT_REVISION, &admitted_record("node02-2"))
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -51,7 +60,7 @@ async fn a_restore_removes_the_other_machines_once() {
     for node in ["own", "lost"] {
         assert!(
             store
-                .put(&node.parse().unwrap(), 0, &admitted_record(node))
+                .put(&node.parse().unwrap(), ABSENT_REVISION, &admitted_record(node))
                 .await
                 .unwrap()
         );
@@ -59,9 +68,10 @@ async fn a_restore_removes_the_other_machines_once() {
     remove_lost_machines(&store, Some(marker.clone()), "own").await;
     scenario.acknowledge("remove the lost machines");
 
+    // The marker is gone, so a machine that joins later survives a second call.
     assert!(
         store
-            .put(&"new".parse().unwrap(), 0, &admitted_record("new"))
+            .put(&"new".parse().unwrap(), ABSENT_REVISION, &admitted_record("new"))
             .await
             .unwrap()
     );
@@ -77,16 +87,13 @@ async fn a_restore_removes_the_other_machines_once() {
 async fn a_release_is_stored_only_if_its_checksum_matches() {
     let directory = tempfile::tempdir().unwrap();
     let release = Release::of(Sha256::digest("program").into());
-    for (upload, is_stored) in [("progra", false), ("program", true)] {
+    for (upload, is_stored, file_count) in [("progra", false, 0), ("program", true, 1)] {
         assert_eq!(
             store_release(directory.path(), &release, upload.into())
                 .await
                 .is_ok(),
             is_stored
         );
-        assert_eq!(
-            std::fs::read_dir(directory.path()).unwrap().count(),
-            usize::from(is_stored)
-        );
+        assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), file_count);
     }
 }

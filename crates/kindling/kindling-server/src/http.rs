@@ -81,7 +81,7 @@ pub fn openapi_json() -> Result<String, serde_json::Error> {
 /// Returns the cluster's CA certificates in PEM format. A joining machine compares their hash with the one in its token.
 #[utoipa::path(get, path = "/v1/authority", tag = "joining", responses((status = 200, body = String)))]
 async fn get_authority(State(app): State<App>) -> Result<String, ApiError> {
-    Ok(app.ca_certificates()?.0)
+    Ok(app.ca_certificates()?.pem)
 }
 
 /// Create join token

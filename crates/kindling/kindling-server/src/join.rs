@@ -20,6 +20,7 @@ use crate::app::{App, invalid};
 use crate::record::{JoinAttempt, JoinStep, MachineRecord, Stage, TokenRejection, VERSION, token_digest};
 use crate::roles::Roles;
 use crate::signing::{self, GrantedRequests};
+use crate::store::ABSENT_REVISION;
 
 /// Allowed token lifetimes.
 const TTL_RANGE_S: std::ops::RangeInclusive<u64> = 60..=7 * 24 * 3600;
@@ -53,18 +54,22 @@ fn machine_name(node: &Name) -> String {
     )
 }
 
+/// Returns the settings that a joining node inherits from this one.
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     let layout =
         Layout::load(node_dir).map_err(|error| ApiError::internal("reading the node spec", error))?;
-    let member = layout.processes_of("chainfire").into_iter().next();
+    let chainfire = layout.processes_of("chainfire").into_iter().next();
     // Prefer the Chainfire member's configuration file, which may have been edited. Fall back to the node
     // spec if this process cannot read the file.
-    let member = member.map(|member| {
+    let config = chainfire.map(|member| {
         layout
             .config(&member)
             .unwrap_or_else(|_| layout.config_from_spec(&member))
     });
-    let timing = |key: &str| u32::try_from(member.as_ref()?.get("chainfire")?.get(key)?.as_integer()?).ok();
+    let timing = |key: &str| {
+        let value = config.as_ref()?.get("chainfire")?.get(key)?;
+        u32::try_from(value.as_integer()?).ok()
+    };
     Ok(ClusterSettings {
         chainfire_heartbeat_interval_ms: timing("heartbeat_interval_ms"),
         chainfire_election_timeout_ms: timing("election_timeout_ms"),
@@ -137,7 +142,8 @@ impl App {
             if existing.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. })) {
                 return Err(already_joined(&node));
             }
-            let token = Token::new(node.clone(), rand::random(), &self.ca_certificates()?.1);
+
+            let token = Token::new(node.clone(), rand::random(), &self.ca_certificates()?.pinned);
             let expires_s = now_s().saturating_add(ttl_s);
             let record = MachineRecord {
                 v: VERSION,
@@ -147,11 +153,8 @@ impl App {
                 roles: roles.clone(),
                 creator: creator.clone().map(Box::new),
             };
-            if self
-                .store
-                .put(&node, existing.map_or(0, |stored| stored.revision), &record)
-                .await?
-            {
+            let revision = existing.map_or(ABSENT_REVISION, |stored| stored.revision);
+            if self.store.put(&node, revision, &record).await? {
                 tracing::info!(%node, roles = roles.names().join(","), by = actor_name, expires_s, "join token created");
                 return Ok(MadeToken {
                     token: token.to_string(),
@@ -226,6 +229,7 @@ impl App {
             let record = stored.value;
             self.check_token(&record, &request.secret)?;
             let requested = signing::check(node, &record.roles, &request.requests)?;
+
             let attempt = JoinAttempt {
                 secret: &request.secret,
                 keys: &requested.keys,

@@ -68,22 +68,32 @@ impl App {
         verifier.is_some_and(|verifier| verifier.verify_client_cert(certificate, &[], time).is_ok())
     }
 
+    /// Returns the request's certificate, if the cluster's CA issued it for the key in the signing request.
+    fn verify_old_certificate(&self, request: &ReissueRequest) -> Result<CertificateDer<'static>, ApiError> {
+        let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
+        let old = match CertificateDer::from_pem_slice(request.certificate.as_bytes()) {
+            Ok(old) if self.is_valid_at(&old, valid_at) => old,
+            _ => return Err(reissue_denied("it was not signed by this cluster's CA")),
+        };
+        let has_same_key = match (ParsedCertificate::try_from(&old), requested_key(&request.csr)) {
+            (Ok(parsed), Ok(key)) => parsed.subject_public_key_info().ends_with(&key),
+            _ => false,
+        };
+        if !has_same_key {
+            return Err(reissue_denied("the signing request is for another key"));
+        }
+        Ok(old)
+    }
+
     async fn reissue(
         &self,
         request: ReissueRequest,
         source: IpAddr,
         client: &PeerNames,
     ) -> Result<String, ApiError> {
-        let valid_at = UnixTime::since_unix_epoch(Duration::from_secs(request.valid_at));
-        let old = CertificateDer::from_pem_slice(request.certificate.as_bytes()).ok();
-        let old = old.filter(|old| self.is_valid_at(old, valid_at));
-        let old = old.ok_or_else(|| reissue_denied("it was not signed by this cluster's CA"))?;
-        let keys = ParsedCertificate::try_from(&old)
-            .ok()
-            .zip(requested_key(&request.csr).ok());
-        if !keys.is_some_and(|(old, key)| old.subject_public_key_info().ends_with(&key)) {
-            return Err(reissue_denied("the signing request is for another key"));
-        }
+        let old = self.verify_old_certificate(&request)?;
+
+        // The certificate must be the node certificate of a machine that is still a member.
         let names = PeerNames::of(&old);
         let path = peer_identity(&old).map(|identity| identity.path);
         let machines = self.store.machines().await?;
@@ -99,6 +109,7 @@ impl App {
                     reissue_denied("it is not this machine's node certificate")
                 .hint("a control-plane node signs its own; copy pki/ca.key from another one if it is missing")
                 })?;
+
         // Only a compute-only machine with a currently valid certificate may change its address.
         if record.address() != Some(source) {
             let may_move = !record.roles.has_control_plane() && self.is_valid_at(&old, UnixTime::now());
@@ -121,6 +132,8 @@ impl App {
                 );
             }
         }
+
+        // Issue exactly one certificate. The process name and the key digest matter only for a join.
         let signing = SigningRequest {
             process: String::new(),
             csr: request.csr,

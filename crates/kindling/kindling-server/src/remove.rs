@@ -58,13 +58,12 @@ impl App {
                 )
                 .hint("join another control-plane node first"));
             }
-            if let Some(address) = stored
-                .value
-                .address()
-                .filter(|_| stored.value.roles.has_control_plane())
+            if stored.value.roles.has_control_plane()
+                && let Some(address) = stored.value.address()
             {
                 let evacuation = Evacuation::new(self, node, address).await?;
-                evacuation.drain(!stored.value.roles.is_witness()).await?;
+                let has_images = !stored.value.roles.is_witness();
+                evacuation.drain(has_images).await?;
                 self.remove_chainfire_member(node, address).await?;
                 evacuation.finish().await?;
             }

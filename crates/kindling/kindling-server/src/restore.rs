@@ -1,5 +1,7 @@
 //! Cleanup after `hearth cluster restore`. The restored records describe the machines of the lost cluster, so
 //! those machines are removed and their certificates revoked.
+//!
+//! Each restore has a unique ID, its [`Incarnation`].
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,9 +25,15 @@ pub(crate) fn marker_path(
     incarnation: Option<Incarnation>,
     has_joined: bool,
 ) -> Option<PathBuf> {
-    // Older builds restored without an incarnation.
-    let name = incarnation.map_or_else(|| RESTORED_FILE.to_owned(), |own_machine| own_machine.to_string());
-    (!has_joined).then(|| data_dir.join(name))
+    if has_joined {
+        return None;
+    }
+    let name = match incarnation {
+        Some(incarnation) => incarnation.to_string(),
+        // Older builds restored without an incarnation.
+        None => RESTORED_FILE.to_owned(),
+    };
+    Some(data_dir.join(name))
 }
 
 /// If the [`marker_path`] file exists, removes every machine except `own_machine`. Retries until it succeeds.

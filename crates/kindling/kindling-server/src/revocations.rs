@@ -3,6 +3,8 @@
 //!
 //! The list only grows. If a restore of Chainfire loses a revocation, it is written back from the file, so
 //! that a removed machine never regains access.
+//!
+//! The same task keeps the [`roster`], the file of admitted machines.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -61,7 +63,8 @@ async fn watch_and_sync(
             );
             store.revoke(machine).await?;
         }
-        if roster::sync(store, roster, &on_disk).await? {
+        let is_in_sync = roster::sync(store, roster, &on_disk).await?;
+        if is_in_sync {
             health.set_ready();
             tokio::select! {
                 outcome = wait_for_change(&mut revocations) => outcome?,
@@ -72,8 +75,12 @@ async fn watch_and_sync(
 }
 
 async fn wait_for_change(watch: &mut ListWatch) -> Result<(), chainfire_client::Error> {
-    while matches!(watch.next().await?, ListWatchUpdate::Events { events, .. } if events.is_empty()) {}
-    Ok(())
+    loop {
+        match watch.next().await? {
+            ListWatchUpdate::Events { events, .. } if events.is_empty() => {}
+            _ => return Ok(()),
+        }
+    }
 }
 
 /// Adds machines to the file, and returns the complete list.

@@ -1,5 +1,7 @@
 //! The roles that a token or an approval grants, and the processes that a node with those roles runs. This
 //! module performs no I/O.
+//!
+//! A *witness* is a node that only votes: it runs a part of the control plane, without guests or images.
 
 use std::net::Ipv4Addr;
 

@@ -18,7 +18,7 @@ use hearth_types::Name;
 use serde::{Deserialize, Serialize};
 
 use crate::record::{MachineRecord, VERSION};
-use crate::store::Store;
+use crate::store::{ABSENT_REVISION, Store};
 
 /// Name of the file, in the server's data directory.
 pub(crate) const FILE: &str = "machines.json";
@@ -87,7 +87,7 @@ pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>)
                 }
             }
             Repair::Readmit(node, record) => {
-                let revision = stored.get(node).map_or(0, |stored| stored.revision);
+                let revision = stored.get(node).map_or(ABSENT_REVISION, |stored| stored.revision);
                 if store.put(node, revision, record).await? {
                     tracing::warn!(%node, "restored the record of a machine that joined after the backup");
                 }

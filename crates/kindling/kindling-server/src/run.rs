@@ -24,7 +24,7 @@ use crate::metal::netboot::NetbootListener;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::revocations;
 use crate::roles::Roles;
-use crate::store::{REQUESTS_PREFIX, Store};
+use crate::store::{ABSENT_REVISION, REQUESTS_PREFIX, Store};
 
 /// Delay between attempts to write this machine's own record.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -68,6 +68,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .zip(config.service.address)
             .ok_or(RunError::NoClusterAddress)?;
 
+        // A restore drill is a trial copy of the cluster, and must not boot the real machines.
         let netboot = match &config.kindling.netboot {
             Some(netboot) if !identity.is_drill() => Some(NetbootListener::bind(netboot.listen).await?),
             _ => None,
@@ -84,6 +85,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             scope_authorizer.caller_scope(parts)
         })
         .sealed(sealer.keyring().first());
+
         let layout = config
             .kindling
             .node_dir
@@ -166,29 +168,38 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
         },
     };
     loop {
-        let result: Result<bool, ApiError> = async {
-            let Some(stored) = store.machine(node).await? else {
-                return store.put(node, 0, &initial_record).await;
-            };
-            let mut current = stored.value.clone();
-            current.roles = roles.clone().unwrap_or(current.roles);
-            if let Stage::Joined {
-                address: recorded, ..
-            } = &mut current.stage
-            {
-                *recorded = address;
-            }
-            if current.machine != initial_record.machine || current == stored.value {
-                return Ok(true);
-            }
-            store.put(node, stored.revision, &current).await
-        }
-        .await;
-        match result {
+        match try_register(store, node, &initial_record, address, roles.as_ref()).await {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
+}
+
+/// One attempt of [`register`]. Returns `false` if the conditional write failed.
+async fn try_register(
+    store: &Store,
+    node: &Name,
+    initial_record: &MachineRecord,
+    address: IpAddr,
+    roles: Option<&Roles>,
+) -> Result<bool, ApiError> {
+    let Some(stored) = store.machine(node).await? else {
+        return store.put(node, ABSENT_REVISION, initial_record).await;
+    };
+    let mut updated = stored.value.clone();
+    if let Some(roles) = roles {
+        updated.roles = roles.clone();
+    }
+    if let Stage::Joined {
+        address: recorded, ..
+    } = &mut updated.stage
+    {
+        *recorded = address;
+    }
+    if updated.machine != initial_record.machine || updated == stored.value {
+        return Ok(true);
+    }
+    store.put(node, stored.revision, &updated).await
 }

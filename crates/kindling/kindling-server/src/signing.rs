@@ -39,6 +39,8 @@ pub(crate) fn check<'a>(
         return Err(ApiError::new(ErrorKind::PermissionDenied, message)
             .hint("join with the same version of `hearth` as the cluster runs; the token is still valid"));
     }
+
+    // Hash the keys in the order of the role table, so that the order of the requests does not matter.
     let mut certificates = vec![];
     let mut keys = Sha256::new();
     for role in granted {

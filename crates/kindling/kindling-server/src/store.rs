@@ -17,6 +17,11 @@ pub(crate) const REVOKED_PREFIX: &str = "/kindling/v1/refused/";
 /// Idempotency records and locks of the REST API.
 pub(crate) const REQUESTS_PREFIX: &str = "/kindling/v1/requests/";
 
+/// The revision of a record that does not exist. A write that expects it creates the record.
+pub(crate) const ABSENT_REVISION: i64 = 0;
+/// The lease ID of a record that never expires.
+pub(crate) const NO_LEASE: i64 = 0;
+
 /// The revocation of one machine's certificates.
 #[derive(Serialize, Deserialize)]
 struct RevocationRecord {
@@ -90,7 +95,7 @@ impl Store {
         let not_revoked = Compare::absent(self.revocations.key(&record.machine));
         let txn = Txn::new()
             .when([self.machines.unchanged(node.as_str(), revision), not_revoked])
-            .then([self.machines.put_op(node.as_str(), record, 0)?]);
+            .then([self.machines.put_op(node.as_str(), record, NO_LEASE)?]);
         self.commit(txn).await
     }
 
@@ -107,6 +112,7 @@ impl Store {
 
     /// Revokes the certificates of a machine, whether or not it still has a record.
     pub(crate) async fn revoke(&self, machine: &str) -> Result<(), ApiError> {
+        // A machine name is the node name, a hyphen and a random suffix.
         let node = machine.rsplit_once('-').map_or(machine, |(node, _)| node);
         let Ok(node) = node.parse() else { return Ok(()) };
         self.commit(Txn::new().then([self.revoke_op(machine, node)?]))
@@ -116,7 +122,7 @@ impl Store {
 
     fn revoke_op(&self, machine: &str, node: Name) -> Result<Op, TableError> {
         self.revocations
-            .put_op(machine, &RevocationRecord { v: VERSION, node }, 0)
+            .put_op(machine, &RevocationRecord { v: VERSION, node }, NO_LEASE)
     }
 
     /// Commits `txn` and returns whether its conditions held. An unknown outcome also returns `false`, so the

@@ -22,6 +22,7 @@ use crate::app::App;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
+use crate::store::ABSENT_REVISION;
 
 fn address(last_octet: u8) -> IpAddr {
     [127, 0, 0, last_octet].into()
@@ -40,7 +41,12 @@ async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
             certificates: Vec::new(),
         },
     };
-    assert!(app.store.put(&node.parse().unwrap(), 0, &record).await.unwrap());
+    assert!(
+        app.store
+            .put(&node.parse().unwrap(), ABSENT_REVISION, &record)
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,6 +63,8 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
             .authenticate(&iam.token(ada).unwrap(), SystemTime::now())
             .unwrap(),
     );
+
+    // A member's name cannot get a token.
     let create_token = async |node: &str| {
         let request = serde_json::from_value(json!({"node": node, "roles": ["compute"]})).unwrap();
         app.create_token(&ada_context, &request).await
@@ -70,9 +78,10 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     let processes = Roles::parse(&["compute".to_owned()])
         .unwrap()
         .processes(&token.node);
-    let requests = processes
-        .iter()
-        .map(|role| json!({"process": role.join_name(), "csr": signing_request("node/new").unwrap().1}));
+    let requests = processes.iter().map(|role| {
+        let (_key, csr) = signing_request("node/new").unwrap();
+        json!({"process": role.join_name(), "csr": csr})
+    });
     let requests: Vec<_> = requests.collect();
     let join = async |claimed: IpAddr, source: IpAddr| {
         let request =
@@ -83,13 +92,18 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
             .unwrap()
             .kind
     };
+
+    // The claimed address must be the request's source, and must be free.
     assert_eq!(join(address(3), address(4)).await, ErrorKind::InvalidArgument);
     assert_eq!(join(address(2), address(2)).await, ErrorKind::AlreadyExists);
+
+    // The token's creator must still have the permission.
     iam.unbind(binding);
     assert_eq!(join(address(3), address(3)).await, ErrorKind::PermissionDenied);
     iam.bind(ada, Role::Admin, Node::Root);
     assert_eq!(join(address(3), address(3)).await, ErrorKind::Unavailable);
 
+    // The monitor may list machines, but a node may not.
     for (path, may_list) in [("service/monitor", true), ("node/member", false)] {
         let peer = PeerIdentity {
             trust_domain: DOMAIN.to_owned(),
@@ -106,6 +120,8 @@ async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
     let app = app(&chainfire, &TestWorld::new().unwrap());
     add_member(&app, "control", &[], address(2)).await;
     add_member(&app, "compute", &["compute".to_owned()], address(3)).await;
+
+    // `client` is the machine in the TLS handshake, and `last_octet` selects the new address.
     for (node, client, last_octet, expected) in [
         ("control", "control-1", 4, ErrorKind::PermissionDenied),
         ("compute", "control-1", 4, ErrorKind::PermissionDenied),

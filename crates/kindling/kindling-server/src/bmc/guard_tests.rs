@@ -8,15 +8,17 @@ use super::*;
 async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
     let chainfire = access_test::Chainfire::start().await;
     let sealer = hearth_seal::Sealer::new([7; 32]);
-    // In a drill, a request that passes every other check is refused before it connects.
+    // In a restore drill, a request that passes every other check is refused before it connects.
+    let is_drill = true;
     let bmcs = Bmcs::new(
         &chainfire.client("service/kindling"),
         sealer,
         &chainfire.tasks,
-        true,
+        is_drill,
     );
-    let [address, other_address] =
-        [(); 2].map(|()| format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap()));
+    let unused_address = || format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap());
+    let address = unused_address();
+    let other_address = unused_address();
     let machine: Mac = "525400000007".parse().unwrap();
     let record = BmcRecord {
         v: VERSION,
@@ -35,6 +37,7 @@ async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
     let put = |_: Option<BmcRecord>| Ok::<_, ApiError>((Update::Put(record.clone()), ()));
     bmcs.table.update(&machine.to_string(), put).await.unwrap();
 
+    // A new address or fingerprint needs the password again; a new user name does not.
     let update_error = async |update: Value| {
         let update = serde_json::from_value(update).unwrap();
         bmcs.update(machine.clone(), update).await.err().unwrap().message
@@ -52,6 +55,7 @@ async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
         assert!(message.contains(reason), "{message}");
     }
 
+    // A second registration cannot replace the record.
     for (mac, reason) in [
         ("525400000007", "already has a BMC"),
         ("525400000008", "restore drill"),
@@ -68,6 +72,7 @@ async fn a_stored_password_is_bound_to_its_machine_address_and_trust() {
         assert!(error.message.contains(reason), "{}", error.message);
     }
 
+    // The password decrypts only for the machine and address that it was stored with.
     assert_eq!(bmcs.password(&machine, &record).unwrap().0, "secret");
     assert!(bmcs.password(&"525400000008".parse().unwrap(), &record).is_err());
     let moved = BmcRecord {

@@ -31,7 +31,7 @@ pub(crate) struct Bmcs {
     table: Table<BmcRecord>,
     sealer: PasswordSealer,
     tasks: Tasks,
-    /// True in a restore drill, where no BMC may be contacted.
+    /// True in a restore drill: a trial copy of the cluster, which must not control the real machines.
     is_drill: bool,
 }
 
@@ -88,6 +88,7 @@ impl Bmcs {
             password: record::check_password(request.password)?,
             auth: request.auth,
         };
+
         let registered = self.list().await?;
         if registered.iter().any(|bmc| bmc.machine == machine) {
             return Err(already_exists(&machine));
@@ -131,6 +132,8 @@ impl Bmcs {
         };
         let system = update.system.unwrap_or_else(|| old.system.clone());
         let record = self.verify(&machine, target, Some(system)).await?;
+
+        // The login took time, so write only if no other request has changed the record since.
         let replace = |existing: Option<BmcRecord>| match existing {
             None => Err(not_found(&machine)),
             Some(existing) if existing == old || existing == record => Ok((Update::Put(record.clone()), ())),

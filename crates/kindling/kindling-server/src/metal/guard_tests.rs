@@ -18,14 +18,18 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
         MetalRecord::new(Facts::default(), 1).with_stage(serde_json::from_value(erasing).unwrap());
     let own_cluster = store.cluster_id().await.unwrap();
 
+    // A restore changes Chainfire's cluster ID, so a wipe with another ID predates a restore.
+    let other_cluster = own_cluster ^ 1;
     let mut revision = 0;
-    for (ordered_in, expected) in [
+    for (decision_cluster_id, expected) in [
         (own_cluster, record.stage.clone()),
-        (own_cluster ^ 1, Stage::Discovered),
+        (other_cluster, Stage::Discovered),
     ] {
-        record.decision_cluster_id = Some(ordered_in);
-        assert!(store.put_metal(&machine, revision, &record, false).await.unwrap());
-        assert!(!store.put_metal(&machine, revision, &record, false).await.unwrap());
+        record.decision_cluster_id = Some(decision_cluster_id);
+        assert!(store.put_metal(&machine, revision, &record).await.unwrap());
+
+        // That write made `revision` stale.
+        assert!(!store.put_metal(&machine, revision, &record).await.unwrap());
         assert!(!store.forget_metal(&machine, revision).await.unwrap());
         let stored = store.metal(&machine).await.unwrap().unwrap();
         assert_eq!(stored.value.stage, expected);

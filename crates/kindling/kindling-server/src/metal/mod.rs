@@ -36,6 +36,7 @@ use crate::config::Netboot;
 use crate::join::already_joined;
 use crate::record::{Stage as NodeStage, digest};
 use crate::roles::Roles;
+use crate::store::ABSENT_REVISION;
 use record::{MetalRecord, NextAction, Stage, TransitionError};
 
 /// Maximum number of registered machines.
@@ -59,20 +60,29 @@ const SECRET_LEN_RANGE: std::ops::RangeInclusive<usize> = 20..=100;
 /// How long a machine has to boot from its disk and join.
 const TOKEN_TTL_S: u64 = 24 * 3600;
 
-/// Limits the record writes that registrations cause. Holds the current second and the number of writes
-/// attempted in it.
+/// Limits the record writes that registrations cause.
 #[derive(Debug, Default)]
-pub(crate) struct RegistrationLimiter(Mutex<(u64, u32)>);
+pub(crate) struct RegistrationLimiter(Mutex<RateWindow>);
+
+/// The writes that were attempted in one second.
+#[derive(Debug, Default)]
+struct RateWindow {
+    start_s: u64,
+    writes: u32,
+}
 
 impl RegistrationLimiter {
     /// Counts one write and returns whether it is within the limit.
     fn try_acquire(&self, now_s: u64) -> bool {
         let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if window.0 != now_s {
-            *window = (now_s, 0);
+        if window.start_s != now_s {
+            *window = RateWindow {
+                start_s: now_s,
+                writes: 0,
+            };
         }
-        window.1 = window.1.saturating_add(1);
-        window.1 <= MAX_REGISTRATION_WRITES_PER_S
+        window.writes = window.writes.saturating_add(1);
+        window.writes <= MAX_REGISTRATION_WRITES_PER_S
     }
 }
 
@@ -196,7 +206,7 @@ impl App {
         loop {
             retry.attempt().await?;
             let stored = self.metal_record(machine).await?;
-            let revision = stored.as_ref().map_or(0, |stored| stored.revision);
+            let revision = stored.as_ref().map_or(ABSENT_REVISION, |stored| stored.revision);
             let previous = stored.map(|stored| stored.value);
             let new_record = || MetalRecord::new(facts.clone(), now_s());
             let (mut next, next_action) =
@@ -205,6 +215,8 @@ impl App {
                     .unwrap_or_else(new_record)
                     .register(&secret_digest, facts.clone(), now_s());
             next.devices = devices.cloned();
+
+            // Most polls change nothing, and need neither a write nor a share of the rate limit.
             let changed = previous.as_ref() != Some(&next);
             if changed && !self.registration_limiter.try_acquire(now_s()) {
                 return Err(rate_limited());
@@ -214,7 +226,7 @@ impl App {
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("remove some with `hearth metal forget`"));
             }
-            if !changed || self.store.put_metal(machine, revision, &next, false).await? {
+            if !changed || self.store.put_metal(machine, revision, &next).await? {
                 if previous.as_ref().map(|previous| &previous.stage) != Some(&next.stage) {
                     tracing::info!(%machine, stage = ?next.stage, "machine registered");
                 }
@@ -228,6 +240,7 @@ impl App {
         let machine = &report.claim.machine;
         let secret_digest = digest(&report.claim.secret);
         let entry = LogEntry {
+            // `MetalRecord::report` assigns the number.
             number: 0,
             at_s: now_s(),
             step: report.step,
@@ -244,7 +257,7 @@ impl App {
                 .ok_or_else(not_approved)?;
             if self
                 .store
-                .put_metal(machine, stored.revision, &next, true)
+                .put_metal_with_report(machine, stored.revision, &next)
                 .await?
             {
                 tracing::info!(%machine, step = %entry.step, outcome = %entry.outcome, "installation progress");
@@ -333,6 +346,8 @@ impl App {
         if self.has_joined(node).await? {
             return Err(already_joined(node));
         }
+
+        // No other machine may have reserved the name or the address.
         for (other, stored) in self.store.all_metal().await? {
             if other != machine && stored.value.node() == Some(node) {
                 return Err(ApiError::new(
@@ -349,6 +364,7 @@ impl App {
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another address"));
             }
         }
+
         let change = |record: &MetalRecord| record.approve(&machine, approval, &roles);
         let view = self.change_metal(machine.clone(), change).await?;
         tracing::info!(machine = %view.machine, %node, by = ctx.actor().name(), "machine approved");
@@ -416,11 +432,7 @@ impl App {
             let stored = stored.ok_or_else(|| machine_not_found(&machine))?;
             let mut next = change(&stored.value).map_err(|refusal| transition_error(&machine, &refusal))?;
             next.decision_cluster_id = Some(self.store.cluster_id().await?);
-            if self
-                .store
-                .put_metal(&machine, stored.revision, &next, false)
-                .await?
-            {
+            if self.store.put_metal(&machine, stored.revision, &next).await? {
                 return self.metal_view(machine, next).await;
             }
         }

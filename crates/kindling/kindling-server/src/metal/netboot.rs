@@ -140,7 +140,7 @@ async fn boot_script(State(app): State<App>, Path(machine): Path<String>) -> Res
         base_url: &base_url(&app)?,
         machine: &machine,
         kindling: app.address.to_string(),
-        authority: hex::encode(Sha256::digest(app.ca_certificates()?.1)),
+        authority: hex::encode(Sha256::digest(app.ca_certificates()?.pinned)),
         now_s: now_s(),
         kernel_args: &app.netboot()?.kernel_args,
     };

@@ -193,11 +193,11 @@ impl MetalRecord {
         if self.decision_cluster_id.is_some_and(|id| id != cluster_id) {
             // A machine in `Erasing` becomes `Discovered` and does not get its node name back, because
             // another machine may have that name by now.
-            *self = self.with_stage(
-                self.joinable_plan()
-                    .cloned()
-                    .map_or(Stage::Discovered, Stage::Installed),
-            );
+            let stage = match self.joinable_plan() {
+                Some(plan) => Stage::Installed(plan.clone()),
+                None => Stage::Discovered,
+            };
+            *self = self.with_stage(stage);
         }
     }
 
@@ -272,6 +272,7 @@ impl MetalRecord {
             Stage::Installed(_) => return Err(TransitionError::Installed),
             Stage::Erasing(_) => return Err(TransitionError::Erasing),
         };
+
         let devices = match &self.devices {
             None if !approval.layout.is_default() => return Err(TransitionError::NoLayouts),
             devices => devices.clone().unwrap_or_default(),
@@ -281,12 +282,13 @@ impl MetalRecord {
         let layout = approval
             .layout
             .resolve(&disk.serial, machine, &self.facts, &devices)?;
+
         let serials = layout.disks(&disk.serial);
-        let partitioning = previous_plan.is_some_and(|plan| plan.begun && plan.disks() == serials);
+        let has_written_disks = previous_plan.is_some_and(|plan| plan.begun && plan.disks() == serials);
         let holds_data = |disk: &&Disk| disk.in_use && serials.contains(&disk.serial);
         if let Some(occupied) = self.facts.disks.iter().find(holds_data)
             && !approval.wipe
-            && !partitioning
+            && !has_written_disks
         {
             return Err(TransitionError::InUse(occupied.serial.clone()));
         }
@@ -295,7 +297,7 @@ impl MetalRecord {
             node: approval.node.clone(),
             disk: disk.serial.clone(),
             wipe: approval.wipe,
-            begun: partitioning,
+            begun: has_written_disks,
             roles: roles.clone(),
         })))
     }
@@ -383,15 +385,22 @@ impl MetalRecord {
         }
     }
 
+    /// The approved plan, unless a wipe has withdrawn it.
+    const fn active_plan(&self) -> Option<&Plan> {
+        match self.stage {
+            Stage::Erasing(_) => None,
+            _ => self.plan(),
+        }
+    }
+
     /// The node name that is reserved for this machine. No other machine may be approved with the same name.
     pub(crate) fn node(&self) -> Option<&Name> {
-        let plan = self.plan().filter(|_| !matches!(self.stage, Stage::Erasing(_)));
-        plan.map(|plan| &plan.node)
+        self.active_plan().map(|plan| &plan.node)
     }
 
     /// The static address that is reserved for this machine.
     pub(crate) fn address(&self) -> Option<Ipv4Addr> {
-        self.node().and(self.plan())?.layout.ip()
+        self.active_plan()?.layout.ip()
     }
 
     pub(crate) fn setup(&self) -> MetalSetup {
@@ -544,10 +553,8 @@ mod tests {
         assert!(!installed.starts_installer() && installed.claimable_plan("k").is_none());
         assert_eq!(installed.last_report().unwrap().number, 3);
         assert_eq!(installed.report("k", entry(Step::Finish, Outcome::Done)), None);
-        assert_eq!(
-            installed.register("k", facts(&partly_written), 4).1,
-            NextAction::Leave
-        );
+        let (_, action) = installed.register("k", facts(&partly_written), 4);
+        assert_eq!(action, NextAction::Leave);
         assert_eq!(
             installed.approve(&mac(), &approval(None, true), &Roles::default()),
             Err(TransitionError::Installed)
@@ -597,10 +604,8 @@ mod tests {
         let reapproved = doubted
             .approve(&mac(), &approval(None, false), &Roles::default())
             .unwrap();
-        assert!(matches!(
-            reapproved.register("other", facts(&disks), 3).1,
-            NextAction::Install(_)
-        ));
+        let (_, action) = reapproved.register("other", facts(&disks), 3);
+        assert!(matches!(action, NextAction::Install(_)));
 
         let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
@@ -621,15 +626,17 @@ mod tests {
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
         let erasing = installing.wipe().unwrap();
-        let doubted = approved.register("other", facts(&[]), 2).0;
+        let (doubted, _) = approved.register("other", facts(&[]), 2);
         for record in [approved, doubted, installing, erasing] {
-            let leaves = [None, Some(1), Some(2)].map(|ordered_in| {
+            // The current cluster ID is 1, so only the decision made under 2 predates a restore.
+            let leaves = [None, Some(1), Some(2)].map(|cluster_id| {
                 let mut record = MetalRecord {
-                    decision_cluster_id: ordered_in,
+                    decision_cluster_id: cluster_id,
                     ..record.clone()
                 };
                 record.withdraw_stale_decision(1);
-                record.register("k", facts(&[disk("A", 100, true)]), 2).1 == NextAction::Leave
+                let (_, action) = record.register("k", facts(&[disk("A", 100, true)]), 2);
+                action == NextAction::Leave
             });
             assert_eq!(leaves, [false, false, true], "{record:?}");
         }
@@ -748,8 +755,10 @@ mod tests {
     fn a_waiting_machine_changes_its_record_once_a_minute() {
         let disks = [disk("A", 100, false)];
         let discovered = waiting_record(&disks);
-        assert_eq!(discovered.register("k", facts(&disks), 60).0, discovered);
-        assert_ne!(discovered.register("k", facts(&disks), 61).0, discovered);
+        let (after_59_s, _) = discovered.register("k", facts(&disks), 60);
+        assert_eq!(after_59_s, discovered);
+        let (after_60_s, _) = discovered.register("k", facts(&disks), 61);
+        assert_ne!(after_60_s, discovered);
     }
 
     #[test]

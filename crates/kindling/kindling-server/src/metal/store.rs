@@ -9,7 +9,7 @@ use hearth_service::format::Format;
 use kindling_client::metal::{LogEntry, Mac};
 
 use super::record::{MetalRecord, VERSION};
-use crate::store::{FORMAT, Store};
+use crate::store::{FORMAT, NO_LEASE, Store};
 
 const METAL_FORMAT: Format = Format::new("the Kindling record", VERSION);
 const METAL_PREFIX: &str = "/kindling/v1/metal/";
@@ -32,6 +32,7 @@ impl Store {
         Table::new(self.client(), &format!("{LOG_PREFIX}{machine}/")).versioned(FORMAT, "v")
     }
 
+    /// Returns Chainfire's cluster ID, which a restore changes. The header of any response has it.
     pub(super) async fn cluster_id(&self) -> Result<u64, ApiError> {
         let request = RangeRequest {
             key: METAL_PREFIX.into(),
@@ -42,11 +43,11 @@ impl Store {
         Ok(response.header.map_or(0, |header| header.cluster_id))
     }
 
+    /// Reads a machine's record, without any approval or wipe from before a restore of Chainfire.
     pub(crate) async fn metal(&self, machine: &Mac) -> Result<Option<Stored<MetalRecord>>, ApiError> {
         let mut record = self.metal_table().get(&machine.to_string()).await?;
-        if let Some(stored) = record
-            .as_mut()
-            .filter(|stored| stored.value.decision_cluster_id.is_some())
+        if let Some(stored) = &mut record
+            && stored.value.decision_cluster_id.is_some()
         {
             stored.value.withdraw_stale_decision(self.cluster_id().await?);
         }
@@ -71,30 +72,43 @@ impl Store {
             .collect()
     }
 
-    /// Writes a record if it is still at `revision` (0 if it must not exist), and returns false otherwise. If
-    /// `has_new_report` is set, the same transaction appends the record's latest report to the log and trims the
-    /// log.
+    /// Writes a record if it is still at `revision`, and returns false otherwise.
     pub(crate) async fn put_metal(
         &self,
         machine: &Mac,
         revision: i64,
         record: &MetalRecord,
-        has_new_report: bool,
     ) -> Result<bool, ApiError> {
-        let table = self.metal_table();
-        let log = self.log_table(machine);
-        let name = machine.to_string();
-        let mut changes = vec![table.put_op(&name, record, 0)?];
-        if let Some(entry) = record.last_report().filter(|_| has_new_report) {
-            changes.push(log.put_op(&log_name(entry.number), entry, 0)?);
-            if let Some(old) = entry.number.checked_sub(MAX_LOG_ENTRIES) {
-                changes.push(Op::delete(log.key(&log_name(old))));
-            }
-        }
-        self.commit(Txn::new().when([table.unchanged(&name, revision)]).then(changes))
-            .await
+        self.commit(self.put_metal_txn(machine, revision, record)?).await
     }
 
+    /// Like [`Self::put_metal`], but the same transaction appends the record's latest report to the log, and
+    /// trims the log.
+    pub(crate) async fn put_metal_with_report(
+        &self,
+        machine: &Mac,
+        revision: i64,
+        record: &MetalRecord,
+    ) -> Result<bool, ApiError> {
+        let mut txn = self.put_metal_txn(machine, revision, record)?;
+        if let Some(entry) = record.last_report() {
+            let log = self.log_table(machine);
+            txn = txn.then([log.put_op(&log_name(entry.number), entry, NO_LEASE)?]);
+            if let Some(expired) = entry.number.checked_sub(MAX_LOG_ENTRIES) {
+                txn = txn.then([Op::delete(log.key(&log_name(expired)))]);
+            }
+        }
+        self.commit(txn).await
+    }
+
+    fn put_metal_txn(&self, machine: &Mac, revision: i64, record: &MetalRecord) -> Result<Txn, ApiError> {
+        let table = self.metal_table();
+        let name = machine.to_string();
+        let put = table.put_op(&name, record, NO_LEASE)?;
+        Ok(Txn::new().when([table.unchanged(&name, revision)]).then([put]))
+    }
+
+    /// Deletes a record and its log if the record is still at `revision`, and returns false otherwise.
     pub(crate) async fn forget_metal(&self, machine: &Mac, revision: i64) -> Result<bool, ApiError> {
         let table = self.metal_table();
         let name = machine.to_string();

@@ -1,16 +1,13 @@
 //! Tests the life cycle of the join token of a machine that is being installed.
 
-use std::time::{Instant, SystemTime};
-
 use access_test::Chainfire;
 use iam_client::testing::TestWorld;
-use iam_client::{Node, Role};
 use kindling_client::Token;
 use kindling_client::metal::{Disk, Facts, Outcome, Step};
 use serde_json::json;
 
 use super::*;
-use crate::access_tests::app;
+use crate::access_tests::{admin_context, app};
 
 const SECRET: &str = "the installer's own secret";
 
@@ -29,7 +26,12 @@ async fn begin_installation(app: &App, machine: &Mac) {
     let (waiting, _) = MetalRecord::new(facts.clone(), 1).register(&digest(SECRET), facts, 1);
     let approval = serde_json::from_value(json!({"node": "node07"})).unwrap();
     let approved = waiting.approve(machine, &approval, &Roles::default()).unwrap();
-    assert!(app.store.put_metal(machine, 0, &approved, false).await.unwrap());
+    assert!(
+        app.store
+            .put_metal(machine, ABSENT_REVISION, &approved)
+            .await
+            .unwrap()
+    );
     let report = Report {
         claim: claim(machine, SECRET),
         step: Step::Partition,
@@ -67,18 +69,16 @@ async fn a_token_requires_the_secret_and_is_revoked_by_a_new_token_or_a_wipe() {
         claim_token("another secret").await.err(),
         Some(ErrorKind::PermissionDenied)
     );
+
+    // Each new token revokes the previous one.
     let first = claim_token(SECRET).await.unwrap();
     assert!(is_valid(&first).await);
     let second = claim_token(SECRET).await.unwrap();
     assert!(!is_valid(&first).await);
     assert!(is_valid(&second).await);
 
-    let ada = world.user("ada").unwrap();
-    world.bind(ada, Role::Admin, Node::Root);
-    let actor = app
-        .authorizer
-        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
-    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    // A wipe revokes the last token, and prevents new ones.
+    let ctx = admin_context(&app, &world);
     app.wipe_metal(&ctx, machine.clone()).await.unwrap();
     assert!(!is_valid(&second).await);
     assert_eq!(claim_token(SECRET).await.err(), Some(ErrorKind::PermissionDenied));
@@ -89,17 +89,17 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     let chainfire = Chainfire::start().await;
     let world = TestWorld::new().unwrap();
     let app = app(&chainfire, &world);
-    let ada = world.user("ada").unwrap();
-    world.bind(ada, Role::Admin, Node::Root);
-    let actor = app
-        .authorizer
-        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
-    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    let ctx = admin_context(&app, &world);
     let machine: Mac = "525400000007".parse().unwrap();
     begin_installation(&app, &machine).await;
     let other: Mac = "525400000008".parse().unwrap();
     let discovered = MetalRecord::new(Facts::default(), 1);
-    assert!(app.store.put_metal(&other, 0, &discovered, false).await.unwrap());
+    assert!(
+        app.store
+            .put_metal(&other, ABSENT_REVISION, &discovered)
+            .await
+            .unwrap()
+    );
     let approve = async |machine: &Mac, node: &str| {
         let approval = serde_json::from_value(json!({"node": node, "wipe": true})).unwrap();
         app.approve_metal(&ctx, machine.clone(), &approval)
@@ -110,6 +110,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     };
     assert!(approve(&other, "node07").await.contains("already approved as"));
 
+    // Simulate the machine's join.
     let node = app.claim_token(&claim(&machine, SECRET)).await.unwrap().node;
     assert!(app.starts_installer(&machine).await.unwrap());
     let invited = app.store.machine(&node).await.unwrap().unwrap();

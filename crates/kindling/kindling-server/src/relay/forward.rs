@@ -59,7 +59,8 @@ impl ControlPlane {
                 .await?
             })
         });
-        Ok(select_ok(attempts).await?.0)
+        let (stream, _slower_attempts) = select_ok(attempts).await?;
+        Ok(stream)
     }
 
     async fn forward(&self, mut client: TcpStream, port: u16) -> io::Result<()> {

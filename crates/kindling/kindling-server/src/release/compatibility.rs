@@ -1,4 +1,7 @@
 //! Checks whether the cluster can roll back to another build.
+//!
+//! A *feature level* numbers the stored formats that a build can read. A rollback is blocked by each feature
+//! of the cluster's level that the build's level lacks.
 
 use std::io;
 use std::path::{Path, PathBuf};

@@ -1,4 +1,6 @@
 //! The REST API for upgrading this node, and for forwarding upgrade requests to other nodes.
+//!
+//! A [`Trial`] is an upgrade that the node's supervisor rolls back unless all processes become ready.
 
 use std::net::SocketAddr;
 
@@ -76,7 +78,8 @@ async fn try_release(
 /// Fails unless Chainfire can grant a lease. A full Chainfire renews leases but grants no new ones, so a
 /// restarted agent could not register, and an older build's guard would kill its HA guests.
 async fn require_leases(app: &App) -> Result<(), ApiError> {
-    match app.store.client().lease_grant(1).await {
+    let ttl_s = 1;
+    match app.store.client().lease_grant(ttl_s).await {
         // The lease expires by itself.
         Ok(_) => Ok(()),
         Err(error) => Err(ApiError::new(
@@ -234,7 +237,10 @@ pub(super) fn forwarding_error(node: &Name, error: RestError) -> ApiError {
             ) =>
         {
             let api_error = ApiError::new(detail.kind, detail.message);
-            detail.hint.into_iter().fold(api_error, ApiError::hint)
+            match detail.hint {
+                Some(hint) => api_error.hint(hint),
+                None => api_error,
+            }
         }
         error => ApiError::new(ErrorKind::Unavailable, format!("cannot reach node `{node}`"))
             .hint("run `hearth status` on that node")

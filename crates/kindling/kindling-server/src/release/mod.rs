@@ -1,4 +1,7 @@
 //! Upgrades of this node: stores uploaded `hearthd` binaries and asks the supervisor to switch to them.
+//!
+//! The supervisor is the process that starts the node's other processes. A [`Trial`] is an upgrade that it
+//! rolls back unless they all become ready.
 
 mod compatibility;
 pub(crate) mod formats;
@@ -55,6 +58,7 @@ async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -
         .open(temp_path)
         .await
         .map_err(storage_error)?;
+
     let mut chunks = body.into_data_stream();
     let mut digest = Sha256::new();
     let mut size = 0;
@@ -73,6 +77,7 @@ async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -
             "checksum mismatch: the upload is release {release}, not {expected}"
         )));
     }
+
     file.flush().await.map_err(storage_error)?;
     let file = file.into_std().await;
     let temp_path = temp_path.to_owned();

@@ -1,5 +1,7 @@
 //! OS updates of this node. This module verifies an image's signature, and the `hearth-os` script manages the
 //! system slots and boot loaders.
+//!
+//! A slot holds one unpacked OS image, so that an update can be staged beside the running system.
 
 use std::ffi::OsString;
 use std::path::Path;
@@ -125,7 +127,10 @@ fn verify_image(image: &SignedImage, uploads: &Path, key_file: &Path) -> Result<
         }
         _ => {}
     }
-    let mut args = vec!["stage".into(), files[2].release.to_string().into()];
+
+    // The image is named after its system archive.
+    let [_kernel, _initrd, system] = &files;
+    let mut args = vec!["stage".into(), system.release.to_string().into()];
     for file in files {
         let path = uploads.join(file.release.to_string());
         if !path.is_file() {

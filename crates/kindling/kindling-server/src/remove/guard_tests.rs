@@ -1,17 +1,15 @@
 //! Tests which nodes may be removed, and the state that remains after a removal.
 
-use std::time::{Instant, SystemTime};
-
 use access_test::Chainfire;
 use hearth_service::error::ErrorKind;
 use iam_client::testing::TestWorld;
-use iam_client::{Node, OpContext, Role};
 use serde_json::json;
 
-use crate::access_tests::app;
+use crate::access_tests::{admin_context, app};
 use crate::app::App;
 use crate::record::{MachineRecord, Stage, VERSION};
 use crate::roles::Roles;
+use crate::store::ABSENT_REVISION;
 
 fn admitted() -> Stage {
     Stage::Admitted {
@@ -29,7 +27,12 @@ async fn add_node(app: &App, node: &str, role: &str, stage: Stage) {
         roles: Roles::parse(&[role.to_owned()]).unwrap(),
         stage,
     };
-    assert!(app.store.put(&node.parse().unwrap(), 0, &record).await.unwrap());
+    assert!(
+        app.store
+            .put(&node.parse().unwrap(), ABSENT_REVISION, &record)
+            .await
+            .unwrap()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,12 +61,7 @@ async fn a_removed_machine_is_revoked_and_its_name_is_not_reused() {
     let chainfire = Chainfire::start().await;
     let world = TestWorld::new().unwrap();
     let app = app(&chainfire, &world);
-    let ada = world.user("ada").unwrap();
-    world.bind(ada, Role::Admin, Node::Root);
-    let actor = app
-        .authorizer
-        .authenticate(&world.token(ada).unwrap(), SystemTime::now());
-    let ctx = OpContext::new(actor.unwrap(), "test", Instant::now(), world.authorizer());
+    let ctx = admin_context(&app, &world);
     add_node(&app, "node01", "compute", admitted()).await;
     add_node(&app, "node02", "compute", admitted()).await;
 

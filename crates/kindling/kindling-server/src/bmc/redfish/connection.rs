@@ -23,6 +23,12 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(50);
 const LOGOUT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 1 << 20;
 const MAX_REDIRECTS: usize = 3;
+const REDIRECT_STATUSES: [StatusCode; 4] = [
+    StatusCode::MOVED_PERMANENTLY,
+    StatusCode::FOUND,
+    StatusCode::TEMPORARY_REDIRECT,
+    StatusCode::PERMANENT_REDIRECT,
+];
 
 /// A BMC's address and login settings.
 #[derive(Clone, Debug)]
@@ -96,15 +102,14 @@ impl Connection {
     fn new(target: &Target) -> Result<Self, RedfishError> {
         let setup_error = |error: &(dyn Error + 'static)| RedfishError::Unreachable(root_cause(error));
         let verifier = Verifier::new(target.trust.clone());
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(verifier.client_config().map_err(|error| setup_error(&error))?)
+        let tls = verifier.client_config().map_err(|error| setup_error(&error))?;
+        // `send` follows redirects itself, because reqwest would turn a redirected POST into a GET, and send
+        // the session token to another host.
+        let http = hearth_service::http_client::direct_with_tls(&tls)
             .connect_timeout(CONNECT_TIMEOUT)
-            // reqwest would turn a redirected POST into a GET, and send the session token to another host.
-            .redirect(reqwest::redirect::Policy::none())
             // Some BMCs mishandle persistent connections or lower-case header names.
             .pool_max_idle_per_host(0)
             .http1_title_case_headers()
-            .no_proxy()
             .build()
             .map_err(|error| setup_error(&error))?;
         Ok(Self {
@@ -186,6 +191,7 @@ impl Connection {
         Ok(url)
     }
 
+    /// Sends a request, and follows redirects within the BMC's origin.
     pub(super) async fn send(
         &self,
         method: Method,
@@ -204,9 +210,10 @@ impl Connection {
             if reply.status.is_success() {
                 return Ok(reply);
             }
-            let redirect =
-                location(&reply.headers).filter(|_| matches!(reply.status.as_u16(), 301 | 302 | 307 | 308));
-            let Some(redirect) = redirect else {
+            if !REDIRECT_STATUSES.contains(&reply.status) {
+                return Err(self.refusal(&method, &url, &reply));
+            }
+            let Some(redirect) = location(&reply.headers) else {
                 return Err(self.refusal(&method, &url, &reply));
             };
             let next = url
