@@ -35,19 +35,6 @@ fn name_too_long(_: ZoneError) -> ApiError {
     invalid("the catalog's name is too long for the names of its members")
 }
 
-/// Refuses a user's change to a name that the server maintains. If a member record were removed, secondaries
-/// would delete that zone.
-pub(super) fn refuse_generated(zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
-    if zone.primary().is_some_and(PrimaryZone::is_catalog) && catalog_zone::is_generated(zone.name(), name) {
-        return Err(invalid(format!(
-            "`{name}` is generated for the catalog zone `{}`",
-            zone.name()
-        ))
-        .hint("choose a zone's catalog with `hearth dns zone update ZONE --member-of CATALOG`"));
-    }
-    Ok(())
-}
-
 /// Returns whether a catalog should list a zone. While any zone is unreadable, a listed member that is not
 /// found stays listed, so that secondaries do not delete it.
 fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is_listed: bool) -> bool {

@@ -15,8 +15,9 @@ use std::{
 
 use flashdns_core::{DnsName, RrSet, Rtype, serial, text};
 use flashdns_nameserver::{
+    catalog_zone,
     model::{Edit, NameData, Names},
-    store::{history::Author, key_scope::KeyScope, keys::KnownKey},
+    store::{history::Author, key_scope::KeyScope, keys::KnownKey, primary::PrimaryZone},
 };
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::ProjectId;
@@ -284,7 +285,7 @@ impl<'a> ChangeAuthorizer<'a> {
         let Edit { name, before, after } = edit;
         self.check_scope(zones, name, owner)?;
         if !self.editor.is_system() {
-            super::catalogs::refuse_generated(zone, name)?;
+            refuse_generated(zone, name)?;
         }
         for rtype in before.differing_types(after) {
             if !self.editor.scope.allows_type(rtype) {
@@ -309,6 +310,19 @@ impl<'a> ChangeAuthorizer<'a> {
         }
         validate(zone.primary().is_some(), name, after)
     }
+}
+
+/// Refuses a user's change to a name that the server maintains in a catalog zone. If a member record were
+/// removed, secondaries would delete that zone.
+fn refuse_generated(zone: &ZoneRef, name: &DnsName) -> Result<(), ApiError> {
+    if zone.primary().is_some_and(PrimaryZone::is_catalog) && catalog_zone::is_generated(zone.name(), name) {
+        return Err(invalid(format!(
+            "`{name}` is generated for the catalog zone `{}`",
+            zone.name()
+        ))
+        .hint("choose a zone's catalog with `hearth dns zone update ZONE --member-of CATALOG`"));
+    }
+    Ok(())
 }
 
 /// Checks a name of a primary zone that is being created.
