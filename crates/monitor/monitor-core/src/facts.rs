@@ -2,8 +2,7 @@
 //! be added but never removed.
 
 use serde::{Deserialize, Serialize};
-
-use crate::ProcessHealth;
+use utoipa::ToSchema;
 
 /// The cluster as one node sees it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
@@ -141,6 +140,29 @@ pub struct ProcessFacts {
     pub taken_port: Option<u16>,
     /// The `Hearth-Waiting-For` header of an API proxy that is not ready.
     pub waiting_for: Option<String>,
+}
+
+/// The health of one process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct ProcessHealth {
+    /// The name of the process on its machine.
+    pub name: String,
+    /// Whether the process is running and ready.
+    pub ready: bool,
+    /// Process ID. Null if the process is not running.
+    pub pid: Option<u32>,
+    /// Seconds since the process started.
+    pub uptime_s: Option<u64>,
+    /// Resident memory.
+    pub memory_bytes: Option<u64>,
+    /// The version that the process reports.
+    pub version: Option<String>,
+    /// The ports of the process.
+    pub ports: Vec<u16>,
+    /// Why the process is not ready.
+    pub detail: String,
 }
 
 /// What a certificate is used for, which also determines its issuer.
@@ -538,6 +560,21 @@ impl ClusterFacts {
     pub fn reported(&self) -> impl Iterator<Item = (&Machine, &NodeFacts)> + Clone {
         let machines = self.machines.iter();
         machines.filter_map(|machine| Some((machine, machine.facts()?)))
+    }
+
+    /// Whether `process` is known not to be ready or its machine is unreachable, in which case another finding
+    /// already reports the cause. `process` may have the suffix `-NODE`.
+    pub(crate) fn is_known_down(&self, process: &str) -> bool {
+        self.machines.iter().any(|machine| {
+            let local_name = process.strip_suffix(&format!("-{}", machine.name));
+            match machine.facts() {
+                None => local_name.is_some() && matches!(machine.contact, Contact::Unreachable(_)),
+                Some(node_facts) => node_facts.processes.iter().any(|candidate| {
+                    let name = candidate.health.name.as_str();
+                    !candidate.health.ready && (name == process || Some(name) == local_name)
+                }),
+            }
+        })
     }
 
     /// Whether a local problem prevents the observer from reaching the other machines.

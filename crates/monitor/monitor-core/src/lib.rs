@@ -16,6 +16,7 @@ mod checks;
 mod diagnosis;
 pub mod exposition;
 pub mod facts;
+mod finding;
 mod liveness;
 pub mod logs;
 pub mod redact;
@@ -23,5 +24,7 @@ mod report;
 
 pub use checks::{CHECKS, Check};
 pub use diagnosis::{diagnose, diagnose_client_clock, diagnose_endpoints};
+pub use facts::ProcessHealth;
+pub use finding::{Finding, Severity};
 pub use liveness::{LivenessReport, Unresponsive};
-pub use report::{Finding, HealthReport, NodeHealth, NodeState, ProcessHealth, Severity};
+pub use report::{HealthReport, NodeHealth, NodeState};

@@ -3,59 +3,8 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::facts::{ClusterFacts, Contact};
-
-/// How serious a finding is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-#[schema(as = HealthSeverity)]
-pub enum Severity {
-    /// Something is broken.
-    Critical,
-    /// Something needs attention soon.
-    Warning,
-}
-
-impl Severity {
-    /// The name in the API and in metrics.
-    #[must_use]
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Critical => "critical",
-            Self::Warning => "warning",
-        }
-    }
-}
-
-/// A problem, with its cause and its fix.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = HealthFinding)]
-#[non_exhaustive]
-pub struct Finding {
-    /// Stable name of the check, such as `node-down`.
-    pub check: String,
-    /// The severity of the finding.
-    pub severity: Severity,
-    /// The affected node. Empty if the finding concerns the whole cluster.
-    pub node: String,
-    /// The project whose resource is affected. Absent for the cluster's own problems.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub project: String,
-    /// What is wrong.
-    pub cause: String,
-    /// How to fix the problem.
-    pub fix: String,
-}
-
-impl Finding {
-    /// Attributes the finding to a project. Notifications about a project's findings are rate-limited.
-    pub(crate) fn in_project(self, project: &str) -> Self {
-        Self {
-            project: project.to_owned(),
-            ..self
-        }
-    }
-}
+use crate::facts::{ClusterFacts, Contact, ProcessHealth};
+use crate::finding::{Finding, Severity};
 
 /// The health of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -101,29 +50,6 @@ pub struct NodeHealth {
     pub state: NodeState,
     /// The machine's processes, in start order. Empty unless the machine is up.
     pub processes: Vec<ProcessHealth>,
-}
-
-/// The health of one process.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct ProcessHealth {
-    /// The name of the process on its machine.
-    pub name: String,
-    /// Whether the process is running and ready.
-    pub ready: bool,
-    /// Process ID. Null if the process is not running.
-    pub pid: Option<u32>,
-    /// Seconds since the process started.
-    pub uptime_s: Option<u64>,
-    /// Resident memory.
-    pub memory_bytes: Option<u64>,
-    /// The version that the process reports.
-    pub version: Option<String>,
-    /// The ports of the process.
-    pub ports: Vec<u16>,
-    /// Why the process is not ready.
-    pub detail: String,
 }
 
 impl HealthReport {

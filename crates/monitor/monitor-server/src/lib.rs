@@ -15,6 +15,7 @@
 mod access;
 mod api;
 mod app;
+mod background;
 mod config;
 pub mod node;
 mod notifications;

@@ -12,6 +12,7 @@ use hearth_service::tls::{ClientAuth, Identity, TlsError};
 use iam_client::{Authorizer, AuthorizerConfig, StartError};
 
 use crate::app::App;
+use crate::background::spawn_until_stop;
 use crate::notifications::{self, Notifier};
 use crate::peers::{self, Node};
 use crate::{Config, api};
@@ -82,22 +83,6 @@ async fn cache_members(node: Node) {
         }
         next_tick(MEMBERS_PERIOD).await;
     }
-}
-
-pub(crate) fn spawn_until_stop(
-    tasks: &Tasks,
-    name: &'static str,
-    work: impl Future<Output = ()> + Send + 'static,
-) {
-    let stop = tasks.clone();
-    let work = Box::pin(work);
-    tasks.spawn(name, Kind::Critical, async move {
-        tokio::select! {
-            () = work => {}
-            () = stop.stopping() => {}
-        }
-        Ok(())
-    });
 }
 
 pub(crate) fn spawn_server(listener: Listener, router: Router, identity: Identity, tasks: &Tasks) {

@@ -1,12 +1,12 @@
 //! Diagnoses that a client can make by itself when it cannot get a report from a monitor.
 
 use super::machines::{SKEW_S, SYNC_CLOCK_FIX};
-use super::{format_duration, stores};
-use crate::Finding;
+use super::stores;
 use crate::checks::{
     API_UNREACHABLE, CERTIFICATE_EXPIRED, CERTIFICATE_NOT_YET_VALID, CLOCK_DRIFT, PROCESS_NOT_READY,
 };
 use crate::facts::EndpointFacts;
+use crate::finding::{Finding, format_duration};
 
 /// Diagnoses the anonymous readiness checks of the cluster's API addresses.
 #[must_use]

@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{format_duration, format_list, is_known_down};
-use crate::Finding;
 use crate::checks::{
     AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
     IMAGE_UNDER_REPLICATED, ORPHANS, VM_FAILED, VOLUME_MISSING,
 };
 use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
+use crate::finding::{Finding, format_duration, format_list};
 
 /// How late a backup may start. A run in progress may last until this long after the next one is due.
 const BACKUP_GRACE_MS: u64 = 15 * 60_000;
@@ -56,7 +55,7 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     }
     let Some(compute) = servers.first() else { return };
     for node in &compute.disconnected_nodes {
-        if !is_known_down(facts, &format!("agent-{node}")) {
+        if !facts.is_known_down(&format!("agent-{node}")) {
             findings.push(AGENT_DISCONNECTED.finding(
                 node,
                 format!(

@@ -1,10 +1,10 @@
 //! Checks of backup repositories, non-durable directories and restore drills.
 
-use crate::Finding;
 use crate::checks::{
     MERGE_BLOCKED, NO_BACKUP, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
 };
 use crate::facts::{BackupTargetFacts, ClusterFacts};
+use crate::finding::{Finding, format_duration};
 
 /// How long a cluster may run without a backup before a warning. An evaluation cluster needs none on its
 /// first day.
@@ -48,7 +48,7 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     {
         let cause = format!(
             "no cluster backup is scheduled, and there has been none for {}",
-            super::format_duration(ms / 1000)
+            format_duration(ms / 1000)
         );
         findings.push(NO_BACKUP.finding(
             "",

@@ -1,11 +1,11 @@
 //! Checks of servers outside the cluster: DNS primaries, secondaries and parents, LDAP directories and
 //! notification targets.
 
-use crate::Finding;
 use crate::checks::{
     DIRECTORY_UNREACHABLE, DS_PENDING, NOTIFICATION_FAILED, NOTIFY_REJECTED, ZONE_STALE, ZONE_UNSERVED,
 };
 use crate::facts::{ClusterFacts, DnsFacts, ZoneProblem};
+use crate::finding::Finding;
 
 /// Maximum number of zones per project that one check reports for a node.
 const MAX_ZONES: usize = 20;

@@ -2,10 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use super::format_list;
-use crate::Finding;
 use crate::checks::{DISK_MISSING, DISK_SUPERSEDED, HA_WAITING, REPLICATION_LAG, VOLUME_MISSING};
 use crate::facts::{ClusterFacts, ComputeFacts};
+use crate::finding::{Finding, format_list};
 
 pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.missing_disks {

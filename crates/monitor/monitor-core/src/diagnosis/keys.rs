@@ -1,9 +1,8 @@
 //! Checks for a key rotation in progress, and for keys that a removed machine still holds.
 
-use super::format_list;
-use crate::Finding;
 use crate::checks::{KEY_ROTATION, KEYS_EXPOSED};
 use crate::facts::ClusterFacts;
+use crate::finding::{Finding, format_list};
 
 pub(super) fn check_rotation(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     // Restore drills are skipped, because they treat the original cluster's machines as removed.

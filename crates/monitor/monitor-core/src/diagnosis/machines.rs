@@ -1,9 +1,8 @@
 //! Checks that span machines: reachability and clock skew.
 
-use super::format_duration;
-use crate::Finding;
 use crate::checks::{CLOCK_DRIFT, CLOCK_SKEW, NODE_DOWN, NODE_UNMONITORED};
 use crate::facts::{ClusterFacts, Contact};
+use crate::finding::{Finding, format_duration};
 
 /// At this clock offset, one machine rejects tokens that another has just issued.
 pub(super) const SKEW_S: u64 = 60;

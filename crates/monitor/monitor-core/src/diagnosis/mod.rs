@@ -18,11 +18,8 @@ mod upgrade;
 
 pub use client::{diagnose_client_clock, diagnose_endpoints};
 
-use crate::Finding;
 use crate::facts::ClusterFacts;
-
-/// Maximum number of names listed in one finding.
-const MAX_NAMES: usize = 10;
+use crate::finding::Finding;
 
 /// Returns all findings, with root causes first.
 #[must_use]
@@ -49,46 +46,4 @@ pub fn diagnose(facts: &ClusterFacts) -> Vec<Finding> {
     keys::check_rotation(facts, &mut findings);
     upgrade::check_feature_level(facts, &mut findings);
     findings
-}
-
-/// Formats names as `a, b, c and 7 more`.
-fn format_list<T: AsRef<str>>(names: impl IntoIterator<Item = T>) -> String {
-    let names: Vec<T> = names.into_iter().collect();
-    let listed: Vec<&str> = names.iter().take(MAX_NAMES).map(AsRef::as_ref).collect();
-    match names.len() - listed.len() {
-        0 => listed.join(", "),
-        more => format!("{} and {more} more", listed.join(", ")),
-    }
-}
-
-fn format_duration(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7200 => format!("{} min", (seconds + 30) / 60),
-        7200..172_800 => format!("{} h", (seconds + 1800) / 3600),
-        _ => format!("{} days", seconds.saturating_add(43_200) / 86_400),
-    }
-}
-
-fn format_size(bytes: u64) -> String {
-    if bytes >= 10 << 30 {
-        format!("{} GiB", bytes >> 30)
-    } else {
-        format!("{} MiB", bytes >> 20)
-    }
-}
-
-/// Whether `process` is known not to be ready or its machine is unreachable, in which case another finding
-/// already reports the cause. `process` may have the suffix `-NODE`.
-fn is_known_down(facts: &ClusterFacts, process: &str) -> bool {
-    facts.machines.iter().any(|machine| {
-        let local_name = process.strip_suffix(&format!("-{}", machine.name));
-        match machine.facts() {
-            None => local_name.is_some() && matches!(machine.contact, crate::facts::Contact::Unreachable(_)),
-            Some(node_facts) => node_facts.processes.iter().any(|candidate| {
-                let name = candidate.health.name.as_str();
-                !candidate.health.ready && (name == process || Some(name) == local_name)
-            }),
-        }
-    })
 }

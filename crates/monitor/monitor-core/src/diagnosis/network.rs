@@ -2,13 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::format_list;
-use crate::Finding;
 use crate::checks::{
     ADDRESS_UNREACHABLE, BALANCER_UNHEALTHY, Check, FAILS_OPEN, FORWARD_SUSPENDED, GUESTS_UNREACHABLE,
     NETWORK_DRIFT, UPLINK_DOWN,
 };
 use crate::facts::{ClusterFacts, NetworkProbe};
+use crate::finding::{Finding, format_list};
 
 /// Checks that the agents evaluate themselves.
 pub(super) const AGENT_CHECKS: [Check; 6] = [

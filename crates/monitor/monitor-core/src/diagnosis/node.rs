@@ -1,8 +1,6 @@
 //! Checks of a single machine: configuration, certificates, disks, host network and processes.
 
 use super::machines::SYNC_CLOCK_FIX;
-use super::{format_duration, format_list, format_size};
-use crate::Finding;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
     CERTIFICATE_UNREADABLE, CONFIG_INVALID, DATA_MISSING, DISK_FULL, DISK_LOW, FORWARD_DROP, HOST_NETWORK,
@@ -12,6 +10,7 @@ use crate::checks::{
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
 };
+use crate::finding::{Finding, format_duration, format_list, format_size};
 
 /// With less free space, Chainfire rejects client writes.
 const FULL_BYTES: u64 = 64 << 20;

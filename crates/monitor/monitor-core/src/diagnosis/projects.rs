@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use crate::Finding;
 use crate::checks::STRANDED_RESOURCES;
 use crate::facts::ClusterFacts;
+use crate::finding::Finding;
 
 pub(super) fn check_stranded_resources(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let reported = facts.reported().flat_map(|(_, node_facts)| &node_facts.stranded);

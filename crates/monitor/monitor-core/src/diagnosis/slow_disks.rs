@@ -1,9 +1,8 @@
 //! Checks for disks that are too slow for Raft.
 
-use super::format_list;
-use crate::Finding;
 use crate::checks::DISK_SLOW;
 use crate::facts::{ClusterFacts, SyncLatency};
+use crate::finding::{Finding, format_list};
 
 /// Half of an election timeout.
 const SLOW_SYNC_MS: u64 = 500;

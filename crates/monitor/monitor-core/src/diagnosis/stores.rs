@@ -3,13 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::slow_disks::outage_fix;
-use super::{format_list, format_size, is_known_down};
-use crate::Finding;
 use crate::checks::{
     CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
     UNDER_REPLICATED_REGIONS,
 };
 use crate::facts::{ClusterFacts, Contact, MemberFacts};
+use crate::finding::{Finding, format_list, format_size};
 
 const QUOTA_WARNING_PERCENT: u64 = 70;
 
@@ -87,7 +86,7 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
     }
     for (member, observers) in unresponsive
         .iter()
-        .filter(|(member, _)| !is_known_down(facts, member))
+        .filter(|(member, _)| !facts.is_known_down(member))
     {
         findings.push(MEMBER_DOWN.finding(
             "",
@@ -187,7 +186,7 @@ pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         return;
     };
     let down: BTreeSet<_> = database.down_stores.iter().collect();
-    for store in down.into_iter().filter(|store| !is_known_down(facts, store)) {
+    for store in down.into_iter().filter(|store| !facts.is_known_down(store)) {
         findings.push(STORE_DOWN.finding(
             "",
             format!("the FlareDB store {store} sends no heartbeats"),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::facts::*;
-use crate::{CHECKS, HealthReport, NodeState, ProcessHealth};
+use crate::{CHECKS, HealthReport, NodeState};
 
 const NOW_S: u64 = 1_800_000_000;
 const NOW_MS: u64 = NOW_S * 1000;

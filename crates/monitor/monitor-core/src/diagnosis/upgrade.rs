@@ -1,9 +1,8 @@
 //! Checks for unfinished upgrades and outdated builds.
 
-use super::format_list;
-use crate::Finding;
 use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED};
 use crate::facts::ClusterFacts;
+use crate::finding::{Finding, format_list};
 
 pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let reports = facts

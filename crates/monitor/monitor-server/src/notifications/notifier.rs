@@ -23,8 +23,8 @@ use super::local_file::LocalFile;
 use super::store::{Settings, Store};
 use super::target::Target;
 use crate::app::App;
+use crate::background::spawn_until_stop;
 use crate::peers::{MonitorRequest, Node};
-use crate::start::spawn_until_stop;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(10);
 const PEER_TIMEOUT: Duration = Duration::from_secs(3);
