@@ -5,8 +5,6 @@ use std::collections::BTreeMap;
 use hearth_types::{VmId, VolumeId};
 use serde::{Deserialize, Serialize};
 
-use crate::schedule::cell_resources;
-
 /// An amount of CPU, memory and disk: a node's capacity or a VM's demand.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
@@ -50,6 +48,14 @@ impl Resources {
         self.vcpus <= limit.vcpus
             && self.memory_bytes <= limit.memory_bytes
             && self.disk_bytes <= limit.disk_bytes
+    }
+}
+
+/// Returns the resources that belong to a NUMA cell, which are CPUs and memory.
+pub(crate) const fn cell_resources(resources: Resources) -> Resources {
+    Resources {
+        disk_bytes: 0,
+        ..resources
     }
 }
 

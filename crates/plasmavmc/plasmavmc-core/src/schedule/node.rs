@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use hearth_types::Labels;
 
-use super::Policy;
+use super::policy::Policy;
+use crate::alloc::cell_resources;
 use crate::platform::{Host, Requirement};
 use crate::{CellLimit, Hypervisor, NetworkMode, Resources, VmRequest};
 
@@ -140,18 +141,6 @@ pub(super) struct NodeEntry {
     pub(super) name_hash: u64,
 }
 
-impl Policy {
-    /// Returns the bytes that may be claimed in a storage pool of this size.
-    #[must_use]
-    pub fn pool_allocatable(&self, disk_bytes: u64) -> u64 {
-        self.allocatable(Resources {
-            disk_bytes,
-            ..Resources::default()
-        })
-        .disk_bytes
-    }
-}
-
 impl NodeEntry {
     pub(super) fn new(node: NodeView, policy: &Policy) -> Self {
         let allocatable = policy.allocatable(node.capacity);
@@ -206,14 +195,6 @@ impl NodeEntry {
                 number,
                 limit: *limit,
             })
-    }
-}
-
-/// Returns the resources that belong to a NUMA cell, which are CPUs and memory.
-pub(crate) const fn cell_resources(resources: Resources) -> Resources {
-    Resources {
-        disk_bytes: 0,
-        ..resources
     }
 }
 

@@ -1,7 +1,7 @@
 //! Scores the nodes that pass the filters. The lowest score is best.
 
 use super::node::{GroupRule, NodeEntry, Placement};
-use super::{Policy, Weigher};
+use super::policy::{Policy, Weigher};
 use crate::Resources;
 
 /// The score that corresponds to 100 % utilisation.

@@ -9,7 +9,7 @@ use proptest::test_runner::{Config, TestRunner};
 
 use super::*;
 use crate::platform::{Host, Mismatch, Requirement};
-use crate::{Alloc, Hypervisor};
+use crate::{Alloc, Hypervisor, Resources};
 use hearth_types::Labels;
 
 const GIB: u64 = 1 << 30;
