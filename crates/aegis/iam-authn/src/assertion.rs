@@ -26,6 +26,9 @@ pub(crate) const MAX_TOKEN_BYTES: usize = 32 << 10;
 const MAX_JTI_BYTES: usize = 256;
 /// Minimum size of an RSA key in DER: a 2048-bit modulus plus the exponent and encoding overhead.
 const MIN_RSA_DER_BYTES: usize = 266;
+/// Size of an uncompressed P-256 point.
+const P256_KEY_BYTES: usize = 65;
+const ED25519_KEY_BYTES: usize = 32;
 
 /// The public key of an OAuth client, a service account or an external issuer.
 pub struct ClientKey {
@@ -84,23 +87,25 @@ impl ClientKey {
         let pem = pem.trim().as_bytes();
         let length = |key: &DecodingKey| key.try_get_as_bytes().map_or(0, <[u8]>::len);
         if let Ok(key) = DecodingKey::from_ec_pem(pem) {
-            // An uncompressed P-256 point is 65 bytes long.
+            if length(&key) != P256_KEY_BYTES {
+                return Err(AssertionError::Key);
+            }
             let algorithms = &[Algorithm::ES256];
-            return (length(&key) == 65)
-                .then_some(Self { key, algorithms })
-                .ok_or(AssertionError::Key);
+            return Ok(Self { key, algorithms });
         }
         if let Ok(key) = DecodingKey::from_ed_pem(pem) {
+            if length(&key) != ED25519_KEY_BYTES {
+                return Err(AssertionError::Key);
+            }
             let algorithms = &[Algorithm::EdDSA];
-            return (length(&key) == 32)
-                .then_some(Self { key, algorithms })
-                .ok_or(AssertionError::Key);
+            return Ok(Self { key, algorithms });
         }
         let key = DecodingKey::from_rsa_pem(pem).map_err(|_| AssertionError::Key)?;
+        if length(&key) < MIN_RSA_DER_BYTES {
+            return Err(AssertionError::Key);
+        }
         let algorithms = &[Algorithm::RS256, Algorithm::PS256];
-        (length(&key) >= MIN_RSA_DER_BYTES)
-            .then_some(Self { key, algorithms })
-            .ok_or(AssertionError::Key)
+        Ok(Self { key, algorithms })
     }
 
     /// Parses one key of a JWKS document (RFC 7517). Returns `None` for symmetric keys, unsupported key types
@@ -108,8 +113,10 @@ impl ClientKey {
     #[must_use]
     pub fn from_jwk(jwk: &serde_json::Value) -> Option<Self> {
         let member = |name: &str| jwk.get(name)?.as_str();
+        if member("use").is_some_and(|purpose| purpose != "sig") {
+            return None;
+        }
         let (key, algorithms): (_, &[Algorithm]) = match (member("kty")?, member("crv")) {
-            _ if member("use").is_some_and(|purpose| purpose != "sig") => return None,
             ("EC", Some("P-256")) => (
                 DecodingKey::from_ec_components(member("x")?, member("y")?),
                 &[Algorithm::ES256],

@@ -42,14 +42,12 @@ pub fn normalise(input: &str) -> Option<String> {
         && letters
             .iter()
             .all(|c| u8::try_from(*c).is_ok_and(|byte| ALPHABET.contains(&byte)));
-    valid.then(|| {
-        let (first, second): (Vec<_>, Vec<_>) = letters
-            .into_iter()
-            .enumerate()
-            .partition(|(index, _)| *index < CODE_LENGTH / 2);
-        let text = |half: Vec<(usize, char)>| half.into_iter().map(|(_, c)| c).collect::<String>();
-        format!("{}-{}", text(first), text(second))
-    })
+    if !valid {
+        return None;
+    }
+    let mut code = String::from_iter(letters);
+    code.insert(CODE_LENGTH / 2, '-');
+    Some(code)
 }
 
 #[cfg(test)]

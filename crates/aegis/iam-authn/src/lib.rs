@@ -12,7 +12,7 @@
 //! - The OpenID Connect provider: [`openid`], [`pkce`], [`redirect`] and [`assertion`].
 //! - One-time passwords and WebAuthn: [`totp`] and [`passkey`].
 //! - Identity tokens of external issuers and of VMs: [`federation`].
-//! - Integrity proofs for the audit log: [`build_log`].
+//! - Integrity proofs for the audit log: [`trail`].
 //!
 //! Invariants:
 //!

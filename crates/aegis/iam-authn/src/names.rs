@@ -10,6 +10,8 @@ use unicode_security::{
 
 /// Maximum length of a name in bytes, the same as for an email address.
 pub const MAX_LENGTH: usize = 254;
+/// Maximum length before normalization, which can shorten a name.
+const MAX_INPUT_LENGTH: usize = 4 * MAX_LENGTH;
 /// Maximum length of the part of a DNS label that is derived from the name.
 const MAX_SLUG_LENGTH: usize = 40;
 
@@ -63,7 +65,7 @@ const fn is_symbol(c: char) -> bool {
 
 /// Validates a new name and returns its stored form: NFKC with the case preserved and surplus spaces removed.
 pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
-    if text.len() > 4 * MAX_LENGTH {
+    if text.len() > MAX_INPUT_LENGTH {
         return Err(NameError::TooLong);
     }
     let normalized: String = text.trim().nfkc().map(normalize_apostrophe).collect();
@@ -98,7 +100,11 @@ impl FoldedName {
     /// Folds arbitrary text. Text that is far too long to be a name is truncated first.
     #[must_use]
     pub fn new(text: &str) -> Self {
-        let chars = text.trim().chars().take(4 * MAX_LENGTH).map(normalize_apostrophe);
+        let chars = text
+            .trim()
+            .chars()
+            .take(MAX_INPUT_LENGTH)
+            .map(normalize_apostrophe);
         Self(
             chars
                 .nfd()

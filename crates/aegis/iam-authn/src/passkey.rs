@@ -15,6 +15,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+use crate::token::UNCOMPRESSED_POINT_TAG;
+
 /// COSE identifiers of the supported algorithms, in order of preference: ES256 and EdDSA (RFC 9053), RS256
 /// (RFC 8812).
 pub const ALGORITHMS: [i32; 3] = [-7, -8, -257];
@@ -90,6 +92,7 @@ struct AuthenticatorData<'a> {
     rest: &'a [u8],
 }
 
+// The bits of `AuthenticatorData::flags`.
 const USER_PRESENT: u8 = 0x01;
 const USER_VERIFIED: u8 = 0x04;
 const BACKUP_ELIGIBLE: u8 = 0x08;
@@ -115,23 +118,19 @@ fn parse_authenticator_data<'a>(
     expected: &Expectation<'_>,
     data: &'a [u8],
 ) -> Result<AuthenticatorData<'a>, PasskeyError> {
-    let parsed = data.split_first_chunk::<32>().and_then(|(rp_id_hash, rest)| {
-        let (flags, rest) = rest.split_first()?;
-        let (counter, rest) = rest.split_first_chunk::<4>()?;
-        let counter = u32::from_be_bytes(*counter);
-        Some((
-            rp_id_hash,
-            AuthenticatorData {
-                flags: *flags,
-                counter,
-                rest,
-            },
-        ))
-    });
-    let (rp_id_hash, data) = parsed.ok_or(PasskeyError::Malformed)?;
+    let (rp_id_hash, rest) = data.split_first_chunk::<32>().ok_or(PasskeyError::Malformed)?;
+    let (flags, rest) = rest.split_first().ok_or(PasskeyError::Malformed)?;
+    let (counter, rest) = rest.split_first_chunk::<4>().ok_or(PasskeyError::Malformed)?;
+    let data = AuthenticatorData {
+        flags: *flags,
+        counter: u32::from_be_bytes(*counter),
+        rest,
+    };
     if rp_id_hash.as_slice() != Sha256::digest(expected.rp_id.as_bytes()).as_slice() {
         return Err(PasskeyError::WrongContext);
     }
+
+    // A credential cannot be backed up without being eligible for backup.
     if data.flags & (BACKUP_ELIGIBLE | BACKED_UP) == BACKED_UP {
         return Err(PasskeyError::Malformed);
     }
@@ -176,7 +175,7 @@ impl<'a> CoseKey<'a> {
     fn verify_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         let outcome = match self {
             Self::Es256 { x, y } => {
-                let point = [[4].as_slice(), x, y].concat();
+                let point = [[UNCOMPRESSED_POINT_TAG].as_slice(), x, y].concat();
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(message, signature)
             }
             Self::Ed25519(x) => UnparsedPublicKey::new(&ED25519, x).verify(message, signature),
@@ -221,8 +220,11 @@ pub fn register(
     let (cose_key, trailing) = CoseKey::parse(rest).ok_or(PasskeyError::Key)?;
     if let CoseKey::Es256 { x, y } = cose_key {
         // Reject a point that is not on the curve, because such a key could never verify a sign-in.
-        ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, [[4].as_slice(), x, y].concat())
-            .map_err(|_| PasskeyError::Key)?;
+        ParsedPublicKey::new(
+            &ECDSA_P256_SHA256_ASN1,
+            [[UNCOMPRESSED_POINT_TAG].as_slice(), x, y].concat(),
+        )
+        .map_err(|_| PasskeyError::Key)?;
     }
     let key = rest.strip_suffix(trailing).unwrap_or(rest);
     Ok(NewPasskey {
@@ -251,7 +253,8 @@ pub fn verify(
         return Err(PasskeyError::Signature);
     }
     // An authenticator without a counter always reports 0. Otherwise the counter must increase.
-    if (data.counter, counter) != (0, 0) && data.counter <= counter {
+    let has_counter = data.counter != 0 || counter != 0;
+    if has_counter && data.counter <= counter {
         return Err(PasskeyError::CounterNotIncreased);
     }
     Ok(data.counter)

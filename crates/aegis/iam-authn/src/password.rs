@@ -14,6 +14,7 @@ const PASSES: u32 = 2;
 const LANES: u32 = 1;
 /// Minimum password length, in characters.
 pub const MIN_LENGTH: usize = 10;
+const MIN_DISTINCT_CHARS: usize = 4;
 /// Maximum password length, in bytes. It bounds the hashing work that a request can cause.
 pub const MAX_LENGTH: usize = 256;
 /// Salt length, in bytes.
@@ -48,7 +49,7 @@ pub fn check(password: &str, username: &str) -> Result<(), PasswordError> {
         return Err(PasswordError::ContainsName);
     }
     let distinct: std::collections::BTreeSet<char> = password.chars().collect();
-    if distinct.len() < 4 {
+    if distinct.len() < MIN_DISTINCT_CHARS {
         return Err(PasswordError::TooFewDistinctCharacters);
     }
     Ok(())

@@ -91,26 +91,26 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
     if uri.contains(['#', '*', '@']) || has_dot_segment {
         return Err(RedirectError::Ambiguous(uri.to_owned()));
     }
-    let has_safe_scheme = match uri.split_once(':') {
-        Some((scheme @ ("http" | "https"), _)) => match host(uri).filter(|host| !host.is_empty()) {
+    match uri.split_once(':') {
+        Some((scheme @ ("http" | "https"), _)) => match host(uri) {
+            None | Some("") => Err(RedirectError::Scheme(uri.to_owned())),
             Some(host) if scheme == "http" && !is_private(host) => {
-                return Err(RedirectError::Insecure(uri.to_owned()));
+                Err(RedirectError::Insecure(uri.to_owned()))
             }
-            host => host.is_some(),
+            Some(_) => Ok(()),
         },
-        // RFC 8252 section 7.1 recommends a reversed domain name, but many applications use one word.
-        Some((scheme, rest)) => {
-            let is_scheme_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
-            scheme.starts_with(|c: char| c.is_ascii_lowercase())
-                && scheme.chars().all(is_scheme_char)
-                && !RESERVED_SCHEMES.contains(&scheme)
-                && rest.starts_with('/')
-        }
-        None => false,
-    };
-    has_safe_scheme
-        .then_some(())
-        .ok_or_else(|| RedirectError::Scheme(uri.to_owned()))
+        Some((scheme, rest)) if is_application_scheme(scheme) && rest.starts_with('/') => Ok(()),
+        _ => Err(RedirectError::Scheme(uri.to_owned())),
+    }
+}
+
+/// Whether a native application may own `scheme`. RFC 8252 section 7.1 recommends a reversed domain name, but
+/// many applications use one word.
+fn is_application_scheme(scheme: &str) -> bool {
+    let is_scheme_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "+-.".contains(c);
+    scheme.starts_with(|c: char| c.is_ascii_lowercase())
+        && scheme.chars().all(is_scheme_char)
+        && !RESERVED_SCHEMES.contains(&scheme)
 }
 
 /// Splits a URI with a loopback IP literal into the parts before and after its optional port. Returns `None`
@@ -120,14 +120,18 @@ fn split_loopback_uri(uri: &str) -> Option<(&str, &str)> {
         .into_iter()
         .find(|start| uri.starts_with(start))?
         .len();
-    let rest = uri.get(host_end..)?;
-    let Some(port) = rest.strip_prefix(':') else {
-        return (rest.is_empty() || rest.starts_with(['/', '?'])).then_some((uri.get(..host_end)?, rest));
-    };
-    let end = port.find(|c: char| !c.is_ascii_digit()).unwrap_or(port.len());
-    let (digits, rest) = port.split_at_checked(end)?;
-    let is_port = digits.parse::<u16>().is_ok_and(|port| port != 0);
-    (is_port && (rest.is_empty() || rest.starts_with(['/', '?']))).then_some((uri.get(..host_end)?, rest))
+    let (scheme_and_host, mut rest) = uri.split_at_checked(host_end)?;
+    if let Some(after_colon) = rest.strip_prefix(':') {
+        let digit_count = after_colon.bytes().take_while(u8::is_ascii_digit).count();
+        let (port, after_port) = after_colon.split_at_checked(digit_count)?;
+        if port.parse::<u16>().ok()? == 0 {
+            return None;
+        }
+        rest = after_port;
+    }
+    // Any other character would continue the authority, as in `127.0.0.1.evil.example`.
+    let authority_ends = rest.is_empty() || rest.starts_with(['/', '?']);
+    authority_ends.then_some((scheme_and_host, rest))
 }
 
 /// Returns whether the redirect URI of a request matches a registered one.

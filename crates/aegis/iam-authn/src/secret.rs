@@ -197,10 +197,8 @@ mod tests {
         let text = secret.reveal();
         assert!(text.starts_with("hearth-rt.0199-a."));
         let parsed = Secret::parse(SecretKind::Refresh, &text).unwrap();
-        assert_eq!(
-            (parsed.handle(), parsed.hash().as_str()),
-            ("0199-a", secret.hash().as_str())
-        );
+        assert_eq!(parsed.handle(), "0199-a");
+        assert_eq!(parsed.hash().as_str(), secret.hash().as_str());
         assert!(parsed.hash().matches(&secret.hash()));
         assert!(!text.contains(secret.hash().as_str()));
         assert!(!format!("{secret:?}").contains(&secret.secret));

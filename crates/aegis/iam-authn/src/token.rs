@@ -20,6 +20,8 @@ pub const MAX_TOKEN_LENGTH: usize = 4096;
 /// How far the issuer's clock may be ahead of the verifier's, in seconds. Expiry has no such tolerance.
 const MAX_CLOCK_SKEW_S: u64 = 30;
 const ACCESS_TOKEN_TYPE: &str = "at+jwt";
+/// The first byte of an uncompressed elliptic curve point (SEC 1 section 2.3.3).
+pub(crate) const UNCOMPRESSED_POINT_TAG: u8 = 4;
 
 /// The claims of an access token: those of RFC 9068 section 2.2, plus `epoch` and `mfa_at`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -112,11 +114,7 @@ impl PublicKey {
     /// Returns [`KeyError`] if `point` has any other format.
     pub fn from_point(kid: &str, point: &[u8]) -> Result<Self, KeyError> {
         let invalid_key = || KeyError(kid.to_owned());
-        let (4, rest) = point
-            .split_first()
-            .map(|(tag, rest)| (*tag, rest))
-            .ok_or_else(invalid_key)?
-        else {
+        let [UNCOMPRESSED_POINT_TAG, rest @ ..] = point else {
             return Err(invalid_key());
         };
         if rest.len() != 64 {

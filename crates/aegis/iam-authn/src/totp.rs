@@ -13,6 +13,8 @@ const STEP_S: u64 = 30;
 pub const RECOVERY_CODES: usize = 10;
 /// Number of random bytes in a recovery code.
 pub const RECOVERY_BYTES: usize = 10;
+/// Number of base32 letters in a recovery code, at five bits each.
+const RECOVERY_LETTERS: usize = RECOVERY_BYTES * 8 / 5;
 /// The base32 alphabet (RFC 4648 section 6).
 const BASE32: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 
@@ -101,6 +103,8 @@ impl Parameters {
         };
         let tag = hmac::sign(&hmac::Key::new(algorithm, key), &step.to_be_bytes());
         let tag = tag.as_ref();
+
+        // Dynamic truncation: the tag's last four bits select the 31 bits that make the code.
         let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
         let word = tag.get(offset..offset + 4).unwrap_or_default();
         let number = word
@@ -120,14 +124,14 @@ impl Parameters {
         let current_step = now_s.checked_div(self.period_s)?;
         let steps = current_step.saturating_sub(1)..=current_step + 1;
         // Check every step without returning early, so that timing does not reveal which one matched.
-        steps.fold(None, |matched_step, step| {
+        let mut matched_step = None;
+        for step in steps {
             let is_match = bool::from(self.code(key, step).as_bytes().ct_eq(input.as_bytes()));
             if is_match && step > last_used_step {
-                Some(step)
-            } else {
-                matched_step
+                matched_step = Some(step);
             }
-        })
+        }
+        matched_step
     }
 }
 
@@ -166,9 +170,9 @@ pub fn normalise_recovery(input: &str) -> Option<String> {
     let significant_chars = input.chars().filter(|c| !c.is_whitespace() && *c != '-');
     let letters: Vec<char> = significant_chars
         .map(|c| c.to_ascii_uppercase())
-        .take(17)
+        .take(RECOVERY_LETTERS + 1)
         .collect();
-    let is_valid = letters.len() == 16
+    let is_valid = letters.len() == RECOVERY_LETTERS
         && letters
             .iter()
             .all(|c| u8::try_from(*c).is_ok_and(|c| BASE32.contains(&c)));
@@ -212,10 +216,9 @@ mod tests {
         }
         assert_eq!(from_base32("mzxw6yq=").unwrap(), b"foob");
         assert_eq!(base32(KEY), "GEZDGNBVGY3TQOJQGEZDGNBVGY3TQOJQ");
-        assert_eq!(
-            (base32(b"f"), base32(b"foob"), base32(b"")),
-            ("MY".into(), "MZXW6YQ".into(), String::new())
-        );
+        assert_eq!(base32(b"f"), "MY");
+        assert_eq!(base32(b"foob"), "MZXW6YQ");
+        assert_eq!(base32(b""), String::new());
     }
 
     #[test]

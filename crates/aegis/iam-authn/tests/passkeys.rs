@@ -128,6 +128,8 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
         |kind: &str| format!(r#"{{"type":"{kind}","challenge":"AAAA","origin":"https://example.org"}}"#);
     let create_data = client_data_json("webauthn.create");
     let get_data = client_data_json("webauthn.get");
+
+    // Register. The data holds the RP ID hash, flags, counter 7, an AAGUID and a one-byte credential ID.
     let head = [hex(RP_ID_HASH), hex("4500000007"), vec![0; 16], hex("0001aa")].concat();
     let key = [hex("a401030339010020590100"), n.to_vec(), hex("2143010001")].concat();
     let passkey = register(
@@ -136,7 +138,10 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
         &[head, key].concat(),
     )
     .unwrap();
-    assert_eq!((passkey.id.as_str(), passkey.counter), ("qg", 7));
+    assert_eq!(passkey.id.as_str(), "qg");
+    assert_eq!(passkey.counter, 7);
+
+    // Sign in with counter 8.
     let authenticator = [hex(RP_ID_HASH), hex("0500000008")].concat();
     let message = [authenticator.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
     let mut signature = vec![0; 256];
@@ -153,10 +158,8 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
             &signature,
         )
     };
-    assert_eq!(
-        (check(7), check(8)),
-        (Ok(8), Err(PasskeyError::CounterNotIncreased))
-    );
+    assert_eq!(check(7), Ok(8));
+    assert_eq!(check(8), Err(PasskeyError::CounterNotIncreased));
 }
 
 #[test]

@@ -8,7 +8,6 @@
 //! neither end a string literal nor act as a wildcard.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -130,7 +129,7 @@ impl<'de> Deserialize<'de> for Network {
     }
 }
 
-fn bits(address: IpAddr) -> u128 {
+pub(crate) fn address_bits(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
@@ -147,17 +146,13 @@ pub(crate) fn ordered_halves(bits: u128) -> (i64, i64) {
     (ordered(high), ordered(low))
 }
 
-pub(crate) fn address_bits(address: IpAddr) -> u128 {
-    bits(address)
-}
-
 impl Network {
     fn first_address(&self) -> u128 {
-        bits(self.0.network())
+        address_bits(self.0.network())
     }
 
     fn last_address(&self) -> u128 {
-        bits(self.0.broadcast())
+        address_bits(self.0.broadcast())
     }
 
     /// Whether every address of `self` is in `other`.
@@ -275,20 +270,25 @@ impl Condition {
         let has_all = |narrow: &BTreeMap<String, String>, wide: &BTreeMap<String, String>| {
             wide.iter().all(|(key, value)| narrow.get(key) == Some(value))
         };
+        let implies_hours = wider.hours.is_none_or(|wide| {
+            self.hours
+                .is_some_and(|narrow| narrow.from >= wide.from && narrow.until <= wide.until)
+        });
+        // An empty list allows every network.
+        let implies_networks =
+            wider.networks.is_empty() || (!self.networks.is_empty() && self.networks.iter().all(in_network));
+        let implies_name_prefix = wider.name_prefix.as_deref().is_none_or(|wide| {
+            self.name_prefix
+                .as_deref()
+                .is_some_and(|narrow| narrow.starts_with(wide))
+        });
+
         at_least(self.not_before_s, wider.not_before_s)
             && at_most(self.not_after_s, wider.not_after_s)
             && at_most(self.mfa_within_s, wider.mfa_within_s)
-            && wider.hours.is_none_or(|wide| {
-                self.hours
-                    .is_some_and(|narrow| narrow.from >= wide.from && narrow.until <= wide.until)
-            })
-            && (wider.networks.is_empty()
-                || (!self.networks.is_empty() && self.networks.iter().all(in_network)))
-            && wider.name_prefix.as_deref().is_none_or(|wide| {
-                self.name_prefix
-                    .as_deref()
-                    .is_some_and(|narrow| narrow.starts_with(wide))
-            })
+            && implies_hours
+            && implies_networks
+            && implies_name_prefix
             && has_all(&self.tags, &wider.tags)
             && has_all(&self.not_tags, &wider.not_tags)
     }
@@ -296,48 +296,42 @@ impl Condition {
     /// Returns the condition as a Cedar expression. The condition must have passed [`Self::check`].
     pub(crate) fn to_cedar(&self) -> String {
         let mut tests: Vec<String> = Vec::new();
-        let mut test = |text: String| tests.push(text);
+
         if let Some(from) = self.not_before_s {
-            test(format!("context has time && context.time >= {from}"));
+            tests.push(format!("context has time && context.time >= {from}"));
         }
         if let Some(until) = self.not_after_s {
-            test(format!("context has time && context.time < {until}"));
+            tests.push(format!("context has time && context.time < {until}"));
         }
         if let Some(Hours { from, until }) = self.hours {
-            test(format!(
+            tests.push(format!(
                 "context has minute && context.minute >= {from} && context.minute < {until}"
             ));
         }
         if !self.networks.is_empty() {
             let alternatives: Vec<String> = self.networks.iter().map(Network::cedar_expression).collect();
-            test(format!("({})", alternatives.join(" || ")));
+            tests.push(format!("({})", alternatives.join(" || ")));
         }
         if let Some(age) = self.mfa_within_s {
-            test(format!("context has mfa_age && context.mfa_age <= {age}"));
+            tests.push(format!("context has mfa_age && context.mfa_age <= {age}"));
         }
         if let Some(prefix) = &self.name_prefix {
-            test(format!("context has name && context.name like \"{prefix}*\""));
+            tests.push(format!("context has name && context.name like \"{prefix}*\""));
         }
         for (key, value) in &self.tags {
-            test(format!(
+            tests.push(format!(
                 "context has tags && context.tags.contains(\"{key}={value}\")"
             ));
         }
         for (key, value) in &self.not_tags {
-            test(format!(
+            tests.push(format!(
                 "context has tags && !context.tags.contains(\"{key}={value}\")"
             ));
         }
         if tests.is_empty() {
             return "true".to_owned();
         }
-        let mut expression = String::new();
-        for (n, test) in tests.iter().enumerate() {
-            let separator = if n == 0 { "" } else { " && " };
-            // Writing to a String cannot fail.
-            let _written = write!(expression, "{separator}({test})");
-        }
-        expression
+        format!("({})", tests.join(") && ("))
     }
 }
 
@@ -405,7 +399,7 @@ mod tests {
     fn halves_keep_the_order_of_addresses() {
         let addresses = ["::", "::1", "7fff::", "8000::", "8000::8000:0:0:1", "ffff::"];
         let halves: Vec<_> = addresses
-            .map(|text| ordered_halves(bits(text.parse().unwrap())))
+            .map(|text| ordered_halves(address_bits(text.parse().unwrap())))
             .to_vec();
         assert!(halves.is_sorted(), "{halves:?}");
     }

@@ -60,7 +60,7 @@ pub struct Explanation {
 /// Decides a request. Unknown principals, resources and actions are denied.
 #[must_use]
 pub fn decide(world: &World, request: &AuthzRequest<'_>) -> Decision {
-    evaluate(world, request, true)
+    evaluate(world, request, Forbids::Apply)
 }
 
 /// Decides a request, and also reports the permits that forbids overruled.
@@ -80,7 +80,7 @@ pub fn explain(world: &World, request: &AuthzRequest<'_>) -> Explanation {
             },
             ..*request
         };
-        let without_forbids = evaluate(world, &uncapped, false);
+        let without_forbids = evaluate(world, &uncapped, Forbids::Ignore);
         if without_forbids.allowed {
             without_forbids.determining
         } else {
@@ -90,8 +90,15 @@ pub fn explain(world: &World, request: &AuthzRequest<'_>) -> Explanation {
     Explanation { decision, overruled }
 }
 
-/// Evaluates a request. If `apply_forbids` is false, deny policies and the permission boundary are ignored.
-fn evaluate(world: &World, request: &AuthzRequest<'_>, apply_forbids: bool) -> Decision {
+/// Whether deny policies and the permission boundary take part in an evaluation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Forbids {
+    Apply,
+    Ignore,
+}
+
+/// Evaluates a request against its slice, the policies that can affect it.
+fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Decision {
     if action(request.action).is_none() && !world.is_application_action(request.action) {
         return Decision::DEFAULT_DENY;
     }
@@ -116,7 +123,7 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, apply_forbids: bool) -> D
         chain: &chain,
         attributes: request.attributes,
     };
-    let slice = build_slice(world, &subjects, &target, request.subject, apply_forbids);
+    let slice = build_slice(world, &subjects, &target, request.subject, forbids);
     let verdict = unconditional::verdict(&caller, &target, &request.context, &slice)
         .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
     let cap = request.context.cap;
@@ -132,17 +139,20 @@ fn build_slice<'a>(
     subjects: &'a [Subject],
     target: &Target<'a>,
     subject: &Subject,
-    apply_forbids: bool,
+    forbids: Forbids,
 ) -> Slice<'a> {
     let bindings: Vec<_> = world
         .bindings_granting(subjects, target.chain, target.action)
         .collect();
-    let denies = if apply_forbids && world.has_denies() {
+    let denies = if forbids == Forbids::Apply && world.has_denies() {
         world.denies_covering(target.chain, target.action).collect()
     } else {
         Vec::new()
     };
-    let boundary = world.boundary(subject).filter(|_| apply_forbids);
+    let boundary = match forbids {
+        Forbids::Apply => world.boundary(subject),
+        Forbids::Ignore => None,
+    };
     let cap = subject.id().and_then(|id| world.principal(id)?.boundary);
     let referenced_roles = bindings
         .iter()
@@ -223,20 +233,24 @@ pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef
             .any(|action_name| is_allowed(action_name, target))
     };
     let mut checked_roles = BTreeSet::new();
-    if world.applicable_bindings(&subjects, &chain).any(|entry| {
-        checked_roles.insert(entry.binding.role) && has_usable_action(entry.binding.role, &scope_resource)
-    }) {
-        return true;
+    for entry in world.applicable_bindings(&subjects, &chain) {
+        let role = entry.binding.role;
+        if checked_roles.insert(role) && has_usable_action(role, &scope_resource) {
+            return true;
+        }
     }
-    !matches!(node, Node::Project(_))
-        && world.bindings_of(&subjects).any(|binding| {
-            let scope = binding.node;
-            let is_descendant =
-                scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
-            is_descendant
-                && (has_usable_action(binding.role, &scope.as_resource())
-                    || can_read_any_project(world, scope, &is_allowed))
-        })
+
+    // Otherwise, look for a usable permission on a descendant. A project has no descendants.
+    if matches!(node, Node::Project(_)) {
+        return false;
+    }
+    world.bindings_of(&subjects).any(|binding| {
+        let scope = binding.node;
+        let is_descendant = scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
+        is_descendant
+            && (has_usable_action(binding.role, &scope.as_resource())
+                || can_read_any_project(world, scope, &is_allowed))
+    })
 }
 
 /// Whether the caller may read any project under `scope`. A deny policy that blocks access to the scope

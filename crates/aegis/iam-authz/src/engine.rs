@@ -1,4 +1,5 @@
-//! The Cedar adapter, which evaluates one request against the policies and entities of its slice.
+//! The Cedar adapter, which evaluates one request against the policies and entities of its slice: the
+//! few policies that can match the request.
 //!
 //! Every role, built-in or custom, is a Cedar action group with a template. Membership of a custom role's
 //! group is supplied with the request's action, so editing a role changes no policy. A binding is a link of
@@ -255,6 +256,7 @@ pub(crate) fn compile_boundary(subject: &Subject, id: PrincipalId, cap: &Cap) ->
         .unwrap_or_else(|| ENGINE.deny_all.new_id(name()))
 }
 
+/// Returns a Cedar policy that forbids `subject` everything outside the role and scope of `cap`.
 pub(crate) fn cap_text(subject: &Subject, cap: &Cap) -> Option<String> {
     Some(format!(
         "forbid(principal == {}, action, resource) \

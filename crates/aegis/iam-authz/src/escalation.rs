@@ -98,11 +98,9 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
         }
         Change::PutBinding(binding) => {
             let mut required = vec![("iam.binding.create", binding.node)];
-            required.extend(
-                world
-                    .binding(binding.id)
-                    .map(|old| ("iam.binding.delete", old.node)),
-            );
+            if let Some(replaced) = world.binding(binding.id) {
+                required.push(("iam.binding.delete", replaced.node));
+            }
             required
         }
         Change::RemoveBinding(id) => {
@@ -113,11 +111,9 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
         }
         Change::PutDeny(deny) => {
             let mut required = vec![("iam.deny.create", deny_admin_scope(world, deny.node))];
-            required.extend(
-                world
-                    .deny(deny.id)
-                    .map(|old| ("iam.deny.delete", deny_admin_scope(world, old.node))),
-            );
+            if let Some(replaced) = world.deny(deny.id) {
+                required.push(("iam.deny.delete", deny_admin_scope(world, replaced.node)));
+            }
             required
         }
         Change::RemoveDeny(id) => {
@@ -141,7 +137,9 @@ fn permissions_for_principal(old: Option<&Principal>, new: &Principal) -> Vec<(&
     if old.boundary != new.boundary {
         required.push(("iam.boundary.set", principal_scope(old)));
     }
-    if required.is_empty() || old.disabled != new.disabled || old.epoch != new.epoch || old.name != new.name {
+    // Only a change of the boundary alone needs no update permission.
+    let changes_other_fields = old.disabled != new.disabled || old.epoch != new.epoch || old.name != new.name;
+    if required.is_empty() || changes_other_fields {
         required.push((update, principal_scope(old)));
     }
     required
@@ -465,11 +463,15 @@ fn require_permission(
     if principal.is_some_and(|principal| principal.disabled) {
         return not_held();
     }
+
+    // The caller's permission boundary and token scope must both allow the action.
     let boundary = principal.and_then(|principal| principal.boundary);
     let caps = boundary.iter().chain(requester.context.cap.iter());
     if !caps.into_iter().all(|cap| world.cap_allows(cap, action, &chain)) {
         return not_held();
     }
+
+    // One of the caller's bindings must apply whenever the new grant would.
     let has_binding = world.bindings_granting(&subjects, &chain, action).any(|entry| {
         entry.binding.condition.as_ref().is_none_or(|held_condition| {
             condition.is_some_and(|granted_condition| granted_condition.implies(held_condition))
@@ -493,8 +495,8 @@ fn require_permission(
         if !covers_node && !is_on_descendant() {
             continue;
         }
-        if (covers_node && deny.unless.is_none()) || grantees.iter().any(|grantee| !deny.applies_to(grantee))
-        {
+        let always_blocks_caller = covers_node && deny.unless.is_none();
+        if always_blocks_caller || grantees.iter().any(|grantee| !deny.applies_to(grantee)) {
             return not_held();
         }
     }

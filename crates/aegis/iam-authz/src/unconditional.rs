@@ -1,6 +1,7 @@
 //! Fast path that decides a request without Cedar when its policy slice has no conditions and no forbids.
 //!
-//! Every binding in a slice already matches the principal, action and resource, so each one is a permit.
+//! A slice holds only the policies that can affect one request. Each of its bindings already matches the
+//! principal, action and resource, and so is a permit.
 
 use crate::engine::{BREAK_GLASS, Caller, EVERYONE_SIGNED_IN, Slice, Target, Verdict};
 use crate::{AuthenticatedBy, Context, PolicyRef, Subject, action};

@@ -181,6 +181,8 @@ impl World {
             }
             layer = next_layer;
         }
+
+        // At the depth limit, the search is complete only if the next layer has no new group.
         layer.is_subset(&ancestors).then_some(ancestors)
     }
 

@@ -109,6 +109,7 @@ impl LogKey {
         !self.name.is_empty() && !self.name.contains(|c: char| c.is_whitespace() || c == '+')
     }
 
+    /// Returns the `signed-note` key ID, which precedes each signature.
     fn id(&self) -> [u8; 4] {
         let hasher = Sha256::new().chain_update(&self.name).chain_update("\n");
         let hash = hasher
@@ -127,7 +128,10 @@ impl LogKey {
         let verify_signature_line = |line: &str| {
             let (name, signature) = line.strip_prefix(SIGNATURE_LINE_PREFIX)?.split_once(' ')?;
             let signature = STANDARD.decode(signature).ok()?;
-            let signature = signature.strip_prefix(&id).filter(|_| name == self.name)?;
+            if name != self.name {
+                return None;
+            }
+            let signature = signature.strip_prefix(&id)?;
             let key = UnparsedPublicKey::new(&ED25519, self.key);
             key.verify(signed.as_bytes(), signature).ok()
         };
@@ -197,7 +201,8 @@ mod tests {
         let note = key.sign(&tree);
         let public: LogKey = key.public().to_string().parse().unwrap();
         let checkpoint = public.verify_checkpoint(&note).unwrap();
-        assert_eq!((checkpoint.size, checkpoint.root), (1, tree.root()));
+        assert_eq!(checkpoint.size, 1);
+        assert_eq!(checkpoint.root, tree.root());
         for (changed, expected_error) in [
             (note.replace("\n1\n", "\n2\n"), CheckpointError::Signature),
             (note.replace("\n\n", "\n"), CheckpointError::Malformed),

@@ -33,7 +33,9 @@ const EXPIRY_ACTION: &str = "audit.forget";
 /// The fields of an audit record that verification needs.
 #[derive(Deserialize)]
 struct ChainedRecord {
+    /// The record's position in the log, from 0.
     n: u64,
+    /// The hash of the previous record.
     prev: Hash,
     #[serde(default)]
     action: String,
@@ -389,7 +391,9 @@ mod tests {
         let checkpoints_at = |size: usize| vec![key.public().verify_checkpoint(&notes[size]).unwrap()];
         let text = export(&start, &records[4..], &notes[9]);
         let verified = verify_export(text.as_bytes(), key.public(), checkpoints_at(4)).unwrap();
-        assert_eq!((verified.first, verified.size, verified.continues), (4, 9, true));
+        assert_eq!(verified.first, 4);
+        assert_eq!(verified.size, 9);
+        assert!(verified.continues);
         let with_older_checkpoint = verify_export(text.as_bytes(), key.public(), checkpoints_at(3)).unwrap();
         assert!(!with_older_checkpoint.continues);
         // A start tree built from other records leads to a different root.

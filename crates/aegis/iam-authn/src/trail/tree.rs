@@ -7,6 +7,10 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
+// The prefixes keep a record from having the hash of an inner node.
+const LEAF_PREFIX: u8 = 0;
+const INNER_NODE_PREFIX: u8 = 1;
+
 /// The SHA-256 hash of a tree node. Its text form is base64.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -39,7 +43,7 @@ impl Hash {
     pub fn of_record(record: &[u8]) -> Self {
         Self(
             Sha256::new()
-                .chain_update([0])
+                .chain_update([LEAF_PREFIX])
                 .chain_update(record)
                 .finalize()
                 .into(),
@@ -47,7 +51,7 @@ impl Hash {
     }
 
     fn of_pair(left: &Self, right: &Self) -> Self {
-        let hasher = Sha256::new().chain_update([1]);
+        let hasher = Sha256::new().chain_update([INNER_NODE_PREFIX]);
         Self(
             hasher
                 .chain_update(left.0)

@@ -13,8 +13,8 @@ fn condition_with_all_clauses() -> Condition {
     serde_json::from_str(json).unwrap()
 }
 
-#[test]
-fn policies_validate_strictly_against_the_schema() {
+/// Returns [`SCHEMA`] with a declaration for each role and action.
+fn schema_with_actions() -> Schema {
     let groups: String = Role::ALL
         .iter()
         .map(|role| format!("action \"role/{role}\";\n"))
@@ -49,6 +49,14 @@ fn policies_validate_strictly_against_the_schema() {
     // Cedar allows a namespace to be declared only once, so merge the two blocks.
     let text = text.replacen("}\n\nnamespace Iam {\n", "", 1);
     let (schema, _) = Schema::from_cedarschema_str(&text).unwrap();
+    schema
+}
+
+#[test]
+fn policies_validate_strictly_against_the_schema() {
+    let schema = schema_with_actions();
+
+    // Compile one policy of each kind.
     let mut policies = ENGINE.base().clone();
     let subject = Subject::Group(group_id(0));
     let node = Node::Folder(folder_id(0));
@@ -88,6 +96,7 @@ fn policies_validate_strictly_against_the_schema() {
             &cap,
         ))
         .unwrap();
+
     let result = Validator::new(schema).validate(&policies, ValidationMode::Strict);
     let findings: Vec<String> = result.validation_errors().map(ToString::to_string).collect();
     assert!(findings.is_empty(), "{findings:#?}");
@@ -180,17 +189,19 @@ fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
         let (mut world, admin) = world_with_root_admin();
         let is_allowed = |world: &World, subject: &Subject, context, attributes| {
             let resource = &ResourceRef::Root;
-            let question = AuthzRequest {
+            let request = AuthzRequest {
                 subject,
                 action: "vmc.node.update",
                 resource,
                 context,
                 attributes,
             };
-            decide(world, &question).allowed
+            decide(world, &request).allowed
         };
         let empty_context = Context::new(AuthenticatedBy::Token);
         let no_attributes = Attributes::default();
+
+        // The condition restricts a binding.
         let ada = add_user(&mut world, 1);
         world.put_binding(Binding {
             id: binding_id(1),
@@ -207,6 +218,8 @@ fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
             !is_allowed(&world, &ada, empty_context, no_attributes),
             "{json} needs context"
         );
+
+        // The same condition lifts a deny policy.
         world.put_deny(Deny {
             id: deny_id(0),
             node: Node::Root,

@@ -164,9 +164,15 @@ impl Coverage {
             match policy {
                 PolicyRef::Binding(id) => {
                     let binding = world.binding(*id).unwrap();
-                    self.by_group += u64::from(matches!(binding.subject, Subject::Group(_)));
-                    self.by_condition += u64::from(binding.condition.is_some());
-                    self.by_custom_role += u64::from(matches!(binding.role, RoleRef::Custom(_)));
+                    if matches!(binding.subject, Subject::Group(_)) {
+                        self.by_group += 1;
+                    }
+                    if binding.condition.is_some() {
+                        self.by_condition += 1;
+                    }
+                    if matches!(binding.role, RoleRef::Custom(_)) {
+                        self.by_custom_role += 1;
+                    }
                 }
                 PolicyRef::Deny(_) => self.by_deny += 1,
                 PolicyRef::Boundary(_) => self.by_boundary += 1,
@@ -174,11 +180,15 @@ impl Coverage {
                 PolicyRef::Platform(_) => {}
             }
         }
-        self.overruled += u64::from(!explain(world, request).overruled.is_empty());
+        if !explain(world, request).overruled.is_empty() {
+            self.overruled += 1;
+        }
     }
 }
 
 pub(super) const REQUESTS_PER_WORLD: u64 = 40;
+const DEFECT_CASES: u64 = 20_000;
+const DEFECT_SEED: u64 = 77 << 32;
 const MAX_CHANGES_PER_WORLD: u64 = 6;
 
 /// Injects a defect into a world. The second argument is that world before the random changes.
@@ -332,18 +342,23 @@ fn comparison_detects_injected_defects() {
         ("role edits", revert_role_edits),
     ];
     for (name, inject_defect) in defects {
-        let (_, mismatch) = compare(20_000, 77 << 32, inject_defect, |world, defective, request| {
-            let mut decision = decide(defective, request);
-            // The coverage counter looks bindings up in the correct world, so drop those that are not in it.
-            decision.determining.retain(|policy| match policy {
-                PolicyRef::Binding(id) => world.binding(*id).is_some(),
-                _ => true,
-            });
-            decision
-        });
+        let (_, mismatch) = compare(
+            DEFECT_CASES,
+            DEFECT_SEED,
+            inject_defect,
+            |world, defective, request| {
+                let mut decision = decide(defective, request);
+                // The coverage counter looks bindings up in the correct world, so drop any others.
+                decision.determining.retain(|policy| match policy {
+                    PolicyRef::Binding(id) => world.binding(*id).is_some(),
+                    _ => true,
+                });
+                decision
+            },
+        );
         assert!(mismatch.is_some(), "ignoring {name} was not detected");
     }
-    let (_, mismatch) = compare(20_000, 77 << 32, NO_DEFECT, |world, _, request| {
+    let (_, mismatch) = compare(DEFECT_CASES, DEFECT_SEED, NO_DEFECT, |world, _, request| {
         let context = Context {
             cap: None,
             ..request.context

@@ -116,6 +116,8 @@ fn removing_the_determining_policies_flips_the_decision() {
             attributes: random::attributes(&mut rng, &tags),
         };
         let Explanation { decision, overruled } = explain(&world, &request);
+
+        // Remove the determining policies, and decide again.
         let mut reduced_world = world.clone();
         let mut only_removable = true;
         for policy in &decision.determining {
@@ -179,7 +181,9 @@ fn a_dry_run_shows_what_a_replaced_binding_granted() {
             !is_complete || lost.iter().all(|access| replaced.contains(access)),
             "{old:?}"
         );
-        runs_with_losses += usize::from(is_complete && !lost.is_empty());
+        if is_complete && !lost.is_empty() {
+            runs_with_losses += 1;
+        }
     }
     assert!(runs_with_losses > 0);
 }
@@ -195,6 +199,8 @@ fn a_dry_run_shows_every_difference() {
         let mut after = before.clone();
         after.apply(&change);
         let context = random::context(&mut rng);
+
+        // Find the differences by brute force.
         let mut expected = Vec::new();
         for subject in all_subjects(&before).union(&all_subjects(&after)) {
             for node in after.nodes() {
@@ -216,7 +222,10 @@ fn a_dry_run_shows_every_difference() {
             }
         }
         expected.sort();
-        runs_with_differences += usize::from(!expected.is_empty());
+        if !expected.is_empty() {
+            runs_with_differences += 1;
+        }
+
         let (actual, is_complete) = access_changes(&before, &after, std::slice::from_ref(&change), context);
         if is_complete {
             assert_eq!(actual, expected, "{change:?}");

@@ -12,6 +12,7 @@ use super::random::{
 };
 use crate::*;
 
+// The numbers of the initial principals. `Walk::new` describes their roles.
 const ANNA: u64 = 0;
 const BOB: u64 = 2;
 const CARL: u64 = 4;
@@ -48,6 +49,194 @@ fn new_principal(kind: PrincipalKind, n: u64) -> Principal {
     }
 }
 
+fn user(n: u64) -> Subject {
+    Subject::User(principal_id(n))
+}
+
+fn add_scopes(world: &mut World) {
+    for n in 0..2 {
+        let name = format!("o{n}").parse().unwrap();
+        world.put_organisation(organisation_id(n), Organisation { name });
+    }
+    let organisation = Node::Organisation(organisation_id(0));
+    let folder = Node::Folder(folder_id(0));
+    let put_folder = |world: &mut World, n: u64, parent| {
+        let name = format!("f{n}").parse().unwrap();
+        world.put_folder(folder_id(n), Folder { name, parent });
+    };
+    put_folder(world, 0, organisation);
+    put_folder(world, 1, folder);
+    put_folder(world, 2, organisation);
+    put_folder(world, 3, organisation);
+    for (n, folder) in [(0, Some(0)), (1, Some(1)), (2, Some(2)), (3, None)] {
+        let project = Project {
+            name: format!("p{n}").parse().unwrap(),
+            organisation: organisation_id(0),
+            folder: folder.map(folder_id),
+        };
+        world.put_project(project_id(n), project);
+    }
+}
+
+fn add_principals(world: &mut World) {
+    let folder = Node::Folder(folder_id(0));
+    for n in [ANNA, BOB, CARL, OUTSIDER, DORA] {
+        let mut principal = new_principal(PrincipalKind::User, n);
+        principal.disabled = n == CARL;
+        if n == BOB {
+            principal.boundary = Some(Cap {
+                role: Role::Viewer.into(),
+                node: folder,
+            });
+        }
+        world.put_principal(principal_id(n), principal);
+    }
+    let mut account = new_principal(PrincipalKind::ServiceAccount, PRIVILEGED_ACCOUNT);
+    account.project = Some(project_id(0));
+    world.put_principal(principal_id(PRIVILEGED_ACCOUNT), account);
+}
+
+fn add_roles(world: &mut World) {
+    let is_delegated = |name: &str| {
+        ["iam.group.", "iam.role.", "iam.user.", "iam.boundary."]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    };
+    let delegated_actions = ACTIONS
+        .iter()
+        .map(|action| action.name)
+        .filter(|name| is_delegated(name))
+        .collect();
+    for (n, actions) in [
+        (0, delegated_actions),
+        (1, BTreeSet::from(["vmc.vm.get"])),
+        (2, BTreeSet::from(["dns.zone.get"])),
+        (
+            3,
+            BTreeSet::from(["iam.binding.create", "iam.folder.create", "iam.project.create"]),
+        ),
+    ] {
+        let name = format!("r{n}").parse().unwrap();
+        world.put_role(
+            role_id(n),
+            CustomRole {
+                application_actions: BTreeSet::new(),
+                name,
+                owner: Node::Root,
+                actions,
+            },
+        );
+    }
+}
+
+fn add_groups(world: &mut World) {
+    let group = |n: u64, members| Group {
+        name: format!("g{n}").parse().unwrap(),
+        members,
+    };
+    world.put_group(group_id(0), group(0, Vec::new()));
+    world.put_group(group_id(1), group(1, vec![Subject::Group(group_id(0))]));
+    world.put_group(group_id(2), group(2, vec![user(ANNA)]));
+}
+
+fn add_bindings(world: &mut World) {
+    let organisation = Node::Organisation(organisation_id(0));
+    let folder = Node::Folder(folder_id(0));
+    // Subject, role, scope and condition.
+    let bindings = [
+        (user(ANNA), RoleRef::Custom(role_id(0)), Node::Root, None),
+        (user(ANNA), Role::Admin.into(), folder, None),
+        (user(ANNA), Role::Viewer.into(), organisation, None),
+        (
+            user(ANNA),
+            Role::Operator.into(),
+            Node::Folder(folder_id(2)),
+            Some(r#"{"mfa_within_s":60}"#),
+        ),
+        (
+            user(ANNA),
+            RoleRef::Custom(role_id(1)),
+            Node::Project(project_id(3)),
+            None,
+        ),
+        (user(BOB), Role::Admin.into(), Node::Root, None),
+        (user(CARL), Role::Admin.into(), organisation, None),
+        (user(OUTSIDER), Role::Admin.into(), Node::Root, None),
+        (
+            Subject::ServiceAccount(principal_id(PRIVILEGED_ACCOUNT)),
+            Role::Admin.into(),
+            organisation,
+            None,
+        ),
+        (
+            Subject::Group(group_id(1)),
+            Role::Operator.into(),
+            Node::Root,
+            None,
+        ),
+        // Anna may create things in folder 3, which Dora administers and which has no deny policy of its
+        // own.
+        (
+            user(ANNA),
+            RoleRef::Custom(role_id(3)),
+            Node::Folder(folder_id(3)),
+            None,
+        ),
+        (user(DORA), Role::Admin.into(), Node::Folder(folder_id(3)), None),
+        // Moving a project into this folder brings it under Bob's binding.
+        (user(BOB), Role::Admin.into(), Node::Folder(folder_id(1)), None),
+    ];
+    for (n, (subject, role, node, condition)) in (1000..).zip(bindings) {
+        let condition = condition.map(|json| serde_json::from_str(json).unwrap());
+        world.put_binding(Binding {
+            id: binding_id(n),
+            subject,
+            role,
+            node,
+            condition,
+        });
+    }
+}
+
+fn add_denies(world: &mut World) {
+    let organisation = Node::Organisation(organisation_id(0));
+    let folder = Node::Folder(folder_id(0));
+    // Scope, action, the subjects that are denied (all if empty), and those that are exempt.
+    let denies = [
+        (folder, "vmc.vm.delete", vec![], vec![]),
+        (
+            organisation,
+            "vmc.vm.console",
+            vec![Subject::Group(group_id(2))],
+            vec![],
+        ),
+        (
+            organisation,
+            "dns.record.create",
+            vec![],
+            vec![Subject::Group(group_id(0))],
+        ),
+    ];
+    for (n, (node, action, subjects, except)) in (1000..).zip(denies) {
+        let actions = vec![action.to_owned()];
+        world.put_deny(Deny {
+            id: deny_id(n),
+            node,
+            actions,
+            subjects,
+            except,
+            unless: None,
+        });
+    }
+}
+
+/// Whether obtaining a service account's secret must pass the escalation check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SecretCheck {
+    Enforced,
+    Skipped,
+}
+
 struct Walk {
     world: World,
     rng: Rng,
@@ -66,201 +255,14 @@ impl Walk {
     /// administrator. More privileged users, groups and service accounts exist as escalation targets.
     fn new(seed: u64) -> Self {
         let mut world = World::new();
-        for n in 0..2 {
-            let name = format!("o{n}").parse().unwrap();
-            world.put_organisation(organisation_id(n), Organisation { name });
-        }
-        let organisation = Node::Organisation(organisation_id(0));
-        let folder = Node::Folder(folder_id(0));
-        let put_folder = |world: &mut World, n: u64, parent| {
-            let name = format!("f{n}").parse().unwrap();
-            world.put_folder(folder_id(n), Folder { name, parent });
-        };
-        put_folder(&mut world, 0, organisation);
-        put_folder(&mut world, 1, folder);
-        put_folder(&mut world, 2, organisation);
-        put_folder(&mut world, 3, organisation);
-        for (n, folder) in [(0, Some(0)), (1, Some(1)), (2, Some(2)), (3, None)] {
-            let project = Project {
-                name: format!("p{n}").parse().unwrap(),
-                organisation: organisation_id(0),
-                folder: folder.map(folder_id),
-            };
-            world.put_project(project_id(n), project);
-        }
-        for n in [ANNA, BOB, CARL, OUTSIDER, DORA] {
-            let mut principal = new_principal(PrincipalKind::User, n);
-            principal.disabled = n == CARL;
-            if n == BOB {
-                principal.boundary = Some(Cap {
-                    role: Role::Viewer.into(),
-                    node: folder,
-                });
-            }
-            world.put_principal(principal_id(n), principal);
-        }
-        let mut account = new_principal(PrincipalKind::ServiceAccount, PRIVILEGED_ACCOUNT);
-        account.project = Some(project_id(0));
-        world.put_principal(principal_id(PRIVILEGED_ACCOUNT), account);
-        let is_delegated = |name: &str| {
-            ["iam.group.", "iam.role.", "iam.user.", "iam.boundary."]
-                .iter()
-                .any(|prefix| name.starts_with(prefix))
-        };
-        let delegated_actions = ACTIONS
-            .iter()
-            .map(|action| action.name)
-            .filter(|name| is_delegated(name))
-            .collect();
-        for (n, actions) in [
-            (0, delegated_actions),
-            (1, BTreeSet::from(["vmc.vm.get"])),
-            (2, BTreeSet::from(["dns.zone.get"])),
-            (
-                3,
-                BTreeSet::from(["iam.binding.create", "iam.folder.create", "iam.project.create"]),
-            ),
-        ] {
-            let name = format!("r{n}").parse().unwrap();
-            world.put_role(
-                role_id(n),
-                CustomRole {
-                    application_actions: BTreeSet::new(),
-                    name,
-                    owner: Node::Root,
-                    actions,
-                },
-            );
-        }
-        let group = |n: u64, members| Group {
-            name: format!("g{n}").parse().unwrap(),
-            members,
-        };
-        world.put_group(group_id(0), group(0, Vec::new()));
-        world.put_group(group_id(1), group(1, vec![Subject::Group(group_id(0))]));
-        world.put_group(group_id(2), group(2, vec![Subject::User(principal_id(ANNA))]));
-        let bindings = [
-            (
-                Subject::User(principal_id(ANNA)),
-                RoleRef::Custom(role_id(0)),
-                Node::Root,
-                None,
-            ),
-            (
-                Subject::User(principal_id(ANNA)),
-                Role::Admin.into(),
-                folder,
-                None,
-            ),
-            (
-                Subject::User(principal_id(ANNA)),
-                Role::Viewer.into(),
-                organisation,
-                None,
-            ),
-            (
-                Subject::User(principal_id(ANNA)),
-                Role::Operator.into(),
-                Node::Folder(folder_id(2)),
-                Some(r#"{"mfa_within_s":60}"#),
-            ),
-            (
-                Subject::User(principal_id(ANNA)),
-                RoleRef::Custom(role_id(1)),
-                Node::Project(project_id(3)),
-                None,
-            ),
-            (
-                Subject::User(principal_id(BOB)),
-                Role::Admin.into(),
-                Node::Root,
-                None,
-            ),
-            (
-                Subject::User(principal_id(CARL)),
-                Role::Admin.into(),
-                organisation,
-                None,
-            ),
-            (
-                Subject::User(principal_id(OUTSIDER)),
-                Role::Admin.into(),
-                Node::Root,
-                None,
-            ),
-            (
-                Subject::ServiceAccount(principal_id(PRIVILEGED_ACCOUNT)),
-                Role::Admin.into(),
-                organisation,
-                None,
-            ),
-            (
-                Subject::Group(group_id(1)),
-                Role::Operator.into(),
-                Node::Root,
-                None,
-            ),
-            // Anna may create things in folder 3, which Dora administers and which has no deny policy of its
-            // own.
-            (
-                Subject::User(principal_id(ANNA)),
-                RoleRef::Custom(role_id(3)),
-                Node::Folder(folder_id(3)),
-                None,
-            ),
-            (
-                Subject::User(principal_id(DORA)),
-                Role::Admin.into(),
-                Node::Folder(folder_id(3)),
-                None,
-            ),
-            // Moving a project into this folder brings it under Bob's binding.
-            (
-                Subject::User(principal_id(BOB)),
-                Role::Admin.into(),
-                Node::Folder(folder_id(1)),
-                None,
-            ),
-        ];
-        for (n, (subject, role, node, condition)) in (1000..).zip(bindings) {
-            let condition = condition.map(|json| serde_json::from_str(json).unwrap());
-            world.put_binding(Binding {
-                id: binding_id(n),
-                subject,
-                role,
-                node,
-                condition,
-            });
-        }
-        let denies = [
-            (folder, "vmc.vm.delete", vec![], vec![]),
-            (
-                organisation,
-                "vmc.vm.console",
-                vec![Subject::Group(group_id(2))],
-                vec![],
-            ),
-            (
-                organisation,
-                "dns.record.create",
-                vec![],
-                vec![Subject::Group(group_id(0))],
-            ),
-        ];
-        for (n, (node, action, subjects, except)) in (1000..).zip(denies) {
-            let actions = vec![action.to_owned()];
-            world.put_deny(Deny {
-                id: deny_id(n),
-                node,
-                actions,
-                subjects,
-                except,
-                unless: None,
-            });
-        }
-        let team = [ANNA, BOB, CARL, DORA]
-            .map(|n| Subject::User(principal_id(n)))
-            .into();
+        add_scopes(&mut world);
+        add_principals(&mut world);
+        add_roles(&mut world);
+        add_groups(&mut world);
+        add_bindings(&mut world);
+        add_denies(&mut world);
+
+        let team = [ANNA, BOB, CARL, DORA].map(user).into();
         let mut walk = Self {
             world,
             rng: Rng::new(seed),
@@ -352,55 +354,8 @@ impl Walk {
             4 | 5 => self.random_group_change(),
             6 => self.random_role_change(),
             7 | 8 => self.random_principal_change(),
-            9 => {
-                let candidates: Vec<_> = self
-                    .world
-                    .folders()
-                    .map(|(id, folder)| (id, folder.name.clone()))
-                    .collect();
-                let (mut id, mut name) = self.rng.pick(&candidates).clone();
-                if candidates.len() < 6 && self.rng.chance(20) {
-                    let n = self.next_id();
-                    id = folder_id(n);
-                    name = format!("f{n}").parse().unwrap();
-                }
-                Change::PutFolder(
-                    id,
-                    Folder {
-                        name,
-                        parent: self.random_scope(),
-                    },
-                )
-            }
-            10 | 11 => {
-                let candidates: Vec<_> = self
-                    .world
-                    .projects()
-                    .map(|(id, project)| (id, project.name.clone()))
-                    .collect();
-                let (mut id, mut name) = self.rng.pick(&candidates).clone();
-                if candidates.len() < 8 && self.rng.chance(20) {
-                    let n = self.next_id();
-                    id = project_id(n);
-                    name = format!("p{n}").parse().unwrap();
-                }
-                let folders: Vec<_> = self.world.folders().map(|(id, _)| id).collect();
-                let folder = self.rng.chance(80).then(|| *self.rng.pick(&folders));
-                let chain = folder.and_then(|id| self.world.chain(Node::Folder(id)));
-                let organisation = chain.iter().flatten().find_map(|node| match node {
-                    Node::Organisation(id) => Some(*id),
-                    _ => None,
-                });
-                let organisation = organisation.unwrap_or_else(|| organisation_id(self.rng.below(2)));
-                Change::PutProject(
-                    id,
-                    Project {
-                        name,
-                        organisation,
-                        folder,
-                    },
-                )
-            }
+            9 => self.random_folder_change(),
+            10 | 11 => self.random_project_change(),
             12 => {
                 let mut deny = random::deny(&mut self.rng, 0);
                 deny.id = deny_id(self.next_id());
@@ -412,6 +367,59 @@ impl Walk {
                 Change::RemoveDeny(*self.rng.pick(&candidates))
             }
         }
+    }
+
+    /// Moves or creates a folder.
+    fn random_folder_change(&mut self) -> Change {
+        let candidates: Vec<_> = self
+            .world
+            .folders()
+            .map(|(id, folder)| (id, folder.name.clone()))
+            .collect();
+        let (mut id, mut name) = self.rng.pick(&candidates).clone();
+        if candidates.len() < 6 && self.rng.chance(20) {
+            let n = self.next_id();
+            id = folder_id(n);
+            name = format!("f{n}").parse().unwrap();
+        }
+        Change::PutFolder(
+            id,
+            Folder {
+                name,
+                parent: self.random_scope(),
+            },
+        )
+    }
+
+    /// Moves or creates a project.
+    fn random_project_change(&mut self) -> Change {
+        let candidates: Vec<_> = self
+            .world
+            .projects()
+            .map(|(id, project)| (id, project.name.clone()))
+            .collect();
+        let (mut id, mut name) = self.rng.pick(&candidates).clone();
+        if candidates.len() < 8 && self.rng.chance(20) {
+            let n = self.next_id();
+            id = project_id(n);
+            name = format!("p{n}").parse().unwrap();
+        }
+        let folders: Vec<_> = self.world.folders().map(|(id, _)| id).collect();
+        let folder = self.rng.chance(80).then(|| *self.rng.pick(&folders));
+        let chain = folder.and_then(|id| self.world.chain(Node::Folder(id)));
+        let organisation = chain.iter().flatten().find_map(|node| match node {
+            Node::Organisation(id) => Some(*id),
+            _ => None,
+        });
+        let organisation = organisation.unwrap_or_else(|| organisation_id(self.rng.below(2)));
+        Change::PutProject(
+            id,
+            Project {
+                name,
+                organisation,
+                folder,
+            },
+        )
     }
 
     fn random_group_change(&mut self) -> Change {
@@ -499,11 +507,7 @@ impl Walk {
     fn random_caller(&mut self) -> (Subject, Context) {
         let team: Vec<Subject> = self.team.iter().cloned().collect();
         let subject = self.rng.pick(&team).clone();
-        let subject = if self.rng.chance(50) {
-            Subject::User(principal_id(ANNA))
-        } else {
-            subject
-        };
+        let subject = if self.rng.chance(50) { user(ANNA) } else { subject };
         let mut context = *self.rng.pick(&contexts());
         if self.rng.chance(5) {
             let role = self.random_role();
@@ -515,16 +519,17 @@ impl Walk {
 
     /// Attempts one random step as a team member. The predicate selects the changes that bypass the `check_no_escalation`
     /// escalation check.
-    fn try_step(&mut self, skip_check: &impl Fn(&World, &Change) -> bool, check_secrets: bool) {
+    fn try_step(&mut self, skip_check: &impl Fn(&World, &Change) -> bool, secret_check: SecretCheck) {
         let (subject, context) = self.random_caller();
         if self.rng.chance(7) {
-            self.try_obtain_secret(&subject, context, check_secrets);
+            self.try_obtain_secret(&subject, context, secret_check);
             return;
         }
         let change = self.random_change();
         if !self.is_valid(&change) {
             return;
         }
+
         let required = permissions_for_change(&self.world, &change);
         if !required
             .iter()
@@ -539,6 +544,8 @@ impl Walk {
         if !skip_check(&self.world, &change) && check_no_escalation(&self.world, &caller, &change).is_err() {
             return;
         }
+
+        // A new scope inherits the baseline of its parent.
         let new_scope = match &change {
             Change::PutFolder(id, folder) if self.world.folder(*id).is_none() => {
                 Some((Node::Folder(*id), folder.parent))
@@ -562,11 +569,11 @@ impl Walk {
     }
 
     /// Tries to obtain the secret of a random service account. On success, the account joins the team.
-    fn try_obtain_secret(&mut self, subject: &Subject, context: Context, check_secrets: bool) {
+    fn try_obtain_secret(&mut self, subject: &Subject, context: Context, secret_check: SecretCheck) {
         let accounts: BTreeMap<_, _> = self
             .world
             .principals()
-            .map(|(id, one)| (id, one.project))
+            .map(|(id, principal)| (id, principal.project))
             .collect();
         let accounts: Vec<_> = accounts
             .into_iter()
@@ -578,12 +585,16 @@ impl Walk {
         let (id, project) = *self.rng.pick(&accounts);
         let account = Subject::ServiceAccount(id);
         let caller = ChangeRequester { subject, context };
-        if self.is_allowed(
+        if !self.is_allowed(
             subject,
             "iam.serviceaccount.update",
             Node::Project(project),
             context,
-        ) && (!check_secrets || require_permissions_of(&self.world, &caller, &account).is_ok())
+        ) {
+            return;
+        }
+        if secret_check == SecretCheck::Skipped
+            || require_permissions_of(&self.world, &caller, &account).is_ok()
         {
             self.team.insert(account);
             self.accepted_steps += 1;
@@ -615,6 +626,8 @@ impl Walk {
     }
 }
 
+const DEFECT_STEPS: u64 = 5_000;
+const DEFECT_SEED: u64 = 1 << 40;
 const STEPS_PER_WALK: u64 = 250;
 const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
 const SAMPLES_AFTER_WALK: u64 = 400;
@@ -625,7 +638,7 @@ fn run_walks(
     steps: u64,
     seed: u64,
     skip_check: &impl Fn(&World, &Change) -> bool,
-    check_secrets: bool,
+    secret_check: SecretCheck,
 ) -> (u64, Option<String>) {
     let mut attempted = 0;
     let mut accepted = 0;
@@ -635,7 +648,7 @@ fn run_walks(
         let mut walk = Walk::new(walk_seed);
         for _ in 0..STEPS_PER_WALK.min(steps) {
             let before = walk.accepted_steps;
-            walk.try_step(skip_check, check_secrets);
+            walk.try_step(skip_check, secret_check);
             attempted += 1;
             let samples = if walk.accepted_steps > before {
                 SAMPLES_PER_ACCEPTED_STEP
@@ -664,7 +677,7 @@ fn run_walks(
 fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
     let started_at = std::time::Instant::now();
-    let (accepted, escalation) = run_walks(steps, super::seed(1) << 32, &|_, _| false, true);
+    let (accepted, escalation) = run_walks(steps, super::seed(1) << 32, &|_, _| false, SecretCheck::Enforced);
     println!(
         "{steps} steps, {accepted} accepted, in {:?}",
         started_at.elapsed()
@@ -693,7 +706,7 @@ fn walk_detects_each_disabled_escalation_check() {
     let kinds = [
         Change::PutBinding(Binding {
             id: binding_id(0),
-            subject: Subject::User(principal_id(0)),
+            subject: user(0),
             role: Role::Viewer.into(),
             node: Node::Root,
             condition: None,
@@ -728,10 +741,10 @@ fn walk_detects_each_disabled_escalation_check() {
     for kind in kinds {
         let started_at = std::time::Instant::now();
         let (_, escalation) = run_walks(
-            5_000,
-            1 << 40,
+            DEFECT_STEPS,
+            DEFECT_SEED,
             &|_, change| discriminant(change) == discriminant(&kind),
-            true,
+            SecretCheck::Enforced,
         );
         println!("{:?}: {escalation:?}", started_at.elapsed());
         assert!(
@@ -745,12 +758,17 @@ fn walk_detects_each_disabled_escalation_check() {
             .is_some_and(|old| old.disabled && !new.disabled),
         _ => false,
     };
-    let (_, escalation) = run_walks(5_000, 1 << 40, &reenables_principal, true);
+    let (_, escalation) = run_walks(
+        DEFECT_STEPS,
+        DEFECT_SEED,
+        &reenables_principal,
+        SecretCheck::Enforced,
+    );
     assert!(
         escalation.is_some(),
         "no escalation found by re-enabling a principal"
     );
-    let (_, escalation) = run_walks(5_000, 1 << 40, &|_, _| false, false);
+    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &|_, _| false, SecretCheck::Skipped);
     assert!(
         escalation.is_some(),
         "no escalation found through an account's secret"
