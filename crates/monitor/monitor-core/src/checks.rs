@@ -13,6 +13,11 @@ pub struct Check {
 }
 
 impl Check {
+    /// Creates a finding that concerns no particular node.
+    pub(crate) fn cluster_finding(self, cause: impl Into<String>, fix: impl Into<String>) -> Finding {
+        self.finding("", cause, fix)
+    }
+
     /// Creates a finding for `node`, or for the whole cluster if `node` is empty.
     #[must_use]
     pub fn finding(self, node: &str, cause: impl Into<String>, fix: impl Into<String>) -> Finding {

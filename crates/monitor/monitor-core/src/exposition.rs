@@ -81,6 +81,15 @@ impl Exposition {
 #[must_use]
 pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
     let mut text = Exposition::default();
+    add_finding_counts(&mut text, report);
+    add_machine_states(&mut text, report);
+    add_clock_offsets(&mut text, facts);
+    add_certificate_expiry(&mut text, facts);
+    add_disk_space(&mut text, facts);
+    text.finish()
+}
+
+fn add_finding_counts(text: &mut Exposition, report: &HealthReport) {
     let mut findings = vec![];
     for check in CHECKS {
         let check_findings = || {
@@ -113,6 +122,9 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
         "Current findings of a health check",
         findings,
     );
+}
+
+fn add_machine_states(text: &mut Exposition, report: &HealthReport) {
     let up = report.nodes.iter();
     let up = up.map(|node| {
         (
@@ -121,6 +133,9 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
         )
     });
     text.gauge("hearth_machine_up", "Whether the machine reported its health", up);
+}
+
+fn add_clock_offsets(text: &mut Exposition, facts: &ClusterFacts) {
     let offsets = facts.machines.iter().filter_map(|machine| match machine.contact {
         Contact::Reported { clock_offset_ms, .. } => Some((
             vec![("node", machine.name.as_str())],
@@ -133,6 +148,9 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
         "How far the machine's clock is ahead of the monitor's",
         offsets,
     );
+}
+
+fn add_certificate_expiry(text: &mut Exposition, facts: &ClusterFacts) {
     let certificates = facts.reported().flat_map(|(machine, node_facts)| {
         let readable = node_facts
             .certificates
@@ -153,6 +171,9 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
         "When the certificate expires",
         certificates,
     );
+}
+
+fn add_disk_space(text: &mut Exposition, facts: &ClusterFacts) {
     let disks = facts.reported().flat_map(|(machine, node_facts)| {
         let disks = node_facts.disks.iter();
         disks.map(|disk| {
@@ -170,7 +191,6 @@ pub fn cluster_metrics(facts: &ClusterFacts, report: &HealthReport) -> String {
     );
     let available = disks.map(|(labels, disk)| (labels, disk.available_bytes));
     text.gauge("hearth_filesystem_available_bytes", "Its free space", available);
-    text.finish()
 }
 
 #[cfg(test)]

@@ -623,7 +623,9 @@ impl CertificateFacts {
 #[must_use]
 pub fn clock_offset_ms(local: (u64, u64), remote: (u64, u64)) -> i64 {
     let difference = |remote: u64, local: u64| remote.cast_signed().saturating_sub(local.cast_signed());
-    let upper_bound = difference(remote.0, local.0);
-    let lower_bound = difference(remote.1, local.1);
+    let (local_start, local_end) = local;
+    let (remote_start, remote_end) = remote;
+    let upper_bound = difference(remote_start, local_start);
+    let lower_bound = difference(remote_end, local_end);
     lower_bound.max(upper_bound.min(0))
 }

@@ -17,6 +17,8 @@ const SECRET_NAMES: [&str; 7] = [
 const SECRET_PREFIXES: [&str; 2] = ["eyJ", "hearth-"];
 /// A shorter word with one of these prefixes is treated as a name, not as a secret.
 const MIN_SECRET_BYTES: usize = 40;
+const JOIN_SECRET_CHARS: usize = 22;
+const JOIN_HASH_CHARS: usize = 43;
 
 /// Whether the value of a setting or field of this name may be a secret.
 #[must_use]
@@ -109,7 +111,11 @@ fn mask_tokens(line: &str) -> String {
         let is_long = word.len() >= MIN_SECRET_BYTES;
         let has_prefix = SECRET_PREFIXES.iter().any(|prefix| word.starts_with(prefix));
         // A join token is `NODE.SECRET.HASH`.
-        let is_join_token = word.split('.').map(str::len).skip(1).eq([22, 43]);
+        let is_join_token = word
+            .split('.')
+            .map(str::len)
+            .skip(1)
+            .eq([JOIN_SECRET_CHARS, JOIN_HASH_CHARS]);
         if (is_long && (has_prefix || is_join_token)) || (after_bearer && word != "token") {
             result.push_str(MASK);
             result.push_str(&piece[word.len()..]);

@@ -11,6 +11,36 @@ use monitor_core::facts::{ChainfireFacts, MemberFacts};
 /// Longer than an election, so that an election is not reported as a lost quorum.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(4);
 
+/// A member, and the address at which to request its status.
+struct MemberEndpoint {
+    facts: MemberFacts,
+    address: Option<String>,
+}
+
+fn listed_member(member: chainfire_client::Member) -> MemberEndpoint {
+    let address = member.client_address().map(str::to_owned);
+    let name = if member.name.is_empty() {
+        format!("{:x}", member.id)
+    } else {
+        member.name
+    };
+    let facts = MemberFacts {
+        name,
+        learner: member.is_learner,
+        ..MemberFacts::default()
+    };
+    MemberEndpoint { facts, address }
+}
+
+fn local_member(process: hearth_node::Process) -> MemberEndpoint {
+    let address = process.listen(0).map(|address| address.to_string());
+    let facts = MemberFacts {
+        name: process.name,
+        ..MemberFacts::default()
+    };
+    MemberEndpoint { facts, address }
+}
+
 /// Queries the quorum and each member's status. Returns `None` if Chainfire cannot be queried with this
 /// certificate.
 pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<ChainfireFacts> {
@@ -20,59 +50,36 @@ pub(crate) async fn facts(layout: &Layout, identity: &Identity) -> Option<Chainf
     // Listing the members is a linearizable read, so success proves a quorum.
     let listing = Box::pin(client.member_list()).await;
     let quorum = listing.is_ok();
-    let members: Vec<(MemberFacts, Option<String>)> = match listing {
-        Ok(listing) => {
-            let member = |member: chainfire_client::Member| {
-                let address = member.client_address().map(str::to_owned);
-                let name = if member.name.is_empty() {
-                    format!("{:x}", member.id)
-                } else {
-                    member.name
-                };
-                (
-                    MemberFacts {
-                        name,
-                        learner: member.is_learner,
-                        ..MemberFacts::default()
-                    },
-                    address,
-                )
-            };
-            listing.into_iter().map(member).collect()
-        }
+    let members: Vec<MemberEndpoint> = match listing {
+        Ok(listing) => listing.into_iter().map(listed_member).collect(),
         // A member that runs an older release does not authorize the monitor.
         Err(error) if error.kind() == ErrorKind::PermissionDenied => return None,
-        Err(_) => {
-            let member = |process: hearth_node::Process| {
-                let address = process.listen(0).map(|address| address.to_string());
-                (
-                    MemberFacts {
-                        name: process.name,
-                        ..MemberFacts::default()
-                    },
-                    address,
-                )
-            };
-            layout.processes_of("chainfire").into_iter().map(member).collect()
-        }
+        // Without a quorum, only this node's members are known.
+        Err(_) => layout
+            .processes_of("chainfire")
+            .into_iter()
+            .map(local_member)
+            .collect(),
     };
-    let addresses = members.iter().filter_map(|(_, address)| address.clone());
+
+    let addresses = members.iter().filter_map(|member| member.address.clone());
     let statuses = connect(addresses.collect())?.status().await;
-    let members = members.into_iter().map(|(mut member, address)| {
+    let members = members.into_iter().map(|MemberEndpoint { mut facts, address }| {
         let status = statuses
             .iter()
             .find(|(endpoint, _)| Some(endpoint) == address.as_ref());
         match status.map(|(_, status)| status) {
             Some(Ok(status)) => {
-                member.responding = true;
-                member.errors.clone_from(&status.errors);
-                member.used_bytes = status.db_size_in_use.unsigned_abs();
-                member.quota_bytes = status.db_size_quota.unsigned_abs();
+                facts.responding = true;
+                facts.errors.clone_from(&status.errors);
+                facts.used_bytes = status.db_size_in_use.unsigned_abs();
+                facts.quota_bytes = status.db_size_quota.unsigned_abs();
             }
-            Some(Err(error)) => member.responding = error.kind() == ErrorKind::PermissionDenied,
+            // A refusal also shows that the member responds.
+            Some(Err(error)) => facts.responding = error.kind() == ErrorKind::PermissionDenied,
             None => {}
         }
-        member
+        facts
     });
     Some(ChainfireFacts {
         quorum,

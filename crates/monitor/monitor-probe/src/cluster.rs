@@ -82,7 +82,7 @@ impl Probe {
                 clock_offset_ms: clock_offset_ms((sent_ms, now_ms()), (facts.started_ms, facts.finished_ms)),
                 facts: Box::new(facts),
             },
-            (Err(reason), Some((_, service_address))) if is_listening(service_address).await => {
+            (Err(reason), Some(addresses)) if is_listening(addresses.service).await => {
                 Contact::Unmonitored(reason)
             }
             (Err(reason), _) => Contact::Unreachable(reason),
@@ -97,7 +97,7 @@ impl Probe {
         let requests = members.into_iter().map(|member| async move {
             let body = self
                 .http
-                .text(member.probe_addresses()?.0, path, NO_QUERY, timeout)
+                .text(member.probe_addresses()?.monitor, path, NO_QUERY, timeout)
                 .await;
             Some((member.name, body.ok()?))
         });
@@ -114,7 +114,7 @@ impl Probe {
         path: &str,
         query: &(impl Serialize + Sync + ?Sized),
     ) -> Result<String, String> {
-        let (monitor, _) = member.probe_addresses().ok_or("it has no address")?;
-        self.http.text(monitor, path, query, PEER_TIMEOUT).await
+        let addresses = member.probe_addresses().ok_or("it has no address")?;
+        self.http.text(addresses.monitor, path, query, PEER_TIMEOUT).await
     }
 }

@@ -1,5 +1,5 @@
-//! Client for the control sockets of agents and guards, which serve HTTP over a Unix socket to the local
-//! operator only.
+//! Client for the control sockets of node agents and guards (fencing agents), which serve HTTP over a Unix
+//! socket to the local operator only.
 
 use std::io;
 use std::path::Path;
@@ -80,7 +80,8 @@ pub(crate) async fn exchange(socket: &Path, method: &str, path: &str) -> io::Res
         let body = String::from_utf8_lossy(&body.map_err(io::Error::other)?.to_bytes()).into_owned();
         Ok((head.status, body))
     };
-    tokio::join!(exchange, connection).0
+    let (response, _) = tokio::join!(exchange, connection);
+    response
 }
 
 pub(crate) async fn get(socket: &Path, path: &str, timeout: Duration) -> Result<String, String> {

@@ -72,17 +72,14 @@ pub(crate) fn certificates(layout: &Layout, processes: &[Process]) -> Vec<Certif
         }
         facts
     });
-    let public = layout
-        .spec
-        .public
-        .certificate
-        .iter()
-        .filter(|_| layout.spec.runs("api"));
-    let public = public.map(|path| inspect_certificate("public", CertificateKind::Public, path));
-    [ca].into_iter()
-        .chain(process_certificates)
-        .chain(public)
-        .collect()
+    let mut certificates = vec![ca];
+    certificates.extend(process_certificates);
+    if let Some(path) = &layout.spec.public.certificate
+        && layout.spec.runs("api")
+    {
+        certificates.push(inspect_certificate("public", CertificateKind::Public, path));
+    }
+    certificates
 }
 
 fn inspect_certificate(name: &str, kind: CertificateKind, path: &Path) -> CertificateFacts {
@@ -129,6 +126,7 @@ fn validity_period(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
     let selected = match kind {
         // The CA file also holds the CAs that are being retired, so take the one that expires last.
         CertificateKind::Ca => candidates.max_by_key(|(_, (_, until))| *until),
+        // Prefer the chain's leaf, which is not a CA.
         _ => candidates.min_by_key(|(is_ca, _)| *is_ca),
     };
     selected.map(|(_, validity)| validity)
@@ -144,7 +142,10 @@ pub(crate) fn disks(layout: &Layout, processes: &[Process]) -> Vec<DiskFacts> {
         .into_iter()
         .chain(state_dirs);
     let disks = directories.filter_map(|path| {
-        devices.insert(fs::metadata(&path).ok()?.dev()).then_some(())?;
+        let is_new_device = devices.insert(fs::metadata(&path).ok()?.dev());
+        if !is_new_device {
+            return None;
+        }
         let stat = statvfs(&path).ok().filter(|stat| stat.blocks() > 0)?;
         Some(DiskFacts {
             path: path.display().to_string(),

@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use hearth_service::http_client;
 use hearth_service::tls::Identity;
 use reqwest::StatusCode;
 use rustls::ClientConfig;
@@ -81,13 +82,10 @@ impl Http {
         if let Some((_, client)) = cache.as_ref().filter(|(config, _)| Arc::ptr_eq(config, &current)) {
             return Ok(client.clone());
         }
-        let mut config = ClientConfig::clone(&current);
-        config.alpn_protocols.clear();
-        let builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(config)
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT);
-        let client = builder.no_proxy().build().map_err(|error| describe(&error))?;
+        let client = http_client::direct_with_tls(&current)
+            .connect_timeout(CONNECT_TIMEOUT)
+            .build()
+            .map_err(|error| describe(&error))?;
         *cache = Some((current, client.clone()));
         Ok(client)
     }

@@ -36,10 +36,12 @@ impl Probe {
         if self.is_self(member) {
             return self.local_liveness().await;
         }
-        let Some((monitor, _)) = member.probe_addresses() else {
+        let Some(addresses) = member.probe_addresses() else {
             return LivenessReport::default();
         };
-        let response = self.http.get(monitor, paths::LIVENESS, NO_QUERY, MACHINE_TIMEOUT);
+        let response = self
+            .http
+            .get(addresses.monitor, paths::LIVENESS, NO_QUERY, MACHINE_TIMEOUT);
         match response.await {
             // An older monitor lacks this route, but its error response still shows that it is alive.
             Ok(response) => parse(&response.body).unwrap_or_default(),

@@ -108,12 +108,15 @@ pub(crate) fn selected_logs(layout: &Layout, query: &LogQuery) -> Vec<String> {
         .processes()
         .into_iter()
         .filter(|process| is_selected(query, process));
-    let supervisor = query
+    let includes_supervisor = query
         .process
         .as_deref()
         .is_none_or(|requested| requested == SUPERVISOR);
-    let names = processes.map(|process| process.name);
-    names.chain(supervisor.then(|| SUPERVISOR.to_owned())).collect()
+    let mut names: Vec<String> = processes.map(|process| process.name).collect();
+    if includes_supervisor {
+        names.push(SUPERVISOR.to_owned());
+    }
+    names
 }
 
 pub(crate) fn read(layout: &Layout, query: &LogQuery) -> LogPage {
@@ -191,6 +194,7 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
     Ok(entries)
 }
 
+/// Returns the last `limit` selected lines of a file, and whether an older file could add to them.
 fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result<(Vec<LogEntry>, bool)> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
@@ -225,10 +229,10 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
 
 /// Reads a process's log from the journal. A deployment with one systemd unit per process has no log files.
 fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
-    let Some(process) = layout
-        .process(selection.process)
-        .filter(|_| Path::new("/run/systemd/system").exists())
-    else {
+    if !Path::new("/run/systemd/system").exists() {
+        return vec![];
+    }
+    let Some(process) = layout.process(selection.process) else {
         return vec![];
     };
     let unit = match process.role.name {
@@ -246,15 +250,15 @@ fn read_journal(layout: &Layout, selection: &Selection<'_>) -> Vec<LogEntry> {
         .arg(format!("_SYSTEMD_UNIT={unit}"))
         .output();
     let text = output.map(|output| output.stdout).unwrap_or_default();
-    select(
+    let (entries, _) = select(
         &String::from_utf8_lossy(&text),
         selection.node,
         selection.process,
         selection.since,
         selection.contains,
         selection.limit,
-    )
-    .0
+    );
+    entries
 }
 
 #[cfg(test)]
@@ -307,7 +311,8 @@ mod tests {
             query.lines = Some(9000);
             query.process = Some("aegis".to_owned());
         });
-        assert_eq!((since.len(), since[0].as_str()), (3995, "aegis INFO line 5."));
+        assert_eq!(since.len(), 3995);
+        assert_eq!(since[0].as_str(), "aegis INFO line 5.");
         assert_eq!(last_error(&layout, "api").unwrap(), "\u{fffd}");
         assert_eq!(last_error(&layout, "aegis"), None);
     }

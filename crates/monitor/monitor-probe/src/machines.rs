@@ -24,6 +24,13 @@ pub struct Member {
     pub roles: Vec<RoleSet>,
 }
 
+pub(crate) struct ProbeAddresses {
+    pub(crate) monitor: SocketAddr,
+    /// A service that every release runs on such a machine. It distinguishes a machine without a monitor from
+    /// one that is down.
+    pub(crate) service: SocketAddr,
+}
+
 impl Member {
     /// Whether the machine is a control-plane node or a witness, whose monitor serves the API.
     #[must_use]
@@ -31,19 +38,18 @@ impl Member {
         self.roles.iter().any(|set| set.is_voter())
     }
 
-    /// Returns the address of the machine's monitor, and that of a service that every release runs on such a
-    /// machine. The second distinguishes a machine without a monitor from one that is down. Returns `None` if
-    /// the machine has no address.
-    pub(crate) fn probe_addresses(&self) -> Option<(SocketAddr, SocketAddr)> {
+    /// Returns `None` if the machine has no address.
+    pub(crate) fn probe_addresses(&self) -> Option<ProbeAddresses> {
         let (monitor, service) = if self.has_control_plane() {
             (roles::MONITOR, roles::CHAINFIRE_CLIENT)
         } else {
             (roles::NODE_MONITOR, roles::RELAY)
         };
-        Some((
-            (self.address?, monitor.standard).into(),
-            (self.address?, service.standard).into(),
-        ))
+        let ip = self.address?;
+        Some(ProbeAddresses {
+            monitor: SocketAddr::new(ip, monitor.standard),
+            service: SocketAddr::new(ip, service.standard),
+        })
     }
 }
 
@@ -146,7 +152,9 @@ impl Probe {
     #[must_use]
     pub fn processes_on(&self, member: &Member) -> Vec<Process> {
         let mut layout = self.layout.clone();
-        if let Some(name) = member.name.parse().ok().filter(|_| !self.is_self(member)) {
+        if !self.is_self(member)
+            && let Ok(name) = member.name.parse()
+        {
             layout.spec = NodeSpec {
                 address: member.address,
                 roles: member.roles.clone(),

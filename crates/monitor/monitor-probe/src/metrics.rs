@@ -75,9 +75,12 @@ impl Probe {
     /// metrics of compute-only nodes.
     pub async fn metrics_relay(&self, members: &[Member]) -> Member {
         for member in members.iter().filter(|member| member.has_control_plane()) {
-            match member.probe_addresses() {
-                Some((monitor, _)) if !self.is_self(member) && !is_listening(monitor).await => {}
-                _ => return member.clone(),
+            let is_up = match member.probe_addresses() {
+                Some(addresses) => self.is_self(member) || is_listening(addresses.monitor).await,
+                None => true,
+            };
+            if is_up {
+                return member.clone();
             }
         }
         self.local_member()

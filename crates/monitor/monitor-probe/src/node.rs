@@ -23,7 +23,7 @@ const CONCURRENT_PROCESSES: usize = 3;
 /// The route on which a service reports its facts to the monitor.
 const SERVICE_FACTS_PATH: &str = "/internal/health";
 
-/// The response of a guard's `/status`.
+/// The response of `/status` from a guard, the node's fencing agent.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct GuardStatus {
@@ -62,7 +62,8 @@ impl Probe {
         let readiness = self.readiness(process).await;
         let handle = ProcessHandle::from_file(&pid_file);
         let mut health = ProcessHealth::default();
-        if readiness.as_ref().err().is_none_or(|failure| !failure.timed_out) {
+        let timed_out = readiness.as_ref().is_err_and(|failure| failure.timed_out);
+        if !timed_out {
             health.version = self.version(process).await;
         }
         health.name.clone_from(&process.name);
@@ -84,9 +85,10 @@ impl Probe {
     pub(crate) async fn readiness(&self, process: &Process) -> Result<(), Failure> {
         let Some(address) = process.listen(0) else {
             let accepts = control::accepts(&self.layout.control_socket(&process.name)).await;
-            return accepts
-                .then_some(())
-                .ok_or_else(|| "control socket not responding".to_owned().into());
+            if accepts {
+                return Ok(());
+            }
+            return Err("control socket not responding".to_owned().into());
         };
         let response = self.http.get(address, "/readyz", NO_QUERY, READY_TIMEOUT).await?;
         if response.status.is_success() {
@@ -119,6 +121,8 @@ impl Probe {
     pub async fn node_facts(&self) -> NodeFacts {
         let started_ms = now_ms();
         let processes = self.layout.processes();
+
+        // Inspect the host in the background while the processes are probed.
         let layout = self.layout.clone();
         let local_processes = processes.clone();
         let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
@@ -136,6 +140,8 @@ impl Probe {
         facts.config_errors.extend(self.spec_error.clone());
         facts.processes = states;
         self.explain_stopped(&mut facts.processes, &processes).await;
+
+        // Fetch the services' own reports concurrently.
         let is_ready = |process: &&Process| {
             let mut states = facts.processes.iter();
             states.any(|state| state.health.ready && state.health.name == process.name)
@@ -144,7 +150,9 @@ impl Probe {
         let is_running = facts.processes.iter().any(|state| state.health.pid.is_some());
         let chainfire = async {
             let identity = self.http.identity.as_ref()?;
-            (is_running && self.layout.spec.runs("chainfire")).then_some(())?;
+            if !is_running || !self.layout.spec.runs("chainfire") {
+                return None;
+            }
             chainfire::facts(&self.layout, identity).await
         };
         let reports = join_all(ready.iter().map(|process| self.report(process)));
@@ -158,6 +166,7 @@ impl Probe {
             self.optional_report(&ready, "aegis", "/v1/feature-level"),
             self.sync_latencies(&processes),
         );
+
         facts.stranded = stranded.unwrap_or_default();
         facts.failing_targets = targets.unwrap_or_default();
         facts.failing_directories = directories;
@@ -166,7 +175,8 @@ impl Probe {
         facts.chainfire = chainfire;
         facts.feature_level = level;
         for (process, report) in ready.into_iter().zip(reports) {
-            if let Some(Err(reason)) = report.map(|body| add_report(&mut facts, process, &body?)) {
+            let Some(report) = report else { continue };
+            if let Err(reason) = report.and_then(|body| add_report(&mut facts, process, &body)) {
                 facts.failed_probes.push((process.role.name.to_owned(), reason));
             }
         }
@@ -195,13 +205,13 @@ impl Probe {
             state.last_error = logs::last_error(&self.layout, name);
             // A Hearth process that was started by hand has no pid file but reports a version. Its ports do
             // not count as taken.
-            let process = processes
-                .iter()
-                .find(|process| process.name == *name && state.health.version.is_none());
-            for address in process
-                .into_iter()
-                .flat_map(|process| (0..).map_while(|index| process.listen(index)))
-            {
+            if state.health.version.is_some() {
+                continue;
+            }
+            let Some(process) = processes.iter().find(|process| process.name == *name) else {
+                continue;
+            };
+            for address in (0..).map_while(|index| process.listen(index)) {
                 if is_listening(address).await
                     && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none()
                 {

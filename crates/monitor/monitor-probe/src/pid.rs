@@ -4,6 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+// Field numbers in `/proc/PID/stat`.
+const STATE_FIELD: usize = 3;
+const USER_TIME_FIELD: usize = 14;
+const SYSTEM_TIME_FIELD: usize = 15;
+const START_TIME_FIELD: usize = 22;
+
 /// Identifies a process by its pid and start time. The start time guards against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProcessHandle {
@@ -21,11 +27,14 @@ const fn ticks_to_duration(count: u64) -> Duration {
 /// exited.
 fn stat_field(pid: u32, field: usize) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
-    if matches!(fields.next()?, "Z" | "X") {
+    // The command name is in parentheses and may contain spaces. The state follows it.
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let mut fields = after_name.split_whitespace();
+    let has_exited = matches!(fields.next()?, "Z" | "X");
+    if has_exited {
         return None;
     }
-    fields.nth(field - 4)?.parse().ok()
+    fields.nth(field - STATE_FIELD - 1)?.parse().ok()
 }
 
 impl ProcessHandle {
@@ -34,7 +43,7 @@ impl ProcessHandle {
     pub fn from_pid(pid: u32) -> Option<ProcessHandle> {
         Some(ProcessHandle {
             pid,
-            start_ticks: stat_field(pid, 22)?,
+            start_ticks: stat_field(pid, START_TIME_FIELD)?,
         })
     }
 
@@ -85,7 +94,7 @@ impl ProcessHandle {
     /// The sum of user and system CPU time.
     pub(crate) fn cpu_time(self) -> Option<Duration> {
         Some(ticks_to_duration(
-            stat_field(self.pid, 14)? + stat_field(self.pid, 15)?,
+            stat_field(self.pid, USER_TIME_FIELD)? + stat_field(self.pid, SYSTEM_TIME_FIELD)?,
         ))
     }
 

@@ -133,17 +133,21 @@ mod tests {
             id
         };
         let in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
+
+        // Before the outage, four keys are accepted. Key 5 is then revoked, and key 3 rejected.
         accept(1, 2 * GRACE_S);
         accept(2, 1000);
         accept(3, GRACE_S);
         world.revoke_api_key(accept(5, GRACE_S));
         assert!(!decide(3, Err(ErrorKind::Unauthenticated), 1));
+
         assert!(in_outage(1, 999) && in_outage(2, 999));
         assert!(!in_outage(3, 999), "rejected after it was accepted");
         assert!(!in_outage(4, 999), "never seen");
         assert!(!in_outage(5, 999), "revoked after its last use");
         assert!(!in_outage(2, 1000), "expired");
         assert!(in_outage(1, GRACE_S - 1) && !in_outage(1, GRACE_S));
+
         accept(6, GRACE_S);
         world.unbind(binding);
         assert!(!in_outage(6, 1), "lost its role after its last use");

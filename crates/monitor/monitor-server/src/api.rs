@@ -51,7 +51,8 @@ pub fn openapi_json() -> String {
 /// unhealthy.
 #[utoipa::path(get, path = "/v1/monitoring/health", tag = "monitoring", responses((status = 200, body = HealthReport)))]
 async fn get_cluster_health(_: HealthReader, State(app): State<App>) -> Result<Json<HealthReport>, ApiError> {
-    Ok(Json(app.health().await?.1.clone()))
+    let (_, report) = &*app.health().await?;
+    Ok(Json(report.clone()))
 }
 
 /// Get cluster liveness

@@ -46,6 +46,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         let chainfire = Client::connect(&config.chainfire_client, Some(identity.clone()))?;
         let policy = AuthorizerConfig::new(&settings.aegis_url, &settings.domain);
         let authorizer = Authorizer::start(chainfire.clone(), policy, &tasks).await?;
+
         let seal_key = settings.node_dir.join("pki/seal.key");
         let notifier = Notifier::open(
             &chainfire,
@@ -57,6 +58,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         if config.service.address.is_some() {
             spawn_until_stop(&tasks, "member cache", cache_members(node.clone()));
         }
+
+        // The request store records responses for idempotent retries.
         let scope_authorizer = authorizer.clone();
         let mut requests =
             RequestStore::new(&chainfire, "/aegis/monitor/v1/requests/", &tasks, move |parts| {
@@ -66,6 +69,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
         if let Ok(sealer) = notifier.store.sealer() {
             requests = requests.sealed(&sealer.derive_key("monitor requests"));
         }
+
         let internal_routes =
             peers::router(node.clone(), &config.service.name).merge(notifier.peer_router(node.clone()));
         let app = App::new(node, authorizer, notifier);

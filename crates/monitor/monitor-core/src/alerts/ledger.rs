@@ -1,7 +1,12 @@
-//! The alerts of the last day, and what each target has received.
+//! The alerts of the last day, and what each notification target has received.
+//!
+//! An alert is either a finding, which lasts while a health check reports it, or a one-time event, such as a
+//! failed job.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use hearth_types::Backoff;
 use serde::{Deserialize, Serialize};
 
 use super::{Alert, HA_RESTART, Status, observe};
@@ -15,8 +20,7 @@ const CONFIRM_MS: u64 = 8000;
 const DAY_MS: u64 = 86_400_000;
 /// Minimum interval between firings of a project's alert, because a tenant can trigger one at will.
 const TENANT_INTERVAL_MS: u64 = 3_600_000;
-const FIRST_RETRY_MS: u64 = 5000;
-const MAX_RETRY_MS: u64 = 300_000;
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 /// At this number of entries, new project alerts are dropped. Cluster-level alerts are always accepted,
 /// because the checks and nodes bound their number.
 const MAX_ALERTS: usize = 5000;
@@ -102,6 +106,8 @@ impl Entry {
         true
     }
 
+    /// Applies a new observation. A finding fires only once it is confirmed. An event is replaced at once, by
+    /// another occurrence or by its resolution.
     fn update(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
         if !alert.is_event() {
             if !self.confirm(Status::Firing, now_ms) {
@@ -137,8 +143,8 @@ impl Entry {
         let is_reminder = alert.severity == Severity::Critical && age_ms >= DAY_MS;
         let has_grown =
             self.finding_count > receipt.finding_count || !alert.subjects().is_subset(&receipt.subjects);
-        (has_changed || is_reminder || has_grown)
-            && (alert.project.is_empty() || age_ms >= TENANT_INTERVAL_MS)
+        let is_rate_limited = !alert.project.is_empty() && age_ms < TENANT_INTERVAL_MS;
+        (has_changed || is_reminder || has_grown) && !is_rate_limited
     }
 }
 
@@ -154,13 +160,13 @@ impl Ledger {
     pub fn observe(&mut self, facts: &ClusterFacts, findings: &[Finding]) {
         let present = observe::alerts(facts, findings);
         let now_ms = facts.now_ms;
-        for id in self
+        let absent: Vec<String> = self
             .alerts
             .keys()
             .filter(|id| !present.contains_key(*id))
             .cloned()
-            .collect::<Vec<_>>()
-        {
+            .collect();
+        for id in absent {
             self.observe_absence(&id, facts);
         }
         for (id, (alert, count)) in present {
@@ -230,7 +236,8 @@ impl Ledger {
             .filter(|entry| entry.is_due(target, now_ms))
         {
             let alert = &entry.alert;
-            if passes_filter(alert) && !(alert.is_event() && alert.started_ms < created_ms) {
+            let predates_target = alert.is_event() && alert.started_ms < created_ms;
+            if passes_filter(alert) && !predates_target {
                 due.push(alert.clone());
             } else if alert.is_event() {
                 entry.update_receipt(target, revision);
@@ -243,13 +250,13 @@ impl Ledger {
     /// Whether the backoff after a failed delivery has elapsed.
     #[must_use]
     pub fn may_attempt(&self, target: &str, now_ms: u64) -> bool {
-        self.deliveries.get(target).is_none_or(|last| {
-            let backoff_ms = last
-                .failures
-                .checked_sub(1)
-                .map_or(0, |doublings| FIRST_RETRY_MS << doublings.min(10));
-            now_ms.abs_diff(last.attempted_ms) >= backoff_ms.min(MAX_RETRY_MS)
-        })
+        match self.deliveries.get(target) {
+            Some(last) if last.failures > 0 => {
+                let elapsed = Duration::from_millis(now_ms.abs_diff(last.attempted_ms));
+                elapsed >= RETRY_BACKOFF.delay(last.failures - 1)
+            }
+            _ => true,
+        }
     }
 
     /// Records that a target missed these alerts, so that it is notified even if they resolve before the next
@@ -277,11 +284,11 @@ impl Ledger {
         delivery.failures = 0;
         delivery.delivered_ms = Some(now_ms);
         for alert in due {
-            let receipt = self
-                .alerts
-                .get_mut(&alert.id)
-                .map(|entry| entry.update_receipt(target, revision));
-            if let Some(receipt) = receipt.filter(|_| alert.status == Status::Firing) {
+            let Some(entry) = self.alerts.get_mut(&alert.id) else {
+                continue;
+            };
+            let receipt = entry.update_receipt(target, revision);
+            if alert.status == Status::Firing {
                 receipt.fired_ms = Some(now_ms);
             }
         }

@@ -128,11 +128,9 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     let any_node =
         |predicate: fn(&NodeFacts) -> bool| facts.reported().any(|(_, node_facts)| predicate(node_facts));
     // The source is the alert's own node, or any node if the alert names no known machine.
-    let source_node = |predicate: fn(&NodeFacts) -> bool| {
-        machine.map_or_else(
-            || any_node(predicate),
-            |machine| machine.facts().is_some_and(predicate),
-        )
+    let source_node = |predicate: fn(&NodeFacts) -> bool| match machine {
+        Some(machine) => machine.facts().is_some_and(predicate),
+        None => any_node(predicate),
     };
     let has_quorum = any_node(|node_facts| {
         node_facts
@@ -153,7 +151,7 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
     } else {
         has_quorum && any_node(|node_facts| node_facts.compute.is_some()) && source_node(has_all_reports)
     };
-    !is_visible || check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts)
+    !is_visible || (check == BACKUP_FAILED.name && is_backing_up(&alert.project, facts))
 }
 
 /// Whether a backup schedule of `project` is running. A schedule reports no error during a run, which would

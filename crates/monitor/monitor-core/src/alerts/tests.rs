@@ -51,7 +51,9 @@ impl Monitor {
             findings,
         );
         let message = Message::new("c", self.ledger.due("ops", 1, now_ms, |_| !self.is_silenced))?;
-        self.ledger.may_attempt("ops", now_ms).then_some(())?;
+        if !self.ledger.may_attempt("ops", now_ms) {
+            return None;
+        }
         let result = if self.target_is_down {
             Err("down".to_owned())
         } else {
@@ -62,6 +64,7 @@ impl Monitor {
     }
 }
 
+const NO_PROJECT: &str = "";
 const NOTHING: [&str; 0] = [];
 const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
 const RESOLVED: [&str; 1] = ["[c] resolved: backup-failed"];
@@ -79,45 +82,43 @@ fn backup_failures(project: &str, count: usize) -> Vec<Finding> {
 #[test]
 fn a_persistent_finding_is_sent_daily_and_then_resolved() {
     let mut monitor = Monitor::default();
-    let one_failure = backup_failures("", 1);
-    assert_eq!(
-        [
-            monitor.run(1, &one_failure),
-            monitor.run(1, &[]),
-            monitor.run(1, &one_failure)
-        ]
-        .concat(),
-        NOTHING
-    );
+    let one_failure = backup_failures(NO_PROJECT, 1);
+
+    // A finding that is not seen twice in a row is not sent.
+    assert_eq!(monitor.run(1, &one_failure), NOTHING);
+    assert_eq!(monitor.run(1, &[]), NOTHING);
+    assert_eq!(monitor.run(1, &one_failure), NOTHING);
+
+    // A day has 8640 checks, so the reminder falls into the second long run.
     assert_eq!(monitor.run(8000, &one_failure), FIRING);
     assert_eq!(monitor.run(1, &[]), NOTHING);
     assert_eq!(monitor.run(1000, &one_failure), FIRING);
-    assert_eq!(monitor.run(9, &backup_failures("", 2)), FIRING);
+    assert_eq!(monitor.run(9, &backup_failures(NO_PROJECT, 2)), FIRING);
     assert_eq!(monitor.run(9000, &[]), RESOLVED);
 }
 
 #[test]
 fn an_outage_does_not_resolve_what_it_hides() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &backup_failures("", 1)), FIRING);
+    assert_eq!(monitor.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     assert_eq!(
         monitor.run(9, &[NO_QUORUM.finding("", "", "")]),
         ["[c] critical: chainfire-no-quorum"]
     );
     assert_eq!(
-        monitor.run(9, &backup_failures("", 1)),
+        monitor.run(9, &backup_failures(NO_PROJECT, 1)),
         ["[c] resolved: chainfire-no-quorum"]
     );
 }
 
 #[test]
 fn a_target_that_was_down_receives_missed_alerts() {
-    for (later_findings, expected) in [(backup_failures("", 1), FIRING), (vec![], RESOLVED)] {
+    for (later_findings, expected) in [(backup_failures(NO_PROJECT, 1), FIRING), (vec![], RESOLVED)] {
         let mut monitor = Monitor {
             target_is_down: true,
             ..Monitor::default()
         };
-        monitor.run(500, &backup_failures("", 1));
+        monitor.run(500, &backup_failures(NO_PROJECT, 1));
         monitor.run(5, &later_findings);
         monitor.target_is_down = false;
         assert_eq!(monitor.run(30, &later_findings), expected);
@@ -144,7 +145,10 @@ fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
     }
     assert_eq!(sent.len(), 3, "{sent:?}");
     assert_eq!(
-        monitor.run(2, &[backup_failures("shop", 99), backup_failures("", 1)].concat()),
+        monitor.run(
+            2,
+            &[backup_failures("shop", 99), backup_failures(NO_PROJECT, 1)].concat()
+        ),
         FIRING
     );
 }
@@ -156,9 +160,9 @@ fn another_monitor_takes_over_despite_clock_skew() {
         ..Monitor::default()
     };
     let mut second = Monitor::default();
-    assert_eq!(first.run(2, &backup_failures("", 1)), FIRING);
+    assert_eq!(first.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     second.ledger.merge(first.ledger.clone());
-    assert_eq!(second.run(9, &backup_failures("", 1)), NOTHING);
+    assert_eq!(second.run(9, &backup_failures(NO_PROJECT, 1)), NOTHING);
     assert_eq!(second.run(2, &[]), RESOLVED);
     second.ledger.merge(first.ledger.clone());
     first.ledger.merge(second.ledger.clone());
@@ -188,9 +192,9 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
     }
     monitor.is_silenced = true;
     monitor.compute.ha_restarts = restart(7, true);
-    assert_eq!(monitor.run(3, &backup_failures("", 1)), NOTHING);
+    assert_eq!(monitor.run(3, &backup_failures(NO_PROJECT, 1)), NOTHING);
     monitor.is_silenced = false;
-    assert_eq!(monitor.run(3, &backup_failures("", 1)), FIRING);
+    assert_eq!(monitor.run(3, &backup_failures(NO_PROJECT, 1)), FIRING);
 }
 
 #[test]
@@ -217,14 +221,14 @@ fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
 #[test]
 fn only_deleted_targets_are_pruned() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &backup_failures("", 1)), FIRING);
+    assert_eq!(monitor.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     monitor.ledger.prune(monitor.now_ms, |target| target == "ops");
     assert!(monitor.ledger.delivery("ops").delivered_ms.is_some());
-    assert_eq!(monitor.run(1, &backup_failures("", 1)), NOTHING);
+    assert_eq!(monitor.run(1, &backup_failures(NO_PROJECT, 1)), NOTHING);
 
     monitor.ledger.prune(monitor.now_ms, |_| false);
     assert_eq!(monitor.ledger.delivery("ops"), Delivery::default());
-    assert_eq!(monitor.run(1, &backup_failures("", 1)), FIRING);
+    assert_eq!(monitor.run(1, &backup_failures(NO_PROJECT, 1)), FIRING);
 }
 
 #[test]
@@ -240,7 +244,7 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
     let mut findings = Vec::from_iter((0..5000).flat_map(|number| backup_failures(&format!("p{number}"), 1)));
     observe(10_000, &findings);
     findings.extend(backup_failures("late", 1));
-    findings.extend(backup_failures("", 1));
+    findings.extend(backup_failures(NO_PROJECT, 1));
     observe(20_000, &findings);
     observe(30_000, &findings);
 
@@ -263,9 +267,19 @@ fn backoff_doubles_up_to_a_limit_and_survives_merging_an_older_ledger() {
     assert!(ledger.may_attempt("ops", 0));
 }
 
+/// The state of the node that an alert comes from.
+#[derive(Clone, Copy, PartialEq)]
+enum Source {
+    Healthy,
+    NoQuorum,
+    NoComputeReport,
+}
+
 #[test]
 fn an_alert_is_hidden_while_its_source_is_unreported() {
-    let is_hidden = |check: &str, quorum: bool, has_compute: bool| {
+    let is_hidden = |check: &str, source: Source| {
+        let quorum = source != Source::NoQuorum;
+        let has_compute = source != Source::NoComputeReport;
         let facts = Box::new(NodeFacts {
             chainfire: Some(ChainfireFacts {
                 quorum,
@@ -287,23 +301,23 @@ fn an_alert_is_hidden_while_its_source_is_unreported() {
             machines: vec![machine],
             ..ClusterFacts::default()
         };
-        let (mut alert, _) = observe::alerts(&cluster, &backup_failures("", 1))
+        let (mut alert, _) = observe::alerts(&cluster, &backup_failures(NO_PROJECT, 1))
             .into_values()
             .next()
             .unwrap();
         check.clone_into(&mut alert.check);
         observe::is_hidden(&alert, &cluster)
     };
-    assert!(!is_hidden(BACKUP_FAILED.name, true, true));
-    assert!(is_hidden(BACKUP_FAILED.name, false, true));
-    assert!(is_hidden(BACKUP_FAILED.name, true, false));
-    assert!(!is_hidden(NO_QUORUM.name, true, false));
-    assert!(is_hidden(NO_QUORUM.name, false, true));
+    assert!(!is_hidden(BACKUP_FAILED.name, Source::Healthy));
+    assert!(is_hidden(BACKUP_FAILED.name, Source::NoQuorum));
+    assert!(is_hidden(BACKUP_FAILED.name, Source::NoComputeReport));
+    assert!(!is_hidden(NO_QUORUM.name, Source::NoComputeReport));
+    assert!(is_hidden(NO_QUORUM.name, Source::NoQuorum));
     for check in [
         "dns-any",
         "flaredb-any",
         crate::checks::DIRECTORY_UNREACHABLE.name,
     ] {
-        assert!(is_hidden(check, true, true), "{check}");
+        assert!(is_hidden(check, Source::Healthy), "{check}");
     }
 }

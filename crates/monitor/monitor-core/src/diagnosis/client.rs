@@ -1,12 +1,14 @@
 //! Diagnoses that a client can make by itself when it cannot get a report from a monitor.
 
+use hearth_text::format;
+
 use super::machines::{SKEW_S, SYNC_CLOCK_FIX};
 use super::stores;
 use crate::checks::{
     API_UNREACHABLE, CERTIFICATE_EXPIRED, CERTIFICATE_NOT_YET_VALID, CLOCK_DRIFT, PROCESS_NOT_READY,
 };
 use crate::facts::EndpointFacts;
-use crate::finding::{Finding, format_duration};
+use crate::finding::Finding;
 
 /// Diagnoses the anonymous readiness checks of the cluster's API addresses.
 #[must_use]
@@ -33,17 +35,14 @@ pub fn diagnose_endpoints(endpoints: &[EndpointFacts]) -> Vec<Finding> {
     for EndpointFacts { url, readiness } in endpoints {
         findings.push(match readiness {
             Ok(response) if lost_quorum || response.ready => continue,
-            Ok(response) => PROCESS_NOT_READY.finding("", format!("{url} is {}", response.text), doctor_fix),
-            Err(reason) if reason.contains("certificate expired") => {
-                CERTIFICATE_EXPIRED.finding("", format!("the certificate of {url} has expired"), &clock_fix)
+            Ok(response) => {
+                PROCESS_NOT_READY.cluster_finding(format!("{url} is {}", response.text), doctor_fix)
             }
-            Err(reason) if reason.contains("not valid yet") => CERTIFICATE_NOT_YET_VALID.finding(
-                "",
-                format!("the certificate of {url} is not valid yet"),
-                &clock_fix,
-            ),
-            Err(reason) => API_UNREACHABLE.finding(
-                "",
+            Err(reason) if reason.contains("certificate expired") => CERTIFICATE_EXPIRED
+                .cluster_finding(format!("the certificate of {url} has expired"), &clock_fix),
+            Err(reason) if reason.contains("not valid yet") => CERTIFICATE_NOT_YET_VALID
+                .cluster_finding(format!("the certificate of {url} is not valid yet"), &clock_fix),
+            Err(reason) => API_UNREACHABLE.cluster_finding(
                 format!("{url} does not respond: {reason}"),
                 format!("check the machine's power and the network to it, then {doctor_fix}"),
             ),
@@ -60,7 +59,7 @@ pub fn diagnose_client_clock(offset_ms: i64) -> Option<Finding> {
     let direction = if offset_ms > 0 { "behind" } else { "ahead of" };
     let cause = format!(
         "the clock of this computer is {} {direction} the cluster's",
-        format_duration(seconds)
+        format::duration(seconds)
     );
-    (seconds >= SKEW_S).then(|| CLOCK_DRIFT.finding("", cause, SYNC_CLOCK_FIX))
+    (seconds >= SKEW_S).then(|| CLOCK_DRIFT.cluster_finding(cause, SYNC_CLOCK_FIX))
 }

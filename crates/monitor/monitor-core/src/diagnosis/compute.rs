@@ -2,12 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_text::format;
+
 use crate::checks::{
     AGENT_DISCONNECTED, BACKUP_FAILED, BACKUP_OVERDUE, CHECK_FAILED, FENCING_LEASE, IMAGE_MISSING,
     IMAGE_UNDER_REPLICATED, ORPHANS, VM_FAILED, VOLUME_MISSING,
 };
-use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts};
-use crate::finding::{Finding, format_duration, format_list};
+use crate::facts::{AgentFacts, BackupFacts, ClusterFacts, ComputeFacts, NodeFacts};
+use crate::finding::{Finding, format_list};
 
 /// How late a backup may start. A run in progress may last until this long after the next one is due.
 const BACKUP_GRACE_MS: u64 = 15 * 60_000;
@@ -18,42 +20,62 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             let fix = format!("see `hearth logs {role} --node {}`", machine.name);
             findings.push(CHECK_FAILED.finding(&machine.name, format!("cannot check {role}: {reason}"), fix));
         }
-        for guard in node_facts
-            .guards
-            .iter()
-            .filter(|guard| !node_facts.is_isolated() && (guard.fenced || !guard.lease_held))
-        {
-            let cause = if guard.fenced {
-                "the node is fenced, and its HA guests may run elsewhere".to_owned()
-            } else {
-                format!(
-                    "the fencing agent has no lease, so HA guests cannot run here: {}",
-                    guard.reason
-                )
-            };
-            let fix = "restore the node's connection to Chainfire; it then takes a new lease by itself";
-            findings.push(FENCING_LEASE.finding(&guard.node, cause, fix));
+        if !node_facts.is_isolated() {
+            check_fencing_agents(node_facts, findings);
         }
     }
     let servers: Vec<_> = facts
         .reported()
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
         .collect();
+    check_orphans(facts, &servers, findings);
+    let Some(compute) = servers.first() else { return };
+    check_agent_connections(facts, compute, findings);
+    check_lost_images(&servers, findings);
+    check_image_replication(&servers, findings);
+    check_volume_files(facts, compute, findings);
+    super::guest_disks::check_all(facts, compute, findings);
+    check_failed_vms(compute, findings);
+    for schedule in &compute.backups {
+        check_backup_schedule(schedule, facts.now_ms, findings);
+    }
+}
+
+fn check_fencing_agents(node_facts: &NodeFacts, findings: &mut Vec<Finding>) {
+    for guard in &node_facts.guards {
+        if guard.lease_held && !guard.fenced {
+            continue;
+        }
+        let cause = if guard.fenced {
+            "the node is fenced, and its HA guests may run elsewhere".to_owned()
+        } else {
+            format!(
+                "the fencing agent has no lease, so HA guests cannot run here: {}",
+                guard.reason
+            )
+        };
+        let fix = "restore the node's connection to Chainfire; it then takes a new lease by itself";
+        findings.push(FENCING_LEASE.finding(&guard.node, cause, fix));
+    }
+}
+
+fn check_orphans(facts: &ClusterFacts, servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
     let databases = facts
         .reported()
         .find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
     let orphans =
         servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |flaredb| flaredb.orphans);
     if orphans > 0 {
-        findings.push(ORPHANS.finding(
-            "",
+        findings.push(ORPHANS.cluster_finding(
             format!(
                 "VMs, volumes or databases that are newer than a restored backup and in no project: {orphans}"
             ),
             "`hearth orphan list` shows them; adopt or delete each",
         ));
     }
-    let Some(compute) = servers.first() else { return };
+}
+
+fn check_agent_connections(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for node in &compute.disconnected_nodes {
         if !facts.is_known_down(&format!("agent-{node}")) {
             findings.push(AGENT_DISCONNECTED.finding(
@@ -67,10 +89,9 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             ));
         }
     }
-    check_lost_images(&servers, findings);
-    check_image_replication(&servers, findings);
-    check_volume_files(facts, compute, findings);
-    super::guest_disks::check_all(facts, compute, findings);
+}
+
+fn check_failed_vms(compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.failed_vms {
         let (project, name) = vm.name.split_once('/').unwrap_or_default();
         let fix =
@@ -85,21 +106,19 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
                 .in_project(project),
         );
     }
-    for schedule in &compute.backups {
-        check_backup_schedule(schedule, facts.now_ms, findings);
-    }
 }
 
 /// Reports lost images. Servers copy images from each other, so an image is lost only if every server lacks
 /// it.
 fn check_lost_images(servers: &[&ComputeFacts], findings: &mut Vec<Finding>) {
-    let missing = servers.iter().take(1).flat_map(|first| &first.missing_images);
-    let lost: Vec<_> = missing
+    let Some(first) = servers.first() else { return };
+    let lost: Vec<_> = first
+        .missing_images
+        .iter()
         .filter(|image| servers.iter().all(|server| server.missing_images.contains(image)))
         .collect();
     if !lost.is_empty() {
-        findings.push(IMAGE_MISSING.finding(
-            "",
+        findings.push(IMAGE_MISSING.cluster_finding(
             format!("no running control-plane node has the file of the image {}", format_list(lost)),
             "import the same file again with `hearth image import`, or remove the image with `hearth image delete`",
         ));
@@ -127,7 +146,11 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
         );
         let fix = "keep all control-plane nodes running until they are copied; if this lasts, see `hearth logs plasmavmc`, \
                    and import a damaged image again";
-        findings.push(IMAGE_UNDER_REPLICATED.finding("", cause, fix).in_project(project));
+        findings.push(
+            IMAGE_UNDER_REPLICATED
+                .cluster_finding(cause, fix)
+                .in_project(project),
+        );
     }
 }
 
@@ -141,14 +164,14 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
     let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
     let all_agents_responded = facts.machines.iter().all(|machine| {
         let runs_agents = machine.roles.iter().any(|role| role == "compute");
-        machine.facts().map_or(!runs_agents, |node_facts| {
-            node_facts.agents.len()
-                == node_facts
-                    .processes
-                    .iter()
-                    .filter(|process| process.role == "agent")
-                    .count()
-        })
+        let Some(node_facts) = machine.facts() else {
+            return !runs_agents;
+        };
+        let agent_processes = node_facts
+            .processes
+            .iter()
+            .filter(|process| process.role == "agent");
+        node_facts.agents.len() == agent_processes.count()
     });
     let mounted = agents.iter().any(|agent| agent.shared_mounted);
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -203,11 +226,10 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
     {
         findings.push(
             BACKUP_OVERDUE
-                .finding(
-                    "",
+                .cluster_finding(
                     format!(
                         "{subject} was due {} ago and has not finished",
-                        format_duration(now_ms.saturating_sub(due) / 1000)
+                        format::duration(now_ms.saturating_sub(due) / 1000)
                     ),
                     format!(
                         "check that its target is reachable and has room; `{show_command}` shows its progress"
@@ -219,8 +241,7 @@ fn check_backup_schedule(schedule: &BackupFacts, now_ms: u64, findings: &mut Vec
     if let Some(error) = &schedule.error {
         findings.push(
             BACKUP_FAILED
-                .finding(
-                    "",
+                .cluster_finding(
                     format!("{subject} failed: {error}"),
                     format!(
                         "remove the cause; the next run clears this finding. `{show_command}` has the details"

@@ -1,10 +1,12 @@
-//! Checks of backup repositories, non-durable directories and restore drills.
+//! Checks of backup repositories, non-durable directories and restore drills (trial restores of a cluster).
+
+use hearth_text::format;
 
 use crate::checks::{
     MERGE_BLOCKED, NO_BACKUP, REPOSITORY_MISSING, RESTORE_DRILL, TARGET_UNREACHABLE, VOLATILE_DIRECTORY,
 };
 use crate::facts::{BackupTargetFacts, ClusterFacts};
-use crate::finding::{Finding, format_duration};
+use crate::finding::Finding;
 
 /// How long a cluster may run without a backup before a warning. An evaluation cluster needs none on its
 /// first day.
@@ -36,22 +38,20 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         }
     }
     if facts.reported().any(|(_, node_facts)| node_facts.drill) {
-        findings.push(RESTORE_DRILL.finding(
-            "",
+        findings.push(RESTORE_DRILL.cluster_finding(
             "this cluster is a restore drill: its guests have no network, and it takes no backups",
             "end the drill with `hearth reset`; for a real recovery, restore again without --drill",
         ));
-    } else if let Some(ms) = facts
+    } else if let Some(unprotected_ms) = facts
         .reported()
         .find_map(|(_, node_facts)| node_facts.compute.as_ref()?.unprotected_ms)
-        && ms >= MAX_UNPROTECTED_MS
+        && unprotected_ms >= MAX_UNPROTECTED_MS
     {
         let cause = format!(
             "no cluster backup is scheduled, and there has been none for {}",
-            format_duration(ms / 1000)
+            format::duration(unprotected_ms / 1000)
         );
-        findings.push(NO_BACKUP.finding(
-            "",
+        findings.push(NO_BACKUP.cluster_finding(
             cause,
             "schedule cluster backups, as docs/guides/cluster-backups.md describes",
         ));

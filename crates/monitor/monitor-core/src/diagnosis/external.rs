@@ -23,7 +23,8 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         }
         for (name, reason) in &node_facts.failing_targets {
             let fix = "remove the cause, then run `hearth notification target test NAME`";
-            findings.push(NOTIFICATION_FAILED.finding("", format!("cannot notify {name}: {reason}"), fix));
+            findings
+                .push(NOTIFICATION_FAILED.cluster_finding(format!("cannot notify {name}: {reason}"), fix));
         }
     }
 }
@@ -31,11 +32,9 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
 fn limit_per_project(problems: &[ZoneProblem]) -> impl Iterator<Item = &ZoneProblem> {
     let mut counts = std::collections::BTreeMap::new();
     problems.iter().filter(move |problem| {
-        *counts
-            .entry(problem.project.clone())
-            .and_modify(|count| *count += 1)
-            .or_insert(1)
-            <= MAX_ZONES
+        let count = counts.entry(problem.project.clone()).or_insert(0);
+        *count += 1;
+        *count <= MAX_ZONES
     })
 }
 
@@ -71,6 +70,6 @@ fn check_zones(node: &str, dns: &DnsFacts, findings: &mut Vec<Finding>) {
         let fix = format!(
             "publish the output of `hearth dns ds {zone}` there, then run `hearth dns ds {zone} --seen {tag}`"
         );
-        findings.push(DS_PENDING.finding("", cause, fix).in_project(project));
+        findings.push(DS_PENDING.cluster_finding(cause, fix).in_project(project));
     }
 }

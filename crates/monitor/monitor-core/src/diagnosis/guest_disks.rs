@@ -1,4 +1,5 @@
-//! Checks for guest disks that are missing or superseded, or that prevent an HA restart.
+//! Checks for guest disks that are missing or superseded, or that prevent an HA restart. A disk is
+//! superseded if its VM was restarted on another node without it.
 
 use std::collections::BTreeSet;
 
@@ -9,20 +10,21 @@ use crate::finding::{Finding, format_list};
 pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.missing_disks {
         let (detail, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
-        findings.push(DISK_MISSING.finding(&vm.node, format!("the VM {} lacks a disk: {detail}", vm.name),
-            "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
+        let cause = format!("the VM {} lacks a disk: {detail}", vm.name);
+        let fix = "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
              if the data is lost, use a replica with `hearth vm replication failover`, or else run \
-             `hearth vm restore BACKUP --overwrite` or delete the VM"));
+             `hearth vm restore BACKUP --overwrite` or delete the VM";
+        findings.push(DISK_MISSING.finding(&vm.node, cause, fix));
     }
     for vm in &compute.waiting_vms {
-        findings.push(HA_WAITING.finding(
-            &vm.node,
-            format!("the HA VM {} waits for its node: {}", vm.name, vm.reason),
-            "start the node; if it is lost, use its replica with `hearth vm replication failover`, or restore the VM under another name with `hearth vm restore`",
-        ));
+        let cause = format!("the HA VM {} waits for its node: {}", vm.name, vm.reason);
+        let fix = "start the node; if it is lost, use its replica with `hearth vm replication failover`, or restore the VM under another name with `hearth vm restore`";
+        findings.push(HA_WAITING.finding(&vm.node, cause, fix));
     }
     for vm in &compute.lagging_replicas {
-        findings.push(REPLICATION_LAG.finding(&vm.node, format!("the replication of the VM {} lags: {}", vm.name, vm.reason), "check both nodes and their free space, or choose another node or a longer interval with `hearth vm replication set`"));
+        let cause = format!("the replication of the VM {} lags: {}", vm.name, vm.reason);
+        let fix = "check both nodes and their free space, or choose another node or a longer interval with `hearth vm replication set`";
+        findings.push(REPLICATION_LAG.finding(&vm.node, cause, fix));
     }
     for disk in &compute.superseded_disks {
         let (project, _) = disk.name.split_once('/').unwrap_or_default();
@@ -38,6 +40,11 @@ pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: 
             ),
         ));
     }
+    check_rbd_images(facts, compute, findings);
+}
+
+/// Reports Ceph volumes whose image no agent lists, provided that some agent has reached Ceph.
+fn check_rbd_images(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     let agents = facts.reported().flat_map(|(_, node_facts)| &node_facts.agents);
     let listings: Vec<_> = agents.filter_map(|agent| agent.rbd_volumes.as_ref()).collect();
     let existing: BTreeSet<&String> = listings.iter().copied().flatten().collect();
@@ -48,8 +55,7 @@ pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: 
         .map(|volume| &volume.name)
         .collect();
     if !listings.is_empty() && !missing.is_empty() {
-        findings.push(VOLUME_MISSING.finding(
-            "",
+        findings.push(VOLUME_MISSING.cluster_finding(
             format!("the RBD image of the volume {} is missing", format_list(missing)),
             "check the agents' Ceph pool and namespace; otherwise restore the volume or delete it",
         ));

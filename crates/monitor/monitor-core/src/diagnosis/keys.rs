@@ -17,14 +17,12 @@ pub(super) fn check_rotation(facts: &ClusterFacts, findings: &mut Vec<Finding>) 
             [] => "the key rotation is in progress".to_owned(),
             awaited => format!("the key rotation waits for {}", format_list(awaited)),
         };
-        findings.push(KEY_ROTATION.finding(
-            "",
+        findings.push(KEY_ROTATION.cluster_finding(
             cause,
             "it takes about two minutes; if it takes longer, start, upgrade or remove those machines",
         ));
     } else if let Some(keys) = reports().find(|keys| !keys.exposed_to.is_empty()) {
-        findings.push(KEYS_EXPOSED.finding(
-            "",
+        findings.push(KEYS_EXPOSED.cluster_finding(
             format!(
                 "the CA key and the seal key were not rotated after the removal of {}",
                 format_list(&keys.exposed_to)

@@ -1,8 +1,10 @@
 //! Checks that span machines: reachability and clock skew.
 
+use hearth_text::format;
+
 use crate::checks::{CLOCK_DRIFT, CLOCK_SKEW, NODE_DOWN, NODE_UNMONITORED};
 use crate::facts::{ClusterFacts, Contact};
-use crate::finding::{Finding, format_duration};
+use crate::finding::Finding;
 
 /// At this clock offset, one machine rejects tokens that another has just issued.
 pub(super) const SKEW_S: u64 = 60;
@@ -82,7 +84,7 @@ pub(super) fn check_clocks(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
             name,
             format!(
                 "the clock of {name} is {} {direction} that of {reference}",
-                format_duration(seconds)
+                format::duration(seconds)
             ),
             format!("{SYNC_CLOCK_FIX}: tokens and certificates depend on it"),
         ));

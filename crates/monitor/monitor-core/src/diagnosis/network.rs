@@ -19,10 +19,14 @@ pub(super) const AGENT_CHECKS: [Check; 6] = [
     FORWARD_SUSPENDED,
 ];
 
+/// The peers that one node cannot reach, and the names of the affected networks.
+#[derive(Default)]
+struct Unreachable<'a> {
+    peers: BTreeSet<&'a str>,
+    networks: BTreeSet<&'a str>,
+}
+
 /// Reports nodes whose guests cannot reach those on other nodes.
-///
-/// One missing reply proves nothing, because a node may have joined or left the network between two nodes'
-/// probes. The reply must be missing in both directions, or twice in a row.
 pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     let mut networks = BTreeMap::<u16, Vec<(&str, &NetworkProbe)>>::new();
     for agent in facts.reported().flat_map(|(_, node_facts)| &node_facts.agents) {
@@ -33,48 +37,60 @@ pub(super) fn check_reachability(facts: &ClusterFacts, findings: &mut Vec<Findin
                 .push((&agent.node, probe));
         }
     }
-    // For each node: the peers that it cannot reach, and the names of the affected networks.
-    let mut unreachable_by_node = BTreeMap::<&str, [BTreeSet<&str>; 2]>::new();
+
+    let mut unreachable_by_node = BTreeMap::<&str, Unreachable<'_>>::new();
     for members in networks.values() {
-        // A bonded interface may reply from a MAC address other than its own, so a full number of replies
-        // counts as success.
-        let lacks_reply = |replies: &[String], other: &NetworkProbe| {
-            replies.len() + 1 < members.len() && !replies.contains(&other.mac)
-        };
         for (node, node_probe) in members {
             for (peer, peer_probe) in members {
-                let is_confirmed = if lacks_reply(&node_probe.replies, peer_probe) {
-                    // The reply is missing in both directions. Blame the node with fewer replies, which is
-                    // the likelier cause.
-                    (node_probe.replies.len(), node) < (peer_probe.replies.len(), peer)
-                } else {
-                    node_probe.previous_replies.is_some()
-                        && peer_probe
-                            .previous_replies
-                            .as_ref()
-                            .is_some_and(|replies| lacks_reply(replies, node_probe))
-                };
-                if node_probe.mac != peer_probe.mac
-                    && lacks_reply(&peer_probe.replies, node_probe)
-                    && is_confirmed
-                {
-                    let [peers, names] = unreachable_by_node.entry(node).or_default();
-                    peers.insert(peer);
-                    names.insert(&node_probe.name);
+                if is_cut_off(node, node_probe, peer, peer_probe, members.len()) {
+                    let unreachable = unreachable_by_node.entry(node).or_default();
+                    unreachable.peers.insert(peer);
+                    unreachable.networks.insert(&node_probe.name);
                 }
             }
         }
     }
-    for (node, [peers, names]) in unreachable_by_node {
+
+    for (node, unreachable) in unreachable_by_node {
         findings.push(GUESTS_UNREACHABLE.finding(
             node,
             format!(
                 "guests on {node} cannot reach those on {} in {}",
-                format_list(peers),
-                format_list(names)
+                format_list(unreachable.peers),
+                format_list(unreachable.networks)
             ),
             "allow UDP ports 14789 and 14790 between the nodes; if their switch filters ARP, run \
              `hearth overlay update --always-tunnel true`",
         ));
+    }
+}
+
+/// Whether to report that `node` cannot reach `peer`, in a network of `member_count` nodes.
+///
+/// One missing reply proves nothing, because a node may have joined or left the network between two nodes'
+/// probes. The reply must be missing in both directions, or twice in a row.
+fn is_cut_off(
+    node: &str,
+    node_probe: &NetworkProbe,
+    peer: &str,
+    peer_probe: &NetworkProbe,
+    member_count: usize,
+) -> bool {
+    // A bonded interface may reply from a MAC address other than its own, so a full number of replies counts
+    // as success.
+    let lacks_reply = |replies: &[String], other: &NetworkProbe| {
+        replies.len() + 1 < member_count && !replies.contains(&other.mac)
+    };
+    if node_probe.mac == peer_probe.mac || !lacks_reply(&peer_probe.replies, node_probe) {
+        return false;
+    }
+    if lacks_reply(&node_probe.replies, peer_probe) {
+        // The reply is missing in both directions. The node with fewer replies is the likelier cause.
+        return (node_probe.replies.len(), node) < (peer_probe.replies.len(), peer);
+    }
+    // The previous probe counts only if both nodes were in the network then.
+    match (&node_probe.previous_replies, &peer_probe.previous_replies) {
+        (Some(_), Some(peer_replies)) => lacks_reply(peer_replies, node_probe),
+        _ => false,
     }
 }

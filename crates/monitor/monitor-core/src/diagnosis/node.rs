@@ -1,5 +1,7 @@
 //! Checks of a single machine: configuration, certificates, disks, host network and processes.
 
+use hearth_text::format;
+
 use super::machines::SYNC_CLOCK_FIX;
 use crate::checks::{
     ADDRESS_LOST, CERTIFICATE_EXPIRED, CERTIFICATE_EXPIRING, CERTIFICATE_NOT_YET_VALID,
@@ -10,7 +12,7 @@ use crate::checks::{
 use crate::facts::{
     CertificateFacts, CertificateKind, DegradedArray, DiskFacts, Machine, NodeFacts, ProcessFacts,
 };
-use crate::finding::{Finding, format_duration, format_list, format_size};
+use crate::finding::{Finding, format_list};
 
 /// With less free space, Chainfire rejects client writes.
 const FULL_BYTES: u64 = 64 << 20;
@@ -46,26 +48,22 @@ pub(super) fn check_host(machine: &Machine, facts: &NodeFacts, findings: &mut Ve
     ] {
         check_certificates(node, facts, kind, findings);
     }
-    findings.extend(
-        facts
-            .disks
-            .iter()
-            .filter_map(|filesystem| check_disk(node, filesystem)),
-    );
-    for agent in &facts.agents {
-        findings.extend(
-            agent
-                .pools
-                .iter()
-                .filter_map(|storage| check_pool(&agent.node, storage)),
-        );
+    for disk in &facts.disks {
+        findings.extend(check_disk(node, disk));
     }
-    findings.extend(
-        facts
-            .degraded_arrays
-            .iter()
-            .map(|raid| degraded_array_finding(node, raid)),
-    );
+    for agent in &facts.agents {
+        for pool in &agent.pools {
+            findings.extend(check_pool(&agent.node, pool));
+        }
+    }
+    for array in &facts.degraded_arrays {
+        findings.push(degraded_array_finding(node, array));
+    }
+    check_host_network(node, facts, findings);
+}
+
+/// Reports the problems that the node's agents have found. An unknown check becomes `host-network`.
+fn check_host_network(node: &str, facts: &NodeFacts, findings: &mut Vec<Finding>) {
     for problem in facts.agents.iter().flat_map(|agent| &agent.network) {
         // The agent reports a lost address too, but `address-lost` has the fix.
         if facts.address_missing && problem.check == NETWORK_DRIFT.name {
@@ -124,7 +122,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
     if let Some((names, first)) = select(&readable, &|cert| cert.not_after_s < now) {
         let cause = format!(
             "the certificate of {names} expired {} ago",
-            format_duration(now - first.not_after_s)
+            format::duration(now - first.not_after_s)
         );
         findings.push(CERTIFICATE_EXPIRED.finding(
             node,
@@ -135,7 +133,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
     if let Some((names, first)) = select(&readable, &|cert| cert.not_before_s > now) {
         let cause = format!(
             "the certificate of {names} becomes valid only in {}: the clock is behind, or was ahead when it was issued",
-            format_duration(first.not_before_s - now)
+            format::duration(first.not_before_s - now)
         );
         findings.push(CERTIFICATE_NOT_YET_VALID.finding(
             node,
@@ -150,7 +148,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
     if let Some((names, first)) = select(&readable, &is_expiring) {
         let cause = format!(
             "the certificate of {names} expires in {}",
-            format_duration(first.not_after_s - now)
+            format::duration(first.not_after_s - now)
         );
         let fix = match kind {
             CertificateKind::Process => "`hearth logs --grep renew` shows why it is not renewed",
@@ -184,8 +182,8 @@ fn check_disk(node: &str, disk: &DiskFacts) -> Option<Finding> {
     let fix = "delete VMs, volumes, snapshots or images that you do not need, or enlarge the file system";
     let free = format!(
         "{} of {} free",
-        format_size(disk.available_bytes),
-        format_size(disk.size_bytes)
+        format::rounded_size(disk.available_bytes),
+        format::rounded_size(disk.size_bytes)
     );
     let path = &disk.path;
     if disk.out_of_inodes {

@@ -10,8 +10,7 @@ pub(super) fn check_stranded_resources(facts: &ClusterFacts, findings: &mut Vec<
     let reported = facts.reported().flat_map(|(_, node_facts)| &node_facts.stranded);
     let projects: BTreeMap<_, _> = reported.map(|project| (&project.id, project)).collect();
     findings.extend(projects.into_iter().map(|(id, project)| {
-        STRANDED_RESOURCES.finding(
-            "",
+        STRANDED_RESOURCES.cluster_finding(
             format!(
                 "the deleted project `{}` still owns {}",
                 project.name, project.resources

@@ -2,13 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hearth_text::format;
+
 use super::slow_disks::outage_fix;
 use crate::checks::{
     CORRUPT, LEADERLESS_REGIONS, MEMBER_DOWN, NO_PLACEMENT_DRIVER, NO_QUORUM, NOSPACE, QUOTA, STORE_DOWN,
     UNDER_REPLICATED_REGIONS,
 };
 use crate::facts::{ClusterFacts, Contact, MemberFacts};
-use crate::finding::{Finding, format_list, format_size};
+use crate::finding::{Finding, format_list};
 
 const QUOTA_WARNING_PERCENT: u64 = 70;
 
@@ -25,8 +27,7 @@ pub(super) fn is_quorum_lost(facts: &ClusterFacts) -> bool {
 }
 
 pub(super) fn no_quorum_finding(cause: &str, fix: &str) -> Finding {
-    NO_QUORUM.finding(
-        "",
+    NO_QUORUM.cluster_finding(
         format!("Chainfire has no quorum, so sign-in and all changes fail: {cause}"),
         fix,
     )
@@ -88,8 +89,7 @@ pub(super) fn check_chainfire(facts: &ClusterFacts, lost_quorum: bool, findings:
         .iter()
         .filter(|(member, _)| !facts.is_known_down(member))
     {
-        findings.push(MEMBER_DOWN.finding(
-            "",
+        findings.push(MEMBER_DOWN.cluster_finding(
             format!(
                 "the Chainfire member {member} does not respond to {}",
                 format_list(observers)
@@ -121,35 +121,49 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
             "Chainfire refuses writes (NOSPACE): the disk of {} is full",
             format_list(&disk_full)
         );
-        findings.push(NOSPACE.finding("", cause, "free space on that disk; the alarm then clears itself"));
+        findings
+            .push(NOSPACE.cluster_finding(cause, "free space on that disk; the alarm then clears itself"));
     }
+
     let fullest = members.values().max_by_key(|member| member.used_bytes);
     let (used, quota) = fullest.map_or((0, 0), |member| (member.used_bytes, member.quota_bytes));
     let usage = format!(
         "it uses {} of its quota of {}",
-        format_size(used),
-        format_size(quota)
+        format::rounded_size(used),
+        format::rounded_size(quota)
     );
     if over_quota.iter().any(|member| !disk_full.contains(member)) {
-        findings.push(NOSPACE.finding(
-            "",
-            format!("Chainfire refuses writes (NOSPACE): {usage}"),
-            quota_fix,
-        ));
+        findings
+            .push(NOSPACE.cluster_finding(format!("Chainfire refuses writes (NOSPACE): {usage}"), quota_fix));
     } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {
-        findings.push(QUOTA.finding(
-            "",
+        findings.push(QUOTA.cluster_finding(
             format!("Chainfire is nearly full, and refuses new resources as soon as 80 % are used: {usage}"),
             quota_fix,
         ));
     }
+
     if !members_with_error("alarm:CORRUPT").is_empty() {
-        findings.push(CORRUPT.finding(
-            "",
+        findings.push(CORRUPT.cluster_finding(
             "the data of Chainfire's members differs (CORRUPT)",
             "`hearth chainfire status` names the member; replace it as docs/guides/chainfire-storage.md describes",
         ));
     }
+}
+
+/// Whether every placement driver (FlareDB's coordinator) that could be the leader has reported.
+fn has_all_placement_driver_reports(facts: &ClusterFacts) -> bool {
+    if facts.local_only || facts.observer_is_isolated() {
+        return false;
+    }
+    let any_unmonitored = facts
+        .machines
+        .iter()
+        .any(|machine| matches!(machine.contact, Contact::Unmonitored(_)));
+    let any_probe_failed = facts
+        .reported()
+        .flat_map(|(_, node_facts)| &node_facts.failed_probes)
+        .any(|(role, _)| role == "flaredb-pd");
+    !any_unmonitored && !any_probe_failed
 }
 
 pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
@@ -159,36 +173,22 @@ pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
     else {
         // No node reported a leading placement driver. That proves nothing if the leader may be on a node
         // that did not report.
-        let is_unmonitored = |contact: &Contact| matches!(contact, Contact::Unmonitored(_));
-        let all_reported = !facts.local_only
-            && !facts.observer_is_isolated()
-            && !facts
-                .machines
-                .iter()
-                .any(|machine| is_unmonitored(&machine.contact))
-            && facts.reported().all(|(_, node_facts)| {
-                node_facts
-                    .failed_probes
-                    .iter()
-                    .all(|(role, _)| role != "flaredb-pd")
-            });
-        if all_reported
+        if has_all_placement_driver_reports(facts)
             && facts
                 .reported()
                 .any(|(_, node_facts)| node_facts.is_ready("flaredb-pd"))
         {
-            findings.push(NO_PLACEMENT_DRIVER.finding(
-                "",
+            findings.push(NO_PLACEMENT_DRIVER.cluster_finding(
                 "no placement driver is the leader, so databases are unavailable",
                 "an election takes some seconds; if this lasts, see `hearth logs flaredb-pd`",
             ));
         }
         return;
     };
+
     let down: BTreeSet<_> = database.down_stores.iter().collect();
     for store in down.into_iter().filter(|store| !facts.is_known_down(store)) {
-        findings.push(STORE_DOWN.finding(
-            "",
+        findings.push(STORE_DOWN.cluster_finding(
             format!("the FlareDB store {store} sends no heartbeats"),
             outage_fix(
                 facts,
@@ -202,8 +202,7 @@ pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         ));
     }
     if database.leaderless_regions > 0 {
-        findings.push(LEADERLESS_REGIONS.finding(
-            "",
+        findings.push(LEADERLESS_REGIONS.cluster_finding(
             format!(
                 "{} of {} FlareDB regions have no leader, so their keys are unavailable",
                 database.leaderless_regions, database.regions
@@ -218,8 +217,7 @@ pub(super) fn check_flaredb(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         ));
     }
     if database.under_replicated_regions > 0 {
-        findings.push(UNDER_REPLICATED_REGIONS.finding(
-            "",
+        findings.push(UNDER_REPLICATED_REGIONS.cluster_finding(
             format!(
                 "{} of {} FlareDB regions have too few replicas, so losing a node can make them unavailable or lose data",
                 database.under_replicated_regions, database.regions

@@ -13,6 +13,10 @@ const DAY_S: u64 = 86_400;
 const GIB: u64 = 1 << 30;
 const NODES: [&str; 3] = ["a", "b", "c"];
 
+// Indexes into the processes of `healthy_node`.
+const CHAINFIRE: usize = 0;
+const AEGIS: usize = 1;
+
 fn healthy_node(name: &str) -> NodeFacts {
     let process = |(role, name): (&str, String)| ProcessFacts {
         role: role.to_owned(),
@@ -114,7 +118,10 @@ fn healthy_node(name: &str) -> NodeFacts {
     }
 }
 
-struct Cluster(ClusterFacts);
+/// The facts of three nodes, with methods that inject faults. A node is given by its index in [`NODES`].
+struct Cluster {
+    facts: ClusterFacts,
+}
 
 impl Cluster {
     fn healthy() -> Self {
@@ -127,27 +134,32 @@ impl Cluster {
                 clock_offset_ms: i64::from(number),
             },
         };
-        Self(ClusterFacts {
+        let facts = ClusterFacts {
             observer: "a".to_owned(),
             now_ms: NOW_MS,
             local_only: false,
             machines: NODES.into_iter().zip(1..).map(machine).collect(),
-        })
+        };
+        Self { facts }
     }
 
     fn node(&mut self, index: usize) -> &mut NodeFacts {
-        match &mut self.0.machines[index].contact {
+        match &mut self.facts.machines[index].contact {
             Contact::Reported { facts, .. } => facts,
             other => panic!("{other:?}"),
         }
     }
 
     fn each_node(&mut self, change: impl Fn(&mut NodeFacts)) {
-        for machine in &mut self.0.machines {
+        for machine in &mut self.facts.machines {
             if let Contact::Reported { facts, .. } = &mut machine.contact {
                 change(facts);
             }
         }
+    }
+
+    fn compute(&mut self, index: usize) -> &mut ComputeFacts {
+        self.node(index).compute.as_mut().unwrap()
     }
 
     fn each_compute(&mut self, change: impl Fn(&mut ComputeFacts)) {
@@ -161,7 +173,7 @@ impl Cluster {
     /// Makes `image` missing on all nodes but the first.
     fn leave_single_copy(&mut self, image: &str) {
         for index in [1, 2] {
-            let compute = self.node(index).compute.as_mut().unwrap();
+            let compute = self.compute(index);
             compute.missing_images.push(image.to_owned());
         }
     }
@@ -171,7 +183,7 @@ impl Cluster {
     }
 
     fn skew(&mut self, index: usize, seconds: i64) {
-        if let Contact::Reported { clock_offset_ms, .. } = &mut self.0.machines[index].contact {
+        if let Contact::Reported { clock_offset_ms, .. } = &mut self.facts.machines[index].contact {
             *clock_offset_ms = seconds * 1000;
         }
     }
@@ -185,7 +197,7 @@ impl Cluster {
 
     /// Powers a node off, and applies the effects that the other nodes would observe.
     fn power_off(&mut self, index: usize) {
-        self.0.machines[index].contact = Contact::Unreachable("timed out".to_owned());
+        self.facts.machines[index].contact = Contact::Unreachable("timed out".to_owned());
         self.update_member(index, |member| member.responding = false);
         self.each_compute(|compute| compute.disconnected_nodes.push(NODES[index].to_owned()));
         self.database()
@@ -213,7 +225,7 @@ type Injection = fn(&mut Cluster);
 const FAULTS: &[(&str, &str, Injection)] = &[
     ("node-down@b", "b (10.0.0.2) is down", |c| c.power_off(1)),
     ("node-down@b", "TLS between a and b", |c| {
-        c.0.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
+        c.facts.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
     }),
     ("disk-slow@b", "700 ms for a sync: /data (sdb)", |c| {
         c.node(1).sync_latencies.push(latency("chainfire", 700))
@@ -244,13 +256,13 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         c.each_node(|node| node.failing_targets.push(("ops".into(), "refused".into())))
     }),
     ("node-unmonitored@b", "monitor does not respond", |c| {
-        c.0.machines[1].contact = Contact::Unmonitored("refused".to_owned());
+        c.facts.machines[1].contact = Contact::Unmonitored("refused".to_owned());
     }),
     ("node-down@b node-down@c chainfire-no-quorum@", "is down", |c| {
         c.power_off(1);
         c.power_off(2);
         c.node(0).chainfire.as_mut().unwrap().quorum = false;
-        c.node(0).processes[1].health.ready = false;
+        c.node(0).processes[AEGIS].health.ready = false;
         c.node(0).guards[0].lease_held = false;
     }),
     ("services-stopped@c", "no service runs", |c| {
@@ -264,7 +276,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         "process-down@b",
         "aegis is not running; its log ends with: error: no key",
         |c| {
-            c.stop(1, 1).last_error = Some("error: no key".to_owned());
+            c.stop(1, AEGIS).last_error = Some("error: no key".to_owned());
             let mut proxy = ProcessFacts {
                 role: "api".to_owned(),
                 ..ProcessFacts::default()
@@ -275,12 +287,12 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         },
     ),
     ("process-not-ready@a", "aegis is not ready: starting", |c| {
-        let health = &mut c.node(0).processes[1].health;
+        let health = &mut c.node(0).processes[AEGIS].health;
         health.ready = false;
         health.detail = "not ready: starting".to_owned();
     }),
     ("port-in-use@a", "port 8443, which aegis", |c| {
-        c.stop(0, 1).taken_port = Some(8443)
+        c.stop(0, AEGIS).taken_port = Some(8443)
     }),
     ("config-invalid@c", "line 3", |c| {
         c.node(2).config_errors.push("line 3".to_owned())
@@ -288,7 +300,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     ("address-lost@a", "10.0.0.1", |c| {
         c.power_off(1);
         c.node(0).address_missing = true;
-        c.stop(0, 1);
+        c.stop(0, AEGIS);
     }),
     ("address-lost@b", "10.0.0.2", |c| {
         c.node(1).address_missing = true;
@@ -305,7 +317,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         "aegis, monitor expired 10 days ago",
         |c| {
             c.power_off(1);
-            c.node(0).processes[1].health.ready = false;
+            c.node(0).processes[AEGIS].health.ready = false;
             for certificate in &mut c.node(0).certificates[..2] {
                 certificate.not_after_s = NOW_S - 10 * DAY_S;
             }
@@ -520,37 +532,22 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         c.each_compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
     }),
     ("backup-repository-missing@b", "not mounted", |c| {
-        c.node(1)
-            .compute
-            .as_mut()
-            .unwrap()
-            .backup_targets
-            .push(BackupTargetFacts {
-                missing: Some("not mounted".to_owned()),
-                ..BackupTargetFacts::default()
-            });
+        c.compute(1).backup_targets.push(BackupTargetFacts {
+            missing: Some("not mounted".to_owned()),
+            ..BackupTargetFacts::default()
+        });
     }),
     ("backup-target-unreachable@b", "no route", |c| {
-        c.node(1)
-            .compute
-            .as_mut()
-            .unwrap()
-            .backup_targets
-            .push(BackupTargetFacts {
-                unreachable: Some("no route".to_owned()),
-                ..BackupTargetFacts::default()
-            });
+        c.compute(1).backup_targets.push(BackupTargetFacts {
+            unreachable: Some("no route".to_owned()),
+            ..BackupTargetFacts::default()
+        });
     }),
     ("volatile-directory@b", "in memory", |c| {
-        c.node(1)
-            .compute
-            .as_mut()
-            .unwrap()
-            .backup_targets
-            .push(BackupTargetFacts {
-                volatility: Some("in memory".to_owned()),
-                ..BackupTargetFacts::default()
-            });
+        c.compute(1).backup_targets.push(BackupTargetFacts {
+            volatility: Some("in memory".to_owned()),
+            ..BackupTargetFacts::default()
+        });
     }),
     ("volatile-directory@a", "the shared directory is in memory", |c| {
         c.node(0).agents[0].shared_volatility = Some("in memory".to_owned());
@@ -613,22 +610,8 @@ const HARMLESS: &[Injection] = &[
             late.grace_ms = Some(7_200_000);
         });
     },
-    |c| {
-        c.node(1)
-            .compute
-            .as_mut()
-            .unwrap()
-            .missing_images
-            .push("being-copied".to_owned())
-    },
-    |c| {
-        c.node(0)
-            .compute
-            .as_mut()
-            .unwrap()
-            .missing_images
-            .push("being-copied".to_owned())
-    },
+    |c| c.compute(1).missing_images.push("being-copied".to_owned()),
+    |c| c.compute(0).missing_images.push("being-copied".to_owned()),
     |c| {
         c.update_member(2, |member| {
             member.learner = true;
@@ -652,7 +635,7 @@ const HARMLESS: &[Injection] = &[
 fn report(inject: Injection) -> HealthReport {
     let mut cluster = Cluster::healthy();
     inject(&mut cluster);
-    HealthReport::from_facts(&cluster.0)
+    HealthReport::from_facts(&cluster.facts)
 }
 
 fn names(findings: &[Finding]) -> String {
@@ -666,7 +649,8 @@ fn names(findings: &[Finding]) -> String {
 fn a_healthy_cluster_has_no_findings() {
     for inject in HARMLESS {
         let report = report(*inject);
-        assert_eq!((names(&report.findings).as_str(), report.healthy), ("", true));
+        assert_eq!(names(&report.findings).as_str(), "");
+        assert!(report.healthy);
     }
 }
 
@@ -713,10 +697,8 @@ fn an_isolated_observer_does_not_report_others_as_down() {
         c.power_off(1);
         c.node(0).address_missing = true;
     });
-    assert_eq!(
-        (lost.nodes[1].state, isolated.nodes[1].state),
-        (NodeState::Down, NodeState::Unknown)
-    );
+    assert_eq!(lost.nodes[1].state, NodeState::Down);
+    assert_eq!(isolated.nodes[1].state, NodeState::Unknown);
 }
 
 #[test]
@@ -789,8 +771,8 @@ fn only_lost_stores_get_advice_that_discards_data() {
         .unwrap()
         .quorum = false)));
     assert!(advises_data_loss(|c| {
-        c.stop(1, 0);
-        c.stop(2, 0);
+        c.stop(1, CHAINFIRE);
+        c.stop(2, CHAINFIRE);
         c.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
     }));
 }

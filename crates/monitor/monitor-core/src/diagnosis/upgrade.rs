@@ -1,4 +1,5 @@
-//! Checks for unfinished upgrades and outdated builds.
+//! Checks for unfinished upgrades and outdated builds. Finalizing an upgrade raises the cluster's feature
+//! level to that of the new build, and rules out a rollback.
 
 use crate::checks::{BUILD_OUTDATED, NOT_FINALIZED};
 use crate::facts::ClusterFacts;
@@ -15,20 +16,26 @@ pub(super) fn check_feature_level(facts: &ClusterFacts, findings: &mut Vec<Findi
     let is_finalized = status.level >= status.newest;
     match status.outdated.as_slice() {
         [] if is_finalized => {}
-        [] => findings.push(NOT_FINALIZED.finding(
-            "",
-            format!("the cluster is at feature level {}, but its machines support level {}", status.level, status.newest),
-            "once you need no rollback, run `hearth cluster upgrade --finalize`",
-        )),
-        outdated if is_finalized => findings.push(BUILD_OUTDATED.finding(
-            "",
-            format!("the build of {} is older than the cluster's feature level", format_list(outdated)),
-            "upgrade those machines; if the processes are gone for good, run `hearth cluster upgrade --finalize --force`",
-        )),
-        outdated => findings.push(NOT_FINALIZED.finding(
-            "",
-            format!("the upgrade has not reached {}", format_list(outdated)),
-            "upgrade all machines, then run `hearth cluster upgrade --finalize`",
-        )),
+        [] => {
+            let cause = format!(
+                "the cluster is at feature level {}, but its machines support level {}",
+                status.level, status.newest
+            );
+            let fix = "once you need no rollback, run `hearth cluster upgrade --finalize`";
+            findings.push(NOT_FINALIZED.cluster_finding(cause, fix));
+        }
+        outdated if is_finalized => {
+            let cause = format!(
+                "the build of {} is older than the cluster's feature level",
+                format_list(outdated)
+            );
+            let fix = "upgrade those machines; if the processes are gone for good, run `hearth cluster upgrade --finalize --force`";
+            findings.push(BUILD_OUTDATED.cluster_finding(cause, fix));
+        }
+        outdated => {
+            let cause = format!("the upgrade has not reached {}", format_list(outdated));
+            let fix = "upgrade all machines, then run `hearth cluster upgrade --finalize`";
+            findings.push(NOT_FINALIZED.cluster_finding(cause, fix));
+        }
     }
 }

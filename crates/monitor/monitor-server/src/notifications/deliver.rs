@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hearth_mail::Mail;
+use hearth_service::http_client;
 use hearth_service::tasks::chain;
 use monitor_client::notifications::{NotificationEndpoint, NotificationKind};
 use monitor_core::Severity;
@@ -31,12 +32,8 @@ pub(super) async fn send(target: &Target, message: &Message) -> Result<(), Strin
     }
     let endpoint = target.endpoint.as_ref().ok_or("the target has no URL")?;
     let describe = |error: reqwest::Error| format!("{:.300}", chain(&error.without_url()));
-    let mut request = request(
-        &client(endpoint).map_err(describe)?,
-        &endpoint.url,
-        target.kind,
-        message,
-    );
+    let client = build_client(endpoint).map_err(describe)?;
+    let mut request = build_request(&client, &endpoint.url, target.kind, message);
     if let Some(token) = &endpoint.token {
         request = request.bearer_auth(token);
     }
@@ -46,13 +43,8 @@ pub(super) async fn send(target: &Target, message: &Message) -> Result<(), Strin
     }
 }
 
-fn client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
-    hearth_mail::install_tls_provider();
-    let builder = Client::builder()
-        .user_agent("Hearth")
-        .redirect(reqwest::redirect::Policy::none())
-        .no_proxy()
-        .timeout(TIMEOUT);
+fn build_client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
+    let builder = http_client::direct().user_agent("Hearth").timeout(TIMEOUT);
     match &endpoint.ca {
         Some(ca) => builder.tls_certs_only(Certificate::from_pem_bundle(ca.as_bytes())?),
         // Plain HTTP must also work on a host without CA certificates.
@@ -62,7 +54,7 @@ fn client(endpoint: &NotificationEndpoint) -> reqwest::Result<Client> {
     .build()
 }
 
-fn request(client: &Client, url: &str, kind: NotificationKind, message: &Message) -> RequestBuilder {
+fn build_request(client: &Client, url: &str, kind: NotificationKind, message: &Message) -> RequestBuilder {
     match kind {
         NotificationKind::Heartbeat => client.get(url),
         NotificationKind::Slack => client

@@ -34,8 +34,11 @@ impl LocalFile {
     }
 
     pub(super) fn set(&self, bytes: Vec<u8>) {
-        self.contents
-            .send_if_modified(|current| std::mem::replace(current, bytes) != *current);
+        self.contents.send_if_modified(|current| {
+            let is_modified = *current != bytes;
+            *current = bytes;
+            is_modified
+        });
     }
 
     /// Writes the file whenever its contents change, and retries on failure. Never returns.

@@ -1,5 +1,5 @@
 //! The notification loop. Each round exchanges ledgers with the other monitors, checks the cluster, and sends
-//! the messages that are due.
+//! the messages that are due. A ledger records the alerts and what each target has received.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -41,6 +41,7 @@ pub(crate) struct Notifier {
     ledger: Mutex<Ledger>,
     ledger_file: LocalFile,
     last_round: Mutex<Instant>,
+    /// Whether the cluster is a trial restore, which sends no notifications.
     is_drill: bool,
 }
 
@@ -151,8 +152,8 @@ impl Notifier {
         // created or another monitor may have come back.
         let settings = self.store.cached()?;
         if !self.assigned_messages(rank, &settings, &probe).is_empty() {
-            let messages =
-                self.assigned_messages(self.sync_with_peers(&probe, &settings).await, &settings, &probe);
+            let latest_rank = self.sync_with_peers(&probe, &settings).await;
+            let messages = self.assigned_messages(latest_rank, &settings, &probe);
             let deliveries: Vec<_> = messages
                 .iter()
                 .map(|(name, target, message)| self.notify(name, target, message))
@@ -179,8 +180,12 @@ impl Notifier {
         };
         for (node, body) in probe.query_monitors(paths::LEDGER, PEER_TIMEOUT).await {
             let peer: PeerState = serde_json::from_str(&body).unwrap_or_default();
-            rank.monitor_count += u32::from(peer.can_send);
-            rank.position += u32::from(peer.can_send && node.as_str() < probe.layout().spec.name.as_str());
+            if peer.can_send {
+                rank.monitor_count += 1;
+                if node.as_str() < probe.layout().spec.name.as_str() {
+                    rank.position += 1;
+                }
+            }
             self.with_ledger(|ledger| ledger.merge(peer.ledger));
         }
         self.with_ledger(|ledger| {

@@ -1,4 +1,4 @@
-//! The stored form of a silence.
+//! The stored form of a silence, which suppresses matching alerts until it ends.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;

@@ -1,4 +1,4 @@
-//! The REST API of silences.
+//! The REST API of silences, which suppress matching alerts for a limited time.
 
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -32,7 +32,9 @@ fn not_found(id: &str) -> ApiError {
 
 /// Checks that the silence's check, project and node exist, because a mistyped name would silence nothing.
 async fn check_names(app: &App, request: &SilenceCreate) -> Result<(), ApiError> {
-    request.check.as_deref().map(validate_check_name).transpose()?;
+    if let Some(check) = &request.check {
+        validate_check_name(check)?;
+    }
     if let Some(project) = &request.project
         && !project
             .parse()

@@ -54,23 +54,21 @@ impl Target {
     /// Applies an update and validates the result. A server is always replaced together with its secret, so
     /// that a stored secret cannot be redirected to another host.
     pub(super) fn with_update(self, update: NotificationSettings) -> Result<Self, ApiError> {
-        update
-            .checks
-            .iter()
-            .chain(&update.exclude_checks)
-            .flatten()
-            .try_for_each(|check| validate_check_name(check))?;
-        update.endpoint.iter().try_for_each(check_endpoint)?;
+        for check in update.checks.iter().chain(&update.exclude_checks).flatten() {
+            validate_check_name(check)?;
+        }
+        if let Some(endpoint) = &update.endpoint {
+            check_endpoint(endpoint)?;
+        }
+
         let target = Self {
             since_ms: if self.enabled { self.since_ms } else { now_ms() },
             enabled: update.enabled.unwrap_or(self.enabled),
             endpoint: update.endpoint.or(self.endpoint),
-            smtp: update
-                .smtp
-                .as_ref()
-                .map(SmtpServer::new)
-                .transpose()?
-                .or(self.smtp),
+            smtp: match &update.smtp {
+                Some(settings) => Some(SmtpServer::new(settings)?),
+                None => self.smtp,
+            },
             to: update.to.unwrap_or(self.to),
             min_severity: update.min_severity.unwrap_or(self.min_severity),
             checks: update.checks.map_or(self.checks, BTreeSet::from_iter),
@@ -79,12 +77,18 @@ impl Target {
                 .map_or(self.exclude_checks, BTreeSet::from_iter),
             ..self
         };
-        target.validate().map(|()| target)
+        target.validate()?;
+        Ok(target)
     }
 
     fn validate(&self) -> Result<(), ApiError> {
         let is_mail = self.kind == NotificationKind::Mail;
-        if [self.smtp.is_some(), !self.to.is_empty(), self.endpoint.is_none()] != [is_mail; 3] {
+        let fits_kind = if is_mail {
+            self.smtp.is_some() && !self.to.is_empty() && self.endpoint.is_none()
+        } else {
+            self.smtp.is_none() && self.to.is_empty() && self.endpoint.is_some()
+        };
+        if !fits_kind {
             let requirements = if is_mail {
                 "an SMTP server and recipients, and takes no URL"
             } else {
@@ -170,12 +174,10 @@ fn check_endpoint(endpoint: &NotificationEndpoint) -> Result<(), ApiError> {
     if endpoint.ca.is_some() && url.scheme() != "https" {
         return Err(invalid("a CA certificate needs an https:// URL"));
     }
-    endpoint
-        .ca
-        .as_deref()
-        .map(hearth_mail::parse_ca)
-        .transpose()
-        .map(drop)
+    if let Some(ca) = &endpoint.ca {
+        hearth_mail::parse_ca(ca)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
