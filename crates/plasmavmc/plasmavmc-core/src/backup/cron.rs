@@ -1,4 +1,12 @@
 //! Schedules in the syntax of crontab(5), or as `hourly`, `daily 02:30` and so on.
+//!
+//! No library is used, because each one that was compared would change the meaning of stored schedules:
+//!
+//! * `croner` 5.1 refuses `5/30 * * * *`, and runs `0 0 */2 * tue` on odd days *or* Tuesdays. Its options
+//!   `sloppy_ranges` and `dom_and_dow` correct both. Even then, it omits the Sunday runs of `0 0 * * 1/2`,
+//!   because it ends a weekday step at 6 instead of 7.
+//! * `cron` 0.17 and `saffron` 0.1 number Sunday as 1. They refuse `0 0 * * 0`, and run `0 0 * * 1` on
+//!   Sundays instead of Mondays.
 
 use std::str::FromStr;
 
@@ -134,7 +142,10 @@ impl Field {
             None => (self.parse_value(range)?, self.parse_value(range)?),
         };
         let values = (first..=last).step_by(step.unwrap_or(1).into());
-        (first <= last).then(|| values.fold(0, |set, value| set | 1 << value))
+        if first > last {
+            return None;
+        }
+        Some(values.fold(0, |set, value| set | (1 << value)))
     }
 
     fn parse_value(&self, text: &str) -> Option<u8> {
@@ -145,9 +156,11 @@ impl Field {
 }
 
 fn parse_number(text: &str) -> Option<u8> {
-    text.bytes()
-        .all(|byte| byte.is_ascii_digit())
-        .then(|| text.parse().ok())?
+    // `parse` alone would accept a leading `+`.
+    if !text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok()
 }
 
 /// Expands a shorthand such as `daily 02:30` into five cron fields.
@@ -197,9 +210,10 @@ impl FromStr for Cron {
             weekdays: (weekday_set | weekday_set >> 7) & 0x7f,
             either_day: !days.starts_with('*') && !weekdays.starts_with('*'),
         };
-        cron.next_after(0)
-            .map(|_| cron)
-            .ok_or_else(|| CronError::Never(text.to_owned()))
+        if cron.next_after(0).is_none() {
+            return Err(CronError::Never(text.to_owned()));
+        }
+        Ok(cron)
     }
 }
 
@@ -211,10 +225,8 @@ impl Cron {
     /// Returns the time of the first run after `unix_ms`.
     #[must_use]
     pub fn next_after(&self, unix_ms: i64) -> Option<i64> {
-        let start = utc(unix_ms
-            .div_euclid(MINUTE_MS)
-            .checked_add(1)?
-            .checked_mul(MINUTE_MS)?)?;
+        let next_minute = unix_ms.div_euclid(MINUTE_MS).checked_add(1)?;
+        let start = utc(next_minute.checked_mul(MINUTE_MS)?)?;
         let dates = std::iter::successors(Some(start.date()), |date| date.next_day());
         dates
             .take(SEARCH_DAYS)
@@ -241,12 +253,12 @@ impl Cron {
     fn runs_on(&self, date: Date) -> bool {
         let day = has_bit(self.days, date.day());
         let weekday = has_bit(self.weekdays, date.weekday().number_days_from_sunday());
-        has_bit(self.months, date.month().into())
-            && if self.either_day {
-                day || weekday
-            } else {
-                day && weekday
-            }
+        let is_matching_day = if self.either_day {
+            day || weekday
+        } else {
+            day && weekday
+        };
+        has_bit(self.months, date.month().into()) && is_matching_day
     }
 
     fn first_time_from(&self, earliest: Time) -> Option<Time> {
@@ -295,11 +307,8 @@ mod tests {
             let cron: Cron = schedule.parse().unwrap();
             let first_run = cron.next_after(parse_time("2026-12-26 08:30")).unwrap();
             let second_run = cron.next_after(first_run).unwrap();
-            assert_eq!(
-                (&*format_time(first_run), &*format_time(second_run)),
-                (first, second),
-                "{schedule}"
-            );
+            assert_eq!(format_time(first_run), first, "{schedule}");
+            assert_eq!(format_time(second_run), second, "{schedule}");
         }
     }
 
