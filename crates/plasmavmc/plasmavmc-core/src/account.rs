@@ -58,7 +58,10 @@ fn month_of(ms: i64) -> Option<(String, i64)> {
     let date = OffsetDateTime::from_unix_timestamp(ms.div_euclid(1000))
         .ok()?
         .date();
-    let year = date.year() + i32::from(date.month() == Month::December);
+    let year = match date.month() {
+        Month::December => date.year() + 1,
+        _ => date.year(),
+    };
     let next = Date::from_calendar_date(year, date.month().next(), 1).ok()?;
     let name = format!("{:04}-{:02}", date.year(), u8::from(date.month()));
     Some((name, next.midnight().assume_utc().unix_timestamp() * 1000))
@@ -87,7 +90,9 @@ impl Account {
             let length_ms = self.recorded_until_ms.abs_diff(until_ms);
             let usage = self.months.entry(month).or_default();
             usage.existed_ms += length_ms;
-            usage.running_ms += if self.running { length_ms } else { 0 };
+            if self.running {
+                usage.running_ms += length_ms;
+            }
             self.recorded_until_ms = until_ms;
             if self.months.len() > MAX_MONTHS {
                 self.months.pop_first();
@@ -187,10 +192,9 @@ mod tests {
             account.record_counters(reading(run, cpu_ms));
         }
         let usage = account.months["2026-12"];
-        assert_eq!(
-            (usage.cpu_ms, usage.received_bytes, usage.sent_bytes),
-            (30, 60, 90)
-        );
+        assert_eq!(usage.cpu_ms, 30);
+        assert_eq!(usage.received_bytes, 60);
+        assert_eq!(usage.sent_bytes, 90);
         for run in [3, 4] {
             let sent_bytes = u64::MAX;
             account.record_counters(CounterReading {
@@ -206,17 +210,17 @@ mod tests {
         fn no_moment_is_lost_or_counted_twice(steps in prop::collection::vec((0..40 * 24 * HOUR, any::<bool>()), 0..10)) {
             let mut account = Account::new(NEW_YEARS_EVE);
             let mut now = NEW_YEARS_EVE;
-            let mut on_ms = 0;
-            let mut on = false;
+            let mut running_ms = 0;
+            let mut running = false;
             for (length, next) in steps {
                 now += length;
-                on_ms += if on { length } else { 0 };
-                on = next;
+                running_ms += if running { length } else { 0 };
+                running = next;
                 account.advance(now, next);
             }
             let sum = |part: fn(&MonthlyUsage) -> u64| account.months.values().map(part).sum::<u64>();
-            prop_assert_eq!(sum(|taken| taken.existed_ms), now.abs_diff(NEW_YEARS_EVE));
-            prop_assert_eq!(sum(|taken| taken.running_ms), i64::unsigned_abs(on_ms));
+            prop_assert_eq!(sum(|usage| usage.existed_ms), now.abs_diff(NEW_YEARS_EVE));
+            prop_assert_eq!(sum(|usage| usage.running_ms), i64::unsigned_abs(running_ms));
         }
     }
 }

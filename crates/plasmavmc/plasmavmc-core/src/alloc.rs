@@ -185,10 +185,10 @@ impl Alloc {
     /// Returns the bytes claimed in a named pool, or on the node's disk if `pool` is `None`.
     #[must_use]
     pub fn pool_bytes(&self, pool: Option<&str>) -> u64 {
-        pool.map_or_else(
-            || self.total().disk_bytes,
-            |pool| self.pools.get(pool).into_iter().flat_map(BTreeMap::values).sum(),
-        )
+        match pool {
+            Some(pool) => self.pools.get(pool).into_iter().flat_map(BTreeMap::values).sum(),
+            None => self.total().disk_bytes,
+        }
     }
 
     /// Sets a volume's claim on a pool without checking capacity. A size of 0 releases the claim.
@@ -263,7 +263,7 @@ impl Alloc {
         self.claims.insert(vm, claim);
         assert!(
             self.total().fits_in(limits.node),
-            "a claim was let in that does not fit"
+            "the accepted claim exceeds the node's limit"
         );
         Ok(())
     }
@@ -292,9 +292,12 @@ impl Alloc {
 
     /// Sets whether a VM claims only its disk. Returns whether that changed anything.
     pub fn set_idle(&mut self, vm: VmId, idle: bool) -> bool {
-        self.claims
-            .get_mut(&vm)
-            .is_some_and(|claim| std::mem::replace(&mut claim.idle, idle) != idle)
+        let Some(claim) = self.claims.get_mut(&vm) else {
+            return false;
+        };
+        let has_changed = claim.idle != idle;
+        claim.idle = idle;
+        has_changed
     }
 
     /// Releases a VM's claim. Returns whether it had one.
@@ -311,7 +314,8 @@ mod tests {
     fn claims_without_a_cell_field_round_trip() {
         let old = r#"{"claims":{"0190d0c0-0000-7000-8000-000000000001":{"vcpus":2,"memory_bytes":7,"disk_bytes":9}}}"#;
         let alloc: Alloc = serde_json::from_str(old).unwrap();
-        assert_eq!((alloc.total().vcpus, alloc.in_cells().len()), (2, 0));
+        assert_eq!(alloc.total().vcpus, 2);
+        assert_eq!(alloc.in_cells().len(), 0);
         assert_eq!(serde_json::to_string(&alloc).unwrap(), old);
     }
 

@@ -84,8 +84,10 @@ impl FromStr for InterfaceName {
             && text
                 .chars()
                 .all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
-        let name = is_valid.then(|| Self(text.to_owned()));
-        name.ok_or_else(|| BridgeValueError::Interface(text.to_owned()))
+        if !is_valid {
+            return Err(BridgeValueError::Interface(text.to_owned()));
+        }
+        Ok(Self(text.to_owned()))
     }
 }
 
@@ -123,6 +125,7 @@ pub struct LanAddresses {
     pub dns_servers: Vec<Ipv4Addr>,
 }
 
+/// Parses an address that is not in `0.0.0.0/8`, loopback, multicast or reserved.
 fn parse_unicast(text: &str) -> Result<Ipv4Addr, BridgeValueError> {
     let address = text.parse::<Ipv4Addr>().ok();
     let address = address.filter(|address| matches!(address.octets(), [1..=126 | 128..=223, ..]));
@@ -145,9 +148,10 @@ impl LanAddresses {
             let is_inside = |bits: u32| subnet.contains(Ipv4Addr::from_bits(bits));
             // Both neighbours are in the subnet unless this is the network or broadcast address.
             let is_host = is_inside(address.to_bits() - 1) && is_inside(address.to_bits() + 1);
-            is_host
-                .then_some(address)
-                .ok_or(BridgeValueError::Outside(address, subnet))
+            if !is_host {
+                return Err(BridgeValueError::Outside(address, subnet));
+            }
+            Ok(address)
         };
         let invalid_range = || BridgeValueError::Range(range.to_owned());
         let (first, last) = range.split_once('-').ok_or_else(invalid_range)?;

@@ -81,14 +81,10 @@ pub fn select(host: &[HostDevice], addresses: &[String]) -> Result<Functions, St
 /// has changed.
 pub fn verify(host: &[HostDevice], functions: &Functions) -> Result<(), String> {
     let current = select(host, &Vec::from_iter(functions.keys().cloned()))?;
-    match current
-        .iter()
-        .zip(functions.values())
-        .find(|((_, id), expected)| id != expected)
-    {
-        Some(((address, id), expected)) => {
-            Err(format!("the device at {address} is now {id}, not {expected}"))
+    for ((address, id), expected) in current.iter().zip(functions.values()) {
+        if id != expected {
+            return Err(format!("the device at {address} is now {id}, not {expected}"));
         }
-        None => Ok(()),
     }
+    Ok(())
 }

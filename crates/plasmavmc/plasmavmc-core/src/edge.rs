@@ -60,14 +60,17 @@ impl PoolRange {
     /// Returns the host addresses of a CIDR block. This excludes the network and broadcast addresses in IPv4,
     /// and the subnet-router address in IPv6.
     fn from_block(block: IpNet) -> Self {
-        let first = block.network();
-        let last = block.broadcast();
-        // 1 if the block has reserved addresses to skip, and 0 if it has only one or two addresses.
-        let skip = u128::from(block.max_prefix_len() - block.prefix_len() >= 2);
-        Self {
-            first: with_bits(first, bits(first) + skip),
-            last: with_bits(last, bits(last) - skip * u128::from(last.is_ipv4())),
+        let mut first = block.network();
+        let mut last = block.broadcast();
+        // A block of one or two addresses has no reserved ones.
+        let host_bits = block.max_prefix_len() - block.prefix_len();
+        if host_bits >= 2 {
+            first = with_bits(first, bits(first) + 1);
+            if last.is_ipv4() {
+                last = with_bits(last, bits(last) - 1);
+            }
         }
+        Self { first, last }
     }
 
     #[must_use]

@@ -85,9 +85,12 @@ pub enum InvalidRule {
 impl Explain for InvalidRule {
     fn explain(&self) -> Explanation {
         match self {
-            Self::Direction(value) => Explanation::new(format!("invalid direction `{value}`")).hint("use `ingress` or `egress`"),
-            Self::Traffic(value) => Explanation::new(format!("invalid traffic `{value}`")).hint("use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`"),
-            Self::Peer(value) => Explanation::new(format!("invalid peer `{value}`")).hint("use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`"),
+            Self::Direction(value) => Explanation::new(format!("invalid direction `{value}`"))
+                .hint("use `ingress` or `egress`"),
+            Self::Traffic(value) => Explanation::new(format!("invalid traffic `{value}`"))
+                .hint("use `tcp:22`, `udp:8000-8100`, `tcp`, `udp`, `icmp`, `icmpv6`, `any`, or an IP protocol such as `gre` or `proto:47`"),
+            Self::Peer(value) => Explanation::new(format!("invalid peer `{value}`"))
+                .hint("use a network such as `192.0.2.0/24` or `2001:db8::/32`, a security group, `outside` or `anyone`"),
         }
     }
 }
@@ -169,21 +172,10 @@ impl Traffic {
     /// # Errors
     /// Fails if an item is invalid or a port has no protocol.
     pub fn parse_list(text: &str) -> Result<Vec<Self>, InvalidRule> {
-        // Bare numbers are protocol numbers only if there is a single item or no item is a protocol with
-        // ports (`esp,47`). Otherwise they are ports.
-        let protocols = text
-            .split(',')
-            .map(|item| protocol::by_name(item.trim()).or_else(|| protocol::by_bare_number(item)));
-        if let Some(protocols) = protocols.collect::<Option<Vec<u8>>>()
-            && (protocols.len() == 1
-                || !protocols
-                    .iter()
-                    .any(|number| Self::from_protocol(*number).ports().is_some()))
-        {
-            let mut list: Vec<Self> = protocols.into_iter().map(Self::from_protocol).collect();
-            list.sort_unstable();
+        if let Some(list) = Self::parse_protocol_list(text) {
             return Ok(list);
         }
+
         let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
         // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
         if !text.trim_start().starts_with(char::is_alphabetic) {
@@ -193,12 +185,27 @@ impl Traffic {
         let mut inherited = None;
         for (protocol, ports) in items {
             let protocol = protocol.or(inherited);
-            inherited = ports.and(protocol);
+            inherited = if ports.is_some() { protocol } else { None };
             let traffic = protocol.and_then(|protocol| Self::from_parts(protocol, ports));
             list.push(traffic.ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?);
         }
         list.sort_unstable();
         Ok(list)
+    }
+
+    /// Parses a list of whole protocols, such as `esp,47`. Returns `None` if one of several items is a
+    /// protocol with ports, because bare numbers are then ports.
+    fn parse_protocol_list(text: &str) -> Option<Vec<Self>> {
+        let mut list = Vec::new();
+        for item in text.split(',') {
+            let number = protocol::by_name(item.trim()).or_else(|| protocol::by_bare_number(item))?;
+            list.push(Self::from_protocol(number));
+        }
+        if list.len() > 1 && list.iter().any(|traffic| traffic.ports().is_some()) {
+            return None;
+        }
+        list.sort_unstable();
+        Some(list)
     }
 
     fn from_parts(name: &str, ports: Option<&str>) -> Option<Self> {
@@ -226,15 +233,15 @@ impl Traffic {
 fn split_traffic(text: &str) -> (Option<&str>, Option<&str>) {
     let text = text.trim();
     if text.starts_with(char::is_alphabetic) {
-        let parts = text.split_once([':', '/']);
-        parts.map_or((Some(text), None), |(protocol, ports)| {
-            (Some(protocol), Some(ports))
-        })
+        match text.split_once([':', '/']) {
+            Some((protocol, ports)) => (Some(protocol), Some(ports)),
+            None => (Some(text), None),
+        }
     } else {
-        let parts = text.split_once('/');
-        parts.map_or((None, Some(text)), |(ports, protocol)| {
-            (Some(protocol), Some(ports))
-        })
+        match text.split_once('/') {
+            Some((ports, protocol)) => (Some(protocol), Some(ports)),
+            None => (None, Some(text)),
+        }
     }
 }
 

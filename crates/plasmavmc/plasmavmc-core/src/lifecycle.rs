@@ -208,7 +208,7 @@ pub fn accept(vm: &TrackedVm, report: &Report) -> Result<Effects, ReportError> {
     };
     assert!(
         !effects.release || phase == Phase::Gone,
-        "only what is gone is freed"
+        "a VM must be gone before its resources are released"
     );
     Ok(effects)
 }
@@ -376,7 +376,8 @@ mod tests {
             if let Ok(effects) = accept(&vm, &report) {
                 prop_assert_eq!(epoch, vm.epoch);
                 if effects.release {
-                    prop_assert_eq!((desired, to), (Desired::Deleted, Phase::Gone));
+                    prop_assert_eq!(desired, Desired::Deleted);
+                    prop_assert_eq!(to, Phase::Gone);
                 }
             }
             if desired != Desired::Deleted && from != Phase::Gone {

@@ -156,9 +156,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_report_of_another_migration_changes_nothing(epoch in 0_u64..9, handed_over: bool, trouble in "[a-z]{0,3}") {
+        fn a_report_of_another_migration_changes_nothing(epoch in 0_u64..9, handed_over: bool, error in "[a-z]{0,3}") {
             prop_assume!(epoch != 4);
-            let report = MigrationReport { epoch, handed_over, error: trouble, ..MigrationReport::default() };
+            let report = MigrationReport { epoch, handed_over, error, ..MigrationReport::default() };
             for side in [Side::Source, Side::Target] {
                 prop_assert_eq!(evaluate_migration_report(&migration(Some("x")), side, &report), Verdict::Unchanged);
             }
@@ -167,13 +167,13 @@ mod tests {
         #[test]
         fn no_epoch_is_given_twice(outcomes in prop::collection::vec(any::<bool>(), 0..50)) {
             let mut current = 1;
-            let mut spent = 0;
-            let mut given = vec![1];
+            let mut aborted = 0;
+            let mut used = vec![1];
             for moved in outcomes {
-                let next = next_epoch(current, spent);
-                prop_assert!(!given.contains(&next));
-                given.push(next);
-                if moved { current = next } else { spent = next }
+                let next = next_epoch(current, aborted);
+                prop_assert!(!used.contains(&next));
+                used.push(next);
+                if moved { current = next } else { aborted = next }
             }
         }
     }

@@ -96,12 +96,16 @@ impl FromStr for MacAddress {
     fn from_str(text: &str) -> Result<Self, NicValueError> {
         let byte = |pair: &str| {
             let is_hex = pair.len() == 2 && pair.bytes().all(|digit| digit.is_ascii_hexdigit());
-            u8::from_str_radix(pair, 16).ok().filter(|_| is_hex)
+            if !is_hex {
+                return None;
+            }
+            u8::from_str_radix(pair, 16).ok()
         };
         let bytes: Option<Vec<u8>> = text.splitn(7, [':', '-']).map(byte).collect();
         let bytes = bytes.and_then(|bytes| <[u8; 6]>::try_from(bytes).ok());
         let bytes = bytes.ok_or_else(|| NicValueError::Mac(text.to_owned()))?;
-        if bytes[0] & 1 == 1 || bytes == [0; 6] {
+        let is_multicast = bytes[0] & 1 == 1;
+        if is_multicast || bytes == [0; 6] {
             return Err(NicValueError::NotUnicast(text.to_owned()));
         }
         Ok(Self(bytes))

@@ -149,30 +149,27 @@ impl Requirement {
     #[must_use]
     pub fn mismatches(&self, host: Option<&Host>) -> Vec<Mismatch> {
         let Some(host) = host else {
-            return Vec::from_iter((*self != Self::default()).then_some(Mismatch::Unknown));
+            if *self == Self::default() {
+                return Vec::new();
+            }
+            return vec![Mismatch::Unknown];
         };
         let mut mismatches = Vec::new();
-        if let Some(model) = self
-            .cpu_model
-            .as_ref()
-            .filter(|model| !host.cpu_models.contains(*model))
+        if let Some(model) = &self.cpu_model
+            && !host.cpu_models.contains(model)
         {
             mismatches.push(Mismatch::CpuModel(model.clone()));
         }
-        if let Some(required) = self
-            .machine_type
-            .as_ref()
-            .filter(|name| !host.machine_types.contains(name))
+        if let Some(required) = &self.machine_type
+            && !host.machine_types.contains(required)
         {
             mismatches.push(Mismatch::MachineType {
                 version: host.qemu_version.clone(),
                 required: required.clone(),
             });
         }
-        if let Some(running) = self
-            .min_qemu_version
-            .as_ref()
-            .filter(|min| major_minor(&host.qemu_version) < major_minor(min))
+        if let Some(running) = &self.min_qemu_version
+            && major_minor(&host.qemu_version) < major_minor(running)
         {
             mismatches.push(Mismatch::OlderQemu {
                 version: host.qemu_version.clone(),
@@ -195,7 +192,8 @@ impl Requirement {
         {
             mismatches.push(Mismatch::AddressBits { bits, needed });
         }
-        if self.hyper_v && host.features.get(HYPER_V).is_some_and(Option::is_some) {
+        let lacks_hyper_v = matches!(host.features.get(HYPER_V), Some(Some(_reason)));
+        if self.hyper_v && lacks_hyper_v {
             mismatches.push(Mismatch::HyperV);
         }
         mismatches

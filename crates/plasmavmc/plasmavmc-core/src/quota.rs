@@ -1,9 +1,9 @@
 //! Project quotas, which limit the total resources of a project's VMs and volumes.
 
+use hearth_text::format::exact_size;
 use serde::{Deserialize, Serialize};
 
 use crate::Resources;
-use crate::request::format_size;
 
 /// The limits of a project. `None` means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,13 +45,13 @@ pub enum OverQuota {
         "the project uses {used} virtual CPUs, its quota is {limit}, and {requested} more were requested"
     )]
     Vcpus { used: u32, requested: u32, limit: u32 },
-    #[error("the project uses {} of memory, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    #[error("the project uses {} of memory, its quota is {}, and {} more were requested", exact_size(*.used), exact_size(*.limit), exact_size(*.requested))]
     Memory { used: u64, requested: u64, limit: u64 },
-    #[error("the project uses {} of disk, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    #[error("the project uses {} of disk, its quota is {}, and {} more were requested", exact_size(*.used), exact_size(*.limit), exact_size(*.requested))]
     Disk { used: u64, requested: u64, limit: u64 },
     #[error("the project has {used} volumes, and its quota is {limit}")]
     Volumes { used: u32, limit: u32 },
-    #[error("the project's volumes use {}, its quota is {}, and {} more were requested", format_size(*.used), format_size(*.limit), format_size(*.requested))]
+    #[error("the project's volumes use {}, its quota is {}, and {} more were requested", exact_size(*.used), exact_size(*.limit), exact_size(*.requested))]
     VolumeBytes { used: u64, requested: u64, limit: u64 },
 }
 
@@ -243,26 +243,31 @@ mod tests {
         /// within the limits.
         #[test]
         fn used_is_the_sum_and_within_the_limits(
-            limits in (0_u32..8, 0_u32..20, 0_u64..40),
+            (max_vms, max_vcpus, max_memory_gib) in (0_u32..8, 0_u32..20, 0_u64..40),
             requests in prop::collection::vec(((0_u32..4, 0_u64..8), any::<bool>()), 1..60),
         ) {
             let quota = Quota {
-                vms: Some(limits.0), vcpus: Some(limits.1), memory_bytes: Some(limits.2 << 30), ..Quota::default()
+                vms: Some(max_vms),
+                vcpus: Some(max_vcpus),
+                memory_bytes: Some(max_memory_gib << 30),
+                ..Quota::default()
             };
             let mut used = Usage::default();
-            let mut there = Vec::new();
-            for ((vcpus, memory), goes) in requests {
-                let asked = vm(vcpus, memory, 1);
-                if let Ok(after) = quota.admit(used, asked) {
+            let mut existing = Vec::new();
+            for ((vcpus, memory), delete_newest) in requests {
+                let requested = vm(vcpus, memory, 1);
+                if let Ok(after) = quota.admit(used, requested) {
                     used = after;
-                    there.push(asked);
+                    existing.push(requested);
                 }
-                if goes && let Some(gone) = there.pop() {
-                    used = used.without(gone);
+                if delete_newest && let Some(deleted) = existing.pop() {
+                    used = used.without(deleted);
                 }
-                let sum = there.iter().fold(Usage::default(), |sum, vm| sum.with(*vm));
+                let sum = existing.iter().fold(Usage::default(), |sum, vm| sum.with(*vm));
                 prop_assert_eq!(used, sum);
-                prop_assert!(used.vms <= limits.0 && used.vcpus <= limits.1 && used.memory_bytes <= limits.2 << 30);
+                prop_assert!(used.vms <= max_vms);
+                prop_assert!(used.vcpus <= max_vcpus);
+                prop_assert!(used.memory_bytes <= max_memory_gib << 30);
             }
         }
     }

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
+use hearth_text::format::exact_size;
 use hearth_types::{Labels, Name, NameError};
 use serde::{Deserialize, Serialize};
 
@@ -207,34 +208,29 @@ impl Explain for InvalidRequest {
     fn explain(&self) -> Explanation {
         match self {
             Self::Name(error) => error.explain(),
-            Self::Vcpus {
-                requested: asked,
-                max,
-            } => Explanation::new(format!("invalid number of virtual CPUs: {asked}"))
-                .hint(format!("use 1 to {max}")),
-            Self::Memory {
-                requested: asked,
-                min,
-                max,
-            } => Explanation::new(format!("invalid memory size {}", format_size(*asked))).hint(format!(
-                "use {} to {}",
-                format_size(*min),
-                format_size(*max)
-            )),
+            Self::Vcpus { requested, max } => {
+                Explanation::new(format!("invalid number of virtual CPUs: {requested}"))
+                    .hint(format!("use 1 to {max}"))
+            }
+            Self::Memory { requested, min, max } => Explanation::new(format!(
+                "invalid memory size {}",
+                exact_size(*requested)
+            ))
+            .hint(format!("use {} to {}", exact_size(*min), exact_size(*max))),
             Self::MemoryGranularity(value) => {
                 Explanation::new(format!("{value} bytes of memory is not a whole number of MiB"))
                     .hint("round to a multiple of 1048576")
             }
             Self::Disk {
-                requested: asked,
+                requested,
                 image,
                 max,
-            } => Explanation::new(format!("invalid disk size {}", format_size(*asked))).hint(format!(
+            } => Explanation::new(format!("invalid disk size {}", exact_size(*requested))).hint(format!(
                 "the image needs {} and the maximum is {}",
-                format_size(*image),
-                format_size(*max)
+                exact_size(*image),
+                exact_size(*max)
             )),
-            Self::SshKey { number, reason: why } => why
+            Self::SshKey { number, reason } => reason
                 .clone()
                 .prefixed(&format!("SSH key number {number} is invalid:")),
             Self::SshKeys { count, max } => {
@@ -256,18 +252,6 @@ impl Explain for InvalidRequest {
     }
 }
 
-/// Formats a size in the largest unit in which it is a whole number.
-pub(crate) fn format_size(bytes: u64) -> String {
-    let units = [("TiB", 1024 * GIB), ("GiB", GIB), ("MiB", MIB), ("KiB", 1024)];
-    units
-        .iter()
-        .find(|(_, unit)| bytes >= *unit && bytes.is_multiple_of(*unit))
-        .map_or_else(
-            || format!("{bytes} bytes"),
-            |(name, unit)| format!("{} {name}", bytes / unit),
-        )
-}
-
 /// Validates a request against `limits`. The error describes the first problem found.
 pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidRequest> {
     let name: Name = raw.name.parse()?;
@@ -287,6 +271,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     if !raw.memory_bytes.is_multiple_of(MIB) {
         return Err(InvalidRequest::MemoryGranularity(raw.memory_bytes));
     }
+
     let disk_bytes = if raw.disk_bytes == 0 {
         raw.image_disk_bytes
     } else {
@@ -299,6 +284,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
             max: limits.max_disk_bytes,
         });
     }
+
     let ssh_keys = check_ssh_keys(&raw.ssh_keys, limits)?;
     let user_data = UserData::from_text(&raw.user_data, limits.max_user_data_bytes)?.into_stored();
     let network_mode = raw.network_mode.as_deref().map(str::parse).transpose()?;
@@ -307,6 +293,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
         hypervisor_name => hypervisor_name.parse()?,
     };
     let groups = check_placement_constraints(raw, limits)?;
+
     let resources = Resources {
         vcpus: raw.vcpus,
         memory_bytes: raw.memory_bytes,
@@ -314,7 +301,7 @@ pub fn validate(raw: &RawRequest, limits: &Limits) -> Result<VmRequest, InvalidR
     };
     assert!(
         resources.vcpus > 0 && resources.memory_bytes > 0,
-        "an empty VM was let through"
+        "validation accepted a VM without CPUs or memory"
     );
     Ok(VmRequest {
         name,

@@ -15,12 +15,16 @@ impl Quota {
     /// Returns the usage after a VM is resized, or the first limit that the growth would exceed.
     pub fn admit_resize(&self, used: Usage, from: Resources, to: Resources) -> Result<Usage, OverQuota> {
         let growth = to.saturating_sub(from);
-        let growth_quota = Self {
-            vcpus: self.vcpus.filter(|_| growth.vcpus > 0),
-            memory_bytes: self.memory_bytes.filter(|_| growth.memory_bytes > 0),
-            disk_bytes: self.disk_bytes.filter(|_| growth.disk_bytes > 0),
-            ..Self::default()
-        };
+        let mut growth_quota = Self::default();
+        if growth.vcpus > 0 {
+            growth_quota.vcpus = self.vcpus;
+        }
+        if growth.memory_bytes > 0 {
+            growth_quota.memory_bytes = self.memory_bytes;
+        }
+        if growth.disk_bytes > 0 {
+            growth_quota.disk_bytes = self.disk_bytes;
+        }
         growth_quota.admit(used, growth)?;
         Ok(used.resized(from, to))
     }
@@ -45,32 +49,33 @@ impl Policy {
         before: &Alloc,
         after: &Alloc,
     ) -> Option<&'static str> {
+        if let Some(resource) = exceeded_resource(before.total(), after.total(), self.allocatable(capacity)) {
+            return Some(resource);
+        }
         let cells_before = before.in_cells();
-        let cell_shortages = after.in_cells().into_iter().filter_map(|(number, claimed)| {
+        after.in_cells().into_iter().find_map(|(number, claimed)| {
             let limit = self.cell_allocatable(*cells.get(usize::from(number))?);
             exceeded_resource(
                 cells_before.get(&number).copied().unwrap_or_default(),
                 claimed,
                 limit,
             )
-        });
-        exceeded_resource(before.total(), after.total(), self.allocatable(capacity))
-            .into_iter()
-            .chain(cell_shortages)
-            .next()
+        })
     }
 }
 
 /// Returns the name of the first resource that both grows and ends up above `limit`.
 fn exceeded_resource(before: Resources, after: Resources, limit: Resources) -> Option<&'static str> {
     let excess = after.saturating_sub(limit.each_max(before));
-    [
-        (excess.vcpus > 0, "CPUs"),
-        (excess.memory_bytes > 0, "memory"),
-        (excess.disk_bytes > 0, "disk space"),
-    ]
-    .into_iter()
-    .find_map(|(is_exceeded, name)| is_exceeded.then_some(name))
+    if excess.vcpus > 0 {
+        Some("CPUs")
+    } else if excess.memory_bytes > 0 {
+        Some("memory")
+    } else if excess.disk_bytes > 0 {
+        Some("disk space")
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]

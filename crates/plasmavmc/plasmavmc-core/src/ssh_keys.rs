@@ -83,20 +83,34 @@ pub enum KeyProblem {
 impl Explain for KeyProblem {
     fn explain(&self) -> Explanation {
         match self {
-            Self::Private => Explanation::new("starts a private key, which must stay secret").hint("give the .pub file (`ssh-keygen -y -f FILE` prints it)"),
-            Self::Pem => Explanation::new("starts a PEM block, which sshd does not read").hint("convert a public key with `ssh-keygen -i -m PKCS8 -f FILE`"),
-            Self::Fingerprint => Explanation::new("is a fingerprint, not a key").hint("give the content of the .pub file"),
-            Self::Quoted => Explanation::new("is enclosed in quotes").hint("remove them"),
-            Self::MissingType(value) => Explanation::new("lacks the key type").hint(format!("put `{value}` and a space in front of the key")),
-            Self::WrongType(value) => Explanation::new(format!("names another type than that of its key, `{value}`")).hint("copy the whole line from the .pub file"),
-            Self::Wrapped => Explanation::new("has a key that is wrapped onto the next line").hint("join the lines without a space"),
-            Self::Damaged => Explanation::new("has a key that is truncated or damaged").hint("copy the whole line from the .pub file"),
-            Self::TwoKeys => Explanation::new("has two keys").hint("put each on a line of its own"),
-            Self::RsaSize(value) => Explanation::new(format!("has an RSA key of {value} bits, which OpenSSH rejects")).hint("make a new one with `ssh-keygen -t ed25519`"),
-            Self::Options => Explanation::new("has text in front of the key that is not a list of sshd options, such as the host name of a known_hosts line").hint("remove or correct it"),
-            Self::Control => Explanation::new("has control characters").hint("remove them"),
-            Self::Unterminated => Explanation::new("starts an RFC 4716 key without an END line").hint("copy the whole file"),
-            Self::NotAKey => Explanation::new("is not an SSH public key").hint("a key looks like `ssh-ed25519 AAAA... comment`"),
+            Self::Private => Explanation::new("starts a private key, which must stay secret")
+                .hint("give the .pub file (`ssh-keygen -y -f FILE` prints it)"),
+            Self::Pem => Explanation::new("starts a PEM block, which sshd does not read")
+                .hint("convert a public key with `ssh-keygen -i -m PKCS8 -f FILE`"),
+            Self::Fingerprint => Explanation::new("is a fingerprint, not a key")
+                .hint("give the content of the .pub file"),
+            Self::Quoted => Explanation::new("is enclosed in quotes")
+                .hint("remove them"),
+            Self::MissingType(value) => Explanation::new("lacks the key type")
+                .hint(format!("put `{value}` and a space in front of the key")),
+            Self::WrongType(value) => Explanation::new(format!("names another type than that of its key, `{value}`"))
+                .hint("copy the whole line from the .pub file"),
+            Self::Wrapped => Explanation::new("has a key that is wrapped onto the next line")
+                .hint("join the lines without a space"),
+            Self::Damaged => Explanation::new("has a key that is truncated or damaged")
+                .hint("copy the whole line from the .pub file"),
+            Self::TwoKeys => Explanation::new("has two keys")
+                .hint("put each on a line of its own"),
+            Self::RsaSize(value) => Explanation::new(format!("has an RSA key of {value} bits, which OpenSSH rejects"))
+                .hint("make a new one with `ssh-keygen -t ed25519`"),
+            Self::Options => Explanation::new("has text in front of the key that is not a list of sshd options, such as the host name of a known_hosts line")
+                .hint("remove or correct it"),
+            Self::Control => Explanation::new("has control characters")
+                .hint("remove them"),
+            Self::Unterminated => Explanation::new("starts an RFC 4716 key without an END line")
+                .hint("copy the whole file"),
+            Self::NotAKey => Explanation::new("is not an SSH public key")
+                .hint("a key looks like `ssh-ed25519 AAAA... comment`"),
         }
     }
 }
@@ -154,7 +168,8 @@ fn parse_openssh_line(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     let encoded = words.next().ok_or(KeyProblem::Damaged)?;
     let (kind, warning) = decode(encoded)?;
     // RSA keys may be named by their signature algorithms.
-    if declared_type != kind && !(declared_type.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa")) {
+    let is_rsa_alias = declared_type.starts_with("rsa-sha2-") && kind.starts_with("ssh-rsa");
+    if declared_type != kind && !is_rsa_alias {
         return Err(KeyProblem::WrongType(kind));
     }
     if !options.is_empty() && !are_valid_options(options) {
@@ -261,7 +276,9 @@ fn unquoted_separators(text: &str, is_separator: fn(char) -> bool) -> impl Itera
     let mut quoted = false;
     let mut previous = ' ';
     text.char_indices().filter_map(move |(index, c)| {
-        quoted ^= c == '"' && previous != '\\';
+        if c == '"' && previous != '\\' {
+            quoted = !quoted;
+        }
         previous = c;
         (!quoted && is_separator(c)).then_some(index)
     })
@@ -270,21 +287,26 @@ fn unquoted_separators(text: &str, is_separator: fn(char) -> bool) -> impl Itera
 /// Returns whether `list` contains only options that sshd knows. sshd skips a key that has an unknown option.
 fn are_valid_options(list: &str) -> bool {
     let mut start = 0;
-    unquoted_separators(list, |c| c == ',')
-        .chain([list.len()])
-        .all(|end| {
-            let option = list.get(start..end).unwrap_or_default().to_ascii_lowercase();
-            start = end + 1;
-            match option.split_once('=') {
-                Some((name, value)) => {
-                    OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
-                }
-                None => {
-                    matches!(option.as_str(), "restrict" | "cert-authority")
-                        || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
-                }
-            }
-        })
+    for end in unquoted_separators(list, |c| c == ',').chain([list.len()]) {
+        if !is_valid_option(list.get(start..end).unwrap_or_default()) {
+            return false;
+        }
+        start = end + 1;
+    }
+    true
+}
+
+fn is_valid_option(option: &str) -> bool {
+    let option = option.to_ascii_lowercase();
+    match option.split_once('=') {
+        Some((name, value)) => {
+            OPTIONS_WITH_VALUE.contains(&name) && value.starts_with('"') && value.ends_with('"')
+        }
+        None => {
+            matches!(option.as_str(), "restrict" | "cert-authority")
+                || SWITCHES.contains(&option.strip_prefix("no-").unwrap_or(&option))
+        }
+    }
 }
 
 /// Returns whether the truncated key on `line` becomes valid when the following lines are appended.

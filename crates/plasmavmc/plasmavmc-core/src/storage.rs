@@ -134,29 +134,34 @@ pub enum NoProgress {
 /// time limit.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Convergence {
-    /// The number of bytes sent, and the time at which it last changed.
-    sent: (u64, u64),
-    /// The remaining bytes at the start of the current period, and the time of that start.
-    period: Option<(u64, u64)>,
+    sent_bytes: u64,
+    /// When `sent_bytes` last changed.
+    last_progress_ms: u64,
+    /// The start of the current period of `DIVERGENCE_MS`.
+    period_start_ms: u64,
+    /// The remaining bytes at `period_start_ms`.
+    baseline_bytes: Option<u64>,
 }
 
 impl Convergence {
     /// Records a sample taken `now_ms` after the start of the copy. Returns an error if the copy should be
     /// aborted.
     pub fn observe(&mut self, now_ms: u64, sent_bytes: u64, remaining_bytes: u64) -> Result<(), NoProgress> {
-        if sent_bytes != self.sent.0 {
-            self.sent = (sent_bytes, now_ms);
-        } else if now_ms - self.sent.1 > STALL_MS {
+        if sent_bytes != self.sent_bytes {
+            self.sent_bytes = sent_bytes;
+            self.last_progress_ms = now_ms;
+        } else if now_ms - self.last_progress_ms > STALL_MS {
             return Err(NoProgress::Stalled);
         }
         // QEMU does not know the total size at the very start, so the first period has no baseline and cannot
         // fail.
-        let (baseline_bytes, since_ms) = self.period.unwrap_or((u64::MAX, 0));
-        if now_ms - since_ms >= DIVERGENCE_MS {
+        let baseline_bytes = self.baseline_bytes.unwrap_or(u64::MAX);
+        if now_ms - self.period_start_ms >= DIVERGENCE_MS {
             if remaining_bytes >= baseline_bytes {
                 return Err(NoProgress::Diverging);
             }
-            self.period = Some((remaining_bytes, now_ms));
+            self.period_start_ms = now_ms;
+            self.baseline_bytes = Some(remaining_bytes);
         }
         Ok(())
     }

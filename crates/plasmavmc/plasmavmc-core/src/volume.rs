@@ -15,11 +15,11 @@
 
 use std::str::FromStr;
 
+use hearth_text::format::exact_size;
 use hearth_types::VmId;
 use serde::{Deserialize, Serialize};
 
 use crate::explain::{Explain, Explanation};
-use crate::request::format_size;
 
 /// Maximum number of volumes attached to one VM.
 pub const MAX_VOLUMES_OF_VM: usize = 8;
@@ -194,11 +194,10 @@ impl Explain for VolumeRequestError {
                 .hint("use `local`, `shared` or `rbd`"),
             Self::Size(value) => Explanation::new(format!("invalid volume size of {value} bytes"))
                 .hint("use whole MiB from 1 MiB to 2 TiB"),
-            Self::Shrinks(value) => Explanation::new(format!(
-                "the volume has {} and cannot shrink",
-                format_size(*value)
-            ))
-            .hint("create a smaller one and copy the data"),
+            Self::Shrinks(value) => {
+                Explanation::new(format!("the volume has {} and cannot shrink", exact_size(*value)))
+                    .hint("create a smaller one and copy the data")
+            }
             Self::Deleting => Explanation::new("the volume is being deleted").hint("create another one"),
             Self::InUse(value) => Explanation::new(format!("the volume is already attached to VM {value}"))
                 .hint("detach it first"),
@@ -381,7 +380,7 @@ impl Volume {
             epoch: self.epoch + 1,
             ..self.clone()
         };
-        assert!(next.epoch > self.epoch, "a holder without an epoch of its own");
+        assert!(next.epoch > self.epoch, "a new holder needs a higher epoch");
         next
     }
 
@@ -400,7 +399,7 @@ impl Volume {
     /// Panics if the volume is attached to a VM.
     #[must_use]
     pub fn assign_reconciler(&self, node: &str) -> Self {
-        assert!(self.vm().is_none(), "a volume is taken from a VM that has it");
+        assert!(self.vm().is_none(), "an attached volume cannot get a reconciler");
         self.with_new_holder(Holder::Keeper {
             node: node.to_owned(),
         })
@@ -450,20 +449,17 @@ impl Volume {
     pub fn detach(&self) -> Result<Self, VolumeRequestError> {
         match &self.holder {
             Holder::Vm { leaving: true, .. } => Ok(self.clone()),
-            Holder::Vm { vm, node, .. } => Ok(self.with_vm(*vm, node, true, true).next_generation()),
+            Holder::Vm { vm, node, .. } => {
+                let mut next = self.clone();
+                next.holder = Holder::Vm {
+                    vm: *vm,
+                    node: node.clone(),
+                    leaving: true,
+                    plugged: true,
+                };
+                Ok(next.next_generation())
+            }
             Holder::Nobody | Holder::Keeper { .. } => Err(VolumeRequestError::NotAttached),
-        }
-    }
-
-    fn with_vm(&self, vm: VmId, node: &str, detaching: bool, plugged: bool) -> Self {
-        Self {
-            holder: Holder::Vm {
-                vm,
-                node: node.to_owned(),
-                leaving: detaching,
-                plugged,
-            },
-            ..self.clone()
         }
     }
 
@@ -592,17 +588,34 @@ impl Volume {
                 if observation.up_to_date && *detaching && entry.detach_refused {
                     // The guest did not release the volume: cancel the detach and keep the error.
                     let error = entry.error.clone();
-                    next = next.with_vm(*vm, node, false, true).next_generation();
+                    next.holder = Holder::Vm {
+                        vm: *vm,
+                        node: node.clone(),
+                        leaving: false,
+                        plugged: true,
+                    };
+                    next = next.next_generation();
                     next.last_error = error;
                 } else if !detaching {
-                    next = next.with_vm(*vm, node, false, entry.plugged);
+                    next.holder = Holder::Vm {
+                        vm: *vm,
+                        node: node.clone(),
+                        leaving: false,
+                        plugged: entry.plugged,
+                    };
                 }
             }
             Some(_) => {}
+            // A missing entry proves nothing if the report is partial or outdated.
             None if !(observation.is_complete && observation.up_to_date) => {}
             None if *detaching => next = next.freed(),
             None => {
-                next = next.with_vm(*vm, node, false, *plugged || observation.vm_stopped);
+                next.holder = Holder::Vm {
+                    vm: *vm,
+                    node: node.clone(),
+                    leaving: false,
+                    plugged: *plugged || observation.vm_stopped,
+                };
                 next.last_error = None;
             }
         }

@@ -33,6 +33,23 @@ pub struct Retention {
 type PeriodKeyFn = fn(usize, OffsetDateTime) -> (i32, usize);
 
 impl Retention {
+    /// Returns each option's value and kind of period, in the order in which they apply.
+    fn options(&self) -> [(u32, PeriodKeyFn); 6] {
+        [
+            (self.last, |index, _| (0, index)),
+            (self.hourly, |_, time| (time.to_julian_day(), time.hour().into())),
+            (self.daily, |_, time| (time.to_julian_day(), 0)),
+            (self.weekly, |_, time| {
+                let (year, week, _) = time.to_iso_week_date();
+                (year, week.into())
+            }),
+            (self.monthly, |_, time| {
+                (time.year(), u8::from(time.month()).into())
+            }),
+            (self.yearly, |_, time| (time.year(), 0)),
+        ]
+    }
+
     /// Returns the indices in `times_ms` of the backups to delete, newest first. The newest backup is never
     /// among them.
     #[must_use]
@@ -40,18 +57,6 @@ impl Retention {
         if *self == Self::default() {
             return Vec::new();
         }
-        let options: [(u32, PeriodKeyFn); 6] = [
-            (self.last, |index, _| (0, index)),
-            (self.hourly, |_, time| (time.to_julian_day(), time.hour().into())),
-            (self.daily, |_, time| (time.to_julian_day(), 0)),
-            (self.weekly, |_, time| {
-                (time.to_iso_week_date().0, time.iso_week().into())
-            }),
-            (self.monthly, |_, time| {
-                (time.year(), u8::from(time.month()).into())
-            }),
-            (self.yearly, |_, time| (time.year(), 0)),
-        ];
         // A backup whose timestamp is not a valid date belongs to no period, and is kept.
         let dated = times_ms
             .iter()
@@ -59,10 +64,11 @@ impl Retention {
             .filter_map(|(index, ms)| Some((index, utc(*ms)?)));
         let mut backups: Vec<_> = dated.collect();
         backups.sort_by_key(|(index, _)| Reverse((times_ms.get(*index), *index)));
+
         let mut retained = BTreeSet::new();
         // Backups that lost to a newer one in the same period. Later options must not retain them either.
         let mut superseded = BTreeSet::new();
-        for (count, period_of) in options {
+        for (count, period_of) in self.options() {
             let already_retained = backups.iter().filter(|(index, _)| retained.contains(index));
             let covered: BTreeSet<_> = already_retained
                 .map(|(index, time)| period_of(*index, *time))
@@ -83,6 +89,7 @@ impl Retention {
                 }
             }
         }
+
         assert!(
             backups
                 .first()

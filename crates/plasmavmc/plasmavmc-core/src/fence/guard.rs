@@ -1,4 +1,5 @@
-//! The state machine of a node's guard, which decides whether the node's movable guests may run.
+//! The state machine of a node's guard (its fencing agent), which decides whether the node's movable guests
+//! may run. A guest is movable if it could be restarted on another node.
 //!
 //! ```text
 //!         8 s without a proof        11 s without a proof
@@ -8,8 +9,8 @@
 //!    └──────────────────── lease granted or renewed ─────────┘
 //! ```
 //!
-//! The parent module defines a *proof*. A fenced guard may request a new lease only once no movable guest is
-//! left.
+//! A *proof* is evidence that the node cannot be fenced soon, such as a lease renewal; the parent module has
+//! the details. A fenced guard may request a new lease only once no movable guest is left.
 //!
 //! All times are on the node's own clock, which must keep advancing while the process is stopped
 //! (`CLOCK_BOOTTIME`).
@@ -107,10 +108,8 @@ impl Guard {
     pub fn handle_input(&mut self, input: GuardInput, now_ms: u64) {
         match input {
             GuardInput::Held { sent_ms } => {
-                if self.lease != Lease::Held
-                    || self.level(now_ms) == Level::Kill
-                    || self.held_since_ms.is_none()
-                {
+                let was_interrupted = self.lease != Lease::Held || self.level(now_ms) == Level::Kill;
+                if was_interrupted || self.held_since_ms.is_none() {
                     self.held_since_ms = Some(now_ms);
                 }
                 self.lease = Lease::Held;
@@ -150,11 +149,15 @@ impl Guard {
             match response {
                 MemberResponse::Refused => {
                     let since = *since.get_or_insert(ended_ms);
-                    refused += usize::from(began_ms.saturating_sub(since) >= required_ms);
+                    if began_ms.saturating_sub(since) >= required_ms {
+                        refused += 1;
+                    }
                     continue;
                 }
                 MemberResponse::NoLeader { for_ms } => {
-                    leaderless += usize::from(*for_ms >= required_ms + ended_ms.saturating_sub(began_ms));
+                    if *for_ms >= required_ms + ended_ms.saturating_sub(began_ms) {
+                        leaderless += 1;
+                    }
                 }
                 MemberResponse::Leader | MemberResponse::Nothing => {}
             }
@@ -163,7 +166,9 @@ impl Guard {
         // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
         // helps.
         let can_extend = self.lease == Lease::Held && self.level(ended_ms) != Level::Kill;
-        if can_extend && leaderless > 0 && (leaderless + refused) * 2 > responses.len() {
+        let is_majority = (leaderless + refused) * 2 > responses.len();
+        // Refusals alone prove nothing, so at least one member must have responded.
+        if can_extend && leaderless > 0 && is_majority {
             self.last_proof_ms = self.last_proof_ms.max(Some(began_ms));
         }
     }
@@ -208,7 +213,10 @@ impl Guard {
     /// Returns when the last confirmed renewal was sent, or `None` if the lease is not held.
     #[must_use]
     pub fn renewed_ms(&self) -> Option<u64> {
-        self.renewed_ms.filter(|_| self.lease == Lease::Held)
+        match self.lease {
+            Lease::Held => self.renewed_ms,
+            Lease::Gone { .. } | Lease::Fenced => None,
+        }
     }
 
     /// Returns since when the lease has been held without interruption. An instruction to start a movable
@@ -223,7 +231,10 @@ impl Guard {
     #[must_use]
     pub fn last_proof_ms(&self) -> Option<u64> {
         // Save no proof once the lease is lost or fenced, so that a restarted guard begins at `Kill`.
-        self.last_proof_ms.filter(|_| self.lease == Lease::Held)
+        match self.lease {
+            Lease::Held => self.last_proof_ms,
+            Lease::Gone { .. } | Lease::Fenced => None,
+        }
     }
 
     /// Returns whether the guard may request a lease. Acquiring a lease clears a fence, so a fenced guard
@@ -278,6 +289,8 @@ mod tests {
             [19, 20, 601].map(FenceTimings::with_timeout),
             [None, Some(DEFAULT_TIMINGS), None]
         );
+
+        // A renewal gets the extra time.
         let timings = FenceTimings::with_timeout(60).unwrap();
         let mut guard = Guard::new(timings, None, None);
         guard.handle_input(GuardInput::Held { sent_ms: 0 }, 10);
@@ -285,6 +298,8 @@ mod tests {
             [43_999, 44_000, 47_000].map(|ms| guard.level(ms)),
             [Level::Run, Level::Pause, Level::Kill]
         );
+
+        // A saved proof and a leaderless round do not.
         assert_eq!(
             levels(&Guard::new(timings, guard.last_proof_ms(), None)),
             "rrrrrrrrpppKKKKK"
@@ -333,7 +348,8 @@ mod tests {
     fn a_fence_forces_kill_until_a_new_lease() {
         let mut guard = guard_renewed_at(0);
         guard.handle_input(GuardInput::Fenced, 100);
-        assert_eq!((guard.level(101), guard.last_proof_ms()), (Level::Kill, None));
+        assert_eq!(guard.level(101), Level::Kill);
+        assert_eq!(guard.last_proof_ms(), None);
         assert!(!guard.may_acquire(true, 1));
         assert!(guard.may_acquire(true, 0));
         guard.handle_input(GuardInput::Gone, 200);

@@ -110,19 +110,30 @@ pub const DEFAULT_TIMINGS: FenceTimings = FenceTimings {
 /// The maximum error in the rate of a host's clock, in parts per thousand.
 pub const DRIFT_PER_MILLE: u64 = 50;
 
+/// Returns the real time in which the slowest permitted clock advances by `clock_ms`.
+const fn longest_real_ms(clock_ms: u64) -> u64 {
+    clock_ms * 1000 / (1000 - DRIFT_PER_MILLE)
+}
+
+/// Returns the real time in which the fastest permitted clock advances by `clock_ms`.
+const fn shortest_real_ms(clock_ms: u64) -> u64 {
+    clock_ms * 1000 / (1000 + DRIFT_PER_MILLE)
+}
+
 impl FenceTimings {
     /// Returns the timings for a node that is fenced `timeout_s` after its last renewal, or `None` if the
     /// timeout is outside [`FENCE_TIMEOUTS_S`].
     #[must_use]
     pub fn with_timeout(timeout_s: u64) -> Option<Self> {
-        FENCE_TIMEOUTS_S.contains(&timeout_s).then(|| {
-            let lease_ms = timeout_s * 1000 - DEFAULT_TIMINGS.margin_ms;
-            let grace_ms = (lease_ms - DEFAULT_TIMINGS.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
-            Self {
-                lease_ms,
-                grace_ms,
-                ..DEFAULT_TIMINGS
-            }
+        if !FENCE_TIMEOUTS_S.contains(&timeout_s) {
+            return None;
+        }
+        let lease_ms = timeout_s * 1000 - DEFAULT_TIMINGS.margin_ms;
+        let grace_ms = (lease_ms - DEFAULT_TIMINGS.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
+        Some(Self {
+            lease_ms,
+            grace_ms,
+            ..DEFAULT_TIMINGS
         })
     }
 
@@ -130,22 +141,22 @@ impl FenceTimings {
     /// case: the guard's clock is slow and the other clock is fast, each by [`DRIFT_PER_MILLE`].
     #[must_use]
     pub const fn are_safe(&self) -> bool {
-        let dead_at = (self.kill_ms + self.killing_ms) * 1000 / (1000 - DRIFT_PER_MILLE);
-        let fenced_by_lease = (self.lease_ms + self.margin_ms) * 1000 / (1000 + DRIFT_PER_MILLE);
-        let gap = self.gap_ms * 1000 / (1000 - DRIFT_PER_MILLE);
-        let leaderless = self.leaderless_ms * 1000 / (1000 + DRIFT_PER_MILLE);
-        let fenced_when_steady = self.steady_ms * 1000 / (1000 + DRIFT_PER_MILLE);
+        let dead_at = longest_real_ms(self.kill_ms + self.killing_ms);
+        let fenced_by_lease = shortest_real_ms(self.lease_ms + self.margin_ms);
+        let gap = longest_real_ms(self.gap_ms);
+        let leaderless = shortest_real_ms(self.leaderless_ms);
+        let fenced_when_steady = shortest_real_ms(self.steady_ms);
         self.renew_ms < self.start_ms
             && self.start_ms < self.pause_ms
             && self.pause_ms < self.kill_ms
             && self.kill_ms + self.grace_ms < self.lease_ms
             && gap < leaderless
-            && dead_at + self.grace_ms * 1000 / (1000 - DRIFT_PER_MILLE) < fenced_by_lease
+            && dead_at + longest_real_ms(self.grace_ms) < fenced_by_lease
             && dead_at < fenced_when_steady
     }
 }
 
 const _: () = assert!(
     DEFAULT_TIMINGS.are_safe(),
-    "the times of fencing do not fit each other"
+    "the default fencing timings are unsafe"
 );

@@ -1,5 +1,5 @@
 //! The control plane's side of fencing: decides from observations of a node's lease when the node may be
-//! fenced.
+//! fenced. The lease is held by the node's guard, its fencing agent.
 //!
 //! ```text
 //!   Held <──lease──> Gone ──margin elapsed, Chainfire stable──> MayFence ──transaction──> Fenced

@@ -5,9 +5,10 @@
 
 use std::ops::ControlFlow;
 
+use hearth_text::format::exact_size;
+
 use super::node::{GroupRule, NodeEntry, Placement};
 use crate::platform::Mismatch;
-use crate::request::format_size;
 use crate::{Hypervisor, NetworkMode};
 
 /// Why a node cannot run a VM. The messages are shown to users.
@@ -38,7 +39,7 @@ pub enum RejectionReason {
     #[error("it has no storage pool `{0}`")]
     NoPool(String),
     /// The named storage pool has only this many free bytes.
-    #[error("its storage pool `{}` has {} free", .0, format_size(*.1))]
+    #[error("its storage pool `{}` has {} free", .0, exact_size(*.1))]
     Pool(String, u64),
     #[error("it already runs a VM of anti-affinity group {0}")]
     AntiAffinity(String),
@@ -46,9 +47,9 @@ pub enum RejectionReason {
     Affinity(String),
     #[error("the VM needs {need}, and {free} of {allocatable} virtual CPUs are free")]
     Vcpus { need: u32, free: u32, allocatable: u32 },
-    #[error("the VM needs {}, and {} of {} memory is free", format_size(*.need), format_size(*.free), format_size(*.allocatable))]
+    #[error("the VM needs {}, and {} of {} memory is free", exact_size(*.need), exact_size(*.free), exact_size(*.allocatable))]
     Memory { need: u64, free: u64, allocatable: u64 },
-    #[error("the VM needs {}, and {} of {} disk space is free", format_size(*.need), format_size(*.free), format_size(*.allocatable))]
+    #[error("the VM needs {}, and {} of {} disk space is free", exact_size(*.need), exact_size(*.free), exact_size(*.allocatable))]
     Disk { need: u64, free: u64, allocatable: u64 },
     #[error("no single NUMA cell has enough free CPUs and memory")]
     Cell,

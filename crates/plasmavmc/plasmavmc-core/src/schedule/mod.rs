@@ -163,21 +163,12 @@ impl Cluster {
     /// # Errors
     /// If no node fits, the error lists every reason for every node.
     pub fn decide(&self, placement: &Placement, pick: Pick, random: u64) -> Result<Decision, PlacementError> {
-        let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
-        for slot in &self.slots {
-            if filter::fits(slot, placement) {
-                let score = score::score_node(slot, placement, &self.policy).total();
-                let ranked = Ranked {
-                    score,
-                    tie_breaker: mix(random, slot.name_hash),
-                    slot,
-                };
-                insert_candidate(&mut best, ranked);
-            }
-        }
+        let best = self.best_candidates(placement, random);
         let Some(first) = best.first().copied().flatten() else {
             return Err(self.placement_error(placement));
         };
+
+        // Choose at random among the candidates within the score limit.
         let limit = match pick {
             Pick::NearBest => first.score.saturating_add(TIE_MARGIN),
             Pick::AnyCandidate => u64::MAX,
@@ -194,16 +185,34 @@ impl Cluster {
                 cell: chosen.cell_for(placement),
             },
         };
+
         let after = chosen.node.claimed.checked_add(placement.resources);
         assert!(
             after.is_some_and(|after| after.fits_in(decision.limits.node)),
-            "a node was chosen that has no room"
+            "the chosen node lacks capacity"
         );
         assert!(
             decision.limits.cell.is_some() == placement.one_cell,
-            "a VM was bound to a cell unasked, or not although asked"
+            "a VM must be bound to a NUMA cell exactly if it requested one"
         );
         Ok(decision)
+    }
+
+    /// Returns the best nodes that fit, best first.
+    fn best_candidates(&self, placement: &Placement, random: u64) -> [Option<Ranked<'_>>; MAX_CANDIDATES] {
+        let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
+        for slot in &self.slots {
+            if filter::fits(slot, placement) {
+                let score = score::score_node(slot, placement, &self.policy).total();
+                let ranked = Ranked {
+                    score,
+                    tie_breaker: mix(random, slot.name_hash),
+                    slot,
+                };
+                insert_candidate(&mut best, ranked);
+            }
+        }
+        best
     }
 
     fn placement_error(&self, placement: &Placement) -> PlacementError {
@@ -231,7 +240,7 @@ impl Ranked<'_> {
     fn ranks_before(&self, other: &Self) -> bool {
         let key = |ranked: &Self| (ranked.score, ranked.tie_breaker);
         // Fall back to the name, so that the order is total even if two names have the same hash.
-        key(self) < key(other) || key(self) == key(other) && self.slot.node.name < other.slot.node.name
+        key(self) < key(other) || (key(self) == key(other) && self.slot.node.name < other.slot.node.name)
     }
 }
 

@@ -132,13 +132,18 @@ pub(super) struct NodeEntry {
     pub(super) node: NodeView,
     /// The total that may be claimed on the node.
     pub(super) allocatable: Resources,
-    /// The part of `room` that is not claimed.
+    /// The part of `allocatable` that is not claimed.
     pub(super) free: Resources,
     /// The free bytes in each named pool.
     pub(super) pools: BTreeMap<String, u64>,
-    /// The free and the allocatable resources of each NUMA cell.
-    cells: Vec<(Resources, Resources)>,
+    cells: Vec<CellCapacity>,
     pub(super) name_hash: u64,
+}
+
+#[derive(Clone, Debug)]
+struct CellCapacity {
+    allocatable: Resources,
+    free: Resources,
 }
 
 impl NodeEntry {
@@ -158,7 +163,10 @@ impl NodeEntry {
             .map(|(number, cell)| {
                 let allocatable = policy.cell_allocatable(*cell);
                 let claimed = node.claimed_in_cells.get(&number).copied().unwrap_or_default();
-                (allocatable.saturating_sub(claimed), allocatable)
+                CellCapacity {
+                    allocatable,
+                    free: allocatable.saturating_sub(claimed),
+                }
             })
             .collect();
         Self {
@@ -189,11 +197,11 @@ impl NodeEntry {
         let need = cell_resources(placement.resources);
         (0_u16..)
             .zip(&self.cells)
-            .filter(|(_, (free, _))| need.fits_in(*free))
-            .min_by_key(|(number, (free, _))| (free.memory_bytes, free.vcpus, *number))
-            .map(|(number, (_, limit))| CellLimit {
+            .filter(|(_, cell)| need.fits_in(cell.free))
+            .min_by_key(|(number, cell)| (cell.free.memory_bytes, cell.free.vcpus, *number))
+            .map(|(number, cell)| CellLimit {
                 number,
-                limit: *limit,
+                limit: cell.allocatable,
             })
     }
 }

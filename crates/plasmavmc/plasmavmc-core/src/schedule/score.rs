@@ -41,7 +41,7 @@ pub(super) fn score_node(slot: &NodeEntry, placement: &Placement, policy: &Polic
     let lacks_image = placement
         .image
         .as_ref()
-        .is_some_and(|lacks_image| !slot.node.images.contains(lacks_image));
+        .is_some_and(|image| !slot.node.images.contains(image));
     NodeScore {
         utilisation,
         groups: group_penalty(slot, placement),
@@ -58,21 +58,22 @@ fn peak_utilisation(slot: &NodeEntry, demand: Resources) -> u64 {
     let mib = |bytes: u64| bytes >> 20;
     let claimed = slot.node.claimed;
     let allocatable = slot.allocatable;
-    share(
+    let cpu = share(
         claimed.vcpus.into(),
         demand.vcpus.into(),
         allocatable.vcpus.into(),
-    )
-    .max(share(
+    );
+    let memory = share(
         mib(claimed.memory_bytes),
         mib(demand.memory_bytes),
         mib(allocatable.memory_bytes),
-    ))
-    .max(share(
+    );
+    let disk = share(
         mib(claimed.disk_bytes),
         mib(demand.disk_bytes),
         mib(allocatable.disk_bytes),
-    ))
+    );
+    cpu.max(memory).max(disk)
 }
 
 fn group_penalty(slot: &NodeEntry, placement: &Placement) -> u64 {

@@ -84,6 +84,14 @@ fn group(rule: GroupRule, strict: bool, members: &[(&str, u32)]) -> Group {
     }
 }
 
+fn strict_group(rule: GroupRule, members: &[(&str, u32)]) -> Group {
+    group(rule, true, members)
+}
+
+fn soft_group(rule: GroupRule, members: &[(&str, u32)]) -> Group {
+    group(rule, false, members)
+}
+
 /// Returns the set of nodes that are chosen over 200 different random numbers.
 fn chosen_nodes(cluster: &Cluster, placement: &Placement, pick: Pick) -> BTreeSet<String> {
     (0..200)
@@ -156,9 +164,9 @@ fn a_placement_error_lists_every_reason_for_every_node() {
         features: BTreeSet::from(["kvm".to_owned()]),
         one_cell: true,
         groups: vec![
-            group(GroupRule::Apart, true, &[("split", 1)]),
-            group(GroupRule::Together, true, &[("split", 1)]),
-            group(GroupRule::Apart, false, &[("other", 1)]),
+            strict_group(GroupRule::Apart, &[("split", 1)]),
+            strict_group(GroupRule::Together, &[("split", 1)]),
+            soft_group(GroupRule::Apart, &[("other", 1)]),
         ],
         ..placement_with_memory(2)
     };
@@ -169,10 +177,12 @@ fn a_placement_error_lists_every_reason_for_every_node() {
         "no node can take the VM: dead: its agent is unreachable, it is cordoned, the VM needs 2 GiB, and 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
     .assert_eq(&error.to_string());
+
     let empty = Cluster::default()
         .decide(&placement_with_memory(1), Pick::NearBest, 0)
         .unwrap_err();
     assert!(empty.to_string().contains("no agent"));
+
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
     let text = many
         .decide(&placement_with_memory(1), Pick::NearBest, 0)
@@ -204,29 +214,26 @@ fn groups_images_and_cells_influence_placement() {
     };
     assert_eq!(best(&placement_with_memory(1), &plain), "node0");
     assert_eq!(
-        best(
-            &with_group(group(GroupRule::Apart, false, &[("node0", 1)])),
-            &plain
-        ),
+        best(&with_group(soft_group(GroupRule::Apart, &[("node0", 1)])), &plain),
         "node1"
     );
     assert_eq!(
         best(
-            &with_group(group(GroupRule::Apart, true, &[("node0", 1), ("node1", 1)])),
+            &with_group(strict_group(GroupRule::Apart, &[("node0", 1), ("node1", 1)])),
             &plain
         ),
         "node2"
     );
     assert_eq!(
         best(
-            &with_group(group(GroupRule::Together, false, &[("node3", 1)])),
+            &with_group(soft_group(GroupRule::Together, &[("node3", 1)])),
             &plain
         ),
         "node3"
     );
     assert_eq!(
         best(
-            &with_group(group(GroupRule::Together, true, &[("node3", 1)])),
+            &with_group(strict_group(GroupRule::Together, &[("node3", 1)])),
             &plain
         ),
         "node3"
@@ -234,20 +241,21 @@ fn groups_images_and_cells_influence_placement() {
     // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
     // placement.
     assert_eq!(
-        best(&with_group(group(GroupRule::Together, true, &[])), &plain),
+        best(&with_group(strict_group(GroupRule::Together, &[])), &plain),
         "node0"
     );
     assert_eq!(
         best(
-            &with_group(group(
+            &with_group(soft_group(
                 GroupRule::Apart,
-                false,
                 &[("node0", 2), ("node1", 1), ("node2", 1), ("node3", 1)]
             )),
             &plain
         ),
         "node1"
     );
+
+    // A node that has cached the image is preferred.
     let mut cached = plain.clone();
     cached.upsert(NodeView {
         images: BTreeSet::from(["abc".to_owned()]),
@@ -329,6 +337,7 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
     } else {
         &node.cells
     };
+
     let violations = [
         !node.alive,
         !node.schedulable,
@@ -417,6 +426,8 @@ fn check_history(
         }
         let vm: VmId = format!("0190d0c0-0000-7000-8000-{number:012}").parse().unwrap();
         let reason_counts: Vec<usize> = nodes.iter().map(|node| oracle(node, &request, policy)).collect();
+
+        // Place the VM. A chosen node must fit, and a refusal must give as many reasons as the oracle.
         let mut changed = Vec::new();
         match scheduler(&view, &request, *random) {
             Ok(decision) => {
@@ -460,6 +471,8 @@ fn check_history(
             allocs[index].release(vm);
             changed.push(index);
         }
+
+        // Show the new claims to the scheduler.
         for index in changed {
             nodes[index].claimed = allocs[index].total();
             nodes[index].claimed_in_cells = allocs[index].in_cells();
@@ -490,45 +503,55 @@ fn any_node() -> impl Strategy<Value = NodeView> {
         prop::bool::weighted(0.9),
         any::<[bool; 6]>(),
     );
-    (any_resources(), cells, flags).prop_map(|(capacity, cells, (alive, schedulable, has))| NodeView {
-        alive,
-        schedulable,
-        capacity,
-        claimed: Resources::default(),
-        cells: cells
-            .into_iter()
-            .map(|(vcpus, gib)| Cell {
-                vcpus,
-                memory_bytes: gib * GIB,
-            })
-            .collect(),
-        labels: if has[0] {
-            labels(&[("rack", "a")])
-        } else {
-            labels(&[("rack", "b")])
-        },
-        network_mode: if has[1] {
-            NetworkMode::Routed
-        } else {
-            NetworkMode::User
-        },
-        pools: (capacity.vcpus % 2 == 0)
-            .then(|| ("fast".to_owned(), (8 * GIB, u64::from(capacity.vcpus) * GIB)))
-            .into_iter()
-            .collect(),
-        architecture: if has[2] { "x86_64" } else { "aarch64" }.to_owned(),
-        hypervisors: [Hypervisor::KVM]
-            .into_iter()
-            .chain(has[3].then(|| "firecracker".parse().unwrap()))
-            .collect(),
-        features: has[4].then(|| "kvm".to_owned()).into_iter().collect(),
-        host: has[5].then(|| {
-            std::sync::Arc::new(Host {
-                cpu_models: ["Nehalem".to_owned()].into(),
-                ..Host::default()
-            })
-        }),
-        ..node("", 0)
+    (any_resources(), cells, flags).prop_map(|(capacity, cells, (alive, schedulable, traits))| {
+        let [
+            in_rack_a,
+            is_routed,
+            is_x86,
+            has_firecracker,
+            has_kvm,
+            reports_host,
+        ] = traits;
+        NodeView {
+            alive,
+            schedulable,
+            capacity,
+            claimed: Resources::default(),
+            cells: cells
+                .into_iter()
+                .map(|(vcpus, gib)| Cell {
+                    vcpus,
+                    memory_bytes: gib * GIB,
+                })
+                .collect(),
+            labels: if in_rack_a {
+                labels(&[("rack", "a")])
+            } else {
+                labels(&[("rack", "b")])
+            },
+            network_mode: if is_routed {
+                NetworkMode::Routed
+            } else {
+                NetworkMode::User
+            },
+            pools: (capacity.vcpus % 2 == 0)
+                .then(|| ("fast".to_owned(), (8 * GIB, u64::from(capacity.vcpus) * GIB)))
+                .into_iter()
+                .collect(),
+            architecture: if is_x86 { "x86_64" } else { "aarch64" }.to_owned(),
+            hypervisors: [Hypervisor::KVM]
+                .into_iter()
+                .chain(has_firecracker.then(|| "firecracker".parse().unwrap()))
+                .collect(),
+            features: has_kvm.then(|| "kvm".to_owned()).into_iter().collect(),
+            host: reports_host.then(|| {
+                std::sync::Arc::new(Host {
+                    cpu_models: ["Nehalem".to_owned()].into(),
+                    ..Host::default()
+                })
+            }),
+            ..node("", 0)
+        }
     })
 }
 
@@ -663,62 +686,74 @@ fn with_mutated_request(
 /// compile.
 fn mutant(reason: &RejectionReason) -> Scheduler {
     match reason {
-        RejectionReason::NotAlive => |c, w, r| with_mutated_nodes(c, w, r, |node| node.alive = true),
+        RejectionReason::NotAlive => {
+            |view, request, random| with_mutated_nodes(view, request, random, |node| node.alive = true)
+        }
         RejectionReason::NotSchedulable => {
-            |c, w, r| with_mutated_nodes(c, w, r, |node| node.schedulable = true)
+            |view, request, random| with_mutated_nodes(view, request, random, |node| node.schedulable = true)
         }
-        RejectionReason::Label(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.node_selector = Labels::default())
-        }
-        RejectionReason::NetworkMode(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.network_mode = None)
-        }
-        RejectionReason::Hypervisor(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.hypervisor = Hypervisor::KVM)
-        }
-        RejectionReason::Architecture(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.architecture = None)
-        }
-        RejectionReason::Feature(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.features.clear())
-        }
-        RejectionReason::Platform(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.platform = Requirement::default())
-        }
-        RejectionReason::Device(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.excluded.clear())
-        }
-        RejectionReason::Volume(_) => {
-            |c, w, r| with_mutated_request(c, w, r, |placement| placement.node = None)
-        }
-        RejectionReason::AntiAffinity(_) => |c, w, r| {
-            with_mutated_request(c, w, r, |placement| {
+        RejectionReason::Label(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| {
+                placement.node_selector = Labels::default()
+            })
+        },
+        RejectionReason::NetworkMode(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| placement.network_mode = None)
+        },
+        RejectionReason::Hypervisor(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| {
+                placement.hypervisor = Hypervisor::KVM
+            })
+        },
+        RejectionReason::Architecture(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| placement.architecture = None)
+        },
+        RejectionReason::Feature(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| placement.features.clear())
+        },
+        RejectionReason::Platform(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| {
+                placement.platform = Requirement::default()
+            })
+        },
+        RejectionReason::Device(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| placement.excluded.clear())
+        },
+        RejectionReason::Volume(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| placement.node = None)
+        },
+        RejectionReason::AntiAffinity(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| {
                 placement.groups.retain(|group| group.rule != GroupRule::Apart);
             })
         },
-        RejectionReason::Affinity(_) => |c, w, r| {
-            with_mutated_request(c, w, r, |placement| {
+        RejectionReason::Affinity(_) => |view, request, random| {
+            with_mutated_request(view, request, random, |placement| {
                 placement.groups.retain(|group| group.rule != GroupRule::Together);
             })
         },
-        RejectionReason::NoPool(_) => |c, w, r| {
-            with_mutated_nodes(c, w, r, |node| {
+        RejectionReason::NoPool(_) => |view, request, random| {
+            with_mutated_nodes(view, request, random, |node| {
                 node.pools.entry("fast".to_owned()).or_insert((8 * GIB, 0));
             })
         },
-        RejectionReason::Pool(..) => |c, w, r| {
-            with_mutated_nodes(c, w, r, |node| {
-                node.pools.values_mut().for_each(|pool| pool.1 = 0)
+        RejectionReason::Pool(..) => |view, request, random| {
+            with_mutated_nodes(view, request, random, |node| {
+                node.pools.values_mut().for_each(|(_, claimed)| *claimed = 0)
             })
         },
-        RejectionReason::Vcpus { .. } => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.vcpus = 0),
-        RejectionReason::Memory { .. } => {
-            |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.memory_bytes = 0)
+        RejectionReason::Vcpus { .. } => {
+            |view, request, random| with_mutated_nodes(view, request, random, |node| node.claimed.vcpus = 0)
         }
-        RejectionReason::Disk { .. } => {
-            |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed.disk_bytes = 0)
-        }
-        RejectionReason::Cell => |c, w, r| with_mutated_nodes(c, w, r, |node| node.claimed_in_cells.clear()),
+        RejectionReason::Memory { .. } => |view, request, random| {
+            with_mutated_nodes(view, request, random, |node| node.claimed.memory_bytes = 0)
+        },
+        RejectionReason::Disk { .. } => |view, request, random| {
+            with_mutated_nodes(view, request, random, |node| node.claimed.disk_bytes = 0)
+        },
+        RejectionReason::Cell => |view, request, random| {
+            with_mutated_nodes(view, request, random, |node| node.claimed_in_cells.clear())
+        },
     }
 }
 
@@ -760,15 +795,19 @@ fn every_mutant_is_detected() {
     ];
     // Further mutants: ignoring the reserve, omitting reasons, and rejecting a VM that fits.
     let others: [(&str, Scheduler); 3] = [
-        ("the reserve is ignored", |c, w, r| {
+        ("the reserve is ignored", |view, request, random| {
             let policy = Policy {
                 reserve: Resources::default(),
-                ..c.policy.clone()
+                ..view.policy.clone()
             };
-            cluster(c.slots.iter().map(|slot| slot.node.clone()), policy).decide(w, Pick::AnyCandidate, r)
+            cluster(view.slots.iter().map(|slot| slot.node.clone()), policy).decide(
+                request,
+                Pick::AnyCandidate,
+                random,
+            )
         }),
-        ("only the first reason is reported", |c, w, r| {
-            real_scheduler(c, w, r).map_err(|mut error| {
+        ("only the first reason is reported", |view, request, random| {
+            real_scheduler(view, request, random).map_err(|mut error| {
                 error
                     .rejected
                     .iter_mut()
@@ -776,11 +815,11 @@ fn every_mutant_is_detected() {
                 error
             })
         }),
-        ("a busy cluster is reported as full", |c, w, r| {
-            if c.slots.iter().any(|slot| slot.node.claimed.vcpus > 4) {
-                return Err(c.placement_error(w));
+        ("a busy cluster is reported as full", |view, request, random| {
+            if view.slots.iter().any(|slot| slot.node.claimed.vcpus > 4) {
+                return Err(view.placement_error(request));
             }
-            real_scheduler(c, w, r)
+            real_scheduler(view, request, random)
         }),
     ];
     let mutants = reasons
@@ -807,19 +846,19 @@ proptest! {
     ) {
         let named: Vec<(NodeView, u32)> = nodes.into_iter().enumerate()
             .map(|(i, (node, order))| (NodeView { name: format!("node{i}"), ..node }, order)).collect();
-        let straight = cluster(named.iter().map(|(node, _)| node.clone()), Policy::default());
+        let in_order = cluster(named.iter().map(|(node, _)| node.clone()), Policy::default());
         let mut shuffled = named.clone();
         shuffled.sort_by_key(|(_, order)| *order);
-        let mut crooked = cluster(shuffled.iter().map(|(node, _)| NodeView { alive: !node.alive, ..node.clone() }), Policy::default());
-        crooked.upsert(node("gone", 0));
+        let mut reordered = cluster(shuffled.iter().map(|(node, _)| NodeView { alive: !node.alive, ..node.clone() }), Policy::default());
+        reordered.upsert(node("gone", 0));
         for (node, order) in shuffled {
             if order % 2 == 0 {
-                crooked.remove(&node.name);
+                reordered.remove(&node.name);
             }
-            crooked.upsert(node);
+            reordered.upsert(node);
         }
-        prop_assert!(crooked.remove("gone") && !crooked.remove("gone"));
-        prop_assert_eq!(straight.decide(&request, Pick::NearBest, random), crooked.decide(&request, Pick::NearBest, random));
-        prop_assert_eq!(straight.explain(&request), crooked.explain(&request));
+        prop_assert!(reordered.remove("gone") && !reordered.remove("gone"));
+        prop_assert_eq!(in_order.decide(&request, Pick::NearBest, random), reordered.decide(&request, Pick::NearBest, random));
+        prop_assert_eq!(in_order.explain(&request), reordered.explain(&request));
     }
 }

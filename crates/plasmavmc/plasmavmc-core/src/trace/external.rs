@@ -69,6 +69,8 @@ impl Flow<'_> {
             let detail = format!("floating IP `{name}` passes {} to no VM", self.traffic);
             return vec![step(Stage::Route, Verdict::Dropped, detail)];
         };
+
+        // Translate the destination port, keeping its offset in the forwarded range.
         let shifted = |port: u16, first: u16| forward.target_port.saturating_add(port - first);
         let traffic = match (forward.traffic, self.port) {
             (Traffic::Tcp(first, _), Some(port)) => Traffic::Tcp(shifted(port, first), shifted(port, first)),

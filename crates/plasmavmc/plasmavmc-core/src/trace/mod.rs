@@ -20,6 +20,9 @@ use crate::{Direction, Peer, SecurityRule, Subnet6, Traffic};
 pub use external::{External, Forward};
 pub use topology::{Port, Segment, Topology};
 
+const HTTP_PORT: u16 = 80;
+const DNS_PORT: u16 = 53;
+const DHCP_PORT: u16 = 67;
 /// The UDP port of the tunnels between nodes.
 pub const TUNNEL_PORT: u16 = 14789;
 /// The address of the metadata service.
@@ -210,6 +213,7 @@ struct Flow<'a> {
     to: ResolvedEndpoint<'a>,
     traffic: Traffic,
     protocol: u8,
+    /// The destination port, if the protocol has ports.
     port: Option<u16>,
 }
 
@@ -235,21 +239,19 @@ pub fn choose_endpoints<'a>(
 
 /// Returns whether the packet is IPv6, or an error if its parts imply both families.
 fn is_ipv6_packet(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError> {
-    let endpoint_is_ipv6 = |end| match end {
-        Endpoint::Address(address) => Some(address.is_ipv6()),
-        Endpoint::Port(_) => None,
-    };
-    let icmp = matches!(protocol, ICMP | ICMPV6).then_some(protocol == ICMPV6);
-    let implied = [
-        endpoint_is_ipv6(packet.from),
-        endpoint_is_ipv6(packet.to),
-        icmp,
-        packet.ipv6.then_some(true),
-    ];
-    match (implied.contains(&Some(false)), implied.contains(&Some(true))) {
-        (true, true) => Err(TraceError::MixedFamilies),
-        (_, ipv6) => Ok(ipv6),
+    let mut implies_ipv4 = protocol == ICMP;
+    let mut implies_ipv6 = protocol == ICMPV6 || packet.ipv6;
+    for endpoint in [packet.from, packet.to] {
+        match endpoint {
+            Endpoint::Address(IpAddr::V4(_)) => implies_ipv4 = true,
+            Endpoint::Address(IpAddr::V6(_)) => implies_ipv6 = true,
+            Endpoint::Port(_) => {}
+        }
     }
+    if implies_ipv4 && implies_ipv6 {
+        return Err(TraceError::MixedFamilies);
+    }
+    Ok(implies_ipv6)
 }
 
 /// Traces a packet through the project's network.
@@ -258,15 +260,19 @@ fn is_ipv6_packet(packet: &Packet<'_>, protocol: u8) -> Result<bool, TraceError>
 /// Fails unless `packet` describes a single packet from or to a NIC of the project.
 pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, TraceError> {
     let traffic = packet.traffic;
-    let single = traffic.ports().is_none_or(|(first, last)| first == last);
-    let protocol = traffic.protocol().filter(|_| single);
-    let protocol = protocol.ok_or(TraceError::NotOnePacket(traffic))?;
+    if traffic.ports().is_some_and(|(first, last)| first != last) {
+        return Err(TraceError::NotOnePacket(traffic));
+    }
+    let protocol = traffic.protocol().ok_or(TraceError::NotOnePacket(traffic))?;
     let ipv6 = is_ipv6_packet(packet, protocol)?;
+
     let resolve = |end: Endpoint<'a>, other: Option<&Port>| match end {
         Endpoint::Port(port) => (Some(port), port.address_of(ipv6)),
         Endpoint::Address(address) => (topology.owner(address, other), Some(address)),
     };
-    let (sender, source) = resolve(packet.from, resolve(packet.to, None).0);
+    // The owner of an allowed address depends on the NIC at the other end, so the receiver is resolved twice.
+    let (direct_receiver, _) = resolve(packet.to, None);
+    let (sender, source) = resolve(packet.from, direct_receiver);
     let (receiver, destination) = resolve(packet.to, sender);
     match (sender, receiver) {
         (None, None)
@@ -281,6 +287,7 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         }
         _ => {}
     }
+
     let mut steps = Vec::from_iter(check_port_state(Stage::Source, sender, ipv6));
     if let (Some(source), Some(destination)) = (source, destination) {
         let flow = Flow {
@@ -336,7 +343,7 @@ impl Flow<'_> {
         let to = self.to.address;
         let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
         let (verdict, detail) = match (self.protocol, self.port) {
-            (TCP, Some(80)) if to == METADATA => {
+            (TCP, Some(HTTP_PORT)) if to == METADATA => {
                 (Verdict::Allowed, "the metadata service is always reachable")
             }
             _ if is_metadata => (
@@ -344,8 +351,10 @@ impl Flow<'_> {
                 "the metadata service answers only on 169.254.169.254, tcp:80",
             ),
             _ if !sender.is_gateway(to) => return None,
-            (TCP | UDP, Some(53)) => (Verdict::Allowed, "the gateway's DNS resolver is always reachable"),
-            (UDP, Some(67)) if to.is_ipv4() => {
+            (TCP | UDP, Some(DNS_PORT)) => {
+                (Verdict::Allowed, "the gateway's DNS resolver is always reachable")
+            }
+            (UDP, Some(DHCP_PORT)) if to.is_ipv4() => {
                 (Verdict::Allowed, "the gateway's DHCP server is always reachable")
             }
             (ICMP | ICMPV6, _) => (Verdict::Allowed, "the gateway always answers pings"),
@@ -381,7 +390,7 @@ impl Flow<'_> {
     fn is_reserved(&self, sender: &Port) -> bool {
         let reserved = match (self.protocol, self.port) {
             (UDP, Some(TUNNEL_PORT)) => true,
-            (TCP | UDP, Some(port)) => port == self.topology.resolver_port && port != 53,
+            (TCP | UDP, Some(port)) => port == self.topology.resolver_port && port != DNS_PORT,
             _ => false,
         };
         reserved && !sender.is_neighbor(self.to.address)

@@ -201,6 +201,7 @@ enum Message {
 
 #[derive(Clone, Debug)]
 enum Action {
+    /// Attaches the volume to a VM on a node, both given by number.
     Attach(u8, u8),
     Detach,
     Resize(u64),
@@ -223,9 +224,9 @@ fn any_action() -> impl Strategy<Value = Action> {
         Just(Action::Delete),
         (0_u8..3).prop_map(Action::AssignReconciler),
         (0_u8..3).prop_map(Action::Fence),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
-        (any::<usize>(), any::<bool>()).prop_map(|(at, again)| Action::Deliver(at, again)),
+        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
+        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
+        (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
         Just(Action::Gone),
     ]
 }
@@ -291,7 +292,8 @@ impl Model {
             ..
         } = &volume.holder
         {
-            let vm = u8::try_from(vm.as_uuid().as_u128() & 15).unwrap();
+            // The last digit of the ID is the number that was passed to `vm`.
+            let vm = u8::try_from(vm.as_uuid().as_u128() & 0xf).unwrap();
             let node = node.parse().unwrap();
             self.in_flight.push(if *detaching {
                 Message::Close { vm, node }
@@ -462,25 +464,25 @@ proptest! {
     /// For any actions and any delivery order: at most one node has the file open, each epoch has one holder,
     /// and the quota usage matches the volume.
     #[test]
-    fn never_two_openers_and_the_quota_is_exact(acts in prop::collection::vec(any_action(), 1..120)) {
-        let mut world = Model::new();
+    fn never_two_openers_and_the_quota_is_exact(actions in prop::collection::vec(any_action(), 1..120)) {
+        let mut model = Model::new();
         let mut holders: BTreeMap<u64, Holder> = BTreeMap::new();
-        for act in &acts {
-            world.apply(act);
-            prop_assert!(world.open.len() <= 1, "{act:?}: {:?}", world.open);
-            let bytes = world.volume.as_ref().map_or(0, |volume| volume.size_bytes);
-            prop_assert_eq!(world.used.volume_bytes, bytes);
-            prop_assert_eq!(world.used.volumes, u32::from(world.volume.is_some()));
-            if let Some(volume) = &world.volume {
-                let who = match &volume.holder {
+        for action in &actions {
+            model.apply(action);
+            prop_assert!(model.open.len() <= 1, "{action:?}: {:?}", model.open);
+            let bytes = model.volume.as_ref().map_or(0, |volume| volume.size_bytes);
+            prop_assert_eq!(model.used.volume_bytes, bytes);
+            prop_assert_eq!(model.used.volumes, u32::from(model.volume.is_some()));
+            if let Some(volume) = &model.volume {
+                let holder = match &volume.holder {
                     Holder::Vm { vm, node, .. } => Holder::Vm { vm: *vm, node: node.clone(), leaving: false, plugged: false },
                     other => other.clone(),
                 };
-                let first = holders.entry(volume.epoch).or_insert_with(|| who.clone());
-                prop_assert!(*first == who || who == Holder::Nobody, "epoch {} had {first:?}, then {who:?}", volume.epoch);
-                if let Some((node, epoch)) = world.open.iter().next() {
+                let first = holders.entry(volume.epoch).or_insert_with(|| holder.clone());
+                prop_assert!(*first == holder || holder == Holder::Nobody, "epoch {} had {first:?}, then {holder:?}", volume.epoch);
+                if let Some((node, epoch)) = model.open.iter().next() {
                     prop_assert!(*epoch <= volume.epoch);
-                    let is_holder = matches!(&volume.holder, Holder::Vm { node: own, .. } if *own == node.to_string());
+                    let is_holder = matches!(&volume.holder, Holder::Vm { node: holder_node, .. } if *holder_node == node.to_string());
                     prop_assert!(is_holder, "{node} has it open, the holder is {:?}", volume.holder);
                 }
             }
