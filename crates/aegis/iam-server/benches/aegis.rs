@@ -60,6 +60,8 @@ fn main() {
 /// Baseline: Cedar as it is usually used, with all bindings in one policy set.
 fn bench_plain_cedar(bindings: usize) {
     use cedar_policy as cedar;
+
+    // The entities of binding `n`. Each user has four bindings, and each project has ten.
     let uids = |n: usize| {
         [
             format!("User::\"{}\"", n % (bindings / 4)),
@@ -76,6 +78,7 @@ fn bench_plain_cedar(bindings: usize) {
         .collect::<String>()
         .parse()
         .unwrap();
+
     let time = |n: usize| {
         let [user, action, project] = uids(n).map(|uid| uid.parse().unwrap());
         let request = cedar::Request::new(user, action, project, cedar::Context::empty(), None).unwrap();
@@ -90,6 +93,7 @@ fn bench_plain_cedar(bindings: usize) {
     );
 }
 
+/// Baseline: OpenStack Keystone, measured by a Python script.
 fn bench_keystone() {
     let Some(python) = std::env::var_os("AEGIS_KEYSTONE") else {
         return println!("SKIPPED: AEGIS_KEYSTONE names no Python that has PyPI's `keystone`");
@@ -194,6 +198,7 @@ async fn bench_propagation() {
         let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
         servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
+
     let mut response_times = Vec::new();
     let mut propagation_times = Vec::new();
     for n in 0..CHANGES {
@@ -202,6 +207,7 @@ async fn bench_propagation() {
         let response = server.post("/v1/bindings", Some(&root), &grant).await;
         response_times.push(started_at.elapsed());
         assert_eq!(response.status, 201, "{}", response.text);
+
         let revision: i64 = response.headers["hearth-revision"]
             .to_str()
             .unwrap()
@@ -215,6 +221,7 @@ async fn bench_propagation() {
         }
         propagation_times.push(started_at.elapsed());
     }
+
     print_percentiles("a change of rights, until it is answered", response_times);
     print_percentiles(
         &format!("a change of rights, until {SERVERS} servers decide by it"),
@@ -231,8 +238,11 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
         let actor = server.authenticate(token, SystemTime::now());
         actor.is_ok_and(|actor| server.check(&actor, "iam.user.list", &ResourceRef::Root).is_ok())
     };
+
+    // The rounds cycle through three ways to revoke access, each with its own list of times.
     let mut times = [const { Vec::new() }; 3];
     for n in 0..CHANGES {
+        // Grant a new user access, and wait until every server allows it.
         let root = server.sign_in("root").await;
         let name = format!("u{n}");
         let token = server.create_user(&root, &name).await;
@@ -250,6 +260,8 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
                 "{name} is refused too early: {actor:?}"
             );
         }
+
+        // Start polling, then revoke the access.
         let (method, path, body) = match n % 3 {
             0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
             1 => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
@@ -277,6 +289,7 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
             .await;
         times[n % 3].push(poller.await.unwrap());
     }
+
     for (label, times) in [
         "a user is disabled",
         "a binding is removed",

@@ -5,8 +5,10 @@ use serde_json::{Value, json};
 use crate::common::relying_party::call;
 use crate::common::{Server, bootstrapped};
 
+/// A server with the scenario's data: the application `archive`, its two records, and the users alice and bob.
 struct Fixture {
     server: Server,
+    /// The administrator's access token.
     root: String,
 }
 
@@ -39,11 +41,12 @@ impl Fixture {
             .map(|(id, status)| json!({"type": "record", "id": id, "tags": {"status": status}}));
         let application = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "project/default", "resources": resources});
         fixture
-            .expect(200, "PUT", "/v1/applications/archive", application)
+            .expect_status(200, "PUT", "/v1/applications/archive", application)
             .await;
+
         for verb in ["read", "write", "delete"] {
             fixture
-                .expect(
+                .expect_status(
                     201,
                     "POST",
                     "/v1/roles",
@@ -54,6 +57,7 @@ impl Fixture {
         for name in ["alice", "bob"] {
             fixture.server.create_user(&fixture.root, name).await;
         }
+
         for (name, role, condition) in [
             ("alice", "read", json!(null)),
             ("bob", "read", json!(null)),
@@ -63,12 +67,13 @@ impl Fixture {
             ("alice", "delete", json!({"tags": {"action.soft": "true"}})),
         ] {
             let binding = json!({"subject": format!("user/{name}"), "role": role, "on": "project/default", "condition": condition});
-            fixture.expect(201, "POST", "/v1/bindings", binding).await;
+            fixture.expect_status(201, "POST", "/v1/bindings", binding).await;
         }
         fixture
     }
 
-    async fn expect(&self, status: u16, method: &str, path: &str, body: Value) -> Value {
+    /// Sends a request as the administrator, asserts its status and returns its body.
+    async fn expect_status(&self, status: u16, method: &str, path: &str, body: Value) -> Value {
         let response = call(&self.server, &self.root, method, path, body.clone()).await;
         assert_eq!(
             response.status, status,
@@ -78,8 +83,9 @@ impl Fixture {
         serde_json::from_str(&response.text).unwrap_or_default()
     }
 
+    /// Posts `body` to an AuthZEN endpoint.
     async fn access(&self, endpoint: &str, body: Value) -> Value {
-        self.expect(200, "POST", &format!("/access/v1/{endpoint}"), body)
+        self.expect_status(200, "POST", &format!("/access/v1/{endpoint}"), body)
             .await
     }
 
@@ -91,6 +97,7 @@ impl Fixture {
     }
 }
 
+/// Returns an array with the value of `field` in each item.
 fn column(items: &Value, field: &str) -> Value {
     items
         .as_array()
@@ -111,6 +118,7 @@ async fn certification_basic_and_batch() {
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
     let admin = |user: &Value| with_properties(user.clone(), json!({"role": "admin"}));
     let delete = |soft: bool| with_properties(action("delete"), json!({"soft": soft}));
+
     let cases = [
         (&alice, &read, &record_1, true),
         (&alice, &write, &record_1, true),
@@ -141,6 +149,8 @@ async fn certification_basic_and_batch() {
             "{subject} {action} {resource}"
         );
     }
+
+    // A batch of the same requests gets the same decisions.
     let requests = cases.map(|(subject, action, resource, _)| request(subject, action, resource));
     let batch = fixture
         .access(
@@ -150,10 +160,10 @@ async fn certification_basic_and_batch() {
         .await;
     assert_eq!(
         column(&batch["evaluations"], "decision"),
-        json!(cases.map(|case| case.3))
+        json!(cases.map(|(.., expected)| expected))
     );
 
-    // c-3-4-1: an invalid item is denied, and the others are evaluated.
+    // Certification case c-3-4-1: an invalid item is denied, and the others are evaluated.
     let items = json!([{"resource": record_1}, {}, {"resource": {"id": "record-1"}}, {"resource": record_1, "action": {}}, {"resource": record_1}]);
     let batch = fixture
         .access(
@@ -166,34 +176,31 @@ async fn certification_basic_and_batch() {
         json!([true, false, false, false, true])
     );
     assert_eq!(batch["evaluations"][1]["context"]["error"]["status"], 400);
+
+    // Without a list of evaluations, the batch endpoint evaluates a single request.
     assert_eq!(
         fixture
             .access("evaluations", request(&alice, &read, &record_1))
             .await["decision"],
         true
     );
+
+    // Malformed requests are rejected.
     for path in ["/access/v1/evaluation", "/access/v1/evaluations"] {
         for body in [
             request(&json!("alice"), &read, &record_1),
             request(&alice, &json!({"name": 1}), &record_1),
             json!({}),
         ] {
-            fixture.expect(400, "POST", path, body).await;
+            fixture.expect_status(400, "POST", path, body).await;
         }
         let auth = crate::common::RequestAuth::Token(fixture.root.clone());
         for (content, body) in [
             ("text/plain", request(&alice, &read, &record_1).to_string()),
             ("application/json", String::new()),
         ] {
-            assert_eq!(
-                fixture
-                    .server
-                    .send("POST", path, &auth, content, body)
-                    .await
-                    .status,
-                400,
-                "{content}"
-            );
+            let response = fixture.server.send("POST", path, &auth, content, body).await;
+            assert_eq!(response.status, 400, "{content}");
         }
     }
 }
@@ -210,6 +217,7 @@ async fn certification_search() {
     let none = Value::Null;
     let bob = with_properties(user("bob"), json!({"role": "admin"}));
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
+
     for (search, mut body, expected) in [
         (
             "subject",
@@ -252,16 +260,15 @@ async fn certification_search() {
     ] {
         body["page"] = json!({"limit": 1});
         let response = fixture.access(&format!("search/{search}"), body.clone()).await;
+        let id_field = if search == "action" { "name" } else { "id" };
         assert_eq!(
-            column(
-                &response["results"],
-                if search == "action" { "name" } else { "id" }
-            ),
+            column(&response["results"], id_field),
             expected,
             "{search} {body}"
         );
     }
-    // c-4-7: only the entity that is searched for may lack its ID.
+
+    // Certification case c-4-7: only the entity that is searched for may lack its ID.
     for (search, body) in [
         ("subject", request(&users, &read, &records)),
         ("subject", request(&users, &none, &record_1)),
@@ -270,7 +277,7 @@ async fn certification_search() {
         ("action", request(&alice, &none, &records)),
     ] {
         fixture
-            .expect(400, "POST", &format!("/access/v1/search/{search}"), body)
+            .expect_status(400, "POST", &format!("/access/v1/search/{search}"), body)
             .await;
     }
 }
@@ -281,7 +288,12 @@ async fn application_permissions_behave_like_built_in_ones() {
     let alice = user("alice");
     let read = action("read");
     let record_1 = record("record-1");
-    let sub = fixture.expect(200, "GET", "/v1/users/alice", Value::Null).await["id"].clone();
+
+    // A request may name a user by ID, an action by its full name, and an unregistered resource.
+    let sub = fixture
+        .expect_status(200, "GET", "/v1/users/alice", Value::Null)
+        .await["id"]
+        .clone();
     assert!(
         fixture
             .allows(
@@ -294,13 +306,13 @@ async fn application_permissions_behave_like_built_in_ones() {
     assert!(!fixture.allows(&user("root"), &action("shred"), &record_1).await);
     let check = json!({"subject": "user/alice", "action": "archive.record.read", "on": "project/default"});
     assert_eq!(
-        fixture.expect(200, "POST", "/v1/check", check).await["allowed"],
+        fixture.expect_status(200, "POST", "/v1/check", check).await["allowed"],
         true
     );
 
     // A type that two applications define must be qualified.
     fixture
-        .expect(
+        .expect_status(
             200,
             "PUT",
             "/v1/applications/music",
@@ -317,23 +329,25 @@ async fn application_permissions_behave_like_built_in_ones() {
         );
     }
     fixture
-        .expect(204, "DELETE", "/v1/applications/music", Value::Null)
+        .expect_status(204, "DELETE", "/v1/applications/music", Value::Null)
         .await;
 
+    // Deny policies and permission boundaries apply.
     let deny =
         json!({"on": "project/default", "actions": ["archive.record.read"], "subjects": ["user/alice"]});
-    fixture.expect(201, "POST", "/v1/denies", deny).await;
+    fixture.expect_status(201, "POST", "/v1/denies", deny).await;
     assert!(!fixture.allows(&alice, &read, &record_1).await);
-    assert!(
-        fixture.allows(&alice, &action("write"), &record_1).await
-            && fixture.allows(&user("bob"), &read, &record_1).await
-    );
+    assert!(fixture.allows(&alice, &action("write"), &record_1).await);
+    assert!(fixture.allows(&user("bob"), &read, &record_1).await);
     let boundary = json!({"subject": "user/bob", "limit": {"role": "operator", "on": "root"}});
-    fixture.expect(200, "PUT", "/v1/boundaries", boundary).await;
+    fixture
+        .expect_status(200, "PUT", "/v1/boundaries", boundary)
+        .await;
     assert!(!fixture.allows(&user("bob"), &read, &record_1).await);
 
+    // A role can contain only defined actions, and actions that a role contains cannot be removed.
     fixture
-        .expect(
+        .expect_status(
             400,
             "POST",
             "/v1/roles",
@@ -341,16 +355,18 @@ async fn application_permissions_behave_like_built_in_ones() {
         )
         .await;
     fixture
-        .expect(412, "DELETE", "/v1/applications/archive", Value::Null)
+        .expect_status(412, "DELETE", "/v1/applications/archive", Value::Null)
         .await;
     fixture
-        .expect(
+        .expect_status(
             412,
             "PUT",
             "/v1/applications/archive",
             json!({"actions": ["record.read"]}),
         )
         .await;
+
+    // Invalid definitions are rejected.
     for (name, body) in [
         ("iam", json!({"actions": ["user.create"]})),
         ("wiki", json!({"actions": []})),
@@ -362,7 +378,7 @@ async fn application_permissions_behave_like_built_in_ones() {
         ),
     ] {
         fixture
-            .expect(400, "PUT", &format!("/v1/applications/{name}"), body)
+            .expect_status(400, "PUT", &format!("/v1/applications/{name}"), body)
             .await;
     }
 }
@@ -377,7 +393,7 @@ async fn granting_an_application_permission_requires_holding_it() {
         "archive.record.read",
     ];
     fixture
-        .expect(
+        .expect_status(
             201,
             "POST",
             "/v1/roles",
@@ -388,6 +404,8 @@ async fn granting_an_application_permission_requires_holding_it() {
         .server
         .bind(&fixture.root, "user/bob", "delegate", "root")
         .await;
+
+    // Bob holds `read` but not `delete`, so he can grant only `read`.
     let bob = fixture.server.sign_in("bob").await;
     let binding = |role: &str| json!({"subject": "user/bob", "role": role, "on": "root"});
     let moved_to_root = json!({"actions": ["record.read", "record.write", "record.delete"], "on": "root"});

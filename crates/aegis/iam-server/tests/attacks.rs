@@ -436,21 +436,24 @@ async fn an_unknown_name_takes_as_long_as_a_known_one() {
         assert_eq!(server.post("/v1/sessions", None, &body).await.status, 401);
         started_at.elapsed()
     };
-    let mut times = [Vec::new(), Vec::new()];
+    let mut known_times = Vec::new();
+    let mut unknown_times = Vec::new();
+
     // A username is throttled after six failures.
     for _ in 0..5 {
         // Alternate, so that load from other tests affects both measurements equally.
-        times[0].push(time("root").await);
-        times[1].push(time("nobody-here").await);
+        known_times.push(time("root").await);
+        unknown_times.push(time("nobody-here").await);
     }
-    let [known, unknown] = times.map(|mut times| {
+
+    let median = |mut times: Vec<Duration>| {
         times.sort();
-        times[2]
-    });
-    assert!(
-        unknown * 5 > known && known * 5 > unknown,
-        "{known:?} and {unknown:?}"
-    );
+        times[times.len() / 2]
+    };
+    let known = median(known_times);
+    let unknown = median(unknown_times);
+    assert!(unknown * 5 > known, "{known:?} and {unknown:?}");
+    assert!(known * 5 > unknown, "{known:?} and {unknown:?}");
 }
 
 #[tokio::test]
@@ -490,7 +493,7 @@ async fn huge_and_deep_requests_are_refused() {
     ] {
         let started_at = Instant::now();
         let auth = RequestAuth::Token(root.clone());
-        let response = server.send(method, path, &auth, "application/json", body).await;
+        let response = server.send_json(method, path, &auth, body).await;
         assert!(
             response.status.is_client_error(),
             "{path}: {} {}",
@@ -509,11 +512,14 @@ async fn conditions_cannot_be_met_by_request_body_or_bypassed_by_search() {
         json!({"subject": "user/ada", "role": "admin", "on": "root", "condition": {"mfa_within_s": 900}});
     let created = server.post("/v1/bindings", Some(&root), &grant).await;
     assert_eq!(created.status, 201, "{}", created.text);
+
+    // Ada has no second factor. Claiming one does not meet the condition.
     let claim = json!({"action": "iam.user.create", "on": "root", "given": {"mfa_age_s": 1}});
     assert_eq!(
         server.post("/v1/check", Some(&ada), &claim).await.json()["allowed"],
         false
     );
+
     let subjects = server
         .post(
             "/v1/search/who",
@@ -522,10 +528,8 @@ async fn conditions_cannot_be_met_by_request_body_or_bypassed_by_search() {
         )
         .await
         .text;
-    assert!(
-        subjects.contains("user/root") && !subjects.contains("user/ada"),
-        "{subjects}"
-    );
+    assert!(subjects.contains("user/root"), "{subjects}");
+    assert!(!subjects.contains("user/ada"), "{subjects}");
 }
 
 /// An in-memory log writer.
@@ -551,8 +555,11 @@ async fn no_secret_is_in_the_log() {
         .with_max_level(tracing::Level::TRACE)
         .with_writer(move || writer.clone())
         .finish();
+
     // The subscriber is global, so the output of concurrently running tests is checked too.
     tracing::subscriber::set_global_default(subscriber).unwrap();
+
+    // Use each kind of secret once.
     let server = server().await;
     let root = server.create_first_administrator().await;
     let wrong = "canary wrong password";
@@ -569,6 +576,7 @@ async fn no_secret_is_in_the_log() {
         .await
         .str("/refresh_token");
     assert_eq!(server.token_for_credentials(&successor).await.status, 200);
+
     // Reuse ends the session, which is logged.
     assert_eq!(server.post_form("/oauth2/token", &form).await.status, 400);
     let key = server
@@ -578,6 +586,8 @@ async fn no_secret_is_in_the_log() {
     let device = server
         .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await;
+
+    // The log has these events, but none of the secrets.
     let text = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     for message in ["a sign-in failed", "a session was revoked", "the policy changed"] {
         assert!(
@@ -612,6 +622,7 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
             .header("authorization", format!("Bearer {token}"))
             .body(Body::empty())
             .unwrap();
+
         // This is the most privileged certificate identity.
         request.extensions_mut().insert(PeerIdentity {
             trust_domain: DOMAIN.to_owned(),
@@ -622,11 +633,13 @@ async fn a_service_that_forwards_a_request_acts_as_its_user() {
         let body = to_bytes(response.into_body(), 1 << 20).await.unwrap();
         (status, serde_json::from_slice::<Value>(&body).unwrap())
     };
-    assert_eq!(get_as("/v1/whoami", &ada).await.1["subject"], "user/ada");
-    assert_eq!(get_as("/v1/users", &ada).await.0, 403);
+    let (_, caller) = get_as("/v1/whoami", &ada).await;
+    assert_eq!(caller["subject"], "user/ada");
+    let (status, _) = get_as("/v1/users", &ada).await;
+    assert_eq!(status, 403);
+    let (status, _) = get_as("/v1/users", "nonsense").await;
     assert_eq!(
-        get_as("/v1/users", "nonsense").await.0,
-        401,
+        status, 401,
         "an invalid token must not fall back to the certificate"
     );
 }

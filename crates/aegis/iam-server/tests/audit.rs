@@ -9,7 +9,7 @@ use crate::common;
 use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped, memory_store};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
 use iam_server::app::AuditLimits;
-use iam_server::store::{Commit, Store};
+use iam_server::store::Commit;
 use serde_json::{Value, json};
 
 const RECORDS: &str = "/aegis/v1/trail/records/";
@@ -48,6 +48,7 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
         .map(|note| public.verify_checkpoint(note).unwrap())
         .collect();
     let rust_result = verify_export(log.as_bytes(), &public, earlier);
+
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("trail"), log).unwrap();
     std::fs::write(dir.path().join("since"), since.unwrap_or_default()).unwrap();
@@ -61,6 +62,7 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
         .current_dir(dir.path())
         .output()
         .expect("this test needs Debian's packages python3 and python3-cryptography");
+
     let stderr = String::from_utf8_lossy(&python_output.stderr).into_owned();
     assert_eq!(
         rust_result.is_ok(),
@@ -74,13 +76,15 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
 
 /// Performs one audited action.
 async fn update_role(server: &Server, root: &str, n: usize) {
-    let body =
-        json!({"actions": ["vmc.vm.get", if n.is_multiple_of(2) { "vmc.vm.start" } else { "vmc.vm.stop" }]});
+    let alternating_action = if n.is_multiple_of(2) {
+        "vmc.vm.start"
+    } else {
+        "vmc.vm.stop"
+    };
+    let body = json!({"actions": ["vmc.vm.get", alternating_action]});
     let auth = RequestAuth::Token(root.to_owned());
     let path = "/v1/roles/made";
-    let response = server
-        .send("PUT", path, &auth, "application/json", body.to_string())
-        .await;
+    let response = server.send_json("PUT", path, &auth, body.to_string()).await;
     assert_eq!(response.status, 200, "{}", response.text);
 }
 
@@ -104,6 +108,8 @@ async fn both_verifiers_detect_tampering() {
     let (log, _, late_checkpoint) = export(&server, &root).await;
     assert_eq!(verify(&log, &key, None), Ok(()));
     assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+
+    // Each modification of the stored records causes its own error, and is then undone.
     let store = memory_store(&server);
     let record = async |n: usize| store.list(RECORDS).await.unwrap()[n].clone();
     let third = record(3).await;
@@ -118,6 +124,7 @@ async fn both_verifiers_detect_tampering() {
         ..Commit::default()
     };
     let forge = |value: &[u8]| text(value).replace("\"root\"", "\"eve\"");
+
     let tamperings = [
         (
             "record 3 was changed",
@@ -150,27 +157,27 @@ async fn both_verifiers_detect_tampering() {
     }
     let (restored, ..) = export(&server, &root).await;
     assert_eq!(verify(&restored, &key, Some(&late_checkpoint)), Ok(()));
+
     // A record planted after the last signed one is neither signed nor overwritten: changes fail until it is
     // removed.
-    let size: usize = late_checkpoint.lines().nth(1).unwrap().parse().unwrap();
-    let tampered = format!("{RECORDS}{size:016x}");
+    let planted_key = format!("{RECORDS}{:016x}", checkpoint_size(&late_checkpoint));
     store
-        .commit(raw_commit(vec![(&tampered, forge(&last.value))]))
+        .commit(raw_commit(vec![(&planted_key, forge(&last.value))]))
         .await
         .unwrap();
     let new_role = json!({"name": "more", "actions": ["vmc.vm.get"]});
     let refused = server.post("/v1/roles", Some(&root), &new_role).await;
-    assert_eq!(
-        (refused.status.as_u16(), refused.str("/error/kind").as_str()),
-        (500, "data_loss"),
-        "{}",
-        refused.text
-    );
-    store.commit(Commit::default().delete(&tampered)).await.unwrap();
+    assert_eq!(refused.status, 500, "{}", refused.text);
+    assert_eq!(refused.str("/error/kind"), "data_loss", "{}", refused.text);
+    store
+        .commit(Commit::default().delete(&planted_key))
+        .await
+        .unwrap();
     update_role(&server, &root, 0).await;
+
     // An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
     let lines: Vec<_> = log.lines().collect();
-    let size: usize = early_checkpoint.lines().nth(1).unwrap().parse().unwrap();
+    let size = checkpoint_size(&early_checkpoint);
     let rollback = lines[..=size].join("\n") + "\n\n" + &early_checkpoint;
     assert_eq!(verify(&rollback, &key, None), Ok(()));
     let error = verify(&rollback, &key, Some(&late_checkpoint)).unwrap_err();
@@ -197,11 +204,13 @@ async fn rewritten_history_is_never_signed() {
         tree.push(last);
         rewrite.puts.push((stored.key, bytes));
     }
+
     let head = store.get("/aegis/v1/trail/head").await.unwrap().unwrap();
     let mut record: Value = head.read().unwrap();
     record["tree"] = json!(tree);
     record["last"] = json!(last);
     store.commit(rewrite.put(head.key, &record)).await.unwrap();
+
     let new_role = json!({"name": "more", "actions": ["vmc.vm.get"]});
     let refused = server.post("/v1/roles", Some(&root), &new_role).await;
     assert_eq!(refused.status, 500, "{}", refused.text);
@@ -215,18 +224,16 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
     let binding = server.get("/v1/bindings", &root).await.str("/items/0/id");
     let auth = RequestAuth::Token(root.clone());
     let body = json!({"disabled": true}).to_string();
-    server
-        .send("PATCH", "/v1/users/zoe", &auth, "application/json", body)
-        .await;
+    server.send_json("PATCH", "/v1/users/zoe", &auth, body).await;
+
     let newest = async |query: &str| {
         let response = server.get(&format!("/v1/audit?limit=1{query}"), &root).await;
         response.json()["items"][0].clone()
     };
     let record = newest("").await;
-    assert_eq!(
-        (&record["actor_name"], &record["action"], &record["credential"]),
-        (&json!("root"), &json!("iam.user.update"), &json!("token"))
-    );
+    assert_eq!(record["actor_name"], "root");
+    assert_eq!(record["action"], "iam.user.update");
+    assert_eq!(record["credential"], "token");
     assert_eq!(
         record["allowed_by"],
         json!([format!("binding/{binding}")]),
@@ -238,6 +245,7 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
         record["changes"],
         json!([{"what": zoe, "before": {"disabled": false, "epoch": 1}, "after": {"disabled": true, "epoch": 2}}])
     );
+
     // Each filter finds a matching record.
     for query in [
         "&actor=root&action=iam.user.*",
@@ -259,9 +267,11 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
     ] {
         assert_eq!(newest(query).await, Value::Null, "{query}");
     }
+
     let sign_in = newest("&actor=zoe&action=session.open").await;
     assert_eq!(sign_in["detail"], "by password");
     assert!(sign_in["address"].is_string());
+
     // Of the rejected requests, Aegis itself records only sign-ins. The `hearth-api` middleware records the
     // rest.
     let wrong = json!({"username": "root", "password": "wrong wrong wrong"});
@@ -269,13 +279,8 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
     assert_eq!(newest("").await["action"], "user.sign-in-failed");
     let before = newest("").await["id"].clone();
     let duplicate_user = json!({"name": "zoe", "password": PASSWORD});
-    assert_eq!(
-        server
-            .post("/v1/users", Some(&root), &duplicate_user)
-            .await
-            .status,
-        409
-    );
+    let response = server.post("/v1/users", Some(&root), &duplicate_user).await;
+    assert_eq!(response.status, 409);
     assert_eq!(newest("").await["id"], before);
 }
 
@@ -292,7 +297,8 @@ async fn concurrent_servers_write_one_consistent_log() {
     let second =
         iam_server::app::Aegis::open(memory_store(&server), authorizer, common::settings(), &secrets);
     let routers = [server.router.clone(), common::router(&second.await.unwrap())];
-    let before = server.store.record_count().await;
+
+    let before = record_count(&server).await;
     let started_at = Instant::now();
     let mut set = tokio::task::JoinSet::new();
     for n in 0..60 {
@@ -320,7 +326,8 @@ async fn concurrent_servers_write_one_consistent_log() {
         started_at.elapsed()
     );
     assert!(created > 0);
-    let after = server.store.record_count().await;
+
+    let after = record_count(&server).await;
     assert_eq!(after - before, created);
     let (log, key, _) = export(&server, &root).await;
     assert_eq!(verify(&log, &key, None), Ok(()));
@@ -347,15 +354,13 @@ async fn deleting_the_oldest_records_is_detected() {
     assert!(error.contains("before 2 are missing"), "{error}");
 }
 
-trait CountRecords {
-    async fn record_count(&self) -> usize;
+async fn record_count(server: &Server) -> usize {
+    memory_store(server).list(RECORDS).await.unwrap().len()
 }
 
-impl CountRecords for iam_server::store::MemoryStore {
-    async fn record_count(&self) -> usize {
-        let store: Store = self.clone().into_store();
-        store.list(RECORDS).await.unwrap().len()
-    }
+/// Returns the number of records that a checkpoint covers, which is on its second line.
+fn checkpoint_size(checkpoint: &str) -> usize {
+    checkpoint.lines().nth(1).unwrap().parse().unwrap()
 }
 
 #[tokio::test]
@@ -372,6 +377,7 @@ async fn old_records_expire_and_the_rest_still_verifies() {
         0,
         "nothing is old enough"
     );
+
     // A tampered record does not expire, however old its timestamp is.
     let records = memory_store(&server);
     let third = records.list(RECORDS).await.unwrap().swap_remove(3);
@@ -383,6 +389,8 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     let mut rollback = Commit::default();
     rollback.puts.push((third.key, third.value));
     records.commit(rollback).await.unwrap();
+
+    // With the record restored, the expiry succeeds and is itself recorded.
     assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 256);
     assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
     update_role(&server, &root, 0).await;
@@ -390,6 +398,7 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
     let expiry_records = server.get("/v1/audit?action=audit.forget", &root).await;
     assert_eq!(expiry_records.str("/items/0/detail"), "records 0 to 255");
+
     // A record that an older release left outside the log is imported exactly once.
     let legacy_record = json!({"v": 1, "time_ms": 5, "actor": "user/x", "actor_name": "old", "action": "iam.user.create",
         "target": "user/y", "request_id": "", "detail": "before"});
@@ -403,13 +412,8 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 1);
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 0);
     let adopted = server.get("/v1/audit?actor=old", &root).await;
-    assert_eq!(
-        (
-            adopted.str("/items/0/detail").as_str(),
-            adopted.json()["items"][0]["time_ms"].as_u64()
-        ),
-        ("before", Some(5))
-    );
+    assert_eq!(adopted.str("/items/0/detail"), "before");
+    assert_eq!(adopted.json()["items"][0]["time_ms"].as_u64(), Some(5));
     assert!(
         adopted.json()["items"][0]["adopted_ms"].is_u64(),
         "the record is not marked as imported"
@@ -419,6 +423,7 @@ async fn old_records_expire_and_the_rest_still_verifies() {
 }
 
 /// Puts `count` records into a service's outbox and returns whether Aegis collected all of them.
+/// Ada's records are 30 days old; those of other users are new.
 async fn submit_records(server: &Server, user: &str, count: usize) -> bool {
     let age_ms = if user == "ada" { 30 * 24 * 3600 * 1000 } else { 0 };
     let event = json!({"time_ms": iam_server::app::now_ms() - age_ms, "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
@@ -443,7 +448,7 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
     for _ in 0..2 {
         assert!(submit_records(&server, "eve", 1500).await);
         assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
-        assert!(server.store.record_count().await <= 1024);
+        assert!(record_count(&server).await <= 1024);
         let recent = server.get("/v1/audit?action=iam.role.create", &root).await;
         assert_eq!(recent.str("/items/0/actor_name"), "root");
         let retained = server.get("/v1/audit?actor=ada", &root).await.json();
@@ -464,15 +469,19 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
     server.aegis.trim_audit(limits).await.unwrap();
     assert!(submit_records(&server, "eve", 2100).await);
     server.aegis.trim_audit(limits).await.unwrap();
-    let before = server.store.record_count().await;
+
+    // Eve's next seven records stay in the outbox; those of ada and root are written.
+    let before = record_count(&server).await;
     assert!(!submit_records(&server, "eve", 7).await);
     submit_records(&server, "ada", 1).await;
     update_role(&server, &root, 0).await;
-    assert_eq!(server.store.record_count().await, before + 2);
+    assert_eq!(record_count(&server).await, before + 2);
+
+    // Once there is room, eve's records follow.
     limits.in_chainfire = limits.total;
     server.aegis.trim_audit(limits).await.unwrap();
     assert!(server.aegis.collect_audit_records().await);
-    assert_eq!(server.store.record_count().await, before + 9);
+    assert_eq!(record_count(&server).await, before + 9);
 }
 
 #[tokio::test]

@@ -27,6 +27,8 @@ async fn a_user_cannot_grant_permissions_they_lack() {
             .await
             .status
     };
+
+    // Anna can grant roles in her own project.
     assert_eq!(
         grant(&anna, "user/bert", "admin", "project/alpha").await,
         StatusCode::CREATED
@@ -36,6 +38,8 @@ async fn a_user_cannot_grant_permissions_they_lack() {
         StatusCode::CONFLICT,
         "granted already"
     );
+
+    // She cannot grant them above it, or in a project that she cannot see.
     for scope in ["root", "organisation/default"] {
         assert_eq!(
             grant(&anna, "user/anna", "viewer", scope).await,
@@ -47,6 +51,8 @@ async fn a_user_cannot_grant_permissions_they_lack() {
         grant(&anna, "user/anna", "admin", "project/omega").await,
         StatusCode::NOT_FOUND
     );
+
+    // The subject must be well-formed, and a user must exist.
     assert_eq!(
         grant(&anna, "user/nobody", "viewer", "project/alpha").await,
         StatusCode::NOT_FOUND
@@ -70,13 +76,10 @@ async fn creating_a_secret_for_a_more_privileged_account_is_refused() {
     let anna = server.create_user(&root, "anna").await;
     server.bind(&root, "user/anna", "admin", "project/alpha").await;
     let accounts = "/v1/projects/alpha/service-accounts";
-    assert_eq!(
-        server
-            .post(accounts, Some(&anna), &json!({"name": "robot"}))
-            .await
-            .status,
-        StatusCode::CREATED
-    );
+    let response = server
+        .post(accounts, Some(&anna), &json!({"name": "robot"}))
+        .await;
+    assert_eq!(response.status, StatusCode::CREATED);
     let create_secret = async || {
         server
             .post(&format!("{accounts}/robot/secrets"), Some(&anna), &json!({}))
@@ -84,6 +87,8 @@ async fn creating_a_secret_for_a_more_privileged_account_is_refused() {
             .status
     };
     assert_eq!(create_secret().await, StatusCode::CREATED);
+
+    // Anna is refused while the account has a role outside her project.
     let binding = server
         .bind(
             &root,
@@ -94,24 +99,22 @@ async fn creating_a_secret_for_a_more_privileged_account_is_refused() {
         .await;
     assert_eq!(create_secret().await, StatusCode::FORBIDDEN);
     let deleted = server
-        .send(
+        .send_without_body(
             "DELETE",
             &format!("/v1/bindings/{binding}"),
             &RequestAuth::Token(root.clone()),
-            "",
-            String::new(),
         )
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT);
     assert_eq!(create_secret().await, StatusCode::CREATED);
+
     // Permissions that the account has through a group count too.
     let members = json!({"members": ["service-account/alpha/robot"]}).to_string();
     let group = server
-        .send(
+        .send_json(
             "PUT",
             "/v1/groups/ops",
             &RequestAuth::Token(root.clone()),
-            "application/json",
             members,
         )
         .await;
@@ -127,15 +130,16 @@ async fn group_membership_grants_and_revokes_permissions() {
     let set_members = async |name: &str, members: &[&str]| {
         let body = json!({"members": members}).to_string();
         server
-            .send(
+            .send_json(
                 "PUT",
                 &format!("/v1/groups/{name}"),
                 &RequestAuth::Token(root.clone()),
-                "application/json",
                 body,
             )
             .await
     };
+
+    // Groups can be nested, but cannot form a cycle or contain unknown members.
     assert_eq!(set_members("inner", &["user/ada"]).await.status, StatusCode::OK);
     assert_eq!(
         set_members("outer", &["group/inner"]).await.status,
@@ -148,13 +152,18 @@ async fn group_membership_grants_and_revokes_permissions() {
         set_members("inner", &["group/nope"]).await.status,
         StatusCode::NOT_FOUND
     );
+
+    // Ada has the outer group's role until she leaves the inner group.
     server
         .bind(&root, "group/outer", "operator", "project/default")
         .await;
     let check = async || {
         let body = json!({"action": "vmc.vm.create", "on": "project/default"});
         let response = server.post("/v1/check", Some(&ada), &body).await;
-        (response.status == StatusCode::OK).then(|| response.json()["allowed"].as_bool().unwrap())
+        if response.status != StatusCode::OK {
+            return None;
+        }
+        Some(response.json()["allowed"].as_bool().unwrap())
     };
     assert_eq!(check().await, Some(true));
     assert_eq!(set_members("inner", &[]).await.status, StatusCode::OK);
@@ -178,42 +187,29 @@ async fn a_check_names_the_deciding_binding_or_policy() {
         let body = json!({"subject": "user/ada", "action": action, "on": "project/default"});
         server.post("/v1/check", Some(&root), &body).await.json()
     };
+
     let allowed = check("vmc.vm.create").await;
-    assert_eq!(
-        (&allowed["allowed"], &allowed["because"]),
-        (&json!(true), &json!([format!("binding/{binding}")]))
-    );
+    assert_eq!(allowed["allowed"], true);
+    assert_eq!(allowed["because"], json!([format!("binding/{binding}")]));
     let denied = check("iam.binding.create").await;
-    assert_eq!(
-        (&denied["allowed"], &denied["because"]),
-        (&json!(false), &json!([]))
-    );
+    assert_eq!(denied["allowed"], false);
+    assert_eq!(denied["because"], json!([]));
+
     let body = json!({"disabled": true}).to_string();
     server
-        .send(
-            "PATCH",
-            "/v1/users/ada",
-            &RequestAuth::Token(root.clone()),
-            "application/json",
-            body,
-        )
+        .send_json("PATCH", "/v1/users/ada", &RequestAuth::Token(root.clone()), body)
         .await;
     let forbidden = check("vmc.vm.create").await;
-    assert_eq!(
-        (&forbidden["allowed"], &forbidden["because"]),
-        (&json!(false), &json!(["platform/disabled-principal"]))
-    );
-    assert_eq!(
-        server
-            .post(
-                "/v1/check",
-                Some(&root),
-                &json!({"action": "x.y.z", "on": "root"})
-            )
-            .await
-            .status,
-        400
-    );
+    assert_eq!(forbidden["allowed"], false);
+    assert_eq!(forbidden["because"], json!(["platform/disabled-principal"]));
+    let response = server
+        .post(
+            "/v1/check",
+            Some(&root),
+            &json!({"action": "x.y.z", "on": "root"}),
+        )
+        .await;
+    assert_eq!(response.status, 400);
 }
 
 #[tokio::test]
@@ -223,22 +219,18 @@ async fn the_last_administrator_cannot_be_removed() {
     let root_binding = bindings.str("/items/0/id");
     let path = format!("/v1/bindings/{root_binding}");
     let caller = RequestAuth::Token(root.clone());
-    let response = server.send("DELETE", &path, &caller, "", String::new()).await;
+    let response = server.send_without_body("DELETE", &path, &caller).await;
     assert_eq!(
         response.status,
         StatusCode::PRECONDITION_FAILED,
         "{}",
         response.text
     );
+
     server.create_user(&root, "second").await;
     server.bind(&root, "user/second", "admin", "root").await;
-    assert_eq!(
-        server
-            .send("DELETE", &path, &caller, "", String::new())
-            .await
-            .status,
-        StatusCode::NO_CONTENT
-    );
+    let response = server.send_without_body("DELETE", &path, &caller).await;
+    assert_eq!(response.status, StatusCode::NO_CONTENT);
     assert_eq!(server.get("/v1/users", &root).await.status, StatusCode::FORBIDDEN);
 }
 
@@ -255,8 +247,8 @@ async fn two_administrators_cannot_remove_each_other_at_the_same_time() {
         let as_root = RequestAuth::Token(root.clone());
         let as_second = RequestAuth::Token(second);
         let (a, b) = tokio::join!(
-            server.send("DELETE", &second_binding_path, &as_root, "", String::new()),
-            server.send("DELETE", &root_binding_path, &as_second, "", String::new())
+            server.send_without_body("DELETE", &second_binding_path, &as_root),
+            server.send_without_body("DELETE", &root_binding_path, &as_second)
         );
         let deleted_count = [a.status, b.status]
             .iter()
@@ -283,6 +275,8 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
             .filter(|entry| entry.key.starts_with("/aegis/v1/trail/records/"))
             .count()
     };
+
+    // Make four changes.
     let before = server.store.dump();
     server.create_project(&root, "alpha").await;
     server
@@ -294,14 +288,13 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
         .await;
     let binding = server.bind(&root, "user/ada", "viewer", "project/alpha").await;
     server
-        .send(
+        .send_without_body(
             "DELETE",
             &format!("/v1/bindings/{binding}"),
             &RequestAuth::Token(root.clone()),
-            "",
-            String::new(),
         )
         .await;
+
     // A refused request (here, a duplicate user) changes nothing and writes no audit record.
     server
         .post(
@@ -313,6 +306,8 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
     let after = server.store.dump();
     assert_eq!(policy_generation(&after) - policy_generation(&before), 4);
     assert_eq!(audit_record_count(&after) - audit_record_count(&before), 4);
+
+    // Paging returns every record exactly once.
     let mut seen_ids = BTreeSet::new();
     let mut page = String::new();
     loop {
@@ -332,11 +327,10 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
         }
     }
     assert_eq!(seen_ids.len(), audit_record_count(&after));
+
     let newest = server.get("/v1/audit?limit=1", &root).await.json();
-    assert_eq!(
-        (&newest["items"][0]["action"], &newest["items"][0]["actor_name"]),
-        (&json!("iam.binding.delete"), &json!("root"))
-    );
+    assert_eq!(newest["items"][0]["action"], "iam.binding.delete");
+    assert_eq!(newest["items"][0]["actor_name"], "root");
 }
 
 #[tokio::test]
@@ -361,6 +355,7 @@ async fn no_secret_is_in_the_store() {
         .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
         .await
         .str("/device_code");
+
     let last_segment = |text: &str| text.rsplit('.').next().unwrap().to_owned();
     let key_body: String = server
         .ca_key
@@ -378,47 +373,42 @@ async fn no_secret_is_in_the_store() {
         key_body.chars().take(40).collect(),
         "PRIVATE KEY".to_owned(),
     ];
+
     let dump = server.store.dump();
     assert!(dump.len() > 10);
     for entry in &dump {
         let text = String::from_utf8_lossy(&entry.value);
         for canary in &canaries {
+            assert!(!text.contains(canary.as_str()), "{canary} is in {}", entry.key);
             assert!(
-                !text.contains(canary.as_str()) && !entry.key.contains(canary.as_str()),
+                !entry.key.contains(canary.as_str()),
                 "{canary} is in {}",
                 entry.key
             );
         }
     }
+
     // Every service can read the public prefix, so it must not contain hashes of secrets.
     for entry in dump
         .iter()
         .filter(|entry| entry.key.starts_with("/aegis/v1/public/"))
     {
         let text = String::from_utf8_lossy(&entry.value);
-        assert!(
-            !text.contains("argon2") && !text.contains("hash"),
-            "{}: {text}",
-            entry.key
-        );
+        assert!(!text.contains("argon2"), "{}: {text}", entry.key);
+        assert!(!text.contains("hash"), "{}: {text}", entry.key);
     }
 }
 
 #[tokio::test]
 async fn a_renewed_certificate_has_the_callers_identity() {
     let (server, root) = bootstrapped().await;
+
     // The signing request names another identity, which the server must ignore.
     let (_, csr) = signing_request("service/aegis").unwrap();
     let body = json!({"csr": csr}).to_string();
     let renew = async |caller: &RequestAuth| {
         server
-            .send(
-                "POST",
-                "/v1/certificates/renew",
-                caller,
-                "application/json",
-                body.clone(),
-            )
+            .send_json("POST", "/v1/certificates/renew", caller, body.clone())
             .await
     };
     let renewed_certificate_text = async |identity| {
@@ -435,6 +425,7 @@ async fn a_renewed_certificate_has_the_callers_identity() {
             .unwrap();
         String::from_utf8(output.stdout).unwrap()
     };
+
     let proxy = renewed_certificate_text("service/api").await;
     let node = renewed_certificate_text("node/node01").await;
     assert!(
@@ -443,10 +434,10 @@ async fn a_renewed_certificate_has_the_callers_identity() {
     );
     assert!(!node.contains("aegis.test"), "{node}");
     assert!(node.contains("URI:spiffe://hearth.test/node/node01"), "{node}");
-    assert!(
-        !node.contains("service/aegis") && node.contains("CA:FALSE"),
-        "{node}"
-    );
+    assert!(!node.contains("service/aegis"), "{node}");
+    assert!(node.contains("CA:FALSE"), "{node}");
+
+    // Only a caller with a certificate can renew one.
     assert_eq!(
         renew(&RequestAuth::Token(root)).await.status,
         StatusCode::FORBIDDEN
@@ -489,6 +480,8 @@ async fn an_organisations_size_limit_applies_to_its_own_administrators() {
             .await
             .status
     };
+
+    // The limit is 300 folders. Only the cluster's administrator may exceed it.
     for number in 0..300 {
         assert_eq!(create(&anna, number).await, StatusCode::CREATED);
     }

@@ -1,4 +1,4 @@
-//! AuthZEN 1.0: evaluation, evaluations, searches, discovery.
+//! Authorization checks through AuthZEN 1.0, OpenID's standard API for them, and through gRPC.
 
 use crate::common;
 use crate::common::{Server, bootstrapped};
@@ -14,6 +14,8 @@ fn entity(kind: &str, id: &str) -> Value {
     json!({"type": kind, "id": id})
 }
 
+/// Starts a server on which ada is an operator of the project `alpha` and ben has no role. Returns it with
+/// root's access token.
 async fn setup() -> (Server, String) {
     let (server, root) = bootstrapped().await;
     server.create_project(&root, "alpha").await;
@@ -99,6 +101,8 @@ async fn evaluation_returns_a_decision_and_its_reason() {
             );
         }
     }
+
+    // Malformed and unauthenticated requests are errors.
     for body in [
         json!({}),
         json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}}),
@@ -108,13 +112,8 @@ async fn evaluation_returns_a_decision_and_its_reason() {
         let response = server.post("/access/v1/evaluation", Some(&root), &body).await;
         assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
-    assert_eq!(
-        server
-            .post("/access/v1/evaluation", None, &json!({}))
-            .await
-            .status,
-        401
-    );
+    let response = server.post("/access/v1/evaluation", None, &json!({})).await;
+    assert_eq!(response.status, 401);
 }
 
 /// A caller that may not see a project gets the same response as for a missing project, on every endpoint.
@@ -130,11 +129,8 @@ async fn hidden_and_missing_resources_get_the_same_response() {
     ] {
         let hidden = server.post(path, Some(&ben), &body("alpha")).await;
         let missing = server.post(path, Some(&ben), &body("nope")).await;
-        assert_eq!(
-            (hidden.status, &hidden.text),
-            (missing.status, &missing.text),
-            "{path}"
-        );
+        assert_eq!(hidden.status, missing.status, "{path}");
+        assert_eq!(hidden.text, missing.text, "{path}");
     }
     let resources = post_ok(&server, &ben, "/access/v1/search/resource", body("x")).await;
     assert_eq!(resources["results"], json!([]));
@@ -165,20 +161,19 @@ async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
             .map(|evaluation| evaluation["decision"].as_bool().unwrap());
         assert_eq!(decisions.collect::<Vec<_>>(), expected, "{semantic:?}");
     }
+
+    // An empty batch is a single evaluation of the defaults.
     body["evaluations"] = json!([]);
     body["resource"] = entity("project", "alpha");
     assert_eq!(
         post_ok(&server, &root, "/access/v1/evaluations", body.clone()).await["decision"],
         json!(true)
     );
+
+    // An oversized batch is rejected.
     body["evaluations"] = json!(vec![resource("alpha"); 101]);
-    assert_eq!(
-        server
-            .post("/access/v1/evaluations", Some(&root), &body)
-            .await
-            .status,
-        400
-    );
+    let response = server.post("/access/v1/evaluations", Some(&root), &body).await;
+    assert_eq!(response.status, 400);
 }
 
 #[tokio::test]
@@ -190,9 +185,11 @@ async fn searches_and_discovery() {
         response["results"],
         json!([entity("user", "ada"), entity("user", "root")])
     );
+
     let resource_search = json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}, "resource": {"type": "project"}});
     let response = post_ok(&server, &root, "/access/v1/search/resource", resource_search).await;
     assert_eq!(response["results"], json!([entity("project", "alpha")]));
+
     let action_search = json!({"subject": entity("user", "ada"), "resource": entity("project", "alpha")});
     let response = post_ok(&server, &root, "/access/v1/search/action", action_search).await;
     let names: Vec<&str> = response["results"]
@@ -201,10 +198,9 @@ async fn searches_and_discovery() {
         .iter()
         .map(|action| action["name"].as_str().unwrap())
         .collect();
-    assert!(
-        names.contains(&"vmc.vm.start") && !names.contains(&"iam.binding.create"),
-        "{names:?}"
-    );
+    assert!(names.contains(&"vmc.vm.start"), "{names:?}");
+    assert!(!names.contains(&"iam.binding.create"), "{names:?}");
+
     let response = server.get("/.well-known/authzen-configuration", "").await.json();
     assert_eq!(response["policy_decision_point"], json!(common::URL));
     for endpoint in [
@@ -231,6 +227,8 @@ async fn checks_work_over_grpc() {
     server.bind(&root, "user/ada", "viewer", "project/default").await;
     let mut client = common::tls::connect_decisions(dir.path(), &url);
     let revision = server.aegis.authorizer().revision();
+
+    // An empty subject means the caller, and revision 0 accepts any version of the policy.
     for (token, subject, action, at_least_revision, expected) in [
         (ada.as_str(), "", "vmc.vm.get", revision, Ok(true)),
         (&ada, "", "vmc.vm.delete", 0, Ok(false)),

@@ -1,3 +1,5 @@
+//! Passkeys in a real browser, and the WebDriver client that controls it.
+//!
 //! `./test` does not install the browser, because it takes 300 MB.
 
 use std::path::Path;
@@ -18,7 +20,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Driver {
     process: Child,
     http: reqwest::Client,
-    session: String,
+    session_url: String,
 }
 
 impl Drop for Driver {
@@ -29,7 +31,7 @@ impl Drop for Driver {
 }
 
 impl Driver {
-    pub(crate) async fn start(dir: &Path, certificate: &str) -> Self {
+    pub(crate) async fn start(dir: &Path, key_fingerprint: &str) -> Self {
         let port = test_env::reserve_port().unwrap();
         let process = Command::new("chromedriver")
             .arg(format!("--port={port}"))
@@ -38,15 +40,15 @@ impl Driver {
             .spawn()
             .unwrap();
         let tls = hearth_service::tls::anonymous_client_config(&dir.join("ca.crt")).unwrap();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
-            .no_proxy();
-        let http = http.build().unwrap();
+        let http = hearth_service::http_client::direct_with_tls(&tls)
+            .build()
+            .unwrap();
         let mut driver = Self {
             process,
             http,
-            session: format!("http://127.0.0.1:{port}/session"),
+            session_url: format!("http://127.0.0.1:{port}/session"),
         };
+
         let arguments = [
             "--headless=new".to_owned(),
             // The popups of the address bar take seconds to load.
@@ -57,14 +59,16 @@ impl Driver {
             "--no-sandbox".to_owned(),
             format!("--user-data-dir={}", dir.join("profile").display()),
             // Passkeys need a certificate without errors, and the browser does not trust the cluster's CA.
-            format!("--ignore-certificate-errors-spki-list={certificate}"),
+            format!("--ignore-certificate-errors-spki-list={key_fingerprint}"),
         ];
         let capabilities =
             json!({"capabilities": {"alwaysMatch": {"goog:chromeOptions": {"args": arguments}}}});
+
+        // Create a session as soon as the driver listens.
         let request = async || {
             driver
                 .http
-                .post(driver.session.clone())
+                .post(driver.session_url.clone())
                 .json(&capabilities)
                 .send()
                 .await
@@ -74,12 +78,12 @@ impl Driver {
         let id = new_session["value"]["sessionId"]
             .as_str()
             .unwrap_or_else(|| panic!("{new_session}"));
-        driver.session = format!("{}/{id}", driver.session);
+        driver.session_url = format!("{}/{id}", driver.session_url);
         driver
     }
 
     async fn post(&self, path: &str, body: Value) -> Value {
-        let request = self.http.post(format!("{}/{path}", self.session)).json(&body);
+        let request = self.http.post(format!("{}/{path}", self.session_url)).json(&body);
         let response: Value = request.send().await.unwrap().json().await.unwrap();
         assert!(response["value"]["error"].is_null(), "{path}: {response}");
         response["value"].clone()
@@ -108,9 +112,14 @@ impl Driver {
             .await;
     }
 
+    async fn delete_cookies(&self) {
+        let url = format!("{}/cookie", self.session_url);
+        self.http.delete(url).send().await.unwrap();
+    }
+
     /// Quits the browser, which would otherwise outlive its driver.
     pub(crate) async fn quit(self) {
-        self.http.delete(&self.session).send().await.unwrap();
+        self.http.delete(&self.session_url).send().await.unwrap();
     }
 
     /// Waits until the page contains `text`.
@@ -150,10 +159,11 @@ async fn passkey_is_registered_and_signs_in() {
     let root = server.create_first_administrator().await;
     let key = std::fs::read_to_string(dir.path().join("aegis.key")).unwrap();
     let browser = Driver::start(dir.path(), &fingerprint(&key)).await;
-    let device = json!({"protocol": "ctap2", "transport": "internal", "hasResidentKey": true,
+    let options = json!({"protocol": "ctap2", "transport": "internal", "hasResidentKey": true,
         "hasUserVerification": true, "isUserConsenting": true, "isUserVerified": true});
-    let device = browser.post("webauthn/authenticator", device).await;
+    let authenticator = browser.post("webauthn/authenticator", options).await;
 
+    // Sign in with the password and register a passkey.
     browser.open(&format!("{url}/account")).await;
     browser.fill("[name=username]", "root").await;
     browser.fill("[name=password]", PASSWORD).await;
@@ -171,8 +181,7 @@ async fn passkey_is_registered_and_signs_in() {
     browser.wait_for_text("telephone").await;
 
     // Without the session cookie, the passkey signs in with no username or password.
-    let delete_cookies = browser.http.delete(format!("{}/cookie", browser.session));
-    delete_cookies.send().await.unwrap();
+    browser.delete_cookies().await;
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
     browser.wait_for_text("You are signed in as root").await;
@@ -181,19 +190,14 @@ async fn passkey_is_registered_and_signs_in() {
     assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);
 
     // The sign-in fails if the authenticator cannot verify the user.
-    let device = device.as_str().unwrap();
+    let authenticator_id = authenticator.as_str().unwrap();
     browser
         .post(
-            &format!("webauthn/authenticator/{device}/uv"),
+            &format!("webauthn/authenticator/{authenticator_id}/uv"),
             json!({"isUserVerified": false}),
         )
         .await;
-    browser
-        .http
-        .delete(format!("{}/cookie", browser.session))
-        .send()
-        .await
-        .unwrap();
+    browser.delete_cookies().await;
     browser.open(&format!("{url}/account")).await;
     browser.click("[data-passkey] button").await;
     browser.wait_for_text("Passkey error").await;

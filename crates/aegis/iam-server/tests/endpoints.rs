@@ -34,6 +34,7 @@ async fn invisible_and_missing_look_the_same() {
     assert_eq!(created.status, 201, "{}", created.text);
     let stranger = &RequestAuth::Token(server.create_user(&root, "sten").await);
     server.bind(&root, "user/sten", "operator", "project/omega").await;
+
     for (method, url, body) in [
         ("GET", "/v1/projects/alpha", Value::Null),
         ("GET", "/v1/projects/alpha/service-accounts", Value::Null),
@@ -92,10 +93,11 @@ async fn bad_paths_methods_and_bodies_get_api_errors() {
         ("PUT", "/v1/users", 405),
         ("GET", "/", 404),
     ] {
-        let response = server.send(method, path, &root, "", String::new()).await;
+        let response = server.send_without_body(method, path, &root).await;
         assert_eq!(response.status, status, "{method} {path}");
         assert!(response.json()["error"]["message"].is_string());
     }
+
     for body in [
         "",
         "{",
@@ -104,14 +106,13 @@ async fn bad_paths_methods_and_bodies_get_api_errors() {
         r#"{"name":"a","password":"x","admin":true}"#,
     ] {
         let response = server
-            .send("POST", "/v1/users", &root, "application/json", body.to_owned())
+            .send_json("POST", "/v1/users", &root, body.to_owned())
             .await;
         assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
+
     let long = format!(r#"{{"name":"a","password":"{}"}}"#, "x".repeat(100_000));
-    let response = server
-        .send("POST", "/v1/users", &root, "application/json", long)
-        .await;
+    let response = server.send_json("POST", "/v1/users", &root, long).await;
     assert_eq!(response.status, 413, "{}", response.text);
 }
 
@@ -135,6 +136,7 @@ async fn lists_accept_both_page_token_names_and_return_rfc_3339_times() {
             );
         }
     }
+
     let record = &server.get("/v1/audit", &root).await.json()["items"][0];
     let time = Duration::from_millis(record["time_ms"].as_u64().unwrap());
     assert_eq!(record["time"], hearth_service::clock::rfc3339(time).unwrap());
@@ -154,6 +156,8 @@ async fn a_form_needs_the_token_of_its_own_browser() {
         .await;
     let user_code = device.str("/user_code");
     let sign_out = field(&own.get(&server, "/oauth2/logout").await.text, "request").unwrap();
+
+    // Submit each form with the other browser's CSRF token, then with the right one.
     for (page, action, fields) in [
         (
             "/account",

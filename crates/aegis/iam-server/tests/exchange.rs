@@ -19,6 +19,8 @@ async fn exchange(server: &Server, token: &str, extra_params: &str) -> TestRespo
 #[tokio::test]
 async fn exchange_never_extends_permissions_or_lifetime() {
     let (server, root) = bootstrapped().await;
+
+    // A token that has used 500 of its 600 seconds gains no time.
     let id = server.get("/v1/whoami", &root).await.str("/id").parse().unwrap();
     let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
     let old = server.aegis.access_token_at(id, 1, "test", earlier).unwrap();
@@ -31,6 +33,7 @@ async fn exchange_never_extends_permissions_or_lifetime() {
     );
     let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
     let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
+
     // Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
     // see the key.
     let exchanged = exchange(&server, &key, "").await;
@@ -48,6 +51,8 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         403,
         "the token must have the key's limit"
     );
+
+    // The scope can be narrowed, but not widened again.
     let restricted = exchange(&server, &token, "&scope=viewer%40project%2Fdefault").await;
     assert_eq!(restricted.str("/scope"), "viewer@project/default");
     let restricted = restricted.str("/access_token");
@@ -67,12 +72,10 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         ("", "", "invalid_request"),
     ] {
         let refused = exchange(&server, token, extra_params).await;
-        assert_eq!(
-            (refused.status.as_u16(), refused.str("/error").as_str()),
-            (400, error),
-            "{extra_params}"
-        );
+        assert_eq!(refused.status, 400, "{extra_params}");
+        assert_eq!(refused.str("/error"), error, "{extra_params}");
     }
+
     // Even the token for an unrestricted key cannot create new keys.
     let key = server
         .post("/v1/keys", Some(&root), &json!({"name": "all"}))
@@ -85,6 +88,8 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         .post("/v1/keys", Some(&token), &json!({"name": "more"}))
         .await;
     assert_eq!(another.status, 403, "{}", another.text);
+
+    // `subject_token_type` is required.
     let untyped = server
         .post_form(
             "/oauth2/token",
@@ -92,6 +97,32 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         )
         .await;
     assert_eq!(untyped.str("/error"), "invalid_request");
+}
+
+/// Returns a new P-256 key in PEM format.
+fn generate_private_key() -> String {
+    let output = Command::new("openssl")
+        .args([
+            "genpkey",
+            "-algorithm",
+            "EC",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+        ])
+        .output()
+        .unwrap();
+    String::from_utf8(output.stdout).unwrap()
+}
+
+fn public_key_of(private_pem: &str) -> String {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("key"), private_pem).unwrap();
+    let output = Command::new("openssl")
+        .args(["pkey", "-pubout", "-in"])
+        .arg(dir.path().join("key"))
+        .output()
+        .unwrap();
+    String::from_utf8(output.stdout).unwrap()
 }
 
 /// Signs a client assertion with Debian's authlib. Returns `None` if authlib is not installed.
@@ -115,34 +146,13 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         .post(accounts, Some(&root), &json!({"name": "robot"}))
         .await;
     let id = created.str("/id");
-    let pair = Command::new("openssl")
-        .args([
-            "genpkey",
-            "-algorithm",
-            "EC",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-        ])
-        .output()
-        .unwrap();
-    let private = String::from_utf8(pair.stdout).unwrap();
-    let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("key"), &private).unwrap();
-    let public = Command::new("openssl")
-        .args(["pkey", "-pubout", "-in"])
-        .arg(dir.path().join("key"))
-        .output()
-        .unwrap();
-    let public = String::from_utf8(public.stdout).unwrap();
+    let private = generate_private_key();
+    let public = public_key_of(&private);
     let set_keys = async |keys: serde_json::Value| {
         let auth = RequestAuth::Token(root.clone());
         let path = format!("{accounts}/robot/public-keys");
         let body = json!({ "keys": keys }).to_string();
-        server
-            .send("PUT", &path, &auth, "application/json", body)
-            .await
-            .status
-            .as_u16()
+        server.send_json("PUT", &path, &auth, body).await.status.as_u16()
     };
     assert_eq!(
         set_keys(json!([private])).await,
@@ -150,6 +160,7 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         "a private key must be rejected"
     );
     assert_eq!(set_keys(json!([public])).await, 204);
+
     let endpoint = format!("{}/oauth2/token", common::URL);
     let Some(assertion) = sign(&private, &id, &endpoint) else {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib)");
@@ -161,6 +172,8 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
              &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer"
         )
     };
+
+    // Of concurrent requests with the same assertion, exactly one succeeds.
     let mut attempts = tokio::task::JoinSet::new();
     for _ in 0..16 {
         let router = server.router.clone();
@@ -181,23 +194,17 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         statuses.iter().all(|status| [200, 401].contains(status)),
         "{statuses:?}"
     );
+
+    // An assertion must be addressed to Aegis, and cannot be combined with a secret.
     let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
-    assert_eq!(
-        server
-            .post_form("/oauth2/token", &form(&wrong_audience))
-            .await
-            .status,
-        401
-    );
+    let response = server.post_form("/oauth2/token", &form(&wrong_audience)).await;
+    assert_eq!(response.status, 401);
     let fresh = sign(&private, &id, common::URL).unwrap();
     let with_secret = form(&fresh) + "&client_secret=x";
-    assert_eq!(
-        server
-            .post_form("/oauth2/token", &with_secret)
-            .await
-            .str("/error"),
-        "invalid_request"
-    );
+    let response = server.post_form("/oauth2/token", &with_secret).await;
+    assert_eq!(response.str("/error"), "invalid_request");
+
+    // Setting the same key again keeps issued tokens valid. Removing the key revokes them.
     let token = async || {
         server
             .post_form("/oauth2/token", &form(&sign(&private, &id, common::URL).unwrap()))

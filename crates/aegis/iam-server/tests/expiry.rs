@@ -4,7 +4,7 @@
 use iam_client::{CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE};
 use serde_json::{Value, json};
 
-use crate::common::browser::{Browser, field};
+use crate::common::browser::{Browser, has_sign_in_form};
 use crate::common::relying_party::{RelyingParty, claims, edit_records};
 use crate::common::{Server, TestResponse, bootstrapped};
 
@@ -43,6 +43,7 @@ const CODE: Deadline = Deadline::new("codes/", "end_ms", MINUTE_MS);
 const BROWSER: Deadline = Deadline::new("browsers/", "end_ms", 12 * HOUR_MS);
 const SESSION: Deadline = Deadline::new("sessions/", "end_ms", 30 * DAY_MS);
 const SESSION_IDLE: Deadline = Deadline::new("sessions/", "idle_end_ms", 7 * DAY_MS);
+/// A family is all the tokens that descend from one grant to an OAuth client.
 const FAMILY: Deadline = Deadline::new("chains/", "end_ms", 90 * DAY_MS);
 const FAMILY_IDLE: Deadline = Deadline::new("chains/", "idle_end_ms", 14 * DAY_MS);
 const DEVICE: Deadline = Deadline::new("devices/", "end_ms", 10 * MINUTE_MS);
@@ -54,7 +55,7 @@ fn error(response: &TestResponse) -> Value {
 
 async fn server_with_client() -> (Server, RelyingParty) {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     (server, wiki)
 }
 
@@ -117,7 +118,7 @@ async fn browser_session_expiry_ends_all_tokens_except_offline_ones() {
     BROWSER.expire(&server).await;
     assert!(server.aegis.browser(&cookie).await.unwrap().is_none());
     assert!(
-        field(&browser.get(&server, "/account").await.text, "then").is_some(),
+        has_sign_in_form(&browser.get(&server, "/account").await),
         "no sign-in form"
     );
     assert_eq!(error(&wiki.redeem(&server, &unused_code).await), "invalid_grant");
@@ -159,6 +160,7 @@ async fn a_device_code_and_its_user_code_expire() {
                     .await,
             )
         };
+
         let expired = begin().await;
         deadline.expire(&server).await;
         let fresh = begin().await;
@@ -168,14 +170,12 @@ async fn a_device_code_and_its_user_code_expire() {
             .submit_device_decision(&server, &expired.str("/user_code"), "approve")
             .await;
         assert_eq!(refused.status, 404, "{deadline:?}: {}", refused.text);
-        assert_eq!(
-            browser
-                .submit_device_decision(&server, &fresh.str("/user_code"), "approve")
-                .await
-                .status,
-            200
-        );
+        let response = browser
+            .submit_device_decision(&server, &fresh.str("/user_code"), "approve")
+            .await;
+        assert_eq!(response.status, 200);
 
+        // An approved code expires too.
         let approved = begin().await;
         let approval = browser
             .submit_device_decision(&server, &approved.str("/user_code"), "approve")

@@ -5,7 +5,7 @@ mod refusals;
 use std::time::SystemTime;
 
 use crate::common;
-use crate::common::browser::{Browser, field, redirect_target};
+use crate::common::browser::{Browser, field, has_sign_in_form, redirect_target};
 use crate::common::{PASSWORD, RequestAuth, Server, TestResponse, bootstrapped};
 use axum::http::StatusCode;
 use iam_authn::totp;
@@ -57,7 +57,7 @@ async fn submit_account_action(
     browser.submit(server, "/account", &fields).await
 }
 
-/// Turns on a factor for `name` and returns the recovery codes.
+/// Enrols the user `name` in TOTP. Returns the signed-in browser and the recovery codes.
 async fn enable_totp(server: &Server, name: &str) -> (Browser, Vec<String>) {
     let mut browser = Browser::default();
     let page = browser.get(server, "/account").await;
@@ -68,11 +68,13 @@ async fn enable_totp(server: &Server, name: &str) -> (Browser, Vec<String>) {
         "{}",
         setup_page.text
     );
+
     let wrong = submit_account_action(server, &mut browser, "confirm", "12345").await;
     assert_eq!(wrong.status, StatusCode::UNAUTHORIZED);
     let first = current_code(server).await;
     let response = submit_account_action(server, &mut browser, "confirm", &first).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text);
+
     let codes = response.text.split("<li><code>").skip(1);
     let codes: Vec<String> = codes
         .map(|rest| rest.split('<').next().unwrap().to_owned())
@@ -122,11 +124,12 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
     );
     let (_, recovery_codes) = enable_totp(&server, "ada").await;
 
+    // The browser is signed in only after a correct code, and then gets a new cookie.
     let mut browser = pass_first_factor(&server, "ada").await;
     for page in ["/account", "/device"] {
         let mut browser_copy = browser.clone();
         assert!(
-            field(&browser_copy.get(&server, page).await.text, "then").is_some(),
+            has_sign_in_form(&browser_copy.get(&server, page).await),
             "the first factor alone must not sign in"
         );
     }
@@ -151,6 +154,7 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
             .text
             .contains("<strong>ada</strong>")
     );
+
     // The same code is rejected in another browser and on the command line.
     let mut other = pass_first_factor(&server, "ada").await;
     assert_eq!(
@@ -164,6 +168,7 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
     let without_code = api_sign_in(&server, None).await;
     assert_eq!(without_code.status, StatusCode::UNAUTHORIZED);
     assert!(without_code.text.contains("--code"), "{}", without_code.text);
+
     // A recovery code works once, regardless of case and separators.
     let typed = recovery_codes[0].to_lowercase().replace('-', " ");
     let tokens = api_sign_in(&server, Some(&typed)).await;
@@ -203,7 +208,9 @@ async fn code_guessing_is_throttled() {
             other => panic!("{other}"),
         }
     }
-    assert_eq!((rejected, throttled), (5, 7));
+    assert_eq!(rejected, 5);
+    assert_eq!(throttled, 7);
+
     // The failure count is in the store, so it also throttles other endpoints and servers, even for a correct
     // code.
     let response = api_sign_in(&server, Some(&recovery_codes[1])).await;
@@ -213,6 +220,8 @@ async fn code_guessing_is_throttled() {
         "{}",
         response.text
     );
+
+    // After the delay, a correct code is accepted and resets the count.
     let (key, mut factor) = factor_record(&server).await;
     factor["wait_until_ms"] = json!(0);
     common::memory_store(&server)
@@ -223,7 +232,8 @@ async fn code_guessing_is_throttled() {
         api_sign_in(&server, Some(&recovery_codes[1])).await.status,
         StatusCode::OK
     );
-    assert_eq!(factor_record(&server).await.1["failures"], 0);
+    let (_, factor) = factor_record(&server).await;
+    assert_eq!(factor["failures"], 0);
 }
 
 #[tokio::test]
@@ -231,43 +241,33 @@ async fn factor_can_be_removed_by_its_user_or_an_administrator() {
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
     let (mut browser, recovery_codes) = enable_totp(&server, "ada").await;
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "begin", "")
-            .await
-            .status,
-        StatusCode::PRECONDITION_FAILED
-    );
+    let response = submit_account_action(&server, &mut browser, "begin", "").await;
+    assert_eq!(response.status, StatusCode::PRECONDITION_FAILED);
+
     // This session started before the factor existed, so it may not add a passkey.
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "begin-passkey", "")
-            .await
-            .status,
-        StatusCode::PRECONDITION_FAILED
-    );
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "remove", "12345")
-            .await
-            .status,
-        StatusCode::UNAUTHORIZED
-    );
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "remove", &recovery_codes[0])
-            .await
-            .status,
-        StatusCode::OK
-    );
+    let response = submit_account_action(&server, &mut browser, "begin-passkey", "").await;
+    assert_eq!(response.status, StatusCode::PRECONDITION_FAILED);
+
+    // The user needs a valid code to remove the factor.
+    let response = submit_account_action(&server, &mut browser, "remove", "12345").await;
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+    let response = submit_account_action(&server, &mut browser, "remove", &recovery_codes[0]).await;
+    assert_eq!(response.status, StatusCode::OK);
     assert_eq!(api_sign_in(&server, None).await.status, StatusCode::OK);
+
+    // Only an administrator can reset it without a code.
     enable_totp(&server, "ada").await;
     let reset = async |token: &str| {
         let auth = RequestAuth::Token(token.to_owned());
         server
-            .send("DELETE", "/v1/users/ada/factor", &auth, "", String::new())
+            .send_without_body("DELETE", "/v1/users/ada/factor", &auth)
             .await
             .status
     };
     assert_eq!(reset(&ada).await, StatusCode::FORBIDDEN);
     assert_eq!(reset(&root).await, StatusCode::NO_CONTENT);
     assert_eq!(api_sign_in(&server, None).await.status, StatusCode::OK);
+
     let audit_log = server.get("/v1/audit", &root).await.text;
     for action in ["factor.on", "factor.off", "factor.reset"] {
         assert!(audit_log.contains(action), "{action}");

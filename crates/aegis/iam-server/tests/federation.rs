@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use crate::common::browser::{Browser, field, form, parameter, redirect_target};
-use crate::common::relying_party::{RelyingParty, call as ask, claims, create_user_with_profile};
+use crate::common::relying_party::{RelyingParty, call, claims, create_user_with_profile};
 use crate::common::{RequestAuth, Server, TestResponse, URL, bootstrapped, tls};
 use axum::response::{IntoResponse as _, Redirect};
 use hearth_service::pki::Authority;
@@ -19,13 +19,16 @@ use rcgen::{KeyPair, PublicKeyData as _};
 use serde_json::{Value, json};
 
 const ROBOT: &str = "service-account/default/robot";
+/// The `sub` claim of a CI job, and the default one in the fake provider's tokens.
 const JOB: &str = "repo:acme/web:ref:refs/heads/main";
 
+/// Links the identity `sub` at `provider` to the local account `subject`. Returns the HTTP status.
 async fn link(server: &Server, token: &str, subject: &str, provider: &str, sub: &str) -> u16 {
     let link = json!({"subject": subject, "provider": provider, "sub": sub});
     server.post("/v1/links", Some(token), &link).await.status.as_u16()
 }
 
+/// Exchanges an external JWT for an access token of the service account `account`.
 async fn exchange(server: &Server, token: &str, account: &str) -> TestResponse {
     let fields = [
         ("grant_type", EXCHANGE_GRANT),
@@ -71,24 +74,35 @@ async fn signed_in_user(server: &Server, browser: &Browser) -> Option<String> {
 struct FakeProvider {
     url: String,
     ca: String,
-    /// The signing key, the ID token that is returned for any code, and the userinfo response.
-    state: Arc<Mutex<(KeyPair, String, Value)>>,
+    state: Arc<Mutex<ProviderState>>,
     _dir: tempfile::TempDir,
+}
+
+struct ProviderState {
+    key: KeyPair,
+    /// The ID token that is returned for any authorization code.
+    id_token: String,
+    /// The userinfo response. While it is null, the provider issues no access token.
+    userinfo: Value,
 }
 
 impl FakeProvider {
     async fn start() -> Self {
         let address = std::net::SocketAddr::from(([127, 0, 0, 1], test_env::reserve_port().unwrap()));
-        let state = Arc::new(Mutex::new((
-            KeyPair::generate().unwrap(),
-            String::new(),
-            Value::Null,
-        )));
+        let state = Arc::new(Mutex::new(ProviderState {
+            key: KeyPair::generate().unwrap(),
+            id_token: String::new(),
+            userinfo: Value::Null,
+        }));
         let url = format!("https://{address}");
         let shared = Arc::clone(&state);
         let handler = move |uri: axum::http::Uri| async move {
             let guard = shared.lock().unwrap();
-            let (key, id_token, userinfo) = &*guard;
+            let ProviderState {
+                key,
+                id_token,
+                userinfo,
+            } = &*guard;
             let url = format!("https://{address}");
             let issuer = match uri.path() {
                 "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
@@ -97,11 +111,21 @@ impl FakeProvider {
                 _ => url.clone(),
             };
             let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
+
             // One JSON object serves as the discovery document, the key set and the token response.
-            axum::Json(json!({"issuer": issuer, "jwks_uri": url, "authorization_endpoint": url, "token_endpoint": url,
-                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}], "id_token": id_token,
-                "userinfo_endpoint": format!("{url}/userinfo"), "access_token": userinfo.is_object().then_some("t")})).into_response()
+            let document = json!({
+                "issuer": issuer,
+                "jwks_uri": url,
+                "authorization_endpoint": url,
+                "token_endpoint": url,
+                "keys": [jwk, {"kty": "oct", "k": "c2VjcmV0"}],
+                "id_token": id_token,
+                "userinfo_endpoint": format!("{url}/userinfo"),
+                "access_token": userinfo.is_object().then_some("t"),
+            });
+            axum::Json(document).into_response()
         };
+
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::create("other.test", SystemTime::now()).unwrap();
         tls::listen(
@@ -124,7 +148,7 @@ impl FakeProvider {
     async fn start_registered(name: &str, server: &Server, root: &str) -> Self {
         let fake = Self::start().await;
         let spec = json!({"issuer": fake.url, "ca": fake.ca, "client": {"id": "hearth", "secret": "s", "creates_users": true}});
-        let response = ask(server, root, "PUT", &format!("/v1/providers/{name}"), spec).await;
+        let response = call(server, root, "PUT", &format!("/v1/providers/{name}"), spec).await;
         assert_eq!(response.status, 200, "{}", response.text);
         fake
     }
@@ -138,7 +162,7 @@ impl FakeProvider {
     }
 
     fn token(&self, overrides: &[Value]) -> String {
-        let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().0.serialize_der());
+        let key = EncodingKey::from_ec_der(&self.state.lock().unwrap().key.serialize_der());
         jsonwebtoken::encode(&Header::new(Algorithm::ES256), &self.claims(overrides), &key).unwrap()
     }
 
@@ -157,7 +181,7 @@ impl FakeProvider {
             json!({"aud": "hearth", "nonce": parameter(&authorization_url, "nonce")}),
             claims,
         ]);
-        self.state.lock().unwrap().1 = token;
+        self.state.lock().unwrap().id_token = token;
         format!(
             "/federation/{provider}/callback?code=c&state={}",
             parameter(&authorization_url, "state").unwrap()
@@ -202,9 +226,13 @@ async fn user_signs_in_through_another_aegis() {
     let spec =
         json!({"issuer": issuer, "ca": upstream.ca_cert, "client": {"id": "hearth", "secret": secret}});
     assert_eq!(
-        ask(&local, &root, "PUT", "/v1/providers/corp", spec).await.status,
+        call(&local, &root, "PUT", "/v1/providers/corp", spec)
+            .await
+            .status,
         200
     );
+
+    // Follows the redirects to the upstream server and back. Each server has its own cookies.
     let federated_sign_in = async || {
         let mut local_browser = Browser::default();
         let mut upstream_browser = Browser::default();
@@ -225,10 +253,14 @@ async fn user_signs_in_through_another_aegis() {
             local_browser,
         )
     };
+
+    // An unlinked identity is refused, and the page shows its `sub`.
     let sub = upstream.get("/v1/whoami", &upstream_root).await.str("/id");
     let (page, _) = federated_sign_in().await;
-    assert!(page.status == 401 && page.text.contains(&sub), "{}", page.text);
+    assert_eq!(page.status, 401, "{}", page.text);
+    assert!(page.text.contains(&sub), "{}", page.text);
 
+    // It can be linked to only one user, and then signs in as that user.
     local.create_user(&root, "ada").await;
     assert_eq!(link(&local, &root, "user/ada", "corp", &sub).await, 204);
     assert_eq!(link(&local, &root, "user/root", "corp", &sub).await, 409);
@@ -241,8 +273,12 @@ async fn user_signs_in_through_another_aegis() {
     );
     assert_eq!(signed_in_user(&local, &browser).await.as_deref(), Some("ada"));
 
+    // Removing the link ends the session.
     let path = format!("/v1/links?subject=user/ada&provider=corp&sub={sub}");
-    assert_eq!(ask(&local, &root, "DELETE", &path, Value::Null).await.status, 204);
+    assert_eq!(
+        call(&local, &root, "DELETE", &path, Value::Null).await.status,
+        204
+    );
     assert_eq!(signed_in_user(&local, &browser).await, None);
 }
 
@@ -264,20 +300,13 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
             "{sub} of {provider}"
         );
     }
+
     // Reusing a provider's name for another issuer does not carry over its links either.
     let other = json!({"issuer": corp.url, "ca": evil.ca});
-    assert_eq!(
-        ask(&server, &root, "PUT", "/v1/providers/corp", other)
-            .await
-            .status,
-        412
-    );
-    assert_eq!(
-        ask(&server, &root, "DELETE", "/v1/providers/corp", Value::Null)
-            .await
-            .status,
-        204
-    );
+    let response = call(&server, &root, "PUT", "/v1/providers/corp", other).await;
+    assert_eq!(response.status, 412);
+    let response = call(&server, &root, "DELETE", "/v1/providers/corp", Value::Null).await;
+    assert_eq!(response.status, 204);
     let successor = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(
         successor
@@ -304,6 +333,7 @@ async fn callback_is_valid_only_for_the_sign_in_that_started_it() {
         .await;
     assert_eq!(victim.get(&server, &callback).await.status, 401);
     assert_eq!(attacker.get(&server, &callback).await.status, 303);
+
     for wrong in [
         json!({"nonce": "of another"}),
         json!({"aud": "wiki"}),
@@ -329,14 +359,12 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         .await
         .str("/access_token");
     assert_eq!(server.get("/v1/whoami", &access).await.str("/subject"), ROBOT);
-    assert_eq!(
-        server
-            .post("/v1/keys", Some(&access), &json!({"name": "stays"}))
-            .await
-            .status,
-        401
-    );
+    let response = server
+        .post("/v1/keys", Some(&access), &json!({"name": "stays"}))
+        .await;
+    assert_eq!(response.status, 401);
 
+    // Every refusal has the same text, so it reveals nothing about accounts or links.
     let hmac_token = jsonwebtoken::encode(
         &Header::default(),
         &ci.claims(&[]),
@@ -375,7 +403,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
     }
 
     // Aegis picks up the provider's new key after a rotation.
-    ci.state.lock().unwrap().0 = KeyPair::generate().unwrap();
+    ci.state.lock().unwrap().key = KeyPair::generate().unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
 
@@ -396,9 +424,10 @@ async fn discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates(
         ("", &server.ca_cert, "certificate"),
     ] {
         let spec = json!({"issuer": format!("{}{path}", fake.url), "ca": ca});
-        let response = ask(&server, &root, "PUT", "/v1/providers/corp", spec).await;
+        let response = call(&server, &root, "PUT", "/v1/providers/corp", spec).await;
+        assert_eq!(response.status, 412, "{} {}", response.status, response.text);
         assert!(
-            response.status == 412 && response.text.contains(expected_error),
+            response.text.contains(expected_error),
             "{} {}",
             response.status,
             response.text
@@ -409,7 +438,8 @@ async fn discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates(
 #[tokio::test]
 async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
     let (server, root) = server_with_accounts().await;
-    let [web, db] = [(); 2].map(|()| uuid::Uuid::now_v7().to_string());
+    let web = uuid::Uuid::now_v7().to_string();
+    let db = uuid::Uuid::now_v7().to_string();
     assert_eq!(link(&server, &root, ROBOT, "vm", &web).await, 204);
     for (vm, audience, status) in [
         (&web, None, 200),
@@ -419,11 +449,10 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
         let request =
             json!({"vm": vm, "name": "web", "project": "default", "audience": audience}).to_string();
         let issued = server
-            .send(
+            .send_json(
                 "POST",
                 "/v1/vm-tokens",
                 &RequestAuth::Certificate("service/plasmavmc"),
-                "application/json",
                 request,
             )
             .await;
@@ -435,8 +464,9 @@ async fn vm_token_can_only_be_exchanged_for_its_linked_account() {
     }
 }
 
+/// Changes the settings of the provider `corp`. Returns the HTTP status.
 async fn configure(server: &Server, token: &str, settings: Value) -> u16 {
-    ask(server, token, "PATCH", "/v1/providers/corp", settings)
+    call(server, token, "PATCH", "/v1/providers/corp", settings)
         .await
         .status
         .as_u16()
@@ -457,7 +487,7 @@ async fn new_users_get_their_username_from_the_provider() {
     ];
     for (sub, name) in names.into_iter().enumerate() {
         let sub = format!("s{sub}");
-        corp.state.lock().unwrap().2 = json!({"sub": sub, "preferred_username": name});
+        corp.state.lock().unwrap().userinfo = json!({"sub": sub, "preferred_username": name});
         assert_eq!(
             corp.try_sign_in("corp", &server, json!({"sub": sub}))
                 .await
@@ -465,6 +495,8 @@ async fn new_users_get_their_username_from_the_provider() {
             Some(name)
         );
     }
+
+    // Without a usable `preferred_username`, the name is the email address, or else the `sub`.
     for (userinfo, name) in [
         (
             json!({"sub": "a", "email": "kim@corp.example"}),
@@ -477,13 +509,15 @@ async fn new_users_get_their_username_from_the_provider() {
         (json!({"sub": "only-a-sub"}), "only-a-sub"),
     ] {
         let claims = json!({"sub": userinfo["sub"]});
-        corp.state.lock().unwrap().2 = userinfo;
+        corp.state.lock().unwrap().userinfo = userinfo;
         assert_eq!(
             corp.try_sign_in("corp", &server, claims).await.as_deref(),
             Some(name)
         );
     }
-    corp.state.lock().unwrap().2 = json!({"sub": "c", "preferred_username": "ROOT"});
+
+    // A name that differs from an existing one only in case is refused.
+    corp.state.lock().unwrap().userinfo = json!({"sub": "c", "preferred_username": "ROOT"});
     let (_, page) = corp.complete_sign_in("corp", &server, json!({"sub": "c"})).await;
     assert!(page.text.contains("user `root` already exists"), "{}", page.text);
 }
@@ -493,7 +527,7 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     for group in ["developers", "local"] {
-        ask(
+        call(
             &server,
             &root,
             "PUT",
@@ -507,16 +541,20 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         configure(&server, &root, json!({"group_mappings": mappings})).await,
         200
     );
+
     // Replacing the secret keeps the settings.
     let updated_spec = json!({"issuer": corp.url, "ca": corp.ca, "client": {"id": "hearth", "secret": "t", "creates_users": true}});
-    let provider = ask(&server, &root, "PUT", "/v1/providers/corp", updated_spec)
+    let provider = call(&server, &root, "PUT", "/v1/providers/corp", updated_spec)
         .await
         .json();
     assert_eq!(provider["settings"]["group_mappings"], mappings);
     crate::common::assert_readable_by_released_clients("ProviderSettings", &provider["settings"]);
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+
+    // `sign_in` returns the name, email address, groups and `acr` that an application sees. `acr` is "2" with
+    // a second factor and "1" without.
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let sign_in = async |userinfo: Value, amr: Value| {
-        corp.state.lock().unwrap().2 = userinfo;
+        corp.state.lock().unwrap().userinfo = userinfo;
         let (mut browser, page) = corp
             .complete_sign_in("corp", &server, json!({"sub": "ada", "amr": amr}))
             .await;
@@ -531,12 +569,15 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         let id = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
         json!([id["name"], id["email"], id["groups"], id["acr"]])
     };
+
     let initial_userinfo = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
     assert_eq!(
         sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
         json!(["Ada", "ada@corp.example", ["developers"], "2"])
     );
-    ask(
+
+    // The next sign-in updates the name and the mapped group, and keeps the local group.
+    call(
         &server,
         &root,
         "PUT",
@@ -549,6 +590,7 @@ async fn profile_groups_and_mfa_follow_the_provider() {
         sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
         json!(["Ada Lovelace", "ada@corp.example", ["local"], "1"])
     );
+
     assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
     assert_eq!(sign_in(updated_userinfo, json!(["mfa"])).await[3], "1");
 }
@@ -574,7 +616,7 @@ async fn provider_claims_grant_no_more_than_is_configured() {
         None,
         "the provider has reassigned the address"
     );
-    corp.state.lock().unwrap().2 = json!({"sub": "2"});
+    corp.state.lock().unwrap().userinfo = json!({"sub": "2"});
     assert_eq!(
         sign_in_as("1", true).await,
         None,
@@ -587,7 +629,7 @@ async fn provider_claims_grant_no_more_than_is_configured() {
     server.post("/v1/roles", Some(&root), &role).await;
     server.bind(&root, "user/eve", "sso", "root").await;
     for group in ["admins", "guests"] {
-        ask(
+        call(
             &server,
             &root,
             "PUT",
@@ -615,6 +657,7 @@ async fn provider_claims_grant_no_more_than_is_configured() {
 async fn an_exchanged_token_ends_with_its_federated_identity() {
     let (server, root) = server_with_accounts().await;
     let ci = FakeProvider::start_registered("ci", &server, &root).await;
+
     // The second round checks that a relinked identity works immediately.
     for _ in 0..2 {
         assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
@@ -624,7 +667,7 @@ async fn an_exchanged_token_ends_with_its_federated_identity() {
         assert_eq!(server.get("/v1/whoami", &token).await.status, 200);
         let path = format!("/v1/links?subject={ROBOT}&provider=ci&sub={JOB}");
         assert_eq!(
-            ask(&server, &root, "DELETE", &path, Value::Null).await.status,
+            call(&server, &root, "DELETE", &path, Value::Null).await.status,
             204
         );
         assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
@@ -644,22 +687,22 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
         )
         .await
         .str("/id");
+
+    // Eve manages providers and users, but cannot change an administrator's external ID.
     let eve = server.create_user(&root, "eve").await;
     let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.user.list", "iam.user.update"]});
     server.post("/v1/roles", Some(&root), &role).await;
     server.bind(&root, "user/eve", "sso", "root").await;
     server.bind(&root, "user/bob", "admin", "root").await;
     let takeover = json!({"userName": "bob", "externalId": "0e"});
-    assert_eq!(
-        ask(&server, &eve, "PUT", &format!("/scim/v2/Users/{bob}"), takeover)
-            .await
-            .status,
-        403
-    );
+    let response = call(&server, &eve, "PUT", &format!("/scim/v2/Users/{bob}"), takeover).await;
+    assert_eq!(response.status, 403);
     assert_eq!(
         configure(&server, &root, json!({"link_by_email": true})).await,
         200
     );
+
+    // Each way of linking works only after root has enabled it, and only with matching claims.
     for (name, setting, right, wrong) in [
         (
             "bob",
@@ -704,6 +747,8 @@ async fn a_sign_in_at_another_provider_expires() {
     for (age_s, status) in [(600, 401), (1, 303)] {
         let mut browser = Browser::default();
         let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
+
+        // Backdate the start of the sign-in in the encrypted cookie.
         let sealed = URL_SAFE_NO_PAD
             .decode(browser.federation_cookie.unwrap())
             .unwrap();

@@ -19,9 +19,11 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
         server.post("/v1/bootstrap", None, &weak).await.status,
         StatusCode::BAD_REQUEST
     );
+
     let body = |n: u32| json!({"token": TOKEN, "username": format!("root{n}"), "password": PASSWORD});
     let bodies: Vec<_> = (0..8).map(body).collect();
     let racing = bodies.iter().map(|body| server.post("/v1/bootstrap", None, body));
+
     let mut successes = 0;
     for response in join_all(racing).await {
         match response.status {
@@ -30,6 +32,7 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
         }
     }
     assert_eq!(successes, 1);
+
     // A restart neither allows another bootstrap nor initializes the cluster again.
     let reopened = iam_server::app::Aegis::open(
         server.store.clone().into_store(),
@@ -55,6 +58,7 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
         restarted.post("/v1/bootstrap", None, &body(9)).await.status,
         StatusCode::PRECONDITION_FAILED
     );
+
     let users = server
         .store
         .dump()
@@ -107,6 +111,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
             )
             .await
     };
+
     let response = refresh(&first).await;
     assert_eq!(response.status, StatusCode::OK, "{}", response.text);
     assert_eq!(response.headers["cache-control"], "no-store");
@@ -119,12 +124,11 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         StatusCode::OK
     );
     let third = refresh(&second).await.str("/refresh_token");
+
     // A thief replays the first token, which ends the session for both the thief and the user.
     let stolen = refresh(&first).await;
-    assert_eq!(
-        (stolen.status, stolen.str("/error")),
-        (StatusCode::BAD_REQUEST, "invalid_grant".to_owned())
-    );
+    assert_eq!(stolen.status, StatusCode::BAD_REQUEST);
+    assert_eq!(stolen.str("/error"), "invalid_grant");
     assert_eq!(refresh(&third).await.str("/error"), "invalid_grant");
     let audit_log = server.get("/v1/audit", &server.sign_in("root").await).await;
     assert!(
@@ -132,6 +136,7 @@ async fn reuse_of_a_refresh_token_after_its_successor_ends_the_session() {
         "{}",
         audit_log.text
     );
+
     for invalid_token in [
         "",
         "x",
@@ -168,8 +173,11 @@ async fn concurrent_refreshes_get_the_same_successor() {
                 serde_json::from_slice::<serde_json::Value>(&body).unwrap()["refresh_token"].take()
             }
         });
+
         let mut set = tokio::task::JoinSet::new();
-        racing.for_each(|request_future| drop(set.spawn(request_future)));
+        for request in racing {
+            set.spawn(request);
+        }
         let mut successors = set.join_all().await;
         successors.dedup();
         assert_eq!(successors.len(), 1, "the session has forked");
@@ -180,13 +188,10 @@ async fn concurrent_refreshes_get_the_same_successor() {
 async fn revoking_ends_the_session() {
     let (server, _) = bootstrapped().await;
     let token = server.session_tokens("root").await.str("/refresh_token");
-    assert_eq!(
-        server
-            .post_form("/oauth2/revoke", &format!("token={token}"))
-            .await
-            .status,
-        StatusCode::OK
-    );
+    let response = server
+        .post_form("/oauth2/revoke", &format!("token={token}"))
+        .await;
+    assert_eq!(response.status, StatusCode::OK);
     let response = server
         .post_form(
             "/oauth2/token",
@@ -206,13 +211,7 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
     let set_disabled = async |disabled: bool| {
         let body = json!({"disabled": disabled}).to_string();
         let response = server
-            .send(
-                "PATCH",
-                "/v1/users/ada",
-                &RequestAuth::Token(root.clone()),
-                "application/json",
-                body,
-            )
+            .send_json("PATCH", "/v1/users/ada", &RequestAuth::Token(root.clone()), body)
             .await;
         assert_eq!(response.status, StatusCode::OK, "{}", response.text);
         response.headers["hearth-revision"]
@@ -221,6 +220,7 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
             .parse::<i64>()
             .unwrap()
     };
+
     let revision = set_disabled(true).await;
     assert!(server.aegis.authorizer().revision() >= revision);
     assert_eq!(
@@ -232,6 +232,8 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
         server.post("/v1/sessions", None, &sign_in).await.status,
         StatusCode::UNAUTHORIZED
     );
+
+    // Enabling the user again allows new sign-ins only.
     set_disabled(false).await;
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
@@ -245,23 +247,13 @@ async fn disabling_a_user_revokes_tokens_and_sessions_immediately() {
         )
         .await;
     assert_eq!(response.str("/error"), "invalid_grant", "old sessions stay ended");
-    assert_eq!(
-        server
-            .get("/v1/whoami", &server.sign_in("ada").await)
-            .await
-            .status,
-        StatusCode::OK
-    );
+    let response = server.get("/v1/whoami", &server.sign_in("ada").await).await;
+    assert_eq!(response.status, StatusCode::OK);
+
     // Users cannot disable themselves.
     let body = json!({"disabled": true}).to_string();
     let self_disable = server
-        .send(
-            "PATCH",
-            "/v1/users/root",
-            &RequestAuth::Token(root.clone()),
-            "application/json",
-            body,
-        )
+        .send_json("PATCH", "/v1/users/root", &RequestAuth::Token(root.clone()), body)
         .await;
     assert_eq!(self_disable.status, StatusCode::PRECONDITION_FAILED);
 }
@@ -272,13 +264,9 @@ async fn a_changed_password_ends_other_sign_ins() {
     let ada = server.create_user(&root, "ada").await;
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
     let wrong = json!({"old_password": "not it at all", "new_password": "another fine phrase"});
-    assert_eq!(
-        server
-            .post("/v1/whoami/password", Some(&ada), &wrong)
-            .await
-            .status,
-        StatusCode::UNAUTHORIZED
-    );
+    let response = server.post("/v1/whoami/password", Some(&ada), &wrong).await;
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+
     let response = server.post("/v1/whoami/password", Some(&ada), &change).await;
     assert_eq!(response.status, StatusCode::NO_CONTENT, "{}", response.text);
     assert_eq!(
@@ -309,15 +297,19 @@ async fn password_guessing_is_throttled_and_reveals_nothing() {
             )
             .await
     };
+
     let known = guess("root").await;
     let unknown = guess("nobody-here").await;
-    assert_eq!((known.status, &known.text), (unknown.status, &unknown.text));
+    assert_eq!(known.status, unknown.status);
+    assert_eq!(known.text, unknown.text);
+
     let mut last = known;
     for _ in 0..6 {
         last = guess("root").await;
     }
     assert_eq!(last.status, StatusCode::TOO_MANY_REQUESTS, "{}", last.text);
     assert!(last.text.contains("wait"), "{}", last.text);
+
     // The correct password is throttled too, so the response does not reveal whether a guess was right.
     let right = json!({"username": "root", "password": PASSWORD});
     assert_eq!(
@@ -355,6 +347,8 @@ async fn user_approves_a_device() {
         "authorization_pending"
     );
     assert_eq!(poll(&server, &device_code).await.str("/error"), "slow_down");
+
+    // The user code from the link survives the sign-in.
     let mut browser = Browser::default();
     let page = browser
         .get(&server, &format!("/device?user_code={user_code}"))
@@ -366,45 +360,40 @@ async fn user_approves_a_device() {
     let page = browser.sign_in(&server, &page, "root").await;
     let page = browser.get(&server, &redirect_target(&page).unwrap()).await;
     assert_eq!(field(&page.text, "user_code").as_ref(), Some(&user_code));
-    assert_eq!(
-        browser
-            .submit_device_decision(&server, "BCDF-GHJK", "approve")
-            .await
-            .status,
-        StatusCode::NOT_FOUND
-    );
+
+    // Unknown codes and decisions are rejected, and markup in a code is escaped.
+    let response = browser
+        .submit_device_decision(&server, "BCDF-GHJK", "approve")
+        .await;
+    assert_eq!(response.status, StatusCode::NOT_FOUND);
     let injection = browser
         .submit_device_decision(&server, "\"><script>", "approve")
         .await;
     assert!(injection.text.contains("&lt;script&gt;"), "{}", injection.text);
-    assert_eq!(
-        browser
-            .submit_device_decision(&server, &user_code, "perhaps")
-            .await
-            .status,
-        StatusCode::BAD_REQUEST
-    );
+    let response = browser
+        .submit_device_decision(&server, &user_code, "perhaps")
+        .await;
+    assert_eq!(response.status, StatusCode::BAD_REQUEST);
+
+    // Case and separators in the code do not matter.
     let typed = user_code.to_lowercase().replace('-', " ");
     let approved = browser.submit_device_decision(&server, &typed, "approve").await;
     assert_eq!(approved.status, StatusCode::OK, "{}", approved.text);
+    let response = browser
+        .submit_device_decision(&server, &user_code, "approve")
+        .await;
     assert_eq!(
-        browser
-            .submit_device_decision(&server, &user_code, "approve")
-            .await
-            .status,
+        response.status,
         StatusCode::NOT_FOUND,
         "a code can be approved only once"
     );
+
+    // After the polling interval, the device gets its tokens.
     tokio::time::sleep(Duration::from_millis(2100)).await;
     let tokens = poll(&server, &device_code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
-    assert_eq!(
-        server
-            .get("/v1/whoami", &tokens.str("/access_token"))
-            .await
-            .str("/subject"),
-        "user/root"
-    );
+    let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
+    assert_eq!(response.str("/subject"), "user/root");
     assert_eq!(
         poll(&server, &device_code).await.str("/error"),
         "expired_token",
@@ -417,15 +406,11 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
     let (server, _) = bootstrapped().await;
     let (device_code, user_code) = begin_device_flow(&server).await;
     let mut browser = Browser::default();
-    assert_eq!(
-        browser
-            .submit_device_decision(&server, &user_code, "deny")
-            .await
-            .status,
-        StatusCode::OK
-    );
+    let response = browser.submit_device_decision(&server, &user_code, "deny").await;
+    assert_eq!(response.status, StatusCode::OK);
     assert_eq!(poll(&server, &device_code).await.str("/error"), "access_denied");
     assert_eq!(poll(&server, &device_code).await.str("/error"), "expired_token");
+
     for invalid_token in ["", "x", "hearth-dc.a.b"] {
         assert_eq!(poll(&server, invalid_token).await.str("/error"), "expired_token");
     }
@@ -433,6 +418,8 @@ async fn user_denies_a_device_and_other_sites_cannot_approve_it() {
         .post_form("/oauth2/device_authorization", "client_id=evil")
         .await;
     assert_eq!(response.str("/error"), "invalid_client");
+
+    // An approval needs Aegis's origin, the CSRF token and a session.
     let (_, user_code) = begin_device_flow(&server).await;
     let page = browser.get(&server, "/device").await;
     let token = field(&page.text, "token").unwrap();
@@ -481,14 +468,12 @@ async fn guessing_user_codes_is_slowed_down() {
         Some(&StatusCode::TOO_MANY_REQUESTS),
         "{statuses:?}"
     );
+
     // The correct code is throttled too, so the response does not reveal whether a guess was right.
-    assert_eq!(
-        browser
-            .submit_device_decision(&server, &user_code, "approve")
-            .await
-            .status,
-        StatusCode::TOO_MANY_REQUESTS
-    );
+    let response = browser
+        .submit_device_decision(&server, &user_code, "approve")
+        .await;
+    assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
 }
 
 #[tokio::test]
@@ -517,10 +502,8 @@ async fn service_accounts_sign_in_with_their_secret() {
             &json!({}),
         )
         .await;
-    assert_eq!(
-        (secret.status, secret.headers["cache-control"].to_str().unwrap()),
-        (StatusCode::CREATED, "no-store")
-    );
+    assert_eq!(secret.status, StatusCode::CREATED);
+    assert_eq!(secret.headers["cache-control"].to_str().unwrap(), "no-store");
     let id = secret.str("/client_id");
     let client_secret = secret.str("/client_secret");
     let sign_in = async |id: &str, secret: &str| {
@@ -531,6 +514,7 @@ async fn service_accounts_sign_in_with_their_secret() {
             )
             .await
     };
+
     let tokens = sign_in(&id, &client_secret).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(tokens.json().get("refresh_token").is_none());
@@ -538,6 +522,8 @@ async fn service_accounts_sign_in_with_their_secret() {
     let identity = server.get("/v1/whoami", &access).await;
     assert_eq!(identity.str("/subject"), "service-account/default/robot");
     assert_eq!(identity.str("/bindings/0/role"), "operator");
+
+    // The ID and the secret must both be right.
     let other = server.get("/v1/whoami", &root).await.str("/id");
     for (id, secret) in [
         (other.as_str(), client_secret.as_str()),
@@ -546,20 +532,14 @@ async fn service_accounts_sign_in_with_their_secret() {
         (&id, &client_secret.replace("hearth-sa", "hearth-rt")),
     ] {
         let response = sign_in(id, secret).await;
-        assert_eq!(
-            (response.status, response.str("/error")),
-            (StatusCode::UNAUTHORIZED, "invalid_client".to_owned())
-        );
+        assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+        assert_eq!(response.str("/error"), "invalid_client");
     }
+
+    // Deleting the account revokes its tokens and removes its secrets.
     let auth = RequestAuth::Token(root.clone());
     let deleted = server
-        .send(
-            "DELETE",
-            "/v1/projects/default/service-accounts/robot",
-            &auth,
-            "",
-            String::new(),
-        )
+        .send_without_body("DELETE", "/v1/projects/default/service-accounts/robot", &auth)
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
@@ -581,6 +561,8 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
     let (server, _) = bootstrapped().await;
     begin_device_flow(&server).await;
     assert_eq!(server.aegis.sweep().await.unwrap(), 0);
+
+    // Expire the one session and the one device request.
     let store = server.store.clone().into_store();
     for prefix in ["/aegis/v1/secret/sessions/", "/aegis/v1/secret/devices/"] {
         for stored in store.list(prefix).await.unwrap() {
@@ -592,13 +574,16 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
                 .unwrap();
         }
     }
+
     // Store more expired assertions than a sweep's limit for other kinds of record.
     let old = json!({"v": 1, "end_ms": 1});
-    let used_assertions = (0..600).fold(iam_server::store::Commit::default(), |commit, n| {
-        commit.put(format!("/aegis/v1/secret/assertions/{n}"), &old)
-    });
+    let mut used_assertions = iam_server::store::Commit::default();
+    for n in 0..600 {
+        used_assertions = used_assertions.put(format!("/aegis/v1/secret/assertions/{n}"), &old);
+    }
     store.commit(used_assertions).await.unwrap();
     assert_eq!(server.aegis.sweep().await.unwrap(), 602);
+
     let count_remaining = |text: &str| {
         server
             .store
@@ -607,12 +592,7 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
             .filter(|stored| stored.key.contains(text))
             .count()
     };
-    assert_eq!(
-        (
-            count_remaining("/sessions/"),
-            count_remaining("/devices/"),
-            count_remaining("/user-codes/")
-        ),
-        (0, 0, 0)
-    );
+    assert_eq!(count_remaining("/sessions/"), 0);
+    assert_eq!(count_remaining("/devices/"), 0);
+    assert_eq!(count_remaining("/user-codes/"), 0);
 }

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use crate::common;
-use crate::common::browser::{Browser, field, parameter, redirect_target};
+use crate::common::browser::{Browser, field, has_sign_in_form, parameter, redirect_target};
 use crate::common::relying_party::RelyingParty;
 use crate::common::{PASSWORD, Server, tls};
 use hearth_service::tasks::Tasks;
@@ -25,10 +25,13 @@ async fn authlib_signs_users_in() {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib python3-requests)");
         return;
     }
+
     let dir = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.create_first_administrator().await;
+
+    // Register a confidential client, a public client and a service account.
     let create_client = async |name: &str, public: bool| {
         let spec = json!({"name": name, "public": public, "redirect_uris": ["https://wiki.example/cb"]});
         let created = server.post("/v1/clients", Some(&root), &spec).await.json();
@@ -44,28 +47,10 @@ async fn authlib_signs_users_in() {
         .post(&format!("{accounts}/robot/secrets"), Some(&root), &json!({}))
         .await
         .json();
-    let rsa = openssl(
-        &[
-            "genpkey",
-            "-quiet",
-            "-algorithm",
-            "RSA",
-            "-pkeyopt",
-            "rsa_keygen_bits:2048",
-        ],
-        "",
-    );
-    let ec = openssl(
-        &[
-            "genpkey",
-            "-quiet",
-            "-algorithm",
-            "EC",
-            "-pkeyopt",
-            "ec_paramgen_curve:P-256",
-        ],
-        "",
-    );
+
+    // A third client and the service account can authenticate with private keys.
+    let rsa = generate_key("RSA", "rsa_keygen_bits:2048");
+    let ec = generate_key("EC", "ec_paramgen_curve:P-256");
     create_client("signer", false).await;
     for (path, key) in [
         ("/v1/clients/signer/public-keys".to_owned(), &rsa),
@@ -73,9 +58,11 @@ async fn authlib_signs_users_in() {
     ] {
         let keys = json!({"keys": [openssl(&["pkey", "-pubout"], key)]}).to_string();
         let auth = common::RequestAuth::Token(root.clone());
-        let response = server.send("PUT", &path, &auth, "application/json", keys).await;
+        let response = server.send_json("PUT", &path, &auth, keys).await;
         assert_eq!(response.status, 204, "{}", response.text);
     }
+
+    // The script runs every flow and prints the result of each.
     let input = json!({
         "issuer": issuer, "ca": dir.path().join("ca.crt"), "username": "root", "password": PASSWORD,
         "secret": secret, "robot": robot["client_id"], "robot_secret": robot["client_secret"],
@@ -101,6 +88,14 @@ async fn authlib_signs_users_in() {
     );
 }
 
+/// Returns a new private key in PEM format.
+fn generate_key(algorithm: &str, option: &str) -> String {
+    openssl(
+        &["genpkey", "-quiet", "-algorithm", algorithm, "-pkeyopt", option],
+        "",
+    )
+}
+
 fn openssl(arguments: &[&str], input: &str) -> String {
     let mut child = Command::new("openssl")
         .args(arguments)
@@ -109,6 +104,7 @@ fn openssl(arguments: &[&str], input: &str) -> String {
         .stderr(Stdio::null())
         .spawn()
         .unwrap();
+
     // `openssl genpkey` does not read its input and may have exited already.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
@@ -158,7 +154,7 @@ async fn openidconnect_crate_signs_users_in() {
     let tasks = Tasks::new();
     let (server, issuer) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.create_first_administrator().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let accounts = "/v1/projects/default/service-accounts";
     server
         .post(accounts, Some(&root), &json!({"name": "robot"}))
@@ -166,6 +162,7 @@ async fn openidconnect_crate_signs_users_in() {
     let robot = server
         .post(&format!("{accounts}/robot/secrets"), Some(&root), &json!({}))
         .await;
+
     let mut child = tokio::process::Command::new(program)
         .arg(&issuer)
         .arg(dir.path().join("ca.crt"))
@@ -183,6 +180,8 @@ async fn openidconnect_crate_signs_users_in() {
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut browser = Browser::default();
     let line_timeout = std::time::Duration::from_secs(60);
+
+    // The program prints each URL that the user should open, and reads the URL at which the browser ends up.
     loop {
         let line = tokio::time::timeout(line_timeout, lines.next_line())
             .await
@@ -210,7 +209,7 @@ async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
         return path.to_owned();
     }
     let mut page = browser.get(server, path).await;
-    if field(&page.text, "then").is_some() {
+    if has_sign_in_form(&page) {
         page = browser.sign_in(server, &page, "root").await;
     }
     if field(&page.text, "request").is_some() {

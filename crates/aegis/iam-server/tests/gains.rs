@@ -42,6 +42,7 @@ async fn setup() -> (Server, String, String) {
         json!({"name": "alpha", "folder": "hers"}),
     )
     .await;
+
     let actions = [
         "iam.group.update",
         "iam.group.delete",
@@ -68,6 +69,7 @@ async fn setup() -> (Server, String, String) {
         json!({"name": "small", "actions": ["vmc.vm.get"]}),
     )
     .await;
+
     let anna = server.create_user(&root, "anna").await;
     for name in ["bob", "strong"] {
         server.create_user(&root, name).await;
@@ -83,6 +85,7 @@ async fn setup() -> (Server, String, String) {
         .bind(&root, "user/bob", "admin", "folder/default/theirs")
         .await;
     server.bind(&root, "user/strong", "admin", "root").await;
+
     send_ok(&server, &root, "PUT", "/v1/groups/ops", json!({"members": []})).await;
     server.bind(&root, "group/ops", "operator", "root").await;
     let accounts = "/v1/projects/alpha/service-accounts";
@@ -104,6 +107,7 @@ async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() 
         ("POST", "/v1/bindings".to_owned(), body)
     };
     let annas_folder = "folder/default/hers";
+
     // Anna can grant the permissions that she holds, with or without a condition.
     for (role, on, condition) in [
         ("admin", annas_folder, Value::Null),
@@ -113,6 +117,8 @@ async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() 
         let (method, path, body) = bind("user/bob", role, on, condition);
         send_ok(&server, &anna, method, &path, body).await;
     }
+
+    // Disable the administrator `strong`, so that Anna can try to enable that user again.
     send_ok(
         &server,
         &root,
@@ -181,6 +187,7 @@ async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() 
             ("PUT", "/v1/roles/delegate".to_owned(), role(&["iam.user.create"])),
         ),
     ];
+
     for (name, (method, path, body)) in escalations {
         let response = send(&server, &anna, method, &path, body.clone()).await;
         assert!(
@@ -196,6 +203,7 @@ async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() 
 #[tokio::test]
 async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
     let (server, root, anna) = setup().await;
+
     // Anna may move projects into `theirs`, where Bob is an admin and she has almost no permissions.
     let actions = ["iam.project.create", "iam.organisation.get"];
     send_ok(
@@ -216,9 +224,12 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
             .status
             .as_u16()
     };
+
     // The move is allowed, because Anna holds every permission on the project that Bob gains by it.
     assert_eq!(move_project(&anna, "theirs").await, 200);
     assert_eq!(move_project(&root, "hers").await, 200);
+
+    // Only root can put a deny policy on Anna's folder. It overrules her binding.
     let deny_policy = json!({"on": "folder/default/hers", "actions": ["vmc.vm.delete"]});
     let refused = send(&server, &anna, "POST", "/v1/denies", deny_policy.clone()).await;
     assert_eq!(
@@ -226,15 +237,17 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
         "a deny policy needs permission on the parent scope: {}",
         refused.text
     );
-    let deny_policy = send_ok(&server, &root, "POST", "/v1/denies", deny_policy)
+    let deny_id = send_ok(&server, &root, "POST", "/v1/denies", deny_policy)
         .await
         .str("/id");
     let check = json!({"subject": "user/anna", "action": "vmc.vm.delete", "on": "project/alpha"});
     let response = send_ok(&server, &root, "POST", "/v1/check", check.clone())
         .await
         .json();
-    assert_eq!(response["because"], json!([format!("deny/{deny_policy}")]));
+    assert_eq!(response["because"], json!([format!("deny/{deny_id}")]));
     assert_eq!(response["overruled"].as_array().unwrap().len(), 1, "{response}");
+
+    // Anna can neither move the project away from the policy nor delete the policy.
     assert_eq!(
         move_project(&anna, "theirs").await,
         403,
@@ -244,7 +257,7 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
         &server,
         &anna,
         "DELETE",
-        &format!("/v1/denies/{deny_policy}"),
+        &format!("/v1/denies/{deny_id}"),
         Value::Null,
     )
     .await;
@@ -253,7 +266,7 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
         &server,
         &root,
         "DELETE",
-        &format!("/v1/denies/{deny_policy}"),
+        &format!("/v1/denies/{deny_id}"),
         Value::Null,
     )
     .await;
@@ -261,6 +274,7 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
         send_ok(&server, &root, "POST", "/v1/check", check).await.json()["allowed"],
         json!(true)
     );
+
     // A moved project inherits the bindings of its new folder.
     let bob_is_allowed = async |on: &str| {
         let body = json!({"subject": "user/bob", "action": "vmc.vm.start", "on": on});
@@ -274,6 +288,8 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
 #[tokio::test]
 async fn boundary_limits_its_subject_who_cannot_change_it() {
     let (server, root, anna) = setup().await;
+
+    // A boundary caps a subject's permissions. Capped at `viewer`, Anna can only read.
     let limit = json!({"role": "viewer", "on": "root"});
     send_ok(
         &server,
@@ -284,30 +300,21 @@ async fn boundary_limits_its_subject_who_cannot_change_it() {
     )
     .await;
     let grant = json!({"subject": "user/bob", "role": "viewer", "on": "project/alpha"});
-    assert_eq!(
-        send(&server, &anna, "POST", "/v1/bindings", grant.clone())
-            .await
-            .status,
-        403
-    );
-    assert_eq!(
-        send(
-            &server,
-            &anna,
-            "PUT",
-            "/v1/boundaries",
-            json!({"subject": "user/anna"})
-        )
-        .await
-        .status,
-        403
-    );
-    assert_eq!(
-        send(&server, &anna, "GET", "/v1/projects/alpha", Value::Null)
-            .await
-            .status,
-        200
-    );
+    let response = send(&server, &anna, "POST", "/v1/bindings", grant.clone()).await;
+    assert_eq!(response.status, 403);
+    let response = send(
+        &server,
+        &anna,
+        "PUT",
+        "/v1/boundaries",
+        json!({"subject": "user/anna"}),
+    )
+    .await;
+    assert_eq!(response.status, 403);
+    let response = send(&server, &anna, "GET", "/v1/projects/alpha", Value::Null).await;
+    assert_eq!(response.status, 200);
+
+    // A request without a limit removes the boundary.
     send_ok(
         &server,
         &root,
@@ -316,19 +323,15 @@ async fn boundary_limits_its_subject_who_cannot_change_it() {
         json!({"subject": "user/anna"}),
     )
     .await;
-    assert_eq!(
-        send(
-            &server,
-            &anna,
-            "PUT",
-            "/v1/boundaries",
-            json!({"subject": "user/anna"})
-        )
-        .await
-        .status,
-        200,
-        "a request that changes nothing is allowed"
-    );
+    let response = send(
+        &server,
+        &anna,
+        "PUT",
+        "/v1/boundaries",
+        json!({"subject": "user/anna"}),
+    )
+    .await;
+    assert_eq!(response.status, 200, "a request that changes nothing is allowed");
     let limit = json!({"subject": "user/anna", "limit": {"role": "admin", "on": "root"}});
     assert_eq!(
         send(&server, &anna, "PUT", "/v1/boundaries", limit).await.status,
@@ -351,56 +354,37 @@ async fn restricted_token_can_never_be_widened() {
         )
         .await
     };
+
+    // A token of root that is restricted to viewing one project can do nothing else.
     let response = narrow(&root, "viewer", "project/alpha").await;
     assert_eq!(response.status, 200, "{}", response.text);
     assert!(response.json()["expires_in"].as_u64().unwrap() <= 600);
     let restricted = response.str("/access_token");
-    assert_eq!(
-        send(&server, &restricted, "GET", "/v1/projects/alpha", Value::Null)
-            .await
-            .status,
-        200
-    );
-    assert_eq!(
-        send(&server, &restricted, "GET", "/v1/projects/default", Value::Null)
-            .await
-            .status,
-        404
-    );
-    assert_eq!(
-        send(&server, &restricted, "GET", "/v1/users", Value::Null)
-            .await
-            .status,
-        403
-    );
+    let response = send(&server, &restricted, "GET", "/v1/projects/alpha", Value::Null).await;
+    assert_eq!(response.status, 200);
+    let response = send(&server, &restricted, "GET", "/v1/projects/default", Value::Null).await;
+    assert_eq!(response.status, 404);
+    let response = send(&server, &restricted, "GET", "/v1/users", Value::Null).await;
+    assert_eq!(response.status, 403);
     let grant = json!({"subject": "user/anna", "role": "viewer", "on": "project/alpha"});
-    assert_eq!(
-        send(&server, &restricted, "POST", "/v1/bindings", grant)
-            .await
-            .status,
-        403
-    );
+    let response = send(&server, &restricted, "POST", "/v1/bindings", grant).await;
+    assert_eq!(response.status, 403);
     let password = json!({"old_password": common::PASSWORD, "new_password": "another correct horse"});
-    assert_eq!(
-        send(&server, &restricted, "POST", "/v1/whoami/password", password)
-            .await
-            .status,
-        403
-    );
+    let response = send(&server, &restricted, "POST", "/v1/whoami/password", password).await;
+    assert_eq!(response.status, 403);
+
     // The token can be restricted further, but never widened in role, scope or lifetime.
     assert_eq!(narrow(&restricted, "viewer", "project/alpha").await.status, 200);
     assert_eq!(narrow(&restricted, "operator", "project/alpha").await.status, 403);
     assert!([403, 404].contains(&narrow(&restricted, "viewer", "root").await.status.as_u16()));
+
     // Custom roles are refused, because they could gain permissions later.
     assert_eq!(narrow(&anna, "small", "project/alpha").await.status, 400);
+
     // A restricted token never has more permissions than its principal.
     let anna_restricted = narrow(&anna, "admin", "root").await.str("/access_token");
-    assert_eq!(
-        send(&server, &anna_restricted, "GET", "/v1/users", Value::Null)
-            .await
-            .status,
-        403
-    );
+    let response = send(&server, &anna_restricted, "GET", "/v1/users", Value::Null).await;
+    assert_eq!(response.status, 403);
 }
 
 #[tokio::test]
@@ -409,6 +393,7 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     let items = async |token: &str, path: &str, body: Value| {
         send_ok(&server, token, "POST", path, body).await.json()["items"].clone()
     };
+
     let subjects = items(
         &root,
         "/v1/search/who",
@@ -426,6 +411,7 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     )
     .await;
     assert_eq!(scopes, json!(["folder/default/theirs"]));
+
     // When searching for another user, Anna sees only the scopes whose bindings she may list.
     let scopes = items(
         &anna,
@@ -435,10 +421,10 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     .await;
     assert_eq!(scopes, json!([]));
     let actions = items(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
-    assert!(
-        actions.as_array().unwrap().contains(&json!("vmc.vm.get"))
-            && !actions.to_string().contains("vmc.vm.list")
-    );
+    assert!(actions.as_array().unwrap().contains(&json!("vmc.vm.get")));
+    assert!(!actions.to_string().contains("vmc.vm.list"));
+
+    // A dry run lists the decisions that the changes would alter.
     let dry_run = json!({"changes": [
         {"change": "put_group", "name": "ops", "members": ["user/bob"]},
         {"change": "create_deny", "on": "root", "actions": ["vmc.vm.console"]},
@@ -481,6 +467,7 @@ async fn database_certificate_requires_unconditional_permissions() {
     };
     let true_condition = json!({"not_after_s": 9_000_000_000_u64});
 
+    // A conditional binding is not enough, even while its condition holds.
     let binding = json!({"subject": "user/anna", "role": "admin", "on": "project/default", "condition": true_condition});
     send_ok(&server, &root, "POST", "/v1/bindings", binding).await;
     assert!(
@@ -491,12 +478,8 @@ async fn database_certificate_requires_unconditional_permissions() {
     );
     server.bind(&root, "user/anna", "admin", "project/default").await;
     assert_eq!(request_certificate(&anna).await.status, 200);
-    assert_eq!(
-        request_certificate(&server.session_tokens("anna").await.str("/access_token"))
-            .await
-            .status,
-        401
-    );
+    let response = request_certificate(&server.session_tokens("anna").await.str("/access_token")).await;
+    assert_eq!(response.status, 401);
 
     // The certificate expires with the API key that requested it, and cannot be used as a server certificate.
     let api_key = send_ok(
@@ -509,28 +492,28 @@ async fn database_certificate_requires_unconditional_permissions() {
     .await;
     let issued = request_certificate(&api_key.str("/secret")).await;
     let dir = tempfile::tempdir().unwrap();
-    let [ca, cert, key] = [
-        ("ca", issued.str("/ca")),
-        ("cert", issued.str("/certificate")),
-        ("key", key),
-    ]
-    .map(|(name, text)| {
-        std::fs::write(dir.path().join(name), text).unwrap();
-        dir.path().join(name)
-    });
-    let identity =
-        hearth_service::tls::Identity::load(&hearth_service::config::TlsConfig { ca, cert, key }).unwrap();
+    let write_file = |name: &str, text: String| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path
+    };
+    let tls = hearth_service::config::TlsConfig {
+        ca: write_file("ca", issued.str("/ca")),
+        cert: write_file("cert", issued.str("/certificate")),
+        key: write_file("key", key),
+    };
+    let identity = hearth_service::tls::Identity::load(&tls).unwrap();
     assert!(identity.local_identity().path.ends_with("/shop/ff"));
+
     // Its only name is that of its grant, which matches no server.
     let names = identity.names();
-    assert!(
-        names.dns.len() == 1
-            && names.dns.iter().all(|name| name.ends_with(".grant.invalid"))
-            && names.ips.is_empty()
-    );
+    assert_eq!(names.dns.len(), 1);
+    assert!(names.dns.iter().all(|name| name.ends_with(".grant.invalid")));
+    assert!(names.ips.is_empty());
     let (from, until) = identity.validity();
     assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
 
+    // A deny policy counts even while its exception holds.
     let deny_policy =
         json!({"on": "organisation/default", "actions": ["db.key.write"], "unless": true_condition});
     send_ok(&server, &root, "POST", "/v1/denies", deny_policy).await;

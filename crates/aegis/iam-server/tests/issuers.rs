@@ -1,4 +1,5 @@
-//! A cluster changes its issuer one node at a time.
+//! A cluster changes its issuer one node at a time. The issuer is Aegis's public URL, which every token names.
+//! Servers accept tokens of all the issuers that are published in the store.
 
 use std::time::{Duration, SystemTime};
 
@@ -58,6 +59,7 @@ async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers(
     assert_eq!(issuer_of(&after), NEW);
     assert_eq!(verify(&old, OLD, &after), REJECTED, "not published yet");
 
+    // Once the new issuer is published, credentials of both are valid everywhere.
     let new = with_published_issuer(new).await;
     for configured in [OLD, NEW] {
         for token in [&before.str("/access_token"), &after, &key.str("/secret")] {
@@ -80,16 +82,18 @@ async fn credentials_survive_the_change_and_every_verifier_accepts_both_issuers(
     assert_eq!(log["items"].as_array().unwrap().len(), 1, "{log}");
     assert_eq!(log["items"][0]["detail"], NEW);
 
+    // A server cannot delete its own issuer. Deleting the old one invalidates its tokens.
     let admin = RequestAuth::Token(root.clone());
     let delete = async |url: &str| {
         let path = format!("/v1/issuers?{}", form(&[("url", url)]));
-        new.send("DELETE", &path, &admin, "", String::new()).await.status
+        new.send_without_body("DELETE", &path, &admin).await.status
     };
     assert_eq!(delete(NEW).await, 412);
     assert_eq!(delete(OLD).await, 204);
     assert_eq!(delete(OLD).await, 404);
     assert_eq!(verify(&new, NEW, &before.str("/access_token")), REJECTED);
 
+    // Adding it again makes them valid again. An issuer must be an HTTPS origin.
     for (url, status) in [
         ("http://aegis.test", 400),
         ("https://aegis.test/x", 400),
@@ -132,6 +136,7 @@ async fn a_cluster_that_is_upgraded_and_renamed_at_once_keeps_its_old_issuer() {
     let new = old.replica(NEW).await;
     new.aegis.publish_issuer(Some(OLD), now_s()).await.unwrap();
     assert_eq!(published_issuers(&new, &root).await, [OLD, NEW]);
+
     // Once it has expired, the configuration does not bring it back.
     for _restart in 0..2 {
         new.aegis
@@ -146,7 +151,7 @@ async fn a_cluster_that_is_upgraded_and_renamed_at_once_keeps_its_old_issuer() {
 async fn oidc_client_gets_the_issuer_of_the_host_that_it_uses() {
     let (old, root) = bootstrapped().await;
     let old = with_published_issuer(old).await;
-    let wiki = RelyingParty::new(&old, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&old, &root, "wiki").await;
     let mut browser = Browser::default();
     let first = wiki.sign_in(&old, &mut browser).await;
     let new = with_published_issuer(old.replica(NEW).await).await;
@@ -162,20 +167,24 @@ async fn oidc_client_gets_the_issuer_of_the_host_that_it_uses() {
         let discovery = server.get("/.well-known/openid-configuration", "").await;
         assert_eq!(discovery.str("/issuer"), issuer);
         assert_eq!(discovery.str("/token_endpoint"), format!("{issuer}/oauth2/token"));
+
         let redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&[])).await).unwrap();
         assert_eq!(parameter(&redirect, "iss").unwrap(), issuer);
         let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
         assert_eq!(issuer_of(&tokens.str("/id_token")), issuer);
+
         let refreshed = wiki.refresh(&server, &refresh).await;
         assert_eq!(issuer_of(&refreshed.str("/id_token")), issuer);
         refresh = refreshed.str("/refresh_token");
         let info = server.get("/oauth2/userinfo", &first.str("/access_token")).await;
         assert_eq!(info.str("/preferred_username"), "root");
+
         let device = server
             .post_form("/oauth2/device_authorization", "client_id=hearth-cli")
             .await;
         assert_eq!(device.str("/verification_uri"), format!("{issuer}/device"));
     }
+
     let logout = format!("/oauth2/logout?id_token_hint={}", first.str("/id_token"));
     browser.get(&new, &logout).await;
     assert!(
@@ -223,9 +232,7 @@ async fn a_vm_token_of_the_old_issuer_can_still_be_exchanged() {
     assert_eq!(old.post("/v1/links", Some(&root), &link).await.status, 204);
     let request = json!({"vm": vm, "name": "web", "project": "default"}).to_string();
     let plasmavmc = RequestAuth::Certificate("service/plasmavmc");
-    let token = old
-        .send("POST", "/v1/vm-tokens", &plasmavmc, "application/json", request)
-        .await;
+    let token = old.send_json("POST", "/v1/vm-tokens", &plasmavmc, request).await;
 
     let new = with_published_issuer(old.replica(NEW).await).await;
     let exchange = form(&[

@@ -16,7 +16,7 @@ async fn create_key(server: &Server, token: &str, body: Value) -> TestResponse {
 async fn revoke(server: &Server, token: &str, id: &str) -> u16 {
     let auth = RequestAuth::Token(token.to_owned());
     let path = format!("/v1/keys/{id}");
-    let response = server.send("DELETE", &path, &auth, "", String::new()).await;
+    let response = server.send_without_body("DELETE", &path, &auth).await;
     response.status.as_u16()
 }
 
@@ -24,13 +24,12 @@ async fn revoke(server: &Server, token: &str, id: &str) -> u16 {
 async fn key_is_shown_once_and_authenticates_until_revoked() {
     let (server, root) = bootstrapped().await;
     let created = create_key(&server, &root, json!({"name": "laptop", "days": 2})).await;
-    assert_eq!(
-        (created.status.as_u16(), &created.headers["cache-control"]),
-        (201, &"no-store".parse().unwrap())
-    );
+    assert_eq!(created.status, 201);
+    assert_eq!(created.headers["cache-control"], "no-store");
     let secret = created.str("/secret");
     let id = created.str("/key/id");
     assert!(secret.starts_with("hearth-ak."));
+
     let identity = server.get("/v1/whoami", &secret).await;
     assert_eq!(identity.str("/subject"), "user/root");
     assert_eq!(server.get("/v1/users", &secret).await.status, 200);
@@ -38,9 +37,11 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
         create_key(&server, &root, json!({"name": "laptop"})).await.status,
         409
     );
+
     let listed = server.get("/v1/keys", &root).await;
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
     assert!(!listed.text.contains(&secret), "{}", listed.text);
+
     // Neither the store nor the audit log contains the secret. The audit log names the key that was used.
     let random = secret.rsplit('.').next().unwrap();
     let dump = server.store.dump();
@@ -52,6 +53,7 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
     let audit_log = server.get("/v1/audit?limit=2", &root).await;
     assert_eq!(audit_log.json()["items"][0]["credential"], format!("key/{id}"));
     assert!(!audit_log.text.contains("digest"), "{}", audit_log.text);
+
     // A leaked key cannot be used to obtain a credential that outlives it.
     for (path, body) in [
         ("/v1/keys", json!({"name": "second"})),
@@ -64,10 +66,13 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
         assert_eq!(refused.status, 403, "{path}: {}", refused.text);
     }
     assert_eq!(server.get("/v1/whoami/sessions", &secret).await.status, 403);
+
     assert_eq!(revoke(&server, &root, &id).await, 204);
     let after_revocation = server.get("/v1/whoami", &secret).await;
     assert_eq!(after_revocation.status, 401, "{}", after_revocation.text);
     assert_eq!(revoke(&server, &root, &id).await, 404);
+
+    // Invalid lifetimes and limits are rejected.
     for (body, status) in [
         (json!({"name": "a", "days": 0}), 400),
         (json!({"name": "a", "days": 366}), 400),
@@ -98,33 +103,24 @@ async fn keys_are_restrictable_limited_in_number_and_revoked_by_a_password_chang
     let restricted = restricted.str("/secret");
     let accounts_path = "/v1/projects/default/service-accounts";
     assert_eq!(server.get(accounts_path, &restricted).await.status, 200);
-    assert_eq!(
-        server
-            .post(accounts_path, Some(&restricted), &json!({"name": "x"}))
-            .await
-            .status,
-        403
-    );
+    let response = server
+        .post(accounts_path, Some(&restricted), &json!({"name": "x"}))
+        .await;
+    assert_eq!(response.status, 403);
+
+    // A user can have ten keys.
     for n in 1..10 {
-        assert_eq!(
-            create_key(&server, &ada, json!({"name": format!("key-{n}")}))
-                .await
-                .status,
-            201
-        );
+        let response = create_key(&server, &ada, json!({"name": format!("key-{n}")})).await;
+        assert_eq!(response.status, 201);
     }
     assert_eq!(
         create_key(&server, &ada, json!({"name": "more"})).await.status,
         429
     );
+
     let change = json!({"old_password": PASSWORD, "new_password": "another fine phrase"});
-    assert_eq!(
-        server
-            .post("/v1/whoami/password", Some(&ada), &change)
-            .await
-            .status,
-        204
-    );
+    let response = server.post("/v1/whoami/password", Some(&ada), &change).await;
+    assert_eq!(response.status, 204);
     assert_eq!(server.get(accounts_path, &restricted).await.status, 401);
     let listed = server.get("/v1/keys?subject=user/ada", &root).await.json();
     assert_eq!(listed["items"], json!([]), "revoked keys must not be listed");
@@ -147,6 +143,7 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
     let secret = created.str("/secret");
     let id = created.str("/key/id");
     assert_eq!(server.get("/v1/whoami", &secret).await.str("/subject"), robot);
+
     // A user without access cannot even tell whether the account or the key exists.
     let hidden = create_key(&server, &sten, robot_key("x")).await;
     let missing = create_key(
@@ -155,44 +152,40 @@ async fn service_account_keys_need_the_same_permissions_as_secrets() {
         json!({"name": "x", "subject": "service-account/alpha/nobody"}),
     )
     .await;
-    assert_eq!(
-        (hidden.status.as_u16(), hidden.text.replace("robot", "nobody")),
-        (404, missing.text)
-    );
+    assert_eq!(hidden.status, 404);
+    assert_eq!(hidden.text.replace("robot", "nobody"), missing.text);
     assert_eq!(revoke(&server, &sten, &id).await, 404);
-    assert_eq!(
-        create_key(&server, &root, json!({"name": "x", "subject": "user/anna"}))
-            .await
-            .status,
-        403
-    );
+    let response = create_key(&server, &root, json!({"name": "x", "subject": "user/anna"})).await;
+    assert_eq!(response.status, 403);
+
     // Anna cannot create a key once the account has more permissions than she does.
     let binding = server.bind(&root, robot, "viewer", "root").await;
     assert_eq!(create_key(&server, &anna, robot_key("more")).await.status, 403);
     let auth = RequestAuth::Token(root.clone());
     let path = format!("/v1/bindings/{binding}");
-    server.send("DELETE", &path, &auth, "", String::new()).await;
+    server.send_without_body("DELETE", &path, &auth).await;
     assert_eq!(revoke(&server, &anna, &id).await, 204);
-    let created = create_key(&server, &anna, robot_key("ci")).await.str("/secret");
+    let robot_secret = create_key(&server, &anna, robot_key("ci")).await.str("/secret");
+
     // As a project admin, the account can use its key to create secrets for other accounts, but not for
     // itself: those would outlive a leaked key.
     server.bind(&anna, robot, "admin", "project/alpha").await;
     let other = json!({"name": "other"});
-    assert_eq!(server.post(accounts, Some(&created), &other).await.status, 201);
+    assert_eq!(
+        server.post(accounts, Some(&robot_secret), &other).await.status,
+        201
+    );
     for (name, status) in [("other", 201), ("robot", 403)] {
         let path = format!("{accounts}/{name}/secrets");
-        let secret = server.post(&path, Some(&created), &json!({})).await;
+        let secret = server.post(&path, Some(&robot_secret), &json!({})).await;
         assert_eq!(secret.status, status, "{name}: {}", secret.text);
     }
+
+    // Deleting the account deletes its keys.
     let path = format!("{accounts}/robot");
-    assert_eq!(
-        server
-            .send("DELETE", &path, &auth, "", String::new())
-            .await
-            .status,
-        204
-    );
-    assert_eq!(server.get("/v1/whoami", &created).await.status, 401);
+    let response = server.send_without_body("DELETE", &path, &auth).await;
+    assert_eq!(response.status, 204);
+    assert_eq!(server.get("/v1/whoami", &robot_secret).await.status, 401);
     let remaining = server.store.dump();
     assert!(remaining.iter().all(|stored| !stored.key.contains("/api-keys/")));
 }
@@ -222,6 +215,7 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     let tokens = server.session_tokens("root").await;
     let ordinary = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
+
     let before = server.store.dump();
     let robot_key = json!({"name": "ci", "subject": "service-account/default/robot"});
     for (method, path, body) in [
@@ -241,13 +235,12 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
         ("DELETE", "/v1/users/ada/factor".to_owned(), json!({})),
     ] {
         let auth = RequestAuth::Token(ordinary.clone());
-        let refused = server
-            .send(method, &path, &auth, "application/json", body.to_string())
-            .await;
+        let refused = server.send_json(method, &path, &auth, body.to_string()).await;
         assert_eq!(refused.status, 401, "{method} {path}: {}", refused.text);
         assert!(refused.text.contains("hearth-credentials"), "{}", refused.text);
     }
     assert_eq!(server.store.dump(), before);
+
     // Other servers reject the token that can create credentials, so clients never send it to them.
     let credentials_tokens = server.token_for_credentials(&refresh).await;
     let snapshot = Snapshot::clone(&server.aegis.authorizer().snapshot());
@@ -259,6 +252,7 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
         authenticate(&credentials_tokens.str("/access_token")),
         Err(AuthnError::Token(TokenError::Audience))
     );
+
     // A session with an old sign-in gets no such token, but can still be refreshed.
     backdate(&server, "/aegis/v1/secret/sessions/", "/auth_at").await;
     let refresh = credentials_tokens.str("/refresh_token");
@@ -266,13 +260,10 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
     assert_eq!(refused.str("/error"), "insufficient_user_authentication");
     let form = format!("grant_type=refresh_token&refresh_token={refresh}");
     assert_eq!(server.post_form("/oauth2/token", &form).await.status, 200);
-    assert_eq!(
-        server
-            .post_form("/oauth2/token", &format!("{form}&audience=else"))
-            .await
-            .str("/error"),
-        "invalid_target"
-    );
+    let response = server
+        .post_form("/oauth2/token", &format!("{form}&audience=else"))
+        .await;
+    assert_eq!(response.str("/error"), "invalid_target");
 }
 
 #[tokio::test]
@@ -282,6 +273,7 @@ async fn a_device_can_ask_for_a_fresh_sign_in() {
     let page = browser.get(&server, "/account").await;
     browser.sign_in(&server, &page, "root").await;
     backdate(&server, "/aegis/v1/secret/browsers/", "/proof/at_s").await;
+
     let request_form = "client_id=hearth-cli&max_age=300";
     let authorization = server
         .post_form("/oauth2/device_authorization", request_form)
@@ -290,11 +282,6 @@ async fn a_device_can_ask_for_a_fresh_sign_in() {
     let page = browser.submit_device_decision(&server, &code, "approve").await;
     assert_eq!(page.status, 401, "{}", page.text);
     browser.sign_in(&server, &page, "root").await;
-    assert_eq!(
-        browser
-            .submit_device_decision(&server, &code, "approve")
-            .await
-            .status,
-        200
-    );
+    let response = browser.submit_device_decision(&server, &code, "approve").await;
+    assert_eq!(response.status, 200);
 }

@@ -13,7 +13,7 @@ use tower::ServiceExt as _;
 
 use crate::common::browser::{Browser, field, form, parameter, redirect_target};
 use crate::common::relying_party::{
-    CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_part,
+    CALLBACK, RelyingParty, VERIFIER, call, claims, create_user_with_profile, jwt_header,
 };
 use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 
@@ -78,10 +78,10 @@ fn client_record_version(server: &Server) -> Value {
 #[tokio::test]
 async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let first = wiki.sign_in(&server, &mut browser).await.str("/id_token");
-    assert_eq!(jwt_part(&first, 0)["alg"], "RS256");
+    assert_eq!(jwt_header(&first)["alg"], "RS256");
     assert!(is_valid_id_token(&server, &first).await);
     assert_eq!(client_record_version(&server), 2);
 
@@ -113,7 +113,7 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
     };
     memory_store(&server).commit(delete_options).await.unwrap();
     let token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
-    assert_eq!(jwt_part(&token, 0)["alg"], "ES256");
+    assert_eq!(jwt_header(&token)["alg"], "ES256");
     assert_eq!(
         authorization_error(&server, &mut browser, &wiki.authorize_path(&NO_PKCE))
             .await
@@ -125,9 +125,10 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
 #[tokio::test]
 async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let code = wiki.authorization_code(&server, &mut browser, &NO_PKCE).await;
+
     // The client sent a PKCE challenge, which an attacker stripped from the request.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     let fields = [
@@ -137,6 +138,7 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
     ];
     assert_eq!(wiki.token(&server, &fields).await.status, 200);
 
+    // A challenge without a method means `plain`, which is not supported.
     let plain = wiki.authorize_path(&[
         ("code_challenge", Some(VERIFIER)),
         ("code_challenge_method", None),
@@ -145,6 +147,7 @@ async fn pkce_is_optional_with_a_secret_and_cannot_be_stripped() {
         authorization_error(&server, &mut browser, &plain).await.unwrap(),
         "invalid_request"
     );
+
     wiki.configure(&server, &root, json!({"require_pkce": true}))
         .await;
     assert_eq!(
@@ -166,7 +169,7 @@ async fn scopes_release_the_profile_and_the_email_address() {
         "jane@example.org",
     )
     .await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"first_party": true})).await;
     let mut browser = Browser::default();
     let page = browser
@@ -191,6 +194,7 @@ async fn scopes_release_the_profile_and_the_email_address() {
     ] {
         wiki.configure(&server, &root, json!({"default_scopes": defaults}))
             .await;
+
         // Parameters without a value count as omitted.
         let mut changes = ["max_age", "response_mode", "request", "request_uri"]
             .map(|name| (name, Some("")))
@@ -202,11 +206,13 @@ async fn scopes_release_the_profile_and_the_email_address() {
                 &wiki.authorization_code(&server, &mut browser, &changes).await,
             )
             .await;
+
+        // The ID token and the userinfo endpoint release the same claims.
         let in_form = form(&[("access_token", &tokens.str("/access_token"))]);
         let mut info = server.post_form("/oauth2/userinfo", &in_form).await.json();
         let id_token = tokens.json()["id_token"].as_str().map(claims);
         assert_eq!(id_token.is_some(), scope.contains("openid"));
-        for id_token in id_token.iter() {
+        if let Some(id_token) = &id_token {
             for name in ["sub", "preferred_username", "name", "email", "email_verified"] {
                 assert_eq!(id_token[name], info[name], "{name} with {scope}");
             }
@@ -219,7 +225,7 @@ async fn scopes_release_the_profile_and_the_email_address() {
 #[tokio::test]
 async fn basic_credentials_are_form_decoded() {
     let (server, root) = bootstrapped().await;
-    let secret = RelyingParty::new(&server, &root, "my-wiki", false)
+    let secret = RelyingParty::confidential(&server, &root, "my-wiki")
         .await
         .secret
         .unwrap();
@@ -245,26 +251,19 @@ async fn basic_credentials_are_form_decoded() {
     ] {
         let basic = format!("Basic {}", STANDARD.encode(&pair));
         let headers = [("authorization", basic.as_str())];
-        assert_eq!(
-            send_with_headers(
-                &server,
-                "POST",
-                "/oauth2/introspect",
-                &headers,
-                format!("token=x{extra_params}")
-            )
-            .await
-            .0,
-            status,
-            "{pair}{extra_params}"
-        );
+        let body = format!("token=x{extra_params}");
+        let (actual_status, _) =
+            send_with_headers(&server, "POST", "/oauth2/introspect", &headers, body).await;
+        assert_eq!(actual_status, status, "{pair}{extra_params}");
     }
 }
 
 #[tokio::test]
 async fn only_registered_origins_read_responses() {
     let (server, root) = bootstrapped().await;
-    let allows = async |path: &str, origin: &str| {
+
+    // Returns the origin that CORS allows, which must be the same for the preflight and the request.
+    let allowed_origin = async |path: &str, origin: &str| {
         let mut allowed = Vec::new();
         for method in ["OPTIONS", "POST"] {
             let headers = [("origin", origin), ("access-control-request-method", "POST")];
@@ -280,8 +279,10 @@ async fn only_registered_origins_read_responses() {
         allowed.remove(0)
     };
     let wiki = "https://wiki.example";
-    assert_eq!(allows("/oauth2/token", wiki).await, None);
-    let client = RelyingParty::new(&server, &root, "wiki", true).await;
+    assert_eq!(allowed_origin("/oauth2/token", wiki).await, None);
+
+    // The origins of redirect URIs and those in `allowed_origins` can read the OAuth endpoints.
+    let client = RelyingParty::public(&server, &root, "wiki").await;
     client
         .configure(
             &server,
@@ -291,7 +292,7 @@ async fn only_registered_origins_read_responses() {
         .await;
     for path in ["/oauth2/token", "/oauth2/userinfo", "/oauth2/revoke"] {
         for origin in [wiki, "https://docs.example"] {
-            assert_eq!(allows(path, origin).await.as_deref(), Some(origin));
+            assert_eq!(allowed_origin(path, origin).await.as_deref(), Some(origin));
         }
         for other in [
             "null",
@@ -299,9 +300,11 @@ async fn only_registered_origins_read_responses() {
             "https://wiki.example:444",
             "https://wiki.example.evil.example",
         ] {
-            assert_eq!(allows(path, other).await, None, "{other}");
+            assert_eq!(allowed_origin(path, other).await, None, "{other}");
         }
     }
+
+    // They cannot read pages or the API. The key set is public.
     for path in [
         "/oauth2/authorize",
         "/oauth2/introspect",
@@ -309,20 +312,23 @@ async fn only_registered_origins_read_responses() {
         "/sign-in",
         "/v1/sessions",
     ] {
-        assert_eq!(allows(path, wiki).await, None, "{path}");
+        assert_eq!(allowed_origin(path, wiki).await, None, "{path}");
     }
     assert_eq!(
-        allows("/jwks.json", "https://any.example").await.as_deref(),
+        allowed_origin("/jwks.json", "https://any.example")
+            .await
+            .as_deref(),
         Some("*")
     );
+
     call(&server, &root, "DELETE", "/v1/clients/wiki", Value::Null).await;
-    assert_eq!(allows("/oauth2/token", wiki).await, None);
+    assert_eq!(allowed_origin("/oauth2/token", wiki).await, None);
 }
 
 #[tokio::test]
 async fn form_post_carries_the_response_as_text() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let state = "\"><script>alert(1)</script>";
     let request = |extra_param| {
@@ -334,6 +340,7 @@ async fn form_post_carries_the_response_as_text() {
     };
     let page = browser.get(&server, &request(("prompt", Some("none")))).await;
     assert_eq!(field(&page.text, "error").unwrap(), "login_required");
+
     wiki.sign_in(&server, &mut browser).await;
     let page = browser.get(&server, &request(("prompt", None))).await;
     assert!(
@@ -341,20 +348,16 @@ async fn form_post_carries_the_response_as_text() {
         "{}",
         page.text
     );
-    assert_eq!(
-        ["state", "iss"].map(|name| field(&page.text, name).unwrap()),
-        [state, URL]
-    );
-    assert_eq!(
-        wiki.redeem(&server, &field(&page.text, "code").unwrap())
-            .await
-            .status,
-        200
-    );
+    assert_eq!(field(&page.text, "state").unwrap(), state);
+    assert_eq!(field(&page.text, "iss").unwrap(), URL);
+    let response = wiki.redeem(&server, &field(&page.text, "code").unwrap()).await;
+    assert_eq!(response.status, 200);
+
     let unregistered_uri = browser
         .get(&server, &request(("redirect_uri", Some("https://evil.example/"))))
         .await;
-    assert!(unregistered_uri.status == 400 && !unregistered_uri.text.contains("<form"));
+    assert_eq!(unregistered_uri.status, 400);
+    assert!(!unregistered_uri.text.contains("<form"));
 }
 
 /// Starts a device request, and lets the browser's user approve it. Returns the device code and the last page.
@@ -371,14 +374,12 @@ pub(crate) async fn approve_device(
         )
         .await;
     let code = authorization.str("/user_code");
+
     // Even a form that submits `approve` leads to the review page, which names the client.
     let review = browser.submit_device_decision(server, &code, "approve").await;
     let client_label = format!("<strong>{}</strong> at <code>0.0.0.0</code>", client.name);
-    assert!(
-        review.text.contains(&client_label) && review.text.contains("group memberships"),
-        "{}",
-        review.text
-    );
+    assert!(review.text.contains(&client_label), "{}", review.text);
+    assert!(review.text.contains("group memberships"), "{}", review.text);
     let token = field(&review.text, "token").unwrap();
     let fields = [
         ("user_code", code.as_str()),
@@ -400,10 +401,11 @@ async fn poll(server: &Server, client: &RelyingParty, code: &str) -> TestRespons
 #[tokio::test]
 async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let other = RelyingParty::new(&server, &root, "other", true).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let other = RelyingParty::public(&server, &root, "other").await;
     let (code, page) = approve_device(&server, &wiki, &mut Browser::default()).await;
     assert!(page.text.contains("Device approved"), "{}", page.text);
+
     let without_secret = |name| RelyingParty { name, secret: None };
     for (client, error) in [
         (&other, "expired_token"),
@@ -417,15 +419,11 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
             client.name
         );
     }
+
     let tokens = poll(&server, &wiki, &code).await;
     assert!(is_valid_id_token(&server, &tokens.str("/id_token")).await);
-    assert_eq!(
-        server
-            .get("/v1/whoami", &tokens.str("/access_token"))
-            .await
-            .status,
-        401
-    );
+    let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
+    assert_eq!(response.status, 401);
     assert_eq!(poll(&server, &wiki, &code).await.str("/error"), "expired_token");
 
     other
@@ -438,7 +436,7 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
 #[tokio::test]
 async fn allowed_groups_apply_to_every_grant() {
     let (server, root) = bootstrapped().await;
-    let members = async |members: Value| {
+    let set_members = async |members: Value| {
         let response = call(
             &server,
             &root,
@@ -449,7 +447,7 @@ async fn allowed_groups_apply_to_every_grant() {
         .await;
         assert!(response.status.is_success(), "{}", response.text);
     };
-    members(json!(["user/root"])).await;
+    set_members(json!(["user/root"])).await;
     call(
         &server,
         &root,
@@ -458,48 +456,39 @@ async fn allowed_groups_apply_to_every_grant() {
         json!({"members": ["group/ops"]}),
     )
     .await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
         .await;
+
+    // Get tokens, an authorization code and a device code while root is a member through `ops`.
     let mut browser = Browser::default();
     let tokens = wiki.sign_in(&server, &mut browser).await;
     let code = wiki.authorization_code(&server, &mut browser, &[]).await;
     let (device_code, _) = approve_device(&server, &wiki, &mut browser).await;
 
-    members(json!([])).await;
+    // After root has left the group, none of them works and no new ones are issued.
+    set_members(json!([])).await;
     assert_eq!(
         authorization_error(&server, &mut browser, &wiki.authorize_path(&[]))
             .await
             .unwrap(),
         "access_denied"
     );
-    assert_eq!(
-        server
-            .get("/oauth2/userinfo", &tokens.str("/access_token"))
-            .await
-            .status,
-        401
-    );
-    assert_eq!(
-        wiki.refresh(&server, &tokens.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = server.get("/oauth2/userinfo", &tokens.str("/access_token")).await;
+    assert_eq!(response.status, 401);
+    let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
     assert_eq!(
         poll(&server, &wiki, &device_code).await.str("/error"),
         "access_denied"
     );
-    assert_eq!(approve_device(&server, &wiki, &mut browser).await.1.status, 403);
+    let (_, page) = approve_device(&server, &wiki, &mut browser).await;
+    assert_eq!(page.status, 403);
 
     // Neither deleting the group nor creating another with the same name gives access to the client.
-    assert_eq!(
-        call(&server, &root, "DELETE", "/v1/groups/staff", Value::Null)
-            .await
-            .status,
-        204
-    );
+    let response = call(&server, &root, "DELETE", "/v1/groups/staff", Value::Null).await;
+    assert_eq!(response.status, 204);
     call(
         &server,
         &root,
@@ -525,11 +514,13 @@ async fn allowed_groups_apply_to_every_grant() {
 #[tokio::test]
 async fn client_updates_are_validated_and_atomic() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    RelyingParty::new(&server, &root, "app", true).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    RelyingParty::public(&server, &root, "app").await;
     let update = async |name: &str, body: Value| {
         call(&server, &root, "PATCH", &format!("/v1/clients/{name}"), body).await
     };
+
+    // An invalid setting also prevents the valid change of `logout_uris` in the same request.
     let before = server.get("/v1/clients", &root).await.text;
     for (name, settings, status) in [
         ("app", json!({"require_pkce": false}), 400),
@@ -550,16 +541,12 @@ async fn client_updates_are_validated_and_atomic() {
         ),
         ("wiki", json!({"require_mfaa": true}), 400),
     ] {
-        assert_eq!(
-            update(name, json!({"logout_uris": [], "settings": settings}))
-                .await
-                .status,
-            status,
-            "{settings}"
-        );
+        let response = update(name, json!({"logout_uris": [], "settings": settings})).await;
+        assert_eq!(response.status, status, "{settings}");
     }
     assert_eq!(server.get("/v1/clients", &root).await.text, before);
 
+    // These redirect URIs need `allow_http`. They replace the earlier ones.
     let uris = json!([
         "oc://android.owncloud.com",
         "http://192.168.1.5/cb",
@@ -581,6 +568,7 @@ async fn client_updates_are_validated_and_atomic() {
     )
     .await;
 
+    // Rotating the secret keeps the settings. The old secret works until it is revoked.
     let rotated = server
         .post(
             "/v1/clients/wiki/secrets",
@@ -590,24 +578,11 @@ async fn client_updates_are_validated_and_atomic() {
         .await
         .json();
     crate::common::assert_readable_by_released_clients("ClientSettings", &rotated["client"]["settings"]);
-    assert_eq!(
-        [
-            &rotated["client"]["has_old_secret"],
-            &rotated["client"]["settings"]["allow_http"]
-        ],
-        [true, true]
-    );
-    assert_eq!(
-        wiki.post(&server, "/oauth2/introspect", &[("token", "x")])
-            .await
-            .status,
-        200
-    );
+    assert_eq!(rotated["client"]["has_old_secret"], true);
+    assert_eq!(rotated["client"]["settings"]["allow_http"], true);
+    let response = wiki.post(&server, "/oauth2/introspect", &[("token", "x")]).await;
+    assert_eq!(response.status, 200);
     update("wiki", json!({"revoke_old_secret": true})).await;
-    assert_eq!(
-        wiki.post(&server, "/oauth2/introspect", &[("token", "x")])
-            .await
-            .status,
-        401
-    );
+    let response = wiki.post(&server, "/oauth2/introspect", &[("token", "x")]).await;
+    assert_eq!(response.status, 401);
 }

@@ -1,7 +1,9 @@
 //! OpenID Connect sign-in for OAuth clients: the authorization code flow, and the attacks on it.
+//!
+//! A token family, stored as a "chain", is all the tokens that descend from one authorization code.
 
 use crate::common;
-use crate::common::browser::{Browser, encode, field, form, parameter, redirect_target};
+use crate::common::browser::{Browser, encode, field, form, has_sign_in_form, parameter, redirect_target};
 use crate::common::relying_party::{
     CALLBACK, CHALLENGE, POST_LOGOUT_URI, RelyingParty, VERIFIER, claims, edit_records,
 };
@@ -18,10 +20,8 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     let (server, root) = bootstrapped().await;
     let group = json!({"members": ["user/root"]}).to_string();
     let auth = RequestAuth::Token(root.clone());
-    server
-        .send("PUT", "/v1/groups/ops", &auth, "application/json", group)
-        .await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    server.send_json("PUT", "/v1/groups/ops", &auth, group).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
 
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
@@ -45,23 +45,20 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert_eq!(tokens.headers["cache-control"], "no-store");
     let id = claims(&tokens.str("/id_token"));
-    assert_eq!(
-        (&id["iss"], &id["aud"], &id["nonce"]),
-        (&json!(URL), &json!("wiki"), &json!("n-1"))
-    );
-    assert_eq!((&id["amr"], &id["acr"]), (&json!(["pwd"]), &json!("1")));
-    assert_eq!(
-        (&id["preferred_username"], &id["groups"]),
-        (&json!("root"), &json!(["ops"]))
-    );
+    assert_eq!(id["iss"], URL);
+    assert_eq!(id["aud"], "wiki");
+    assert_eq!(id["nonce"], "n-1");
+    assert_eq!(id["amr"], json!(["pwd"]));
+    assert_eq!(id["acr"], "1");
+    assert_eq!(id["preferred_username"], "root");
+    assert_eq!(id["groups"], json!(["ops"]));
     assert!(id["auth_time"].is_u64());
 
     let access = tokens.str("/access_token");
     let info = user_info(&server, &access).await;
-    assert_eq!(
-        (&info.json()["sub"], info.str("/preferred_username")),
-        (&id["sub"], "root".to_owned())
-    );
+    assert_eq!(info.json()["sub"], id["sub"]);
+    assert_eq!(info.str("/preferred_username"), "root");
+
     // The client cannot act as the user, and the userinfo endpoint rejects the cluster's own tokens.
     assert_eq!(
         server.get("/v1/whoami", &access).await.status,
@@ -79,10 +76,8 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
         .await;
     let minimal_tokens = wiki.redeem(&server, &code).await;
     let id = claims(&minimal_tokens.str("/id_token"));
-    assert!(
-        id.get("preferred_username").is_none() && id.get("groups").is_none(),
-        "{id}"
-    );
+    assert!(id.get("preferred_username").is_none(), "{id}");
+    assert!(id.get("groups").is_none(), "{id}");
     assert_eq!(
         user_info(&server, &minimal_tokens.str("/access_token"))
             .await
@@ -97,7 +92,7 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
 #[tokio::test]
 async fn browsers_are_redirected_only_to_registered_uris() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     wiki.sign_in(&server, &mut browser).await;
     for address in [
@@ -120,12 +115,10 @@ async fn browsers_are_redirected_only_to_registered_uris() {
         let response = browser
             .get(&server, &wiki.authorize_path(&[("redirect_uri", Some(address))]))
             .await;
-        assert_eq!(
-            (response.status, redirect_target(&response)),
-            (StatusCode::BAD_REQUEST, None),
-            "{address}"
-        );
+        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{address}");
+        assert_eq!(redirect_target(&response), None, "{address}");
     }
+
     // A repeated redirect URI, an unknown client and an empty request are rejected too.
     let repeated_uri = format!(
         "{}&redirect_uri={}",
@@ -135,12 +128,10 @@ async fn browsers_are_redirected_only_to_registered_uris() {
     let unknown = wiki.authorize_path(&[("client_id", Some("nobody"))]);
     for request in [repeated_uri, unknown, "/oauth2/authorize".to_owned()] {
         let response = browser.get(&server, &request).await;
-        assert_eq!(
-            (response.status, redirect_target(&response)),
-            (StatusCode::BAD_REQUEST, None),
-            "{request}"
-        );
+        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{request}");
+        assert_eq!(redirect_target(&response), None, "{request}");
     }
+
     // A native application on the user's computer gets its port from the OS, so any loopback port is
     // accepted.
     let local = wiki.authorize_path(&[("redirect_uri", Some("http://127.0.0.1:51004/cb"))]);
@@ -155,9 +146,9 @@ async fn browsers_are_redirected_only_to_registered_uris() {
 #[tokio::test]
 async fn unsupported_requests_return_an_error_to_the_client() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", true).await;
+    let wiki = RelyingParty::public(&server, &root, "wiki").await;
     let mut browser = Browser::default();
-    let none: Option<&str> = None;
+
     for (changes, error) in [
         (
             vec![("response_type", Some("token"))],
@@ -176,7 +167,7 @@ async fn unsupported_requests_return_an_error_to_the_client() {
         (vec![("id_token_hint", Some("x"))], "invalid_request"),
         // PKCE cannot be left out or weakened.
         (
-            vec![("code_challenge", none), ("code_challenge_method", none)],
+            vec![("code_challenge", None), ("code_challenge_method", None)],
             "invalid_request",
         ),
         (
@@ -186,7 +177,7 @@ async fn unsupported_requests_return_an_error_to_the_client() {
             ],
             "invalid_request",
         ),
-        (vec![("code_challenge_method", none)], "invalid_request"),
+        (vec![("code_challenge_method", None)], "invalid_request"),
         (vec![("code_challenge", Some("short"))], "invalid_request"),
         (vec![("prompt", Some("none"))], "login_required"),
         (vec![("prompt", Some("none login"))], "invalid_request"),
@@ -198,6 +189,7 @@ async fn unsupported_requests_return_an_error_to_the_client() {
         assert_eq!(returned, [error, "a&b", URL], "{changes:?}");
         assert!(parameter(&redirect, "code").is_none());
     }
+
     for grant in ["password", "implicit", ""] {
         let response = wiki
             .token(
@@ -207,6 +199,7 @@ async fn unsupported_requests_return_an_error_to_the_client() {
             .await;
         assert_eq!(response.str("/error"), "unsupported_grant_type", "{grant}");
     }
+
     // The user denies consent.
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "root").await;
@@ -228,8 +221,8 @@ async fn unsupported_requests_return_an_error_to_the_client() {
 #[tokio::test]
 async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let other = RelyingParty::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let other = RelyingParty::confidential(&server, &root, "other").await;
     let mut browser = Browser::default();
     let code = wiki.authorization_code(&server, &mut browser, &[]).await;
     let base_fields = [("grant_type", "authorization_code"), ("code", code.as_str())];
@@ -266,19 +259,19 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
         .token(&server, &with_fields(&[("code_verifier", VERIFIER)]))
         .await;
     assert_eq!(without_uri.str("/error"), "invalid_request");
+
     let thief = RelyingParty {
         name: "wiki",
         secret: None,
     };
     let refused = thief.redeem(&server, &code).await;
-    assert_eq!(
-        (refused.status, refused.str("/error")),
-        (StatusCode::UNAUTHORIZED, "invalid_client".to_owned())
-    );
+    assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
+    assert_eq!(refused.str("/error"), "invalid_client");
     assert!(refused.headers.contains_key("www-authenticate"));
 
     let tokens = wiki.redeem(&server, &code).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
+
     // A replayed code means that one of the two requests is an attacker's, so the first one's tokens are
     // revoked too.
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
@@ -286,16 +279,13 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
         user_info(&server, &tokens.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
-    assert_eq!(
-        wiki.refresh(&server, &tokens.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
     let audit_log = server.get("/v1/audit", &root).await;
     assert!(audit_log.text.contains("client.code-reuse"), "{}", audit_log.text);
 }
 
+/// Ends the period in which a replaced refresh token may still be used, in all token families.
 async fn end_grace_period(server: &Server) {
     edit_records(server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(0);
@@ -329,7 +319,7 @@ async fn race(server: &Server, body: &str) -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     let (server, root) = bootstrapped().await;
-    let app = RelyingParty::new(&server, &root, "app", true).await;
+    let app = RelyingParty::public(&server, &root, "app").await;
     let chains = || {
         let records = server.store.dump();
         records
@@ -348,9 +338,11 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
         ];
         assert_eq!(race(&server, &form(&fields)).await, 64);
         assert_eq!(chains(), 1);
+
         end_grace_period(&server).await;
         assert_eq!(race(&server, &form(&fields)).await, 0);
         assert_eq!(chains(), 0, "a late reuse has ended the chain");
+
         let code = app.authorization_code(&server, &mut browser, &[]).await;
         let fields = [
             ("grant_type", "authorization_code"),
@@ -368,8 +360,8 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
 async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let other = RelyingParty::new(&server, &root, "other", true).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let other = RelyingParty::public(&server, &root, "other").await;
     let mut browser = Browser::default();
     let first = wiki.sign_in(&server, &mut browser).await;
     let refresh = first.str("/refresh_token");
@@ -378,15 +370,15 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         "invalid_grant",
         "another client's token"
     );
+
     let second = wiki.refresh(&server, &refresh).await;
     assert_eq!(second.status, StatusCode::OK, "{}", second.text);
     let before = claims(&first.str("/id_token"));
     let after = claims(&second.str("/id_token"));
-    assert_eq!(
-        (&before["auth_time"], &before["sub"]),
-        (&after["auth_time"], &after["sub"])
-    );
+    assert_eq!(before["auth_time"], after["auth_time"]);
+    assert_eq!(before["sub"], after["sub"]);
     assert!(after.get("nonce").is_none());
+
     // Within the grace period the old token returns the same successor, so the chain never forks.
     edit_records(&server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
@@ -396,18 +388,15 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         wiki.refresh(&server, &refresh).await.str("/refresh_token"),
         second.str("/refresh_token")
     );
+
     // After the grace period, reusing the old token ends the whole chain.
     end_grace_period(&server).await;
     assert_eq!(
         wiki.refresh(&server, &refresh).await.str("/error"),
         "invalid_grant"
     );
-    assert_eq!(
-        wiki.refresh(&server, &second.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = wiki.refresh(&server, &second.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
 
     // After the browser signs out, only the chain with `offline_access` stays valid.
     let online_tokens = wiki.sign_in(&server, &mut browser).await;
@@ -421,18 +410,10 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
     assert_eq!(browser.cookie, None);
-    assert_eq!(
-        user_info(&server, &online_tokens.str("/access_token"))
-            .await
-            .status,
-        StatusCode::UNAUTHORIZED
-    );
-    assert_eq!(
-        wiki.refresh(&server, &online_tokens.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = user_info(&server, &online_tokens.str("/access_token")).await;
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+    let response = wiki.refresh(&server, &online_tokens.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
     let offline_tokens = wiki.refresh(&server, &offline_tokens.str("/refresh_token")).await;
     assert_eq!(offline_tokens.status, StatusCode::OK, "{}", offline_tokens.text);
 
@@ -450,10 +431,9 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         revoke(&other, &offline_tokens.str("/refresh_token")).await,
         StatusCode::BAD_REQUEST
     );
+    let response = user_info(&server, &offline_tokens.str("/access_token")).await;
     assert_eq!(
-        user_info(&server, &offline_tokens.str("/access_token"))
-            .await
-            .status,
+        response.status,
         StatusCode::OK,
         "a client cannot revoke another client's token"
     );
@@ -461,77 +441,63 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         revoke(&wiki, &offline_tokens.str("/refresh_token")).await,
         StatusCode::OK
     );
-    assert_eq!(
-        user_info(&server, &offline_tokens.str("/access_token"))
-            .await
-            .status,
-        StatusCode::UNAUTHORIZED
-    );
+    let response = user_info(&server, &offline_tokens.str("/access_token")).await;
+    assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+
     let last = wiki.sign_in(&server, &mut browser).await;
     let auth = RequestAuth::Token(root.clone());
     let deleted = server
-        .send("DELETE", "/v1/clients/wiki", &auth, "", String::new())
+        .send_without_body("DELETE", "/v1/clients/wiki", &auth)
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
         user_info(&server, &last.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
-    assert_eq!(
-        wiki.refresh(&server, &last.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_client"
-    );
+    let response = wiki.refresh(&server, &last.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_client");
+
     // A new client with the same name needs the user's consent again.
-    let recreated = RelyingParty::new(&server, &root, "wiki", false).await;
+    let recreated = RelyingParty::confidential(&server, &root, "wiki").await;
     let page = browser.get(&server, &recreated.authorize_path(&[])).await;
     assert!(field(&page.text, "request").is_some(), "{}", page.text);
-    assert_eq!(
-        recreated
-            .refresh(&server, &last.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = recreated.refresh(&server, &last.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
 }
 
 #[tokio::test]
 async fn disabled_user_is_signed_out_everywhere_immediately() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let page = browser.sign_in(&server, &page, "ada").await;
     let redirect = redirect_target(&browser.consent(&server, &page, "agree").await).unwrap();
     let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
     let pending_redirect = redirect_target(&browser.get(&server, &wiki.authorize_path(&[])).await).unwrap();
+
+    // Enabling the user again revives nothing.
     for disabled in [true, false] {
         let body = json!({"disabled": disabled}).to_string();
         let auth = RequestAuth::Token(root.clone());
-        server
-            .send("PATCH", "/v1/users/ada", &auth, "application/json", body)
-            .await;
+        server.send_json("PATCH", "/v1/users/ada", &auth, body).await;
         assert_eq!(
             user_info(&server, &tokens.str("/access_token")).await.status,
             StatusCode::UNAUTHORIZED
         );
         let response = browser.get(&server, &wiki.authorize_path(&[])).await;
         assert!(
-            field(&response.text, "then").is_some(),
+            has_sign_in_form(&response),
             "must sign in again: {}",
             response.text
         );
     }
+
     let code = parameter(&pending_redirect, "code").unwrap();
     assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
-    assert_eq!(
-        wiki.refresh(&server, &tokens.str("/refresh_token"))
-            .await
-            .str("/error"),
-        "invalid_grant"
-    );
+    let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+    assert_eq!(response.str("/error"), "invalid_grant");
 }
 
 /// A token of one type is not accepted as another, and the public key cannot be used as an HMAC secret.
@@ -539,11 +505,13 @@ async fn disabled_user_is_signed_out_everywhere_immediately() {
 async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     use base64::Engine as _;
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let tokens = wiki.sign_in(&server, &mut browser).await;
     let access = tokens.str("/access_token");
     let id = tokens.str("/id_token");
+
+    // `forge` gives a token another algorithm. With HS256 it signs with the public key; otherwise not at all.
     let keys = server.get("/jwks.json", &root).await.json();
     let key = &keys["keys"][0];
     let b64 = |text: &[u8]| base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(text);
@@ -564,6 +532,7 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
         };
         format!("{signed}.{signature}")
     };
+
     assert_eq!(user_info(&server, &access).await.status, StatusCode::OK);
     for invalid_token in [
         forge(&access, "HS256"),
@@ -581,6 +550,7 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
             StatusCode::UNAUTHORIZED
         );
     }
+
     // Invalid tokens are ignored as `id_token_hint`, so the user is asked to confirm the sign-out.
     for invalid_token in [
         forge(&id, "HS256"),
@@ -596,17 +566,14 @@ async fn algorithms_and_kinds_of_tokens_cannot_be_confused() {
     let page = browser
         .get(&server, &format!("/oauth2/logout?id_token_hint={id}"))
         .await;
-    assert!(
-        page.text.contains("Signed out") && browser.cookie.is_none(),
-        "{}",
-        page.text
-    );
+    assert!(page.text.contains("Signed out"), "{}", page.text);
+    assert!(browser.cookie.is_none(), "{}", page.text);
 }
 
 #[tokio::test]
 async fn a_sign_out_leads_only_to_registered_addresses() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let id = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     let logout_url = |uri: &str, extra_params: &str| {
@@ -626,13 +593,11 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         logout_url(POST_LOGOUT_URI, &format!("&client_id=other&id_token_hint={id}")),
     ] {
         let response = browser.get(&server, &request).await;
-        assert_eq!(
-            (response.status, redirect_target(&response)),
-            (StatusCode::BAD_REQUEST, None),
-            "{request}"
-        );
+        assert_eq!(response.status, StatusCode::BAD_REQUEST, "{request}");
+        assert_eq!(redirect_target(&response), None, "{request}");
         assert!(browser.cookie.is_some(), "the user must stay signed in");
     }
+
     // A link from another site only shows the confirmation page, and a cross-site form is rejected.
     let page = browser
         .get(&server, &logout_url(POST_LOGOUT_URI, "&client_id=wiki&state=s"))
@@ -657,6 +622,8 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
             .status,
         StatusCode::FORBIDDEN
     );
+
+    // The CSRF token is valid only for its own sign-out request.
     let other = form(&[("request", ""), ("token", &token)]);
     assert_eq!(
         browser
@@ -673,6 +640,7 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         format!("{POST_LOGOUT_URI}?state=s")
     );
     assert!(browser.cookie.is_none());
+
     // A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
     let body = form(&[
         ("client_id", "wiki"),
@@ -700,10 +668,11 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
 async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "eve").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let return_to = field(&page.text, "then").unwrap();
+
     // Login CSRF: the attacker tries to sign the victim in to the attacker's account.
     let sign_in = form(&[
         ("then", &return_to),
@@ -714,12 +683,10 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         let refused = browser
             .send(&server, "POST", "/sign-in", origin, sign_in.clone())
             .await;
-        assert_eq!(
-            (refused.status, browser.cookie.is_none()),
-            (StatusCode::FORBIDDEN, true),
-            "{origin:?}"
-        );
+        assert_eq!(refused.status, StatusCode::FORBIDDEN, "{origin:?}");
+        assert!(browser.cookie.is_none(), "{origin:?}");
     }
+
     // Session fixation: signing in replaces a cookie that the attacker has planted.
     let mut eve = Browser::default();
     let page = eve.get(&server, "/device").await;
@@ -732,9 +699,10 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     let page = browser.sign_in(&server, &page, "root").await;
     assert_ne!(browser.cookie.as_ref(), Some(&planted_cookie));
     assert!(
-        field(&eve.get(&server, "/device").await.text, "then").is_some(),
+        has_sign_in_form(&eve.get(&server, "/device").await),
         "the planted session must have ended"
     );
+
     for forged_cookie in [
         "x",
         "hearth-bs.a.b",
@@ -745,10 +713,11 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
             cookie: Some(forged_cookie.to_owned()),
         };
         assert!(
-            field(&other.get(&server, "/device").await.text, "then").is_some(),
+            has_sign_in_form(&other.get(&server, "/device").await),
             "{forged_cookie}"
         );
     }
+
     // Forged consent: from another origin, without the CSRF token, or with the token of a different request.
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
@@ -789,7 +758,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
 #[tokio::test]
 async fn client_can_require_a_fresh_sign_in() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     wiki.sign_in(&server, &mut browser).await;
     for changes in [("prompt", Some("login")), ("prompt", Some("select_account"))] {
@@ -801,6 +770,7 @@ async fn client_can_require_a_fresh_sign_in() {
             response.text
         );
     }
+
     // A sign-in from an hour ago satisfies `max_age=7200`, but not `max_age=600`.
     let backdate = |record: &mut Value| {
         record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 3600)
@@ -828,7 +798,7 @@ async fn client_can_require_a_fresh_sign_in() {
 async fn users_list_and_end_their_sessions() {
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let tokens = wiki.sign_in(&server, &mut browser).await;
     let listed = server.get("/v1/whoami/sessions", &root).await.json();
@@ -843,11 +813,10 @@ async fn users_list_and_end_their_sessions() {
     let id = of_kind("program")["id"].as_str().unwrap().to_owned();
     let end = async |path: String, token: &str| {
         let auth = RequestAuth::Token(token.to_owned());
-        server
-            .send("DELETE", &path, &auth, "", String::new())
-            .await
-            .status
+        server.send_without_body("DELETE", &path, &auth).await.status
     };
+
+    // Users end their own sessions.
     let own_path = format!("/v1/whoami/sessions/{id}");
     assert_eq!(
         end(own_path.clone(), &ada).await,
@@ -857,20 +826,22 @@ async fn users_list_and_end_their_sessions() {
     assert_eq!(end(own_path, &root).await, StatusCode::NO_CONTENT);
     let refused = user_info(&server, &tokens.str("/access_token")).await;
     assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
+
+    // Ending another user's session needs a permission.
     let id = of_kind("browser")["id"].as_str().unwrap().to_owned();
     let by_administrator = format!("/v1/users/root/sessions/{id}");
     assert_eq!(end(by_administrator.clone(), &ada).await, StatusCode::FORBIDDEN);
     assert_eq!(end(by_administrator, &root).await, StatusCode::NO_CONTENT);
     let page = browser.get(&server, "/device").await;
-    assert!(field(&page.text, "then").is_some(), "must sign in again");
+    assert!(has_sign_in_form(&page), "must sign in again");
 }
 
 #[tokio::test]
 async fn confidential_clients_introspect_tokens() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let gateway = RelyingParty::new(&server, &root, "gateway", false).await;
-    RelyingParty::new(&server, &root, "app", true).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let gateway = RelyingParty::confidential(&server, &root, "gateway").await;
+    RelyingParty::public(&server, &root, "app").await;
     let tokens = wiki.sign_in(&server, &mut Browser::default()).await;
     let introspect = async |client: &RelyingParty, token: &str| {
         let secret = client.secret.as_deref().unwrap_or_default();
@@ -881,23 +852,15 @@ async fn confidential_clients_introspect_tokens() {
         ];
         server.post_form("/oauth2/introspect", &form(&fields)).await
     };
+
+    // Any confidential client can introspect an access token.
     let access = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
     let response = introspect(&gateway, &access).await.json();
-    assert_eq!(
-        (
-            &response["active"],
-            &response["username"],
-            &response["client_id"],
-            &response["scope"]
-        ),
-        (
-            &json!(true),
-            &json!("root"),
-            &json!("wiki"),
-            &json!("openid profile groups")
-        )
-    );
+    assert_eq!(response["active"], true);
+    assert_eq!(response["username"], "root");
+    assert_eq!(response["client_id"], "wiki");
+    assert_eq!(response["scope"], "openid profile groups");
     let cluster_token = server.session_tokens("root").await.str("/access_token");
     assert_eq!(introspect(&gateway, &cluster_token).await.json()["aud"], "hearth");
     assert_eq!(
@@ -905,6 +868,8 @@ async fn confidential_clients_introspect_tokens() {
         false,
         "the token's audience is Aegis only"
     );
+
+    // A refresh token is active only for its own client, and an ID token never is.
     assert_eq!(introspect(&wiki, &refresh).await.json()["active"], true);
     for (client, token) in [
         (&gateway, refresh.as_str()),
@@ -917,6 +882,8 @@ async fn confidential_clients_introspect_tokens() {
             "{token}"
         );
     }
+
+    // The caller needs a valid client secret.
     for (name, secret) in [("app", None), ("wiki", Some("x".to_owned())), ("nobody", None)] {
         assert_eq!(
             introspect(&RelyingParty { name, secret }, &access).await.status,
@@ -924,6 +891,7 @@ async fn confidential_clients_introspect_tokens() {
             "{name}"
         );
     }
+
     // A new secret invalidates the old one immediately, unless `keep_old` is set.
     let rotate_secret = async |keep_old: bool| {
         let rotated = server
@@ -944,6 +912,8 @@ async fn confidential_clients_introspect_tokens() {
     for client in [&second, &third] {
         assert_eq!(introspect(client, &access).await.status, StatusCode::OK);
     }
+
+    // No secret or token is stored in plain text.
     let secrets = [&wiki, &second, &third].map(|client| client.secret.clone().unwrap());
     for stored in server.store.dump() {
         let text = String::from_utf8(stored.value).unwrap();
@@ -958,7 +928,7 @@ async fn confidential_clients_introspect_tokens() {
 #[tokio::test]
 async fn invalid_client_registrations_are_rejected() {
     let (server, root) = bootstrapped().await;
-    RelyingParty::new(&server, &root, "wiki", false).await;
+    RelyingParty::confidential(&server, &root, "wiki").await;
     let uris = |uri: &str| json!([uri]);
     for (name, uris, status) in [
         ("wiki", uris(CALLBACK), 409),
@@ -974,11 +944,13 @@ async fn invalid_client_registrations_are_rejected() {
         let response = server.post("/v1/clients", Some(&root), &body).await;
         assert_eq!(response.status, status, "{body}: {}", response.text);
     }
+
+    // Only an existing confidential client can get a new secret.
     let missing = server
         .post("/v1/clients/nobody/secrets", Some(&root), &json!({}))
         .await;
     assert_eq!(missing.status, StatusCode::NOT_FOUND);
-    RelyingParty::new(&server, &root, "app", true).await;
+    RelyingParty::public(&server, &root, "app").await;
     let public = server
         .post("/v1/clients/app/secrets", Some(&root), &json!({}))
         .await;

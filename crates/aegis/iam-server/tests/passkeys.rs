@@ -12,6 +12,8 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 
 /// The WebAuthn flags "user present" (0x01) and "user verified" (0x04).
 const FLAGS_USER_VERIFIED: u8 = 0x05;
+const FLAG_USER_PRESENT: u8 = 0x01;
+const FLAG_HAS_CREDENTIAL_DATA: u8 = 0x40;
 
 /// A software WebAuthn authenticator, in place of a phone or a security key.
 pub(crate) struct Device {
@@ -59,14 +61,7 @@ impl Device {
         browser: &mut Browser,
         id: &'static str,
     ) -> (Self, TestResponse) {
-        let page = browser.get(server, "/account").await;
-        let token = field(&page.text, "token").unwrap();
-        let begin = [
-            ("token", token.as_str()),
-            ("act", "begin-passkey"),
-            ("password", PASSWORD),
-        ];
-        let page = browser.submit(server, "/account", &begin).await;
+        let page = begin_registration(server, browser).await;
         let device = Self {
             key_pair: EcdsaKeyPair::generate(&ECDSA_P256_SHA256_ASN1_SIGNING).unwrap(),
             id,
@@ -88,9 +83,12 @@ impl Device {
     ) -> TestResponse {
         let page = browser.get(server, "/account").await;
         let token = field(&page.text, "token").unwrap();
+
+        // An uncompressed P-256 point is a tag byte and two 32-byte coordinates.
         let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
         let length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
-        let header = self.authenticator_data(FLAGS_USER_VERIFIED | 0x40); // "attested credential data included"
+        let header = self.authenticator_data(FLAGS_USER_VERIFIED | FLAG_HAS_CREDENTIAL_DATA);
+
         // After the header come the AAGUID, the credential ID with its length, and the ES256 public key in
         // COSE format.
         let data = [
@@ -103,6 +101,7 @@ impl Device {
             b"\x22\x58\x20",
             y,
         ];
+
         let encoded_client_data = encode(client_data("create", challenge));
         let data = encode(data.concat());
         let fields = [
@@ -131,6 +130,18 @@ impl Device {
             ("signature", encode(signature)),
         ]
     }
+}
+
+/// Starts to add a passkey on the account page. Returns the page that has the registration challenge.
+async fn begin_registration(server: &Server, browser: &mut Browser) -> TestResponse {
+    let page = browser.get(server, "/account").await;
+    let token = field(&page.text, "token").unwrap();
+    let fields = [
+        ("token", token.as_str()),
+        ("act", "begin-passkey"),
+        ("password", PASSWORD),
+    ];
+    browser.submit(server, "/account", &fields).await
 }
 
 async fn submit_assertion(
@@ -165,6 +176,7 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let mut browser = signed_in_browser(&server, "ada").await;
     let (mut device, registered) = Device::register(&server, &mut browser, "one").await;
     assert!(registered.text.contains("&lt;laptop&gt;"), "{}", registered.text);
+
     let mut other_browser = Browser::default();
     let response = submit_assertion(
         &server,
@@ -179,14 +191,12 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
         response.text
     );
     let page = other_browser.get(&server, "/account").await;
-    assert!(
-        page.text.contains("<strong>ada</strong>") && page.text.contains("used today"),
-        "{}",
-        page.text
-    );
+    assert!(page.text.contains("<strong>ada</strong>"), "{}", page.text);
+    assert!(page.text.contains("used today"), "{}", page.text);
     let audit_log = server.get("/v1/audit?limit=1", &root).await;
     assert!(audit_log.text.contains("by passkey"), "{}", audit_log.text);
 
+    // Removing the passkey needs the password.
     let token = field(&page.text, "token").unwrap();
     let (_, rest) = page.text.split_once("name=\"passkey\" value=\"").unwrap();
     let handle = rest.split('"').next().unwrap();
@@ -217,13 +227,8 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let (mut device, _) = Device::register(&server, &mut browser, "two").await;
     let admin = RequestAuth::Token(root);
     let path = "/v1/users/ada/factor";
-    assert_eq!(
-        server
-            .send("DELETE", path, &admin, "", String::new())
-            .await
-            .status,
-        204
-    );
+    let response = server.send_without_body("DELETE", path, &admin).await;
+    assert_eq!(response.status, 204);
     let refused = submit_assertion(
         &server,
         &mut Browser::default(),
@@ -240,26 +245,20 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
     let mut browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
-    assert_eq!(
-        submit_assertion(&server, &mut Browser::default(), &fields)
-            .await
-            .status,
-        303
-    );
+    let response = submit_assertion(&server, &mut Browser::default(), &fields).await;
+    assert_eq!(response.status, 303);
     let replay = submit_assertion(&server, &mut Browser::default(), &fields).await;
     assert_eq!(
         replay.status, 401,
         "a signature must be accepted only once: {}",
         replay.text
     );
+
     // A stolen device without its PIN reports "user present" but not "user verified".
-    let unverified = device.sign(&fetch_challenge(&server).await, 0x01);
-    assert_eq!(
-        submit_assertion(&server, &mut Browser::default(), &unverified)
-            .await
-            .status,
-        401
-    );
+    let unverified = device.sign(&fetch_challenge(&server).await, FLAG_USER_PRESENT);
+    let response = submit_assertion(&server, &mut Browser::default(), &unverified).await;
+    assert_eq!(response.status, 401);
+
     // A cloned device has a signature counter that is behind the original's.
     device.counter = 0;
     let cloned = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
@@ -270,17 +269,11 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
             .contains("cloned")
     );
     device.counter = 100;
+
     // Neither a made-up challenge nor a registration challenge is valid for signing in.
     let mut eve_browser = signed_in_browser(&server, "eve").await;
     let (eve_device, _) = Device::register(&server, &mut eve_browser, "two").await;
-    let page = eve_browser.get(&server, "/account").await;
-    let token = field(&page.text, "token").unwrap();
-    let begin = [
-        ("token", token.as_str()),
-        ("act", "begin-passkey"),
-        ("password", PASSWORD),
-    ];
-    let page = eve_browser.submit(&server, "/account", &begin).await;
+    let page = begin_registration(&server, &mut eve_browser).await;
     let registration = attribute(&page.text, "data-challenge");
     for challenge in ["AAAA", &registration] {
         let refused = submit_assertion(
@@ -291,6 +284,7 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
         .await;
         assert_eq!(refused.status, 401, "{challenge}");
     }
+
     // A registration challenge adds only one passkey.
     for (id, status) in [("three", 200), ("four", 401)] {
         let new_device = Device {
@@ -304,15 +298,13 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
             .await;
         assert_eq!(response.status, status, "{}", response.text);
     }
+
     // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
     for challenge in [registration, fetch_challenge(&server).await] {
-        assert_eq!(
-            eve_device
-                .submit_registration(&server, &mut browser, &challenge)
-                .await
-                .status,
-            401
-        );
+        let response = eve_device
+            .submit_registration(&server, &mut browser, &challenge)
+            .await;
+        assert_eq!(response.status, 401);
     }
 }
 
@@ -323,6 +315,7 @@ async fn a_passkey_does_not_sign_in_another_user() {
     let mut root_browser = signed_in_browser(&server, "root").await;
     let (mut device, _) = Device::register(&server, &mut root_browser, "one").await;
     let mut eve_browser = signed_in_browser(&server, "eve").await;
+
     // Devices choose the credential ID, so Eve can register the same ID as root.
     let (mut eve_device, response) = Device::register(&server, &mut eve_browser, "one").await;
     assert_eq!(response.status, 200, "{}", response.text);
@@ -333,6 +326,8 @@ async fn a_passkey_does_not_sign_in_another_user() {
     )
     .await;
     assert_eq!(own_sign_in.status, 303, "{}", own_sign_in.text);
+
+    // Each device now claims the other's user handle.
     std::mem::swap(&mut eve_device.user, &mut device.user);
     for device in [&mut eve_device, &mut device] {
         let fields = device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED);
@@ -375,11 +370,7 @@ async fn a_challenge_expires() {
         let payload = format!("{expires_ms} sign-in");
         let challenge = crate::common::sealer().seal(b"passkey challenge", payload.as_bytes());
         let fields = device.sign(&encode(challenge.unwrap()), FLAGS_USER_VERIFIED);
-        assert_eq!(
-            submit_assertion(&server, &mut Browser::default(), &fields)
-                .await
-                .status,
-            status
-        );
+        let response = submit_assertion(&server, &mut Browser::default(), &fields).await;
+        assert_eq!(response.status, status);
     }
 }

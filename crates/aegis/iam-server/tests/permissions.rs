@@ -1,4 +1,5 @@
-//! Runs `tests/permissions.txt` against the router.
+//! Runs `tests/permissions.txt` against the router. That file lists the API's requests with the permissions
+//! that each needs.
 
 use std::time::{Duration, SystemTime};
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use crate::common::browser::field;
 use chainfire_client::ClientConfig;
 use hearth_service::config::ServiceConfig;
+use hearth_service::http_client::direct_with_tls;
 use hearth_service::tasks::Tasks;
 use hearth_service::tls::Identity;
 use iam_client::wire::{
@@ -121,12 +122,7 @@ fn bootstrap_request(username: &str) -> BootstrapRequest {
 
 /// Signs in as `username` and returns a client whose access token may create credentials.
 async fn signed_in_client(client: &AegisClient, username: &str) -> AegisClient {
-    let request = SessionRequest {
-        username: username.to_owned(),
-        password: PASSWORD.to_owned(),
-        code: None,
-    };
-    let tokens = client.sign_in(&request).await.unwrap();
+    let tokens = start_session(client, username).await;
     let refresh = tokens.refresh_token.unwrap();
     let tokens = client.refresh_for_credentials(&refresh).await.unwrap();
     client.with_token(&tokens.access_token)
@@ -139,6 +135,7 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
     let first_address = free_address();
     let second_address = free_address();
     let issuer = format!("https://{first_address}");
+
     // Both replicas start at the same time on an empty store. One creates the initial state, and the other
     // reads it.
     let (first, second) = tokio::join!(
@@ -163,6 +160,7 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
         (Err(ClientError::Api { .. }), Ok(_)) => "toor",
         other => panic!("exactly one bootstrap must succeed: {other:?}"),
     };
+
     // The other replica learns of the administrator through its watch.
     let request = SessionRequest {
         username: admin.to_owned(),
@@ -173,9 +171,11 @@ async fn two_replicas_and_an_embedded_authorizer_share_state() {
         second_replica.sign_in(&request).await.ok()
     })
     .await;
+
+    // The scenarios share the cluster, and later ones use what earlier ones have created.
     let root = signed_in_client(&first_replica, admin).await;
     permission_changes_reach_the_authorizer(&root, &second_replica, &authorizer).await;
-    service_accounts_and_groups(&root).await;
+    service_account_lifecycle(&root).await;
     device_flow(&cluster, &first_replica, &issuer, admin).await;
     untrusted_certificates_are_refused(&cluster, &issuer).await;
     certificates_renew(&cluster, &issuer).await;
@@ -198,7 +198,8 @@ async fn secrets_are_sealed(cluster: &Cluster) {
     for kv in listing.kvs {
         let is_json = serde_json::from_slice::<serde_json::Value>(&kv.value).is_ok();
         let contains_hash = kv.value.windows(6).any(|window| window == b"argon2");
-        assert!(!is_json && !contains_hash, "{} is not sealed", kv.key_text());
+        assert!(!is_json, "{} is not sealed", kv.key_text());
+        assert!(!contains_hash, "{} is not sealed", kv.key_text());
     }
 }
 
@@ -247,6 +248,8 @@ async fn permission_changes_reach_the_authorizer(
         condition: None,
     };
     let binding = root.create_binding(&grant).await.unwrap();
+
+    // A token from the other replica gives access at the authorizer.
     let request = SessionRequest {
         username: "otto".to_owned(),
         password: PASSWORD.to_owned(),
@@ -271,6 +274,7 @@ async fn permission_changes_reach_the_authorizer(
         authorizer.check(&actor, "vmc.vm.create", &vm).ok()
     })
     .await;
+
     // A revocation arrives through the watch, normally well within the five seconds allowed during a
     // partition.
     root.delete_binding(&binding.id.to_string()).await.unwrap();
@@ -284,18 +288,23 @@ async fn permission_changes_reach_the_authorizer(
         authorizer.check(&actor, "vmc.vm.create", &vm),
         Err(Denied::Invisible)
     );
+
+    // Disabling the user revokes both the access token and the refresh token.
     root.change_user("otto", &UserChange { disabled: true })
         .await
         .unwrap();
-    eventually("the disabled user's token to be revoked", async || {
-        (authorizer.authenticate(&token, SystemTime::now()) == Err(AuthnError::Revoked)).then_some(())
-    })
+    wait::until_async(
+        "the disabled user's token to be revoked",
+        WAIT_TIMEOUT,
+        async || authorizer.authenticate(&token, SystemTime::now()) == Err(AuthnError::Revoked),
+    )
     .await;
     let refused = second_replica
         .refresh(&tokens.refresh_token.unwrap())
         .await
         .unwrap_err();
     assert!(matches!(refused, ClientError::OAuth { .. }), "{refused:?}");
+
     // `at_least` also returns for a Chainfire revision at which no policy changed.
     let revision = authorizer.revision();
     assert_eq!(authorizer.at_least(revision, WAIT_TIMEOUT).await, Ok(()));
@@ -310,7 +319,7 @@ async fn permission_changes_reach_the_authorizer(
     assert_eq!(authorizer.at_least(response.revision, WAIT_TIMEOUT).await, Ok(()));
 }
 
-async fn service_accounts_and_groups(root: &AegisClient) {
+async fn service_account_lifecycle(root: &AegisClient) {
     root.create_service_account(
         "web",
         &NewServiceAccount {
@@ -326,10 +335,12 @@ async fn service_accounts_and_groups(root: &AegisClient) {
         .unwrap();
     let whoami = root.with_token(&tokens.access_token).whoami().await.unwrap();
     assert_eq!(whoami.subject, "service-account/web/robot");
+
     assert_eq!(root.service_accounts("web").await.unwrap().len(), 1);
     root.delete_service_account("web", "robot").await.unwrap();
     assert!(root.service_accounts("web").await.unwrap().is_empty());
     assert_eq!(root.roles().await.unwrap().len(), 3);
+
     let latest_two = AuditQuery {
         limit: Some(2),
         ..AuditQuery::default()
@@ -352,13 +363,10 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         matches!(pending, DeviceWait::Pending(pause) if pause == interval),
         "{pending:?}"
     );
+
+    // The user opens the link and signs in.
     let tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
-    let browser = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .no_proxy()
-        .redirect(reqwest::redirect::Policy::none())
-        .build()
-        .unwrap();
+    let browser = direct_with_tls(&tls).build().unwrap();
     let page = browser
         .get(&authorization.verification_uri_complete)
         .send()
@@ -384,6 +392,8 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
     assert_eq!(sign_in_response.headers()["location"], return_path.as_str());
     let cookie = sign_in_response.headers()["set-cookie"].to_str().unwrap();
     let cookie = cookie.split(';').next().unwrap().to_owned();
+
+    // The user approves the device.
     let page = browser
         .get(&authorization.verification_uri_complete)
         .header("cookie", &cookie)
@@ -407,6 +417,8 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .await
         .unwrap();
     assert_eq!(approval.status(), 200);
+
+    // The CLI gets a session, which it can refresh until it revokes it.
     tokio::time::sleep(interval).await;
     let DeviceWait::Done(tokens) = client
         .device_poll(&authorization.device_code, interval)
@@ -416,12 +428,12 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         panic!("approved and still pending");
     };
     let session = Session::new(tokens, SystemTime::now());
-    assert!(
-        !session.needs_refresh(SystemTime::now()) && session.needs_refresh(SystemTime::now() + 600 * SECOND)
-    );
+    assert!(!session.needs_refresh(SystemTime::now()));
+    assert!(session.needs_refresh(SystemTime::now() + 600 * SECOND));
     let refreshed = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
     let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
     assert_eq!(whoami.subject, format!("user/{admin}"));
+
     client
         .revoke(&refreshed.refresh_token.clone().unwrap())
         .await
@@ -444,6 +456,7 @@ async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
         matches!(client.roles().await, Err(ClientError::Unreachable { .. })),
         "a server of another CA"
     );
+
     // A client certificate with a valid identity, but issued by another CA.
     let mut files = foreign.issue("service/aegis");
     files.ca = cluster.ca();
@@ -452,6 +465,7 @@ async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
         matches!(intruder.whoami().await, Err(ClientError::Unreachable { .. })),
         "a client of another CA"
     );
+
     // An operator certificate that a node signed with its own key.
     let node = cluster.pki.issue("node/thief");
     let read = |path: &Path| std::fs::read_to_string(path).unwrap();
@@ -469,6 +483,7 @@ async fn untrusted_certificates_are_refused(cluster: &Cluster, issuer: &str) {
         matches!(forger.whoami().await, Err(ClientError::Unreachable { .. })),
         "a certificate signed by a node"
     );
+
     // An expired certificate from this cluster's CA.
     let files = cluster.pki.issue_for("service/late", Duration::ZERO);
     tokio::time::sleep(Duration::from_millis(1500)).await;
@@ -488,18 +503,21 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
     let before = std::fs::read_to_string(&files.cert).unwrap();
     certs::renew(&identity, issuer).await.unwrap();
     assert_ne!(std::fs::read_to_string(&files.cert).unwrap(), before);
+
     // The new certificate matches the new key, has the same identity, and is accepted by the server.
     let renewed = Identity::load(&files).unwrap();
     assert_eq!(renewed.local_identity().path, "service/flashdns");
-    assert!(
-        renewed.validity().1 > identity.validity().1 || renewed.validity().1 > SystemTime::now() + 20 * DAY
-    );
+    let (_, old_expiry) = identity.validity();
+    let (_, new_expiry) = renewed.validity();
+    assert!(new_expiry > old_expiry || new_expiry > SystemTime::now() + 20 * DAY);
     let whoami = AegisClient::with_identity(issuer, &renewed)
         .unwrap()
         .whoami()
         .await
         .unwrap();
     assert_eq!(whoami.subject, "workload/service/flashdns");
+
+    // No temporary file is left.
     let names: Vec<_> = std::fs::read_dir(cluster.pki.dir.path())
         .unwrap()
         .map(|entry| entry.unwrap().file_name())
@@ -508,6 +526,7 @@ async fn certificates_renew(cluster: &Cluster, issuer: &str) {
         !names.iter().any(|name| name.to_string_lossy().ends_with(".next")),
         "{names:?}"
     );
+
     // A client without a certificate is not authenticated.
     let anonymous = AegisClient::new(issuer, &cluster.ca())
         .unwrap()
@@ -535,6 +554,7 @@ async fn a_stale_authorizer_denies_writes(mut cluster: Cluster, authorizer: &Aut
     let actor = authorizer.authenticate_peer(&root).unwrap();
     let authorize = |action| authorizer.check(&actor, action, &ResourceRef::Root).map(|_| ());
     eventually("a fresh snapshot", async || authorize("vmc.image.import").ok()).await;
+
     cluster.store.kill();
     let started_at = Instant::now();
     eventually("the snapshot to become stale", async || {
@@ -548,6 +568,7 @@ async fn a_stale_authorizer_denies_writes(mut cluster: Cluster, authorizer: &Aut
         authorizer.at_least(i64::MAX, Duration::from_millis(100)).await,
         Err(Denied::Stale)
     );
+
     // Chainfire restarts with the same data, and the authorizer recovers without being restarted.
     cluster.store.start();
     eventually("the snapshot to be fresh again", async || {
@@ -586,6 +607,7 @@ async fn an_idempotent_request_runs_once(
         format!("https://{second_address}"),
         "the dead node is skipped"
     );
+
     let check = CheckRequest {
         subject: None,
         action: "iam.user.list".to_owned(),
@@ -596,6 +618,7 @@ async fn an_idempotent_request_runs_once(
         first.check(&check).await.unwrap().allowed,
         "a permission check must not consume the idempotency key"
     );
+
     let new_key = iam_client::wire::NewApiKey {
         name: "once".parse().unwrap(),
         subject: None,
@@ -609,6 +632,7 @@ async fn an_idempotent_request_runs_once(
     assert!(refused.to_string().contains("ordinary access token"), "{refused}");
 }
 
+/// An ETag that one update has used is refused for the next, also at another replica.
 async fn a_stale_update_is_refused(
     cluster: &Cluster,
     [first_address, second_address]: [SocketAddr; 2],
@@ -625,13 +649,9 @@ async fn a_stale_update_is_refused(
         .await
         .unwrap();
     let token = start_session(&aegis, admin).await.access_token;
-    let mut tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
-    tls.alpn_protocols.clear();
-    let http = reqwest::Client::builder()
-        .tls_backend_preconfigured(tls)
-        .no_proxy()
-        .build()
-        .unwrap();
+    let tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
+    let http = direct_with_tls(&tls).build().unwrap();
+
     let boundary = serde_json::json!({"subject": "user/tagged", "limit": {"role": "viewer", "on": "root"}});
     for (method, path, query, body) in [
         (
@@ -677,11 +697,11 @@ async fn a_new_issuer_url_is_accepted(
     let renamed = AegisClient::new(&format!("https://{third_address}"), &cluster.ca()).unwrap();
     let token = start_session(&renamed, admin).await.access_token;
     let issuers = renamed.with_token(&token).issuers().await.unwrap();
-    let current: Vec<_> = issuers
-        .iter()
-        .map(|issuer| (issuer.url == NEW_ISSUER, issuer.current))
-        .collect();
-    assert_eq!(current, [(false, false), (true, true)]);
+    assert_eq!(issuers.len(), 2);
+    assert_ne!(issuers[0].url, NEW_ISSUER);
+    assert!(!issuers[0].current);
+    assert_eq!(issuers[1].url, NEW_ISSUER);
+    assert!(issuers[1].current);
     eventually("the new issuer at the authorizer", async || {
         authorizer.authenticate(&token, SystemTime::now()).ok()
     })

@@ -21,37 +21,60 @@ use tower::ServiceExt as _;
 
 const CONCURRENT_REQUESTS: usize = 64;
 
+/// The POST request that a race repeats.
+struct RacedRequest<'a> {
+    path: &'a str,
+    content_type: &'a str,
+    body: &'a str,
+}
+
+impl<'a> RacedRequest<'a> {
+    const fn to_token_endpoint(body: &'a str) -> Self {
+        Self {
+            path: "/oauth2/token",
+            content_type: "application/x-www-form-urlencoded",
+            body,
+        }
+    }
+}
+
 /// Sends the same request 64 times, spread over the servers, and kills the Chainfire leader after the given
-/// delay. `request` is the path, content type and body. Returns the bodies of the successful responses.
+/// delay. Returns the bodies of the successful responses.
 async fn race(
     cluster: &mut Cluster,
     client: &Client,
     servers: &[Server],
-    request: (&str, &str, String),
+    request: RacedRequest<'_>,
     kill_delay: Duration,
 ) -> Vec<Value> {
     let leader = test_cluster::leader(client).await.unwrap();
-    let (path, content_type, body) = request;
+    let RacedRequest {
+        path,
+        content_type,
+        body,
+    } = request;
     let mut requests = tokio::task::JoinSet::new();
     let started_at = Instant::now();
     for server in servers.iter().cycle().take(CONCURRENT_REQUESTS) {
         let request = Request::post(path).header("content-type", content_type);
         let router = server.router.clone();
-        let request = request.body(Body::from(body.clone())).unwrap();
+        let request = request.body(Body::from(body.to_owned())).unwrap();
         requests.spawn(async move {
             let response = router.oneshot(request).await.unwrap();
             let status = response.status().as_u16();
             (status, to_bytes(response.into_body(), 1 << 20).await.unwrap())
         });
     }
+
     tokio::time::sleep(kill_delay).await;
     cluster.members.all[leader].kill();
     let responses = requests.join_all().await;
     cluster.members.all[leader].start();
+
     let mut counts = std::collections::BTreeMap::<u16, usize>::new();
-    responses
-        .iter()
-        .for_each(|(status, _)| *counts.entry(*status).or_default() += 1);
+    for (status, _) in &responses {
+        *counts.entry(*status).or_default() += 1;
+    }
     println!(
         "{path}, leader killed after {kill_delay:?}, {:?}: {counts:?}",
         started_at.elapsed()
@@ -88,16 +111,14 @@ async fn assert_session_did_not_fork(servers: &[Server], raced_token: &str, resp
     let mut valid_successors = vec![];
     for successor in std::collections::BTreeSet::from_iter(successors) {
         let response = post_token_request(&servers[1], &refresh(successor)).await;
-        valid_successors.extend((response.status == 200).then(|| response.json()));
+        if response.status == 200 {
+            valid_successors.push(response.json());
+        }
     }
     if let Some(last) = at_most_one(valid_successors) {
         for token in [raced_token, last["refresh_token"].as_str().unwrap()] {
-            assert_eq!(
-                post_token_request(&servers[2], &refresh(token))
-                    .await
-                    .str("/error"),
-                "invalid_grant"
-            );
+            let response = post_token_request(&servers[2], &refresh(token)).await;
+            assert_eq!(response.str("/error"), "invalid_grant");
         }
     }
 }
@@ -115,12 +136,15 @@ async fn post_token_request(server: &Server, body: &str) -> common::TestResponse
 /// response, the code may still be unused.
 async fn assert_not_redeemed_twice(server: &Server, body: &str, was_redeemed: bool) {
     let status = post_token_request(server, body).await.status.as_u16();
-    assert!(status == 400 || status == 200 && !was_redeemed, "{status}");
+    if was_redeemed {
+        assert_eq!(status, 400);
+    } else {
+        assert!(matches!(status, 200 | 400), "{status}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
-    const FORM: &str = "application/x-www-form-urlencoded";
     // Log errors for a failing test's output, because responses do not include the underlying Chainfire
     // error.
     let _ = tracing_subscriber::fmt()
@@ -141,7 +165,12 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     let kill_delay = |round: u64| Duration::from_millis(3 + 7 * round);
 
     let bootstrap_body = json!({"token": TOKEN, "username": "root", "password": PASSWORD}).to_string();
-    let request = ("/v1/bootstrap", "application/json", bootstrap_body.clone());
+    let request = RacedRequest {
+        path: "/v1/bootstrap",
+        content_type: "application/json",
+        body: &bootstrap_body,
+    };
+
     // The delay is long because bootstrap first hashes the password, which takes most of its time.
     let winners = race(
         &mut cluster,
@@ -152,6 +181,7 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     )
     .await;
     at_most_one(winners);
+
     // A bootstrap may have committed although its response was lost. If none committed, a retry succeeds now.
     // Either way there is exactly one user.
     let users = wait::until_async("there is an administrator", CLUSTER_WAIT_TIMEOUT, async || {
@@ -171,22 +201,26 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
 
     let rounds = test_env::size(1, 20);
     let root = servers[0].sign_in("root").await;
-    let oauth_client = RelyingParty::new(&servers[0], &root, "wiki", true).await;
+    let oauth_client = RelyingParty::public(&servers[0], &root, "wiki").await;
     let mut races_with_winner = 0;
     for round in 0..rounds {
+        // Race a refresh token.
         let token = servers[0].session_tokens("root").await.str("/refresh_token");
         let body = form(&[("grant_type", "refresh_token"), ("refresh_token", &token)]);
         let responses = race(
             &mut cluster,
             &client,
             &servers,
-            ("/oauth2/token", FORM, body.clone()),
+            RacedRequest::to_token_endpoint(&body),
             kill_delay(round),
         )
         .await;
-        races_with_winner += usize::from(!responses.is_empty());
+        if !responses.is_empty() {
+            races_with_winner += 1;
+        }
         assert_session_did_not_fork(&servers, &token, &responses).await;
 
+        // Race an authorization code.
         let code = oauth_client
             .authorization_code(&servers[0], &mut Browser::default(), &[])
             .await;
@@ -201,14 +235,16 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
             &mut cluster,
             &client,
             &servers,
-            ("/oauth2/token", FORM, body.clone()),
+            RacedRequest::to_token_endpoint(&body),
             kill_delay(round),
         )
         .await;
         let tokens = at_most_one(tokens);
-        races_with_winner += usize::from(tokens.is_some());
         assert_not_redeemed_twice(&servers[1], &body, tokens.is_some()).await;
         if let Some(tokens) = tokens {
+            races_with_winner += 1;
+
+            // The other requests have reused the code, which revokes the winner's tokens.
             let access = tokens["access_token"].as_str().unwrap();
             assert_eq!(servers[2].get("/oauth2/userinfo", access).await.status, 401);
         }

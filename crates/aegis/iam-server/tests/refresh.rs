@@ -1,4 +1,7 @@
 //! A session's refresh tokens: rotation, retries after a lost response, and reuse.
+//!
+//! For 10 seconds, a replaced token returns the same successor. After that, and within five minutes of the
+//! rotation, it may be retried twice; each such late retry supersedes the earlier successor.
 
 use serde_json::json;
 

@@ -1,5 +1,8 @@
 //! Rotation of the token signing key under load, rotation of the certificate authority, and restores from an
 //! old backup, which must not revive revoked credentials.
+//!
+//! A revocation snapshot is a file outside the store, from which Aegis learns after a restore what has been
+//! revoked since the backup.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -21,8 +24,15 @@ fn signing_key_id(token: &str) -> String {
     header["kid"].as_str().unwrap().to_owned()
 }
 
-async fn rotate(server: &Server, token: &str, immediately: bool) -> u16 {
-    let body = json!({ "at_once": immediately });
+#[derive(PartialEq)]
+enum Rotation {
+    Gradual,
+    Immediate,
+}
+
+/// Starts a rotation of the signing key. Returns the HTTP status.
+async fn rotate(server: &Server, token: &str, rotation: Rotation) -> u16 {
+    let body = json!({ "at_once": rotation == Rotation::Immediate });
     let response = server.post("/v1/signing-keys", Some(token), &body).await;
     response.status.as_u16()
 }
@@ -43,13 +53,7 @@ async fn backdate_next_key(server: &Server, ago_ms: u128) {
 
 async fn published_key_count(server: &Server) -> usize {
     let keys = server
-        .send(
-            "GET",
-            "/jwks.json",
-            &common::RequestAuth::Anonymous,
-            "",
-            String::new(),
-        )
+        .send_without_body("GET", "/jwks.json", &common::RequestAuth::Anonymous)
         .await;
     keys.json()["keys"].as_array().unwrap().len()
 }
@@ -58,6 +62,7 @@ async fn published_key_count(server: &Server) -> usize {
 async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
+
     // A background client keeps sending requests and refreshing its session.
     let client_server = Arc::clone(&server);
     let finished = Arc::new(AtomicBool::new(false));
@@ -81,10 +86,12 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         }
         calls
     });
+
+    // The next key is published first.
     let old_key_id = signing_key_id(&root);
-    assert_eq!(rotate(&server, &root, false).await, 204);
+    assert_eq!(rotate(&server, &root, Rotation::Gradual).await, 204);
     assert_eq!(
-        rotate(&server, &root, false).await,
+        rotate(&server, &root, Rotation::Gradual).await,
         412,
         "only one rotation may run at a time"
     );
@@ -95,12 +102,15 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         old_key_id,
         "the next key must not sign before verifiers know it"
     );
+
+    // Once it signs, tokens of both keys are valid.
     backdate_next_key(&server, 1).await;
     let after = server.sign_in("root").await;
     assert_ne!(signing_key_id(&after), old_key_id);
     for token in [&root, &before, &after] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 200);
     }
+
     // Give the background client time to refresh several times with the new key.
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
     finished.store(true, Ordering::Relaxed);
@@ -108,6 +118,8 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         "{} calls while the key was replaced",
         background.join_next().await.unwrap().unwrap()
     );
+
+    // Sixteen minutes later, the old key is retired.
     backdate_next_key(&server, 16 * 60 * 1000).await;
     assert_eq!(published_key_count(&server).await, 1);
     for (token, status) in [(&root, 401), (&before, 401), (&after, 200)] {
@@ -116,16 +128,11 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
 
     // An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
     let refresh = server.session_tokens("root").await.str("/refresh_token");
-    assert_eq!(rotate(&server, &after, true).await, 204);
+    assert_eq!(rotate(&server, &after, Rotation::Immediate).await, 204);
     assert_eq!(server.get("/v1/whoami", &after).await.status, 401);
     let refreshed = server.token_for_credentials(&refresh).await;
-    assert_eq!(
-        server
-            .get("/v1/whoami", &refreshed.str("/access_token"))
-            .await
-            .status,
-        200
-    );
+    let response = server.get("/v1/whoami", &refreshed.str("/access_token")).await;
+    assert_eq!(response.status, 200);
     assert_eq!(published_key_count(&server).await, 1);
 }
 
@@ -150,50 +157,42 @@ async fn a_refresh_token_stays_valid_after_a_failed_refresh() {
 #[tokio::test]
 async fn a_ca_rotation_step_waits_for_every_process() {
     let (server, root) = bootstrapped().await;
-    let step = async |step: &str, force: bool| {
-        server
-            .post(
-                "/v1/authorities",
-                Some(&root),
-                &json!({"step": step, "force": force}),
-            )
-            .await
-    };
+    let send_step = async |body: Value| server.post("/v1/authorities", Some(&root), &body).await;
+    let step = async |name: &str| send_step(json!({"step": name, "force": false})).await;
+    let force_step = async |name: &str| send_step(json!({"step": name, "force": true})).await;
+
+    // A node's agent reports which CA has issued its certificate, and which CAs it trusts.
     let report = async |issuer: &str, trusted: &[&str]| {
         let certificate_status =
             json!({"process": "agent", "issuer": issuer, "trusted": trusted}).to_string();
         let node = common::RequestAuth::Certificate("node/node01");
-        assert_eq!(
-            server
-                .send(
-                    "POST",
-                    "/v1/authorities/holders",
-                    &node,
-                    "application/json",
-                    certificate_status
-                )
-                .await
-                .status,
-            200
-        );
+        let response = server
+            .send_json("POST", "/v1/authorities/holders", &node, certificate_status)
+            .await;
+        assert_eq!(response.status, 200);
     };
-    assert_eq!(step("retire", true).await.status, 412);
-    let prepared = step("prepare", false).await;
+
+    assert_eq!(force_step("retire").await.status, 412);
+    let prepared = step("prepare").await;
     let old = prepared.str("/signing");
     let new = prepared.str("/next");
-    assert_eq!(step("prepare", false).await.status, 412);
+    assert_eq!(step("prepare").await.status, 412);
+
+    // The new CA can sign only once the agent trusts it.
     report(&old, &[&old]).await;
     assert!(
-        step("activate", false)
+        step("activate")
             .await
             .text
             .contains("lock out local/node/node01/agent")
     );
     report(&old, &[&old, &new]).await;
-    assert_eq!(step("activate", false).await.str("/signing"), new);
-    assert_eq!(step("retire", false).await.status, 412);
+    assert_eq!(step("activate").await.str("/signing"), new);
+
+    // The agent's certificate is still from the old CA, so retiring that needs `force`.
+    assert_eq!(step("retire").await.status, 412);
     assert!(
-        !step("retire", true)
+        !force_step("retire")
             .await
             .str("/certificates")
             .contains(&server.ca_cert)
@@ -244,26 +243,19 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
         let refresh = server.session_tokens("root").await.str("/refresh_token");
         let backup = memory_store(&server).list("/aegis/").await.unwrap();
 
+        // After the backup, revoke an API key, a binding, a session and the signing key.
         let id = revoked.str("/secret").split('.').nth(1).unwrap().to_owned();
         for path in [format!("/v1/keys/{id}"), format!("/v1/bindings/{binding}")] {
-            assert_eq!(
-                server
-                    .send(
-                        "DELETE",
-                        &path,
-                        &common::RequestAuth::Token(root.clone()),
-                        "",
-                        String::new()
-                    )
-                    .await
-                    .status,
-                204
-            );
+            let response = server
+                .send_without_body("DELETE", &path, &common::RequestAuth::Token(root.clone()))
+                .await;
+            assert_eq!(response.status, 204);
         }
         server
             .post_form("/oauth2/revoke", &format!("token={refresh}"))
             .await;
-        assert_eq!(rotate(&server, &root, true).await, 204);
+        assert_eq!(rotate(&server, &root, Rotation::Immediate).await, 204);
+
         let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
         if has_snapshot {
             server
@@ -287,6 +279,7 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
         assert!(!is_accepted(&root).await, "the retired signing key is accepted");
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
         assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
+
         // Without a revocation snapshot, the backup is the only record of role bindings, so the deleted
         // binding returns.
         assert_eq!(is_accepted(&server.sign_in("ada").await).await, !has_snapshot);
@@ -312,17 +305,20 @@ async fn a_restore_ends_all_sessions_and_keeps_secrets_only_with_a_current_revoc
         let (server, root) = bootstrapped().await;
         let store = memory_store(&server);
         let dir = tempfile::tempdir().unwrap();
-        let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+        let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
         for kind in session_kinds.into_iter().chain(secret_kinds) {
             let commit = Commit::default().put(key_of_kind(kind), &json!({"v": 1}));
             store.commit(commit).await.unwrap();
         }
+
         let mut revocation_snapshot = RevocationSnapshotFile::new(dir.path(), None);
         server
             .aegis
             .sync_revocation_snapshot(&mut revocation_snapshot)
             .await
             .unwrap();
+
+        // A further change makes the snapshot older than the backup.
         if !is_current {
             server.create_project(&root, "later").await;
         }

@@ -9,8 +9,8 @@ use iam_server::store::Commit;
 use iam_server::store::records::{FactorRecord, factor_key};
 use serde_json::{Value, json};
 
-use crate::common::browser::{Browser, field, form, parameter, redirect_target};
-use crate::common::relying_party::{RelyingParty, call, claims, edit_records, jwt_part};
+use crate::common::browser::{Browser, field, form, has_sign_in_form, parameter, redirect_target};
+use crate::common::relying_party::{RelyingParty, call, claims, edit_records, jwt_header};
 use crate::common::{Server, TestResponse, URL, bootstrapped, memory_store};
 use crate::oauth_clients::approve_device;
 
@@ -44,8 +44,8 @@ async fn enrol_totp(server: &Server, root: &str) -> String {
 async fn signing_in_again_keeps_the_other_applications_signed_in() {
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let chat = RelyingParty::new(&server, &root, "chat", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let chat = RelyingParty::confidential(&server, &root, "chat").await;
     let mut browser = Browser::default();
     let first = wiki.sign_in(&server, &mut browser).await;
     for changes in [PROMPT_LOGIN, [("max_age", Some("0"))]] {
@@ -66,19 +66,16 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         assert_eq!(id_claims["sid"], claims(&first.str("/id_token"))["sid"]);
         assert!(is_access_token_valid(&server, &first).await);
         assert!(
-            field(
-                &browser_with_old_cookie.get(&server, "/device").await.text,
-                "then"
-            )
-            .is_some(),
+            has_sign_in_form(&browser_with_old_cookie.get(&server, "/device").await),
             "the old cookie must no longer be valid"
         );
     }
+
     let page = browser
         .get(&server, &chat.authorize_path(&[("max_age", Some("0"))]))
         .await;
     assert!(
-        field(&page.text, "then").is_some(),
+        has_sign_in_form(&page),
         "max_age=0 must prompt even within the same second"
     );
 
@@ -87,6 +84,8 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
         !is_access_token_valid(&server, &first).await,
         "signing in as another user must end the session"
     );
+
+    // A hint that names root does not match Ada's session.
     wiki.authorization_code(&server, &mut browser, &[]).await;
     let hint = first.str("/id_token");
     let silent_request = wiki.authorize_path(&[("prompt", Some("none")), ("id_token_hint", Some(&hint))]);
@@ -97,32 +96,33 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
 #[tokio::test]
 async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let vault = RelyingParty::new(&server, &root, "vault", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let vault = RelyingParty::confidential(&server, &root, "vault").await;
     let mut browser = Browser::default();
     let first = wiki.sign_in(&server, &mut browser).await;
     let earlier = vault.sign_in(&server, &mut browser).await;
+
+    // Requiring MFA ends the client's earlier tokens, and a password alone gets no new ones.
     vault
         .configure(&server, &root, json!({"require_mfa": true}))
         .await;
     assert!(!is_access_token_valid(&server, &earlier).await);
-    assert_eq!(approve_device(&server, &vault, &mut browser).await.1.status, 401);
+    let (_, approval) = approve_device(&server, &vault, &mut browser).await;
+    assert_eq!(approval.status, 401);
     for request in [
         vault.authorize_path(&[]),
         wiki.authorize_path(&[("acr_values", Some("2"))]),
     ] {
         let page = browser.get(&server, &request).await;
         let page = browser.sign_in(&server, &page, "root").await;
-        assert!(
-            redirect_target(&page).is_none() && page.text.contains("wo-factor"),
-            "{}",
-            page.text
-        );
+        assert!(redirect_target(&page).is_none(), "{}", page.text);
+        assert!(page.text.contains("wo-factor"), "{}", page.text);
     }
 
     let code = enrol_totp(&server, &root).await;
     let page = browser.get(&server, &vault.authorize_path(&[])).await;
     let return_path = field(&browser.sign_in(&server, &page, "root").await.text, "then").unwrap();
+
     // Until the second factor is entered, the session keeps its single-factor level.
     wiki.authorization_code(&server, &mut browser, &[("prompt", Some("none"))])
         .await;
@@ -133,6 +133,7 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
     )
     .unwrap();
     assert_eq!(parameter(&location, "error").unwrap(), "login_required");
+
     let response = browser
         .submit(
             &server,
@@ -153,7 +154,7 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
 #[tokio::test]
 async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
     let (server, root) = bootstrapped().await;
-    let vault = RelyingParty::new(&server, &root, "vault", false).await;
+    let vault = RelyingParty::confidential(&server, &root, "vault").await;
     vault
         .configure(&server, &root, json!({"require_mfa": true, "first_party": true}))
         .await;
@@ -172,11 +173,13 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
         ("then", &return_path),
         ("code", &code),
     ];
+
     let forged = [&[("token", "forged")], &fields[1..]].concat();
     let refused = browser.submit(&server, "/second-factor/enrol", &forged).await;
     assert_eq!(refused.status, 401, "{}", refused.text);
     let response = browser.submit(&server, "/second-factor/enrol", &fields).await;
     assert_eq!(response.status, 200, "{}", response.text);
+
     let location = redirect_target(&browser.get(&server, &return_path).await).unwrap();
     let tokens = vault
         .redeem(&server, &parameter(&location, "code").unwrap())
@@ -187,7 +190,7 @@ async fn a_user_without_a_second_factor_sets_one_up_for_a_client() {
 #[tokio::test]
 async fn an_id_token_ends_its_session_without_a_cookie() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let other_session = wiki.sign_in(&server, &mut Browser::default()).await;
     for method in ["GET", "POST"] {
         let mut browser = Browser::default();
@@ -202,29 +205,21 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
         };
         let hint = tokens.str("/id_token");
         let other_id_token = other_session.str("/id_token");
-        let forged = format!(
-            "{}.{}",
-            hint.rsplit_once('.').unwrap().0,
-            other_id_token.rsplit_once('.').unwrap().1
-        );
+
+        // An ID token with another token's signature ends nothing.
+        let (signed_part, _) = hint.rsplit_once('.').unwrap();
+        let (_, other_signature) = other_id_token.rsplit_once('.').unwrap();
+        let forged = format!("{signed_part}.{other_signature}");
         assert!(!logout(&forged).await.text.contains("Signed out"));
         assert!(is_access_token_valid(&server, &tokens).await);
 
         logout(&hint).await;
-        assert_eq!(
-            wiki.refresh(&server, &tokens.str("/refresh_token"))
-                .await
-                .str("/error"),
-            "invalid_grant"
-        );
+        let response = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+        assert_eq!(response.str("/error"), "invalid_grant");
         assert_eq!(wiki.redeem(&server, &code).await.str("/error"), "invalid_grant");
-        assert!(
-            field(
-                &browser.get(&server, &wiki.authorize_path(&[])).await.text,
-                "then"
-            )
-            .is_some()
-        );
+        assert!(has_sign_in_form(
+            &browser.get(&server, &wiki.authorize_path(&[])).await
+        ));
     }
     assert!(is_access_token_valid(&server, &other_session).await);
     assert!(
@@ -239,7 +234,7 @@ async fn an_id_token_ends_its_session_without_a_cookie() {
 #[tokio::test]
 async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let cli = RelyingParty {
         name: "hearth-cli",
         secret: None,
@@ -258,15 +253,10 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
         (&wiki, session.str("/refresh_token"), "invalid_grant"),
         (&cli, tokens.str("/refresh_token"), "invalid_grant"),
     ] {
-        assert_eq!(
-            client
-                .post(&server, "/oauth2/revoke", &[("token", &token)])
-                .await
-                .str("/error"),
-            error,
-            "{token}"
-        );
+        let response = client.post(&server, "/oauth2/revoke", &[("token", &token)]).await;
+        assert_eq!(response.str("/error"), error, "{token}");
     }
+
     // A refresh token that was just rotated is still usable, so revoking it must end the session.
     let refreshed = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
     edit_records(&server, "chains/", |chain| {
@@ -275,35 +265,37 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
     .await;
     for token in ["unknown", &tokens.str("/refresh_token")] {
         assert!(is_access_token_valid(&server, &refreshed).await);
-        assert_eq!(
-            wiki.post(&server, "/oauth2/revoke", &[("token", token)])
-                .await
-                .status,
-            200
-        );
+        let response = wiki.post(&server, "/oauth2/revoke", &[("token", token)]).await;
+        assert_eq!(response.status, 200);
     }
     assert!(!is_access_token_valid(&server, &refreshed).await);
 }
 
+/// The state of a client's back-channel logout endpoint.
+struct LogoutInbox {
+    response_status: StatusCode,
+    tokens: Vec<String>,
+}
+
 #[tokio::test]
 async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
-    // The status to respond with, and the logout tokens received.
-    let inbox = Arc::new(Mutex::new((
-        StatusCode::SERVICE_UNAVAILABLE,
-        Vec::<String>::new(),
-    )));
+    let inbox = Arc::new(Mutex::new(LogoutInbox {
+        response_status: StatusCode::SERVICE_UNAVAILABLE,
+        tokens: Vec::new(),
+    }));
     let shared = Arc::clone(&inbox);
     let receive = move |body: String| async move {
         let mut inbox = shared.lock().unwrap();
         inbox
-            .1
+            .tokens
             .push(body.strip_prefix("logout_token=").unwrap().to_owned());
-        inbox.0
+        inbox.response_status
     };
     let uri = crate::common::tls::serve_plain(axum::Router::new().fallback(receive)).await;
+
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"backchannel_logout_uri": uri}))
         .await;
     let sign_in = async || {
@@ -312,9 +304,11 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
         browser.sign_in(&server, &page, "ada").await;
         wiki.sign_in(&server, &mut browser).await.str("/id_token")
     };
+
+    // Delivers the logout tokens that are due, and returns those that the client has received.
     let send = async |server: &Server| {
         server.aegis.send_logout_tokens().await.unwrap();
-        std::mem::take(&mut inbox.lock().unwrap().1)
+        std::mem::take(&mut inbox.lock().unwrap().tokens)
     };
 
     let id_token = sign_in().await;
@@ -323,33 +317,26 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
         .get(&server, &format!("/oauth2/logout?id_token_hint={id_token}"))
         .await;
     assert_eq!(send(&server).await.len(), 1);
+
     // The failed delivery is repeated when it is due, by any server, until it succeeds.
     edit_records(&server, "logouts/", |record| record["retry_ms"] = json!(u64::MAX)).await;
     assert_eq!(send(&server).await.len(), 0);
     edit_records(&server, "logouts/", |record| record["retry_ms"] = json!(0)).await;
-    inbox.lock().unwrap().0 = StatusCode::OK;
+    inbox.lock().unwrap().response_status = StatusCode::OK;
     let token = send(&server.replica("https://other.test").await).await.remove(0);
+
     let logout_claims = claims(&token);
     let id_claims = claims(&id_token);
-    assert_eq!(
-        [
-            &logout_claims["sid"],
-            &logout_claims["sub"],
-            &logout_claims["aud"],
-            &logout_claims["iss"]
-        ],
-        [
-            &id_claims["sid"],
-            &id_claims["sub"],
-            &id_claims["aud"],
-            &json!(URL)
-        ]
-    );
+    for name in ["sid", "sub", "aud"] {
+        assert_eq!(logout_claims[name], id_claims[name], "{name}");
+    }
+    assert_eq!(logout_claims["iss"], URL);
     assert_eq!(
         logout_claims["events"],
         json!({"http://schemas.openid.net/event/backchannel-logout": {}})
     );
-    assert!(logout_claims.get("nonce").is_none() && jwt_part(&token, 0)["typ"] == "logout+jwt");
+    assert!(logout_claims.get("nonce").is_none());
+    assert!(jwt_header(&token)["typ"] == "logout+jwt");
     let as_hint = Browser::default()
         .get(&server, &format!("/oauth2/logout?id_token_hint={token}"))
         .await;
@@ -358,6 +345,7 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
         "a logout token must not be accepted as an ID token"
     );
 
+    // An administrator ends the client's session.
     sign_in().await;
     let sessions = server.get("/v1/users/ada/sessions", &root).await.json();
     let newest = sessions["items"].as_array().unwrap().last().unwrap();
@@ -370,6 +358,7 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
     edit_records(&server, "browsers/", |session| session["end_ms"] = json!(0)).await;
     assert_eq!(send(&server).await.len(), 0, "an expiry is not reported");
 
+    // Disabling the user is reported too. Afterwards no delivery is pending.
     sign_in().await;
     call(
         &server,

@@ -2,7 +2,7 @@
 //! and checks the security headers of every response.
 
 use axum::body::{Body, to_bytes};
-use axum::http::{Request, StatusCode};
+use axum::http::{HeaderMap, Request, StatusCode};
 use tower::ServiceExt as _;
 
 use super::{PASSWORD, Server, TestResponse};
@@ -48,6 +48,11 @@ pub(crate) fn field(page: &str, name: &str) -> Option<String> {
     Some(unescape(rest.split_once('"')?.0))
 }
 
+/// Whether `page` prompts for a sign-in. Such a form has the field `then`, the path to return to afterwards.
+pub(crate) fn has_sign_in_form(page: &TestResponse) -> bool {
+    field(&page.text, "then").is_some()
+}
+
 /// Returns the target of a `Location` header or of a meta refresh.
 pub(crate) fn redirect_target(response: &TestResponse) -> Option<String> {
     if let Some(location) = response.headers.get("location") {
@@ -76,6 +81,29 @@ pub(crate) fn parameter(uri: &str, name: &str) -> Option<String> {
     Some(String::from_utf8(bytes).unwrap())
 }
 
+/// Asserts that an HTML page cannot be cached or framed, and that its policy allows only the scripts it has.
+fn assert_security_headers(headers: &HeaderMap, page: &str) {
+    let policy = headers["content-security-policy"].to_str().unwrap();
+    assert!(policy.contains("default-src 'none'"));
+    assert!(policy.contains("frame-ancestors 'none'"));
+    assert_eq!(headers["cache-control"], "no-store");
+
+    let external_scripts = page
+        .matches("<script src=\"/passkeys.js\" defer></script>")
+        .count();
+    let mut expected_scripts = external_scripts;
+    // The form_post page has one inline script, which its policy names by hash.
+    if policy.contains("script-src 'sha256-") {
+        expected_scripts += 1;
+    }
+    assert_eq!(page.matches("<script").count(), expected_scripts, "{page}");
+    assert_eq!(
+        policy.contains("script-src 'self'"),
+        external_scripts == 1,
+        "{policy}"
+    );
+}
+
 impl Browser {
     /// Sends a request with the stored cookies and stores those that the response sets. Asserts the cookie
     /// attributes and, for HTML, the content security policy.
@@ -100,6 +128,7 @@ impl Browser {
         if let Some(cookie) = &self.federation_cookie {
             request = request.header("cookie", format!("__Host-hearth-away={cookie}"));
         }
+
         let response = server
             .router
             .clone()
@@ -108,6 +137,24 @@ impl Browser {
             .unwrap();
         let status = response.status();
         let headers = response.headers().clone();
+        self.store_cookies(&headers);
+
+        let text = to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        let text = String::from_utf8(text.to_vec()).unwrap();
+        let is_html = headers
+            .get("content-type")
+            .is_some_and(|kind| kind.to_str().unwrap().starts_with("text/html"));
+        if is_html {
+            assert_security_headers(&headers, &text);
+        }
+        TestResponse {
+            status,
+            headers,
+            text,
+        }
+    }
+
+    fn store_cookies(&mut self, headers: &HeaderMap) {
         for set_cookie in headers.get_all("set-cookie") {
             let text = set_cookie.to_str().unwrap();
             for part in ["; Path=/", "; Secure", "; HttpOnly", "; SameSite=Lax"] {
@@ -119,37 +166,11 @@ impl Browser {
                 "__Host-hearth-away" => &mut self.federation_cookie,
                 other => panic!("unexpected cookie {other}"),
             };
-            *slot = (!value.is_empty()).then(|| value.to_owned());
-        }
-        let text = to_bytes(response.into_body(), 1 << 20).await.unwrap();
-        let text = String::from_utf8(text.to_vec()).unwrap();
-        if headers
-            .get("content-type")
-            .is_some_and(|kind| kind.to_str().unwrap().starts_with("text/html"))
-        {
-            let policy = headers["content-security-policy"].to_str().unwrap();
-            assert!(policy.contains("default-src 'none'") && policy.contains("frame-ancestors 'none'"));
-            assert_eq!(headers["cache-control"], "no-store");
-            let external_scripts = text
-                .matches("<script src=\"/passkeys.js\" defer></script>")
-                .count();
-            // The form_post page has one inline script, which its policy names by hash.
-            let inline_scripts = usize::from(policy.contains("script-src 'sha256-"));
-            assert_eq!(
-                text.matches("<script").count(),
-                external_scripts + inline_scripts,
-                "{text}"
-            );
-            assert_eq!(
-                policy.contains("script-src 'self'"),
-                external_scripts == 1,
-                "{policy}"
-            );
-        }
-        TestResponse {
-            status,
-            headers,
-            text,
+            *slot = if value.is_empty() {
+                None
+            } else {
+                Some(value.to_owned())
+            };
         }
     }
 
@@ -207,7 +228,7 @@ impl Browser {
         decision: &str,
     ) -> TestResponse {
         let mut page = self.get(server, "/device").await;
-        if field(&page.text, "then").is_some() {
+        if has_sign_in_form(&page) {
             let signed_in = self.sign_in(server, &page, "root").await;
             assert_eq!(signed_in.status, StatusCode::SEE_OTHER, "{}", signed_in.text);
             page = self.get(server, &redirect_target(&signed_in).unwrap()).await;

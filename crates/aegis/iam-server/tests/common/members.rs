@@ -52,6 +52,7 @@ impl Cluster {
             result.map_err(|error| format!("{error:?}"))
         })
         .await;
+
         // `Server` requires an in-memory store, but this server does not use it.
         let unused = Authorizer::from_snapshot(
             AuthorizerConfig::new(URL, DOMAIN),

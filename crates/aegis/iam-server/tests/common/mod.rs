@@ -224,12 +224,30 @@ impl Server {
         }
     }
 
+    pub(crate) async fn send_json(
+        &self,
+        method: &str,
+        path: &str,
+        auth: &RequestAuth,
+        body: String,
+    ) -> TestResponse {
+        self.send(method, path, auth, "application/json", body).await
+    }
+
+    pub(crate) async fn send_without_body(
+        &self,
+        method: &str,
+        path: &str,
+        auth: &RequestAuth,
+    ) -> TestResponse {
+        self.send(method, path, auth, "", String::new()).await
+    }
+
     pub(crate) async fn post(&self, path: &str, token: Option<&str>, body: &Value) -> TestResponse {
         let auth = token.map_or(RequestAuth::Anonymous, |token| {
             RequestAuth::Token(token.to_owned())
         });
-        self.send("POST", path, &auth, "application/json", body.to_string())
-            .await
+        self.send_json("POST", path, &auth, body.to_string()).await
     }
 
     pub(crate) async fn post_form(&self, path: &str, body: &str) -> TestResponse {
@@ -244,14 +262,8 @@ impl Server {
     }
 
     pub(crate) async fn get(&self, path: &str, token: &str) -> TestResponse {
-        self.send(
-            "GET",
-            path,
-            &RequestAuth::Token(token.to_owned()),
-            "",
-            String::new(),
-        )
-        .await
+        self.send_without_body("GET", path, &RequestAuth::Token(token.to_owned()))
+            .await
     }
 
     /// Signs in with `PASSWORD` and returns the token response.

@@ -6,7 +6,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
-use super::browser::{Browser, field, form, parameter, redirect_target};
+use super::browser::{Browser, field, form, has_sign_in_form, parameter, redirect_target};
 use super::{RequestAuth, Server, TestResponse, memory_store};
 
 /// The PKCE example from RFC 7636 appendix B.
@@ -16,13 +16,17 @@ pub(crate) const CALLBACK: &str = "https://wiki.example/cb";
 pub(crate) const POST_LOGOUT_URI: &str = "https://wiki.example/bye";
 
 /// Decodes one part of a JWT without verifying it: index 0 is the header, 1 the claims.
-pub(crate) fn jwt_part(token: &str, index: usize) -> Value {
+fn jwt_part(token: &str, index: usize) -> Value {
     serde_json::from_slice(
         &URL_SAFE_NO_PAD
             .decode(token.split('.').nth(index).unwrap())
             .unwrap(),
     )
     .unwrap()
+}
+
+pub(crate) fn jwt_header(token: &str) -> Value {
+    jwt_part(token, 0)
 }
 
 pub(crate) fn claims(token: &str) -> Value {
@@ -38,11 +42,10 @@ pub(crate) async fn call(
     body: Value,
 ) -> TestResponse {
     server
-        .send(
+        .send_json(
             method,
             path,
             &RequestAuth::Token(token.to_owned()),
-            "application/json",
             body.to_string(),
         )
         .await
@@ -82,7 +85,17 @@ pub(crate) struct RelyingParty {
 }
 
 impl RelyingParty {
-    pub(crate) async fn new(server: &Server, root: &str, name: &'static str, public: bool) -> Self {
+    /// Registers a client that authenticates with a secret.
+    pub(crate) async fn confidential(server: &Server, root: &str, name: &'static str) -> Self {
+        Self::register(server, root, name, false).await
+    }
+
+    /// Registers a client that has no secret.
+    pub(crate) async fn public(server: &Server, root: &str, name: &'static str) -> Self {
+        Self::register(server, root, name, true).await
+    }
+
+    async fn register(server: &Server, root: &str, name: &'static str, public: bool) -> Self {
         let body = json!({"name": name, "public": public, "redirect_uris": [CALLBACK, "http://127.0.0.1/cb"],
             "logout_uris": [POST_LOGOUT_URI]});
         let created = server.post("/v1/clients", Some(root), &body).await;
@@ -116,11 +129,11 @@ impl RelyingParty {
             .into_iter()
             .filter(|(name, _)| changes.iter().all(|(changed, _)| changed != name))
             .collect();
-        fields.extend(
-            changes
-                .iter()
-                .filter_map(|(name, value)| Some((*name, (*value)?))),
-        );
+        for (name, value) in changes {
+            if let Some(value) = value {
+                fields.push((name, value));
+            }
+        }
         format!("/oauth2/authorize?{}", form(&fields))
     }
 
@@ -162,7 +175,7 @@ impl RelyingParty {
         changes: &[(&str, Option<&str>)],
     ) -> String {
         let mut response = browser.get(server, &self.authorize_path(changes)).await;
-        if field(&response.text, "then").is_some() {
+        if has_sign_in_form(&response) {
             response = browser.sign_in(server, &response, "root").await;
         }
         if field(&response.text, "request").is_some() {

@@ -12,59 +12,39 @@ use crate::refusals::{browser_for_user, is_signed_in, set_principal_field};
 async fn the_second_step_of_a_sign_in_expires_and_ends_with_the_epoch() {
     let (server, _) = bootstrapped().await;
     enable_totp(&server, "root").await;
+
+    // A sign-in that waits for its second factor expires after five minutes.
     let mut expired = pass_first_factor(&server, "root").await;
     edit_records(&server, "half-browsers/", |record| {
         record["end_ms"] = json!(record["end_ms"].as_u64().unwrap() - 5 * 60_000);
     })
     .await;
-    assert_eq!(
-        submit_code(&server, &mut expired, &current_code(&server).await)
-            .await
-            .status,
-        401
-    );
+    let response = submit_code(&server, &mut expired, &current_code(&server).await).await;
+    assert_eq!(response.status, 401);
 
+    // Raising a user's epoch revokes all earlier sign-ins, even unfinished ones.
     let mut revoked = pass_first_factor(&server, "root").await;
     set_principal_field(&server, "root", "epoch", json!(9)).await;
-    assert_eq!(
-        submit_code(&server, &mut revoked, &current_code(&server).await)
-            .await
-            .status,
-        401
-    );
+    let response = submit_code(&server, &mut revoked, &current_code(&server).await).await;
+    assert_eq!(response.status, 401);
 
+    // A sign-in can be completed only once.
     let mut fresh = pass_first_factor(&server, "root").await;
     let mut replay = fresh.clone();
-    assert_eq!(
-        submit_code(&server, &mut fresh, &current_code(&server).await)
-            .await
-            .status,
-        303
-    );
-    assert_eq!(
-        submit_code(&server, &mut replay, &current_code(&server).await)
-            .await
-            .status,
-        401
-    );
+    let response = submit_code(&server, &mut fresh, &current_code(&server).await).await;
+    assert_eq!(response.status, 303);
+    let response = submit_code(&server, &mut replay, &current_code(&server).await).await;
+    assert_eq!(response.status, 401);
 }
 
 #[tokio::test]
 async fn a_session_without_the_factor_cannot_replace_it() {
     let (server, _) = bootstrapped().await;
     let (mut browser, _) = enable_totp(&server, "root").await;
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "begin", "")
-            .await
-            .status,
-        412
-    );
-    assert_eq!(
-        submit_account_action(&server, &mut browser, "begin-passkey", "")
-            .await
-            .status,
-        412
-    );
+    let response = submit_account_action(&server, &mut browser, "begin", "").await;
+    assert_eq!(response.status, 412);
+    let response = submit_account_action(&server, &mut browser, "begin-passkey", "").await;
+    assert_eq!(response.status, 412);
     let reconfirmed =
         submit_account_action(&server, &mut browser, "confirm", &current_code(&server).await).await;
     assert_eq!(
@@ -72,6 +52,7 @@ async fn a_session_without_the_factor_cannot_replace_it() {
         "confirming again would reveal new recovery codes"
     );
 
+    // Removing the factor needs both the password and a valid code.
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
     let valid_code = current_code(&server).await;
     for (password, code, status) in [
@@ -102,19 +83,15 @@ async fn a_factor_is_accepted_only_after_its_enrolment() {
     let code = current_code(&server).await;
     assert_eq!(submit_code(&server, &mut browser, &code).await.status, 401);
 
+    // A forged enrolment form is rejected, even with the right code.
     let fields = [
         ("token", "x"),
         ("key", ""),
         ("then", "/account"),
         ("code", code.as_str()),
     ];
-    assert_eq!(
-        browser
-            .submit(&server, "/second-factor/enrol", &fields)
-            .await
-            .status,
-        401
-    );
+    let response = browser.submit(&server, "/second-factor/enrol", &fields).await;
+    assert_eq!(response.status, 401);
     assert!(!is_signed_in(&server, &browser).await);
 }
 

@@ -13,6 +13,8 @@ async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     assert_eq!(link(&server, &root, "user/root", "corp", JOB).await, 204);
     let correct_issuer = format!("&iss={}", encode(&corp.url));
+
+    // The callback URL ends with the state, so the suffix "x" corrupts it.
     for (suffix, status) in [
         ("x", 401),
         ("&iss=https://other.example", 401),
@@ -23,19 +25,14 @@ async fn a_callback_needs_its_state_its_issuer_and_an_enabled_user() {
         let response = browser.get(&server, &format!("{callback}{suffix}")).await;
         assert_eq!(response.status, status, "{suffix}");
     }
+
     let other_issuer = json!({"iss": "https://other.example"});
-    assert_eq!(
-        corp.complete_sign_in("corp", &server, other_issuer)
-            .await
-            .1
-            .status,
-        401
-    );
+    let (_, response) = corp.complete_sign_in("corp", &server, other_issuer).await;
+    assert_eq!(response.status, 401);
+
     set_principal_field(&server, "root", "disabled", json!(true)).await;
-    assert_eq!(
-        corp.complete_sign_in("corp", &server, json!({})).await.1.status,
-        401
-    );
+    let (_, response) = corp.complete_sign_in("corp", &server, json!({})).await;
+    assert_eq!(response.status, 401);
 }
 
 #[tokio::test]
@@ -61,12 +58,8 @@ async fn an_email_address_that_aegis_has_not_verified_links_no_account() {
     );
     for (is_verified, user) in [(false, None), (true, Some("ada"))] {
         let update = json!({"email_verified": is_verified});
-        assert_eq!(
-            super::ask(&server, &root, "PATCH", "/v1/users/ada", update)
-                .await
-                .status,
-            200
-        );
+        let response = super::call(&server, &root, "PATCH", "/v1/users/ada", update).await;
+        assert_eq!(response.status, 200);
         let claims =
             json!({"preferred_username": "ada", "email": "ada@corp.example", "email_verified": true});
         assert_eq!(corp.try_sign_in("corp", &server, claims).await.as_deref(), user);

@@ -27,6 +27,7 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
             json!({"name": "apache", "redirect_uris": [format!("{url}/callback")], "settings": settings}),
         )
         .await;
+
     let modules = [
         "mpm_event",
         "authn_core",
@@ -51,6 +52,7 @@ async fn signs_in_with_its_defaults_and_is_signed_out() {
     std::fs::write(dir.join("apache.conf"), config).unwrap();
     std::fs::create_dir(dir.join("www")).unwrap();
     std::fs::write(dir.join("www/page"), "protected").unwrap();
+
     // When started as root, Apache reads the page and the CA certificate as the user `nobody`.
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(0o711)).unwrap();
     let mut process = Process::spawn(command.args(["-X", "-f", "apache.conf", "-d"]).arg(dir), dir);

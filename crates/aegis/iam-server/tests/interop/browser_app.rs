@@ -36,6 +36,7 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     let library =
         std::fs::read_to_string(modules.join("oidc-client-ts/dist/browser/oidc-client-ts.min.js")).unwrap();
     let page = Html(PAGE.replace("ISSUER", &provider.issuer));
+
     // Applications redirect after the callback, often to another origin.
     let other_origin =
         serve_plain(axum::Router::new().fallback(async |uri: axum::http::Uri| format!("posted {uri}"))).await;
@@ -50,6 +51,7 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
         .register(json!({"name": "spa", "public": true, "redirect_uris": uris}))
         .await;
 
+    // Sign in, then renew the tokens without a prompt.
     let key = std::fs::read_to_string(provider.dir().join("aegis.key")).unwrap();
     let browser = Driver::start(provider.dir(), &fingerprint(&key)).await;
     browser.open(&url).await;
@@ -64,6 +66,7 @@ async fn oidc_client_ts_signs_in_from_another_origin() {
     browser.click("#renew").await;
     browser.wait_for_text(&format!("renewed {EMAIL}")).await;
 
+    // With `form_post`, the browser posts the code and follows the application's redirect.
     let request = form(&[
         ("client_id", "spa"),
         ("redirect_uri", &uris[1]),

@@ -24,21 +24,22 @@ async fn echo(headers: HeaderMap) -> String {
     lines.join(" ")
 }
 
+/// Returns the guide's first code block in `language`.
+fn guide_code_block(language: &str) -> &'static str {
+    let (_, rest) = GUIDE.split_once(&format!("```{language}\n")).unwrap();
+    rest.split("```").next().unwrap()
+}
+
 /// Starts `proxy` with its configuration from the guide. Returns `None` if the program is unavailable.
 async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Process> {
     let mut command = find_program(proxy)?;
     let dir = provider.dir();
     let application = tls::serve_plain(axum::Router::new().fallback(echo)).await;
     let api = format!("127.0.0.1:{}", provider.start_api_proxy(&[]).await);
+
+    // Adapt the guide's configuration to the test's addresses and certificates.
     let language = if proxy == "traefik" { "yaml" } else { proxy };
-    let block = GUIDE
-        .split_once(&format!("```{language}\n"))
-        .unwrap()
-        .1
-        .split("```")
-        .next()
-        .unwrap();
-    let block = block
+    let block = guide_code_block(language)
         .replace("http://127.0.0.1:3000", &application)
         .replace("/etc/hearth/ca.crt", "ca.crt");
     let block = block.replace("cloud.example.org:8440", &api);
@@ -57,6 +58,8 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
                 "run --adapter caddyfile --config proxy.yml".to_owned(),
             )
         }
+
+        // Traefik.
         _ => {
             let tls =
                 "tls: {stores: {default: {defaultCertificate: {certFile: api.crt, keyFile: api.key}}}}\n";
@@ -67,6 +70,7 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
             )
         }
     };
+
     std::fs::write(dir.join("proxy.yml"), config).unwrap();
     let mut process = Process::spawn(command.args(arguments.split(' ')).env("HOME", dir), dir);
     let http = provider.new_browser().http;
@@ -85,6 +89,8 @@ async fn assert_proxy_protects_application(proxy: &str) {
     let provider = Provider::start().await;
     let port = test_env::reserve_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
+
+    // The group is `Büro,admins`. Its comma must not split it in the `Remote-Groups` header.
     let set_members = async |members: Value| {
         let updated = call(
             &provider.server,
@@ -104,6 +110,8 @@ async fn assert_proxy_protects_application(proxy: &str) {
     let Some(_process) = start_proxy(proxy, &provider, port).await else {
         return;
     };
+
+    // Requests without a session are refused, and so are users outside the group.
     let mut web = provider.new_browser();
     let url = format!("{origin}/a%20page?x=1&y=%2F");
     let forged = [
@@ -117,6 +125,7 @@ async fn assert_proxy_protects_application(proxy: &str) {
     assert_eq!(web.http.post(&url).body("x").send().await.unwrap().status(), 401);
     assert_eq!(web.sign_in(&url).await.status, 403);
 
+    // A member reaches the application, and cannot forge the identity headers.
     let member = json!([format!("user/{USER}")]);
     set_members(member.clone()).await;
     let identity = format!(
@@ -124,14 +133,18 @@ async fn assert_proxy_protects_application(proxy: &str) {
         provider.sub
     );
     let page = web.get(&url).await;
-    assert_eq!((page.url.as_str(), &page.text), (url.as_str(), &identity));
+    assert_eq!(page.url.as_str(), url.as_str());
+    assert_eq!(page.text, identity);
     assert_eq!(web.get_with_headers(&url, &forged).await.text, identity);
     let page = web.get_with_headers(&url, &[("remote_user", "root")]).await;
     assert!(page.status == 403 || page.text == identity, "{page:?}");
+
+    // Leaving the group ends the access immediately.
     set_members(json!([])).await;
     assert_eq!(web.get(&url).await.status, 403);
     set_members(member).await;
 
+    // Each way of signing out also invalidates copies of the cookie.
     let mut old_session = web.clone();
     web.get_with_headers(
         &format!("{origin}/.hearth/sign-out"),
@@ -166,6 +179,13 @@ async fn caddy_protects_an_application() {
     assert_proxy_protects_application("caddy").await;
 }
 
+/// Aegis's response to a proxy's forward-auth request. A missing header is empty.
+struct AuthResponse {
+    status: u16,
+    location: String,
+    cookie: String,
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_for_one_browser_and_one_application() {
     let provider = Provider::start().await;
@@ -193,16 +213,21 @@ async fn a_session_is_for_one_browser_and_one_application() {
                 .map_or("", |value| value.to_str().unwrap())
                 .to_owned()
         };
-        (
-            response.status().as_u16(),
-            header("location"),
-            header("set-cookie"),
-        )
+        AuthResponse {
+            status: response.status().as_u16(),
+            location: header("location"),
+            cookie: header("set-cookie"),
+        }
     };
-    let (_, location, verifier) = forward_auth("wiki", "/", "").await;
-    let request = location.strip_prefix(&provider.issuer).unwrap();
+
+    // A request without a session gets a redirect to the sign-in, and a cookie with the PKCE verifier.
+    let start = forward_auth("wiki", "/", "").await;
+    let verifier = start.cookie;
+    let request = start.location.strip_prefix(&provider.issuer).unwrap();
     let page = browser.get(server, request).await;
     browser.sign_in(server, &page, USER).await;
+
+    // Returns a callback path with a new authorization code.
     let mut callback = async |request: &str, state: &str| {
         let code = parameter(
             &redirect_target(&browser.get(server, request).await).unwrap(),
@@ -211,49 +236,45 @@ async fn a_session_is_for_one_browser_and_one_application() {
         .unwrap();
         format!("/.hearth/callback?code={code}&state={}", encode(state))
     };
-    let other_browser = forward_auth("wiki", "/", "").await.2;
+
+    // The callback needs this browser's verifier, even if the PKCE challenge was stripped from the request.
+    let other_browser = forward_auth("wiki", "/", "").await.cookie;
     for request in [request, request.split("&code_challenge").next().unwrap()] {
         for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
-            assert_eq!(
-                forward_auth("wiki", &callback(request, "/").await, cookie)
-                    .await
-                    .0,
-                403
-            );
+            let response = forward_auth("wiki", &callback(request, "/").await, cookie).await;
+            assert_eq!(response.status, 403);
         }
     }
+
+    // The state holds the return path, which cannot lead to another host.
     for state in [
         "https://other.invalid/",
         "//other.invalid",
         "@other.invalid",
         ".other.invalid",
     ] {
-        let (_, location, cookie) = forward_auth("wiki", &callback(request, state).await, &verifier).await;
+        let AuthResponse { location, cookie, .. } =
+            forward_auth("wiki", &callback(request, state).await, &verifier).await;
         assert!(location.starts_with("https://wiki.example/"), "{location}");
+
+        // The cookie is valid for the wiki, but neither for the shop nor as a refresh token.
         let value = cookie
             .strip_prefix("__Host-hearth-app-wiki=")
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
         assert_eq!(
-            forward_auth("wiki", "/", &format!("name=Jörg; {cookie}")).await.0,
+            forward_auth("wiki", "/", &format!("name=Jörg; {cookie}"))
+                .await
+                .status,
             200
         );
-        assert_eq!(
-            forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop"))
-                .await
-                .0,
-            401
-        );
-        assert_eq!(
-            RelyingParty {
-                name: "wiki",
-                secret: None
-            }
-            .refresh(server, value)
-            .await
-            .status,
-            401
-        );
+        let response = forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop")).await;
+        assert_eq!(response.status, 401);
+        let client = RelyingParty {
+            name: "wiki",
+            secret: None,
+        };
+        assert_eq!(client.refresh(server, value).await.status, 401);
     }
 }

@@ -1,4 +1,4 @@
-//! Gitea, which has no setting for PKCE or for the signature algorithm.
+//! A user signs in to Gitea, which has no setting for PKCE or for the signature algorithm.
 
 use super::Provider;
 use super::process::{Process, find_program};
@@ -15,6 +15,7 @@ async fn signs_in_with_its_defaults() {
     let secret = provider
         .register_default("gitea", &format!("{url}/user/oauth2/hearth/callback"))
         .await;
+
     let config = format!(
         "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n\
          [server]\nHTTP_ADDR = 127.0.0.1\nHTTP_PORT = {port}\nROOT_URL = {url}/\nDISABLE_SSH = true\n\
@@ -35,6 +36,8 @@ async fn signs_in_with_its_defaults() {
             dir,
         )
     };
+
+    // Create Gitea's database, add Aegis as an authentication source, and start the server.
     gitea("migrate").assert_succeeds().await;
     let discovery = format!("{}/.well-known/openid-configuration", provider.issuer);
     let source =
@@ -57,11 +60,10 @@ async fn signs_in_with_its_defaults() {
     )
     .await;
 
+    // Later sign-ins lead straight to that account.
     let mut second_browser = provider.new_browser();
     second_browser.sign_in(&start).await;
     let settings = second_browser.get(&format!("{url}/user/settings")).await;
-    assert!(
-        settings.url.path() == "/user/settings" && settings.text.contains("value=\"jane\""),
-        "{settings:?}"
-    );
+    assert!(settings.url.path() == "/user/settings", "{settings:?}");
+    assert!(settings.text.contains("value=\"jane\""), "{settings:?}");
 }

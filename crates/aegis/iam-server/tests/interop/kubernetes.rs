@@ -1,4 +1,4 @@
-//! kube-apiserver, with an ID token from the device flow, as kubelogin gets one.
+//! kube-apiserver accepts Aegis's ID tokens. The test gets them through the device flow, as kubelogin does.
 
 use iam_client::wire::DEVICE_GRANT;
 use serde_json::{Value, json};
@@ -46,7 +46,10 @@ async fn accepts_an_id_token_with_its_defaults() {
         .await;
     let token = id_token(&provider, "kubernetes").await;
     let other_client_token = id_token(&provider, "other").await;
-    let [etcd_port, peer_port, port] = [(); 3].map(|()| test_env::reserve_port().unwrap());
+
+    let etcd_port = test_env::reserve_port().unwrap();
+    let peer_port = test_env::reserve_port().unwrap();
+    let port = test_env::reserve_port().unwrap();
     let etcd_url = format!("http://127.0.0.1:{etcd_port}");
     let peer_url = format!("http://127.0.0.1:{peer_port}");
     etcd.args([
@@ -59,6 +62,7 @@ async fn accepts_an_id_token_with_its_defaults() {
     ]);
     let mut etcd = Process::spawn(&mut etcd, provider.dir());
     etcd.wait_for_port(etcd_port).await;
+
     apiserver
         .args([
             "--oidc-issuer-url",
@@ -98,6 +102,7 @@ async fn accepts_an_id_token_with_its_defaults() {
             .await
             .unwrap()
     };
+
     // kube-apiserver reads the discovery document a few seconds after it starts.
     apiserver
         .wait_for("the token to be accepted", async || {

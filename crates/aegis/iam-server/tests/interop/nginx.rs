@@ -87,6 +87,7 @@ async fn aegis_sees_the_real_client() {
         }
     }
 
+    // Password guessing is throttled by the client's address, not the proxy's.
     let sign_in = async |client: &reqwest::Client, password: &str| {
         let request = client
             .post(format!("{nginx}/v1/sessions"))

@@ -55,7 +55,8 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
         .kill_on_drop(true)
         .spawn()
         .unwrap();
-    let mut input = child.stdin.take().unwrap();
+
+    let mut stdin = child.stdin.take().unwrap();
     let mut web = provider.new_browser();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     loop {
@@ -65,10 +66,11 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
             .unwrap();
         let line = line.expect("the script ended early; its error is above");
         if let Ok(result) = serde_json::from_str::<Value>(&line) {
-            return assert_eq!(result, expected(&provider.sub));
+            assert_eq!(result, expected(&provider.sub));
+            return;
         }
         let page = web.sign_in(&line).await;
-        input
+        stdin
             .write_all(format!("{}\n", page.url).as_bytes())
             .await
             .unwrap();
@@ -97,6 +99,7 @@ async fn federate(provider: &Provider, directory: Value, settings: Value, login:
         provider.dir(),
     );
     process.wait_for_port(port).await;
+
     let client = json!({"id": "hearth", "secret": input["secret"], "creates_users": true});
     let upstream = json!({"issuer": format!("https://127.0.0.1:{port}"), "ca": provider.server.ca_cert, "client": client, "settings": settings});
     let response = call(
@@ -108,6 +111,8 @@ async fn federate(provider: &Provider, directory: Value, settings: Value, login:
     )
     .await;
     assert_eq!(response.status, 200, "{}", response.text);
+
+    // Submit oidc-provider's sign-in form and then its consent form.
     let mut web = provider.new_browser();
     let page = web.get(&format!("{}/federation/corp", provider.issuer)).await;
     let page = web
@@ -123,20 +128,18 @@ async fn oidc_provider_with_its_defaults_is_an_upstream() {
     if test_env::requires_full("federation to oidc-provider") {
         return;
     }
+
     // By default, oidc-provider's only claim is `sub`, which equals the login name.
     let provider = Provider::start().await;
     let Some(page) = federate(&provider, Value::Null, json!({}), "kim").await else {
         return;
     };
     assert!(page.contains("kim"), "{page}");
-    assert_eq!(
-        provider
-            .server
-            .get("/v1/links?subject=user/kim", &provider.root)
-            .await
-            .str("/0/sub"),
-        "kim"
-    );
+    let response = provider
+        .server
+        .get("/v1/links?subject=user/kim", &provider.root)
+        .await;
+    assert_eq!(response.str("/0/sub"), "kim");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -52,7 +52,8 @@ async fn signs_in_with_its_defaults() {
     let mut web = provider.new_browser();
     assert_eq!(web.get(&url).await.status, 403);
     let page = web.sign_in(&format!("{url}/oauth2/start")).await;
-    assert_eq!((page.status, page.text.as_str()), (200, EMAIL));
+    assert_eq!(page.status, 200);
+    assert_eq!(page.text.as_str(), EMAIL);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -70,19 +71,22 @@ async fn refreshes_in_parallel_and_signs_out_from_its_server() {
     };
     let mut web = provider.new_browser();
     web.sign_in(&format!("{url}/oauth2/start")).await;
+
+    // Once the cookie is due for a refresh, four concurrent requests use the same refresh token.
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(2100)).await;
         let mut a = web.clone();
         let mut b = web.clone();
         let mut c = web.clone();
         let pages = tokio::join!(a.get(&url), b.get(&url), c.get(&url), web.get(&url));
-        assert_eq!(
-            [pages.0.text, pages.1.text, pages.2.text, pages.3.text],
-            [EMAIL; 4]
-        );
+        for page in <[_; 4]>::from(pages) {
+            assert_eq!(page.text, EMAIL);
+        }
     }
+
     let log = process.log();
-    assert!(log.matches("Refreshing session").count() >= 8 && !log.contains("Unable to refresh"));
+    assert!(log.matches("Refreshing session").count() >= 8);
+    assert!(!log.contains("Unable to refresh"));
     let reuses = provider
         .server
         .get("/v1/audit?action=client.refresh-reuse", &provider.root)

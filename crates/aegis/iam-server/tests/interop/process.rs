@@ -80,6 +80,7 @@ impl Drop for Process {
         if std::thread::panicking() {
             eprintln!("--- {}\n{}", self.0.name(), self.0.log_tail());
         }
+
         // Send SIGTERM first, so that Apache removes its semaphores and the other programs stop their
         // children.
         let _ = self.0.terminate(STOP_TIMEOUT);

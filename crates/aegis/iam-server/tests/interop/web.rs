@@ -11,6 +11,8 @@ use super::process::PROCESS_TIMEOUT;
 use crate::common::PASSWORD;
 use crate::common::browser::unescape;
 
+const MAX_REDIRECTS: usize = 20;
+
 #[derive(Clone)]
 pub(super) struct HttpBrowser {
     pub(super) http: reqwest::Client,
@@ -30,15 +32,17 @@ fn attribute(tag: &str, name: &str) -> Option<String> {
     Some(unescape(rest.split_once('"')?.0))
 }
 
+fn meta_refresh_target(html: &str) -> Option<String> {
+    let (_, rest) = html.split_once("content=\"0;url=")?;
+    let (target, _) = rest.split_once('"')?;
+    Some(unescape(target))
+}
+
 impl HttpBrowser {
     pub(super) fn new(ca: &Path, source: Option<IpAddr>) -> Self {
         let tls = hearth_service::tls::anonymous_client_config(ca).unwrap();
-        let http = reqwest::Client::builder()
-            .tls_backend_preconfigured(tls)
+        let http = hearth_service::http_client::direct_with_tls(&tls)
             .local_address(source)
-            .no_proxy();
-        let http = http
-            .redirect(reqwest::redirect::Policy::none())
             .timeout(PROCESS_TIMEOUT);
         Self {
             http: http.build().unwrap(),
@@ -46,10 +50,31 @@ impl HttpBrowser {
         }
     }
 
+    fn cookie_header(&self, url: &Url) -> String {
+        let mut pairs = Vec::new();
+        for ((port, name), value) in &self.cookies {
+            if *port == url.port() {
+                pairs.push(format!("{name}={value}"));
+            }
+        }
+        pairs.join("; ")
+    }
+
+    /// Stores the cookies that `response` sets. An empty value deletes a cookie.
+    fn store_cookies(&mut self, url: &Url, response: &reqwest::Response) {
+        for cookie in response.headers().get_all("set-cookie") {
+            let pair = cookie.to_str().unwrap().split(';').next().unwrap();
+            let (name, value) = pair.split_once('=').unwrap();
+            self.cookies
+                .insert((url.port(), name.to_owned()), value.to_owned());
+        }
+        self.cookies.retain(|_, value| !value.is_empty());
+    }
+
     /// Sends `request` and follows redirects. A URL on any host but 127.0.0.1 is not fetched; the returned
     /// page then has that URL and status 0.
     async fn load(&mut self, mut url: Url, mut request: RequestBuilder) -> Page {
-        for _ in 0..20 {
+        for _ in 0..MAX_REDIRECTS {
             if url.host_str() != Some("127.0.0.1") {
                 return Page {
                     url,
@@ -57,35 +82,21 @@ impl HttpBrowser {
                     text: String::new(),
                 };
             }
-            let cookies = self.cookies.iter().filter(|((port, _), _)| *port == url.port());
-            let cookies: Vec<String> = cookies
-                .map(|((_, name), value)| format!("{name}={value}"))
-                .collect();
             let response = request
-                .header("cookie", cookies.join("; "))
+                .header("cookie", self.cookie_header(&url))
                 .header("accept", "text/html")
                 .send()
                 .await
                 .unwrap();
-            for cookie in response.headers().get_all("set-cookie") {
-                let pair = cookie.to_str().unwrap().split(';').next().unwrap();
-                let (name, value) = pair.split_once('=').unwrap();
-                self.cookies
-                    .insert((url.port(), name.to_owned()), value.to_owned());
-            }
-            self.cookies.retain(|_, value| !value.is_empty());
+            self.store_cookies(&url, &response);
+
             let location = response
                 .headers()
                 .get("location")
                 .map(|target| target.to_str().unwrap().to_owned());
             let status = response.status().as_u16();
             let text = response.text().await.unwrap();
-            let meta_refresh = || {
-                Some(unescape(
-                    text.split_once("content=\"0;url=")?.1.split_once('"')?.0,
-                ))
-            };
-            let Some(next) = location.or_else(meta_refresh) else {
+            let Some(next) = location.or_else(|| meta_refresh_target(&text)) else {
                 return Page { url, status, text };
             };
             url = url.join(&next).unwrap();
@@ -95,9 +106,10 @@ impl HttpBrowser {
     }
 
     pub(super) async fn get_with_headers(&mut self, url: &str, headers: &[(&str, &str)]) -> Page {
-        let request = headers.iter().fold(self.http.get(url), |request, (name, value)| {
-            request.header(*name, *value)
-        });
+        let mut request = self.http.get(url);
+        for (name, value) in headers {
+            request = request.header(*name, *value);
+        }
         self.load(url.parse().unwrap(), request).await
     }
 
@@ -114,6 +126,7 @@ impl HttpBrowser {
             .map(|form| form.split("</form>").next().unwrap());
         let form = forms.find(|form| attribute(form, "action").is_some_and(|target| target.contains(action)));
         let form = form.unwrap_or_else(|| panic!("no form for `{action}` in {page:?}"));
+
         let inputs = form.split("<input").skip(1);
         let mut values: BTreeMap<String, String> = inputs
             .filter_map(|input| attribute(input, "name").zip(attribute(input, "value")))
@@ -123,6 +136,7 @@ impl HttpBrowser {
                 .iter()
                 .map(|&(name, value)| (name.to_owned(), value.to_owned())),
         );
+
         let url = page.url.join(&attribute(form, "action").unwrap()).unwrap();
         let request = self
             .http

@@ -3,16 +3,18 @@
 use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, SSH_KEY, open_browser, sign_in, submit_account_form};
-use crate::common::browser::{Browser, field};
+use crate::common::browser::{Browser, has_sign_in_form};
 use crate::common::{PASSWORD, RequestAuth, bootstrapped};
 
 #[tokio::test]
 async fn users_manage_their_own_account_and_no_other() {
     let (server, root) = bootstrapped().await;
     let kim = server.create_user(&root, "kim").await;
-    let admin = Api(&server, &root);
-    let kim_api = Api(&server, &kim);
+    let admin = Api::new(&server, &root);
+    let kim_api = Api::new(&server, &kim);
     let (mut browser, _) = open_browser(&server, "kim").await;
+
+    // The display name is stored as typed, and escaped on the page.
     let saved = submit_account_form(
         &server,
         &mut browser,
@@ -29,6 +31,7 @@ async fn users_manage_their_own_account_and_no_other() {
         "\"><b>Kim"
     );
 
+    // Adding an SSH key needs the password and a plain public key. No secret is echoed.
     let private_key = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
     let with_options = format!("command=\"x\" {SSH_KEY}");
     for (status, key, password) in [
@@ -47,17 +50,15 @@ async fn users_manage_their_own_account_and_no_other() {
             ],
         )
         .await;
-        assert!(
-            page.status == status && !page.text.contains("canary"),
-            "{}",
-            page.text
-        );
+        assert_eq!(page.status, status, "{}", page.text);
+        assert!(!page.text.contains("canary"), "{}", page.text);
     }
     assert_eq!(
         kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["public_key"],
         SSH_KEY
     );
 
+    // Kim can revoke her own API key and session, but not those of the administrator.
     for (api, status) in [(admin, 404), (kim_api, 200)] {
         let key = api
             .expect(201, "POST /v1/keys", json!({"name": "ci"}))
@@ -68,13 +69,8 @@ async fn users_manage_their_own_account_and_no_other() {
             .unwrap()
             .to_owned();
         for (action, id) in [("revoke-api-key", key), ("end-session", session)] {
-            assert_eq!(
-                submit_account_form(&server, &mut browser, &[("act", action), ("id", &id)])
-                    .await
-                    .status,
-                status,
-                "{action}"
-            );
+            let response = submit_account_form(&server, &mut browser, &[("act", action), ("id", &id)]).await;
+            assert_eq!(response.status, status, "{action}");
         }
     }
     assert_eq!(
@@ -83,8 +79,9 @@ async fn users_manage_their_own_account_and_no_other() {
         "the token's session must have ended"
     );
     let kim = server.session_tokens("kim").await.str("/access_token");
-    let kim_api = Api(&server, &kim);
+    let kim_api = Api::new(&server, &kim);
     assert_eq!(kim_api.get("/v1/keys").await["items"], json!([]));
+
     let id = kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
         .as_str()
         .unwrap()
@@ -92,6 +89,7 @@ async fn users_manage_their_own_account_and_no_other() {
     submit_account_form(&server, &mut browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
     assert_eq!(kim_api.get("/v1/whoami/ssh-keys").await["items"], json!([]));
 
+    // Changing the password signs out her other browsers.
     let (mut other_browser, _) = open_browser(&server, "kim").await;
     for (status, old_password, repeated) in [
         (401, "wrong", NEW_PASSWORD),
@@ -109,7 +107,7 @@ async fn users_manage_their_own_account_and_no_other() {
             status
         );
     }
-    assert!(field(&other_browser.get(&server, "/account").await.text, "then").is_some());
+    assert!(has_sign_in_form(&other_browser.get(&server, "/account").await));
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
 }
 
@@ -117,12 +115,12 @@ async fn users_manage_their_own_account_and_no_other() {
 async fn a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address() {
     let (server, root) = bootstrapped().await;
     let ordinary = server.session_tokens("root").await.str("/access_token");
-    let key = Api(&server, &root)
+    let key = Api::new(&server, &root)
         .expect(201, "POST /v1/keys", json!({"name": "ci"}))
         .await
         .str("/secret");
     for (status, token) in [(401, &ordinary), (403, &key)] {
-        let thief = Api(&server, token);
+        let thief = Api::new(&server, token);
         for path in ["whoami", "users/root"] {
             thief
                 .expect(
@@ -150,7 +148,7 @@ async fn a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address() {
 #[tokio::test]
 async fn every_page_shows_the_escaped_organisation_name_and_the_logo() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     api.expect(
         200,
         "PATCH /v1/sign-in-settings",
@@ -174,24 +172,24 @@ async fn every_page_shows_the_escaped_organisation_name_and_the_logo() {
             .await;
         assert_eq!(response.status, status, "{}", response.text);
     }
+
     for path in ["/account", "/device", "/account/password"] {
         let page = Browser::default().get(&server, path).await.text;
-        assert!(
-            page.contains("R&amp;D &lt;Labs&gt;</title>") && page.contains("<img src=\"/logo?"),
-            "{page}"
-        );
+        assert!(page.contains("R&amp;D &lt;Labs&gt;</title>"), "{page}");
+        assert!(page.contains("<img src=\"/logo?"), "{page}");
     }
+
+    // The logo is served unchanged, but sandboxed so that its script cannot run.
     let logo = Browser::default().get(&server, "/logo").await;
-    assert_eq!(
-        (logo.text.as_str(), logo.headers["content-type"].to_str().unwrap()),
-        (svg, "image/svg+xml")
-    );
+    assert_eq!(logo.text.as_str(), svg);
+    assert_eq!(logo.headers["content-type"].to_str().unwrap(), "image/svg+xml");
     assert!(
         logo.headers["content-security-policy"]
             .to_str()
             .unwrap()
             .ends_with("sandbox")
     );
+
     api.expect(204, "DELETE /v1/sign-in-settings/logo", Value::Null)
         .await;
     assert!(

@@ -7,8 +7,8 @@ use crate::common::{PASSWORD, RequestAuth, TestResponse, bootstrapped};
 
 pub(super) async fn import(api: Api<'_>, query: &str, file: &str) -> TestResponse {
     let path = format!("/v1/user-imports?{query}");
-    let auth = RequestAuth::Token(api.1.to_owned());
-    api.0
+    let auth = RequestAuth::Token(api.token.to_owned());
+    api.server
         .send("POST", &path, &auth, "application/octet-stream", file.to_owned())
         .await
 }
@@ -28,32 +28,34 @@ pub(super) fn outcomes(report: &TestResponse) -> Vec<String> {
 #[tokio::test]
 async fn an_import_creates_invites_and_can_be_repeated() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let file = format!(
         "\u{feff}User name;Full name;E-Mail;Groups;Password;Active;Room\r\n\
          Jane.Doe;\"Doe; Jane\";jane@example.org;Site Admins, ops;;yes;1\r\njörg;Jörg;;OPS;{PASSWORD};;2\r\n1042;;;;;FALSE;\r\n"
     );
+
+    // A dry run creates no user.
     assert_eq!(
         outcomes(&import(api, "dry_run=true", &file).await),
         ["created"; 3]
     );
     api.expect(404, "GET /v1/users/1042", Value::Null).await;
+
+    // Only Jane is invited: Jörg has a password, and 1042 is disabled.
     let report = import(api, "invite=true", &file).await;
-    assert!(
-        report.text.contains("ignored columns: `Room`") && !report.text.contains(PASSWORD),
-        "{}",
-        report.text
-    );
+    assert!(report.text.contains("ignored columns: `Room`"), "{}", report.text);
+    assert!(!report.text.contains(PASSWORD), "{}", report.text);
     assert_eq!(report.text.matches("invitation_url").count(), 1);
     super::links::set_password(&server, &report.str("/users/0/invitation_url"), NEW_PASSWORD).await;
     assert_eq!(sign_in(&server, "jane.doe", NEW_PASSWORD).await.status, 200);
     assert_eq!(sign_in(&server, "jörg", PASSWORD).await.status, 200);
+
     let jane = api.get("/v1/users/jane.doe").await;
-    assert_eq!(
-        (&jane["display_name"], &jane["groups"]),
-        (&json!("Doe; Jane"), &json!(["Site Admins", "ops"]))
-    );
+    assert_eq!(jane["display_name"], "Doe; Jane");
+    assert_eq!(jane["groups"], json!(["Site Admins", "ops"]));
     assert_eq!(api.get("/v1/users/1042").await["disabled"], true);
+
+    // A repeated import updates only the row that has changed.
     assert_eq!(
         outcomes(&import(api, "", &file.replace(";Jörg;", ";J. M.;")).await),
         ["unchanged", "updated", "unchanged"]
@@ -63,7 +65,7 @@ async fn an_import_creates_invites_and_can_be_repeated() {
 #[tokio::test]
 async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
     let (server, root) = bootstrapped().await;
-    let admin = Api(&server, &root);
+    let admin = Api::new(&server, &root);
     let token = admin.create_help_desk_user().await;
     admin
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
@@ -76,16 +78,13 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
         ("bob,,admins", "line 3: group `admins`: this would grant"),
     ] {
         let refused = import(
-            Api(&server, &token),
+            Api::new(&server, &token),
             "",
             &format!("username,email,groups\nada,ada@example.org,\n{row}\n"),
         )
         .await;
-        assert!(
-            refused.status == 400 && refused.text.contains(reason),
-            "{}",
-            refused.text
-        );
+        assert_eq!(refused.status, 400, "{}", refused.text);
+        assert!(refused.text.contains(reason), "{}", refused.text);
         admin.expect(404, "GET /v1/users/ada", Value::Null).await;
     }
 }
@@ -93,7 +92,7 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
 #[tokio::test]
 async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let hash = "pbkdf2_sha256$1000$salt$hropprl6YUSMpjD5oFNBx8K76ksmmJLY/0+4AZ5WDMQ=";
     let file =
         format!("username,email,password,is_active,Locker\nada,a@x.org,{hash},t,1\nbob,a@x.org,{hash},f,2\n");
@@ -107,6 +106,7 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
         outcomes(&import(api, "ignore_columns=locker", &file).await),
         ["created"; 2]
     );
+
     for (name, password, status) in [
         ("ada", hash, 401),
         ("bob", PASSWORD, 401),
@@ -124,10 +124,12 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
 #[tokio::test]
 async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
     assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);
+
+    // Paging lists the imported users and root.
     let mut page = api.get("/v1/users").await;
     let mut listed = 0;
     while let Some(next) = page["next_page"].as_str() {
@@ -135,20 +137,20 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
         page = api.get(&format!("/v1/users?page={next}")).await;
     }
     assert_eq!(listed + page["items"].as_array().unwrap().len(), 2002);
+
+    // The group takes three records, but grants its role and is listed like a single group.
     let group_record_count = || server.aegis.authorizer().snapshot().world().groups().count();
     let last_token = server.create_user(&root, "last").await;
     let join = json!({"add": ["user/last"]});
     api.expect(200, "PATCH /v1/groups/all", join.clone()).await;
     server.bind(&root, "group/all", "viewer", "root").await;
     assert_eq!(
-        Api(&server, &last_token).get("/v1/users/last").await["groups"],
+        Api::new(&server, &last_token).get("/v1/users/last").await["groups"],
         json!(["all"])
     );
     let groups = api.get("/v1/groups").await;
-    assert_eq!(
-        (groups["items"].as_array().unwrap().len(), group_record_count()),
-        (1, 3)
-    );
+    assert_eq!(groups["items"].as_array().unwrap().len(), 1);
+    assert_eq!(group_record_count(), 3);
     assert_eq!(groups["items"][0]["members"].as_array().unwrap().len(), 2002);
     api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
         .await;
@@ -160,9 +162,11 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     )
     .await;
     assert_eq!(server.get("/v1/users/last", &last_token).await.status, 403);
-    Api(&server, &api.create_help_desk_user().await)
+    Api::new(&server, &api.create_help_desk_user().await)
         .expect(403, "PATCH /v1/groups/all", join)
         .await;
+
+    // A smaller group takes fewer records, and deleting the group deletes them all.
     api.expect(204, "DELETE /v1/users/u2000", Value::Null).await;
     assert_eq!(group_record_count(), 2);
     api.expect(204, "DELETE /v1/groups/all", Value::Null).await;

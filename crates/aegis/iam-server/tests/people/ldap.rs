@@ -18,6 +18,7 @@ const ACTIVE_DIRECTORY_SCHEMA: &str = "\
     attributetype ( 1.2.840.113556.1.4.159 NAME 'accountExpires' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n\
     attributetype ( 1.2.840.113556.1.4.96 NAME 'pwdLastSet' SYNTAX 1.3.6.1.4.1.1466.115.121.1.27 )\n";
 
+/// An OpenLDAP server with the users ada, jörg and root, and the groups `Site Admins`, `staff` and `unix`.
 struct Slapd {
     process: Child,
     _dir: tempfile::TempDir,
@@ -38,17 +39,18 @@ fn change_ldif(dn: &str, lines: &str) -> String {
 
 impl Slapd {
     async fn start(server: &Server) -> Option<Self> {
-        if !["/usr/sbin/slapd", "/usr/bin/ldapmodify"]
-            .iter()
-            .all(|path| std::path::Path::new(path).exists())
-        {
+        let programs = ["/usr/sbin/slapd", "/usr/bin/ldapmodify"];
+        let is_installed = programs.iter().all(|path| std::path::Path::new(path).exists());
+        if !is_installed {
             test_env::skip("OpenLDAP is not installed (apt install slapd ldap-utils)");
             return None;
         }
+
         let dir = tempfile::tempdir().unwrap();
         let (certificate, key) = localhost_certificate(server, dir.path());
         let schemas = ["core", "cosine", "inetorgperson", "nis"]
             .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"));
+
         // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
         let config = format!(
             "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nsortvals member\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
@@ -60,15 +62,17 @@ impl Slapd {
             dir.path().display(),
         );
         std::fs::write(dir.path().join("slapd.conf"), config).unwrap();
-        let ports = [(); 2].map(|()| test_env::reserve_port().unwrap());
-        let url = format!("ldap://127.0.0.1:{}", ports[0]);
-        let tls_url = format!("ldaps://127.0.0.1:{}", ports[1]);
+
+        let port = test_env::reserve_port().unwrap();
+        let tls_port = test_env::reserve_port().unwrap();
+        let url = format!("ldap://127.0.0.1:{port}");
+        let tls_url = format!("ldaps://127.0.0.1:{tls_port}");
         let mut command = Command::new("/usr/sbin/slapd");
         command
             .args(["-d", "0", "-h", &format!("{url} {tls_url}"), "-f"])
             .arg(dir.path().join("slapd.conf"));
         let process = command.kill_on_drop(true).spawn().unwrap();
-        let connect = async || tokio::net::TcpStream::connect(("127.0.0.1", ports[0])).await;
+        let connect = async || tokio::net::TcpStream::connect(("127.0.0.1", port)).await;
         wait::until_async("slapd listens", Duration::from_secs(60), connect).await;
         let slapd = Self {
             process,
@@ -76,9 +80,10 @@ impl Slapd {
             url,
             tls_url,
         };
-        let people = ["ada", "jörg", "root"].map(person_ldif).concat();
+
+        let users = ["ada", "jörg", "root"].map(person_ldif).concat();
         slapd.modify(&format!(
-            "dn: {BASE}\nobjectClass: dcObject\nobjectClass: organization\no: Example\n\n{people}\
+            "dn: {BASE}\nobjectClass: dcObject\nobjectClass: organization\no: Example\n\n{users}\
              dn: cn=Site Admins,{BASE}\nobjectClass: groupOfNames\nmember: UID=Ada, {BASE}\n\n\
              dn: cn=staff,{BASE}\nobjectClass: groupOfUniqueNames\nuniqueMember: cn=Site Admins,{BASE}\nuniqueMember: uid=root,{BASE}\n\n\
              dn: cn=unix,{BASE}\nobjectClass: posixGroup\ngidNumber: 1\nmemberUid: ada\n\n"
@@ -126,7 +131,9 @@ pub(super) async fn configure_with_pinned_certificate(api: Api<'_>, mut settings
         .expect(412, "PUT /v1/directories/corp", settings.clone())
         .await
         .text;
-    let fingerprint = &refused.split_once("pin it: ").expect(&refused).1[..64];
+    let (_, hint) = refused.split_once("pin it: ").expect(&refused);
+    // A SHA-256 fingerprint has 64 hex digits.
+    let fingerprint = &hint[..64];
     for (status, pin) in [(412, "ab".repeat(32)), (200, fingerprint.to_uppercase())] {
         settings["pinned_certificates"] = json!([pin]);
         api.expect(status, "PUT /v1/directories/corp", settings.clone())
@@ -143,18 +150,16 @@ pub(super) async fn sync(api: Api<'_>) -> Value {
 #[tokio::test]
 async fn users_and_groups_follow_the_directory() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let Some(mut slapd) = Slapd::start(&server).await else {
         return;
     };
+
     let stored = api
         .expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
-    assert!(
-        stored.str("/settings/base_dn") == BASE && !stored.text.contains(BIND_PASSWORD),
-        "{}",
-        stored.text
-    );
+    assert!(stored.str("/settings/base_dn") == BASE, "{}", stored.text);
+    assert!(!stored.text.contains(BIND_PASSWORD), "{}", stored.text);
     assert_eq!(
         sign_in(&server, "ADA@example.org", LDAP_PASSWORD).await.status,
         200,
@@ -164,21 +169,26 @@ async fn users_and_groups_follow_the_directory() {
         api.get("/v1/users/ada").await["groups"],
         json!(["Site Admins", "unix"])
     );
+
+    // A synchronization adds nested groups, and skips the entry that is named like a local user.
     iam_server::app::ldap::Ldap::new(&server.aegis)
         .sync_due_directories()
         .await
         .unwrap();
     let last_sync = &api.get("/v1/directories/corp").await["last_sync"];
+    assert_eq!(last_sync["users"], 3);
+    assert_eq!(last_sync["groups"], 3);
     assert_eq!(
-        json!([last_sync["users"], last_sync["groups"], last_sync["skipped"]]),
-        json!([3, 3, [format!("uid=root,{BASE}: user `root` already exists")]])
+        last_sync["skipped"],
+        json!([format!("uid=root,{BASE}: user `root` already exists")])
     );
     assert_eq!(sync(api).await["changes"], 0);
     let ada = api.get("/v1/users/ada").await;
-    assert_eq!(
-        json!([ada["display_name"], ada["email_verified"], ada["groups"]]),
-        json!(["ada Example", true, ["Site Admins", "staff", "unix"]])
-    );
+    assert_eq!(ada["display_name"], "ada Example");
+    assert_eq!(ada["email_verified"], true);
+    assert_eq!(ada["groups"], json!(["Site Admins", "staff", "unix"]));
+
+    // Passwords and memberships that come from the directory cannot be changed in Aegis.
     api.expect(412, "POST /v1/users/ada/password-link", json!({}))
         .await;
     api.expect(412, "PATCH /v1/users/ada", json!({"password": NEW_PASSWORD}))
@@ -186,6 +196,7 @@ async fn users_and_groups_follow_the_directory() {
     api.expect(412, "PATCH /v1/groups/unix", json!({"add": ["user/root"]}))
         .await;
 
+    // Deleting an entry revokes its tokens. A renamed entry keeps its account.
     let session = sign_in(&server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
     let changes = [
         change_ldif("uid=jörg", "delete"),
@@ -196,8 +207,10 @@ async fn users_and_groups_follow_the_directory() {
     sync(api).await;
     assert_eq!(server.get("/v1/whoami", &session).await.status, 401);
     let renamed = api.get("/v1/users/ada.king").await;
-    assert_eq!((&renamed["id"], &renamed["groups"]), (&ada["id"], &json!([])));
+    assert_eq!(renamed["id"], ada["id"]);
+    assert_eq!(renamed["groups"], json!([]));
 
+    // Removing the directory disables its users. Adding it again, here over LDAPS, enables them.
     api.expect(204, "DELETE /v1/directories/corp", Value::Null).await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], true);
     let mut settings = slapd.settings(&server);
@@ -215,6 +228,7 @@ async fn users_and_groups_follow_the_directory() {
     api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": false}))
         .await;
 
+    // An outage is reported. It disables no user, and local users can still sign in.
     assert_eq!(api.get("/internal/directories").await, json!([]));
     slapd.process.kill().await.unwrap();
     assert_eq!(api.get("/internal/directories").await[0][0], "corp");
@@ -228,10 +242,12 @@ async fn users_and_groups_follow_the_directory() {
 #[tokio::test]
 async fn only_the_right_password_of_the_right_entry_signs_in() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
+
+    // Settings that do not work are refused with the reason.
     for (changes, reason) in [
         (json!({"ca": null}), "certificate"),
         (json!({"bind_password": "wrong"}), "refuses the bind DN"),
@@ -249,6 +265,8 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
         assert!(refused.text.contains(reason), "{}", refused.text);
     }
+
+    // Empty passwords, filter syntax in names and entries named like local users do not sign in.
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
     for (name, password) in [
@@ -266,6 +284,7 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         );
     }
     assert_eq!(sign_in(&server, "ada", LDAP_PASSWORD).await.status, 200);
+
     slapd.modify(&change_ldif("uid=ada", "delete")).await;
     slapd.modify(&person_ldif("ada")).await;
     assert_eq!(
@@ -273,23 +292,23 @@ async fn only_the_right_password_of_the_right_entry_signs_in() {
         401,
         "a new entry does not inherit the account"
     );
+
+    // After a synchronization, the new entry has an account without the old one's bindings.
     server.bind(&root, "user/ada", "viewer", "root").await;
     sync(api).await;
     let token = sign_in(&server, "ada@example.org", LDAP_PASSWORD)
         .await
         .str("/access_token");
-    let whoami = Api(&server, &token).get("/v1/whoami").await;
-    assert_eq!(
-        json!([whoami["subject"], whoami["bindings"]]),
-        json!(["user/ada", []])
-    );
+    let whoami = Api::new(&server, &token).get("/v1/whoami").await;
+    assert_eq!(whoami["subject"], "user/ada");
+    assert_eq!(whoami["bindings"], json!([]));
     assert_eq!(sync(api).await["changes"], 0);
 }
 
 #[tokio::test]
 async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
@@ -301,6 +320,8 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
         .await;
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
+
+    // Active Directory counts time in units of 100 ns since 1601: 1.33e17 is in 2022, and 1.6e17 in 2108.
     for (attribute, value, status, case) in [
         ("pwdLastSet", "133000000000000000", 200, "has become readable"),
         ("pwdLastSet", "160000000000000000", 401, "a change"),
@@ -330,14 +351,17 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
 #[tokio::test]
 async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
+
+    // A local group of the same name makes the synchronization skip the directory's `Site Admins`.
     api.expect(200, "PUT /v1/groups/Site%20Admins", json!({"members": []}))
         .await;
     let primary = "modify\nadd: objectClass\nobjectClass: extensibleObject\n-\nadd: gidNumber\ngidNumber: 1";
     slapd.modify(&change_ldif("uid=jörg", primary)).await;
+
     let mut settings = slapd.settings(&server);
     let directory = api
         .expect(200, "PUT /v1/directories/corp", settings.clone())
@@ -358,7 +382,7 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
 #[tokio::test]
 async fn a_second_server_takes_over() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let (Some(mut first), Some(second)) = (Slapd::start(&server).await, Slapd::start(&server).await) else {
         return;
     };
@@ -382,12 +406,14 @@ async fn a_large_group_follows_the_directory() {
     let Some(slapd) = Slapd::start(&server).await else {
         return;
     };
+
     // Use an API key, because this test can run longer than an access token lives.
-    let key = Api(&server, &root)
+    let key = Api::new(&server, &root)
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
         .await
         .str("/secret");
-    let api = Api(&server, &key);
+    let api = Api::new(&server, &key);
+
     let count = test_env::size(1051, 50_000);
     let mut users = String::new();
     let mut group = format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n");
@@ -399,6 +425,7 @@ async fn a_large_group_follows_the_directory() {
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
     sync(api).await;
+
     slapd
         .modify(&change_ldif(
             "cn=all",

@@ -27,9 +27,10 @@ impl Mailbox {
             test_env::skip("aiosmtpd is not installed (apt install python3-aiosmtpd)");
             return None;
         }
+
         let dir = tempfile::tempdir().unwrap();
         let port = test_env::reserve_port().unwrap();
-        let (certificate, key) = localhost_certificate(api.0, dir.path());
+        let (certificate, key) = localhost_certificate(api.server, dir.path());
         let mut command = Command::new(PYTHON);
         command
             .arg(concat!(
@@ -45,7 +46,8 @@ impl Mailbox {
             .kill_on_drop(true)
             .spawn()
             .unwrap();
-        let settings = json!({"host": "127.0.0.1", "port": port, "from": "id@example.org", "username": "aegis", "password": SMTP_PASSWORD, "ca": api.0.ca_cert});
+
+        let settings = json!({"host": "127.0.0.1", "port": port, "from": "id@example.org", "username": "aegis", "password": SMTP_PASSWORD, "ca": api.server.ca_cert});
         let stored = api.expect(200, "PUT /v1/smtp", settings.clone()).await;
         assert!(!format!("{}{}", stored.text, api.get("/v1/smtp").await).contains(SMTP_PASSWORD));
         let mut mailbox = Self {
@@ -53,6 +55,8 @@ impl Mailbox {
             _server: server,
             settings,
         };
+
+        // The script prints a first line once it is listening.
         mailbox.next().await;
         Some(mailbox)
     }
@@ -113,9 +117,11 @@ async fn request_password_reset(server: &Server, name: &str) -> TestResponse {
 #[tokio::test]
 async fn a_link_works_once_and_ends_the_sessions() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let session = server.create_user(&root, "kim").await;
     let link = new_link(api, "kim", json!({})).await;
+
+    // Neither opening the link nor submitting a weak password uses it up.
     for _ in 0..2 {
         assert!(open_link(&server, &link).await.text.contains("value=\"kim\""));
     }
@@ -128,17 +134,13 @@ async fn a_link_works_once_and_ends_the_sessions() {
     );
     assert_eq!(set_password(&server, &link, "qwertyuiop").await.status, 400);
 
+    // Exactly one of two concurrent submissions succeeds.
     let (first, second) = tokio::join!(
         set_password(&server, &link, NEW_PASSWORD),
         set_password(&server, &link, NEW_PASSWORD)
     );
-    assert_eq!(
-        (
-            first.status.min(second.status).as_u16(),
-            first.status.max(second.status).as_u16()
-        ),
-        (200, 404)
-    );
+    assert_eq!(first.status.min(second.status), 200);
+    assert_eq!(first.status.max(second.status), 404);
     assert_eq!(set_password(&server, &link, PASSWORD).await.status, 404);
     assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401);
     assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
@@ -148,15 +150,14 @@ async fn a_link_works_once_and_ends_the_sessions() {
 #[tokio::test]
 async fn forged_expired_and_invalidated_links_get_the_same_response() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
-    let mut ids = Vec::new();
+    let api = Api::new(&server, &root);
+    let mut ids = std::collections::BTreeMap::new();
     for name in ["late", "replaced", "disabled", "changed", "deleted", "valid"] {
-        ids.push(
-            api.expect(201, "POST /v1/users", json!({"name": name}))
-                .await
-                .str("/id"),
-        );
+        let user = api.expect(201, "POST /v1/users", json!({"name": name})).await;
+        ids.insert(name, user.str("/id"));
     }
+
+    // Each user is named after what happens to the user or the link.
     let mut links = vec![new_link(api, "late", json!({"expires_in_s": 1})).await];
     for name in ["replaced", "disabled", "changed", "deleted"] {
         links.push(new_link(api, name, json!({})).await);
@@ -167,39 +168,35 @@ async fn forged_expired_and_invalidated_links_get_the_same_response() {
     api.expect(200, "PATCH /v1/users/changed", json!({"password": PASSWORD}))
         .await;
     api.expect(204, "DELETE /v1/users/deleted", Value::Null).await;
+
+    // Forge links by altering parts of a valid one.
     let valid = new_link(api, "valid", json!({})).await;
     links.extend([
-        valid.replace(&ids[5], &ids[1]),
+        valid.replace(&ids["valid"], &ids["replaced"]),
         valid.replace("-a.", "-f."),
         valid.replace("hearth-ul", "junk"),
     ]);
     tokio::time::sleep(Duration::from_millis(1100)).await;
+
     let refusal = open_link(&server, &format!("{URL}/account/password")).await.text;
     for link in &links {
         for response in [
             open_link(&server, link).await,
             set_password(&server, link, NEW_PASSWORD).await,
         ] {
-            assert_eq!(
-                (response.status.as_u16(), &response.text),
-                (404, &refusal),
-                "{link}"
-            );
+            assert_eq!(response.status, 404, "{link}");
+            assert_eq!(response.text, refusal, "{link}");
         }
     }
-    assert_eq!(
-        open_link(&server, &valid.replace("/password", "/email"))
-            .await
-            .status,
-        404
-    );
+    let response = open_link(&server, &valid.replace("/password", "/email")).await;
+    assert_eq!(response.status, 404);
     assert_eq!(set_password(&server, &valid, NEW_PASSWORD).await.status, 200);
 }
 
 #[tokio::test]
 async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let Some(mut mailbox) = Mailbox::start(api).await else {
         return;
     };
@@ -217,6 +214,8 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
     }
     api.expect(200, "PATCH /v1/users/off", json!({"disabled": true}))
         .await;
+
+    // Every request gets the response for an unknown user.
     let unknown = request_password_reset(&server, "nobody").await;
     for name in [
         "root",
@@ -227,12 +226,12 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
         "kim",
     ] {
         let response = request_password_reset(&server.with_host("evil.test"), name).await;
-        assert_eq!(
-            (response.status, &response.headers, &response.text),
-            (unknown.status, &unknown.headers, &unknown.text),
-            "{name}"
-        );
+        assert_eq!(response.status, unknown.status, "{name}");
+        assert_eq!(response.headers, unknown.headers, "{name}");
+        assert_eq!(response.text, unknown.text, "{name}");
     }
+
+    // A test message marks the end of the emails that those requests have sent.
     api.expect(204, "POST /v1/smtp/test", json!({"to": "last@example.org"}))
         .await;
     let link = mailbox.link_for("kim@example.org").await;
@@ -258,7 +257,7 @@ async fn password_reset_hides_which_accounts_exist_and_limits_emails() {
 #[tokio::test]
 async fn invitations_and_address_confirmations_are_sent_by_email() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     api.expect(
         201,
         "POST /v1/users",
@@ -271,17 +270,12 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
         return;
     };
     let sent = api.expect(201, invite, json!({"send_email": true})).await.json();
-    assert_eq!(
-        (&sent["url"], &sent["sent_to"]),
-        (&Value::Null, &json!("j@example.org"))
-    );
-    assert_eq!(
-        set_password(&server, &mailbox.link_for("j@example.org").await, PASSWORD)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(sent["url"], Value::Null);
+    assert_eq!(sent["sent_to"], "j@example.org");
+    let response = set_password(&server, &mailbox.link_for("j@example.org").await, PASSWORD).await;
+    assert_eq!(response.status, 200);
 
+    // Changing the email address needs the password.
     let (mut browser, _) = open_browser(&server, "Jörg").await;
     let change = |password| {
         [
@@ -290,34 +284,26 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
             ("password", password),
         ]
     };
-    assert_eq!(
-        submit_account_form(&server, &mut browser, &change("wrong"))
-            .await
-            .status,
-        401
-    );
-    assert_eq!(
-        submit_account_form(&server, &mut browser, &change(PASSWORD))
-            .await
-            .status,
-        200
-    );
+    let response = submit_account_form(&server, &mut browser, &change("wrong")).await;
+    assert_eq!(response.status, 401);
+    let response = submit_account_form(&server, &mut browser, &change(PASSWORD)).await;
+    assert_eq!(response.status, 200);
+
+    // The address changes only when the link's form is submitted. The link cannot set a password.
     let link = mailbox.link_for("new@example.org").await;
     assert_eq!(open_link(&server, &link).await.status, 200);
     assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 404);
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "j@example.org");
     let token = parameter(&link, "token").unwrap();
     for status in [200, 404] {
-        assert_eq!(
-            browser
-                .submit(&server, "/account/email", &[("token", &token)])
-                .await
-                .status,
-            status
-        );
+        let response = browser
+            .submit(&server, "/account/email", &[("token", &token)])
+            .await;
+        assert_eq!(response.status, status);
     }
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "new@example.org");
 
+    // The test message reports SMTP errors; 535 means that the authentication failed.
     for (name, value, reason) in [
         ("password", json!("wrong"), "535"),
         ("ca", Value::Null, "certificate"),

@@ -49,7 +49,7 @@ async fn is_signed_in(server: &Server, browser: &Browser) -> bool {
 #[tokio::test]
 async fn a_password_alone_is_refused_once_mfa_is_required() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     api.expect(
         201,
         "POST /v1/users",
@@ -61,6 +61,8 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
     api.expect(200, "PUT /v1/groups/outer", json!({"members": ["group/inner"]}))
         .await;
     let (earlier_browser, _) = open_browser(&server, "kim").await;
+
+    // MFA can be required for a user, for a group that contains the user, or for all users.
     for path in ["/v1/users/kim", "/v1/groups/outer", "/v1/sign-in-settings"] {
         assert!(is_signed_in(&server, &earlier_browser).await);
         api.expect(200, &format!("PATCH {path}"), json!({"require_mfa": true}))
@@ -71,14 +73,16 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
             .await;
     }
 
+    // A user without a factor must enrol one to complete the sign-in.
     api.expect(200, "PATCH /v1/groups/outer", json!({"require_mfa": true}))
         .await;
     let (mut browser, page) = open_browser(&server, "kim").await;
     assert!(!is_signed_in(&server, &browser).await);
     let retry_page = enrol(&server, &mut browser, &page, "12345").await;
+    assert_eq!(retry_page.status, 401, "a wrong code must not change the key");
     assert_eq!(
-        (retry_page.status.as_u16(), field(&retry_page.text, "key")),
-        (401, field(&page.text, "key")),
+        field(&retry_page.text, "key"),
+        field(&page.text, "key"),
         "a wrong code must not change the key"
     );
     let enrolled = enrol(
@@ -88,11 +92,8 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
         &current_totp_code(&server).await,
     )
     .await;
-    assert!(
-        enrolled.text.contains("recovery-codes.txt") && enrolled.text.contains("href=\"/account\""),
-        "{}",
-        enrolled.text
-    );
+    assert!(enrolled.text.contains("recovery-codes.txt"), "{}", enrolled.text);
+    assert!(enrolled.text.contains("href=\"/account\""), "{}", enrolled.text);
     assert!(is_signed_in(&server, &browser).await);
 
     let link = api
@@ -111,9 +112,11 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
 #[tokio::test]
 async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let new_user = json!({"name": "kim", "password": PASSWORD, "require_mfa": true});
     let id = api.expect(201, "POST /v1/users", new_user).await.str("/id");
+
+    // The thief reaches the enrolment page, and then the owner registers a passkey.
     let (mut thief, page) = open_browser(&server, "kim").await;
     let mut owner = Browser::default();
     api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": false}))
@@ -124,15 +127,13 @@ async fn a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists() {
     api.expect(200, "PATCH /v1/users/kim", json!({"require_mfa": true}))
         .await;
 
+    // The thief cannot finish that enrolment, and is not offered another.
     enrol(&server, &mut thief, &page, &current_totp_code(&server).await).await;
     assert!(!is_signed_in(&server, &thief).await);
     assert!(!server.aegis.has_factor(id.parse().unwrap()).await.unwrap());
     let (_, prompt) = open_browser(&server, "kim").await;
-    assert!(
-        prompt.text.contains("Use a passkey") && field(&prompt.text, "key").is_none(),
-        "{}",
-        prompt.text
-    );
+    assert!(prompt.text.contains("Use a passkey"), "{}", prompt.text);
+    assert!(field(&prompt.text, "key").is_none(), "{}", prompt.text);
 }
 
 #[tokio::test]
@@ -145,6 +146,8 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .commit(Commit::default().delete(password.key))
         .await
         .unwrap();
+
+    // After a wrong code, the page shows the key again only if the form contained it.
     let page = submit_account_form(&server, &mut browser, &[("act", "begin")]).await;
     let key = field(&page.text, "key").unwrap();
     for (submitted_key, expected) in [(key.as_str(), Some(key.clone())), ("", None)] {
@@ -156,6 +159,8 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .await;
         assert_eq!(field(&retry_page.text, "key"), expected);
     }
+
+    // A sign-in from more than ten minutes ago is too old.
     let session = store.list("/aegis/v1/secret/browsers/").await.unwrap().remove(0);
     let mut record: serde_json::Value = session.read().unwrap();
     record["proof"]["at_s"] = json!(hearth_service::clock::now_s() - 601);
@@ -163,10 +168,6 @@ async fn a_user_without_a_password_sets_up_a_factor_after_a_recent_sign_in() {
         .commit(Commit::default().put(session.key, &record))
         .await
         .unwrap();
-    assert_eq!(
-        submit_account_form(&server, &mut browser, &[("act", "begin")])
-            .await
-            .status,
-        401
-    );
+    let response = submit_account_form(&server, &mut browser, &[("act", "begin")]).await;
+    assert_eq!(response.status, 401);
 }

@@ -26,9 +26,16 @@ const SSH_KEY: &str =
 
 /// An API client for tests: the server and the caller's token.
 #[derive(Clone, Copy)]
-struct Api<'a>(&'a Server, &'a str);
+struct Api<'a> {
+    server: &'a Server,
+    token: &'a str,
+}
 
-impl Api<'_> {
+impl<'a> Api<'a> {
+    const fn new(server: &'a Server, token: &'a str) -> Self {
+        Self { server, token }
+    }
+
     /// Sends `request`, such as `GET /v1/users`, and checks the status.
     async fn expect(self, status: u16, request: &str, body: Value) -> TestResponse {
         let (method, path) = request.split_once(' ').unwrap();
@@ -38,14 +45,8 @@ impl Api<'_> {
             body.to_string()
         };
         let response = self
-            .0
-            .send(
-                method,
-                path,
-                &RequestAuth::Token(self.1.to_owned()),
-                "application/json",
-                body,
-            )
+            .server
+            .send_json(method, path, &RequestAuth::Token(self.token.to_owned()), body)
             .await;
         assert_eq!(response.status, status, "{request}: {}", response.text);
         response
@@ -57,7 +58,7 @@ impl Api<'_> {
 
     /// Creates the user `desk`, who may only administer users, groups and providers, and returns its token.
     async fn create_help_desk_user(self) -> String {
-        let token = self.0.create_user(self.1, "desk").await;
+        let token = self.server.create_user(self.token, "desk").await;
         let actions = [
             "iam.user.create",
             "iam.user.list",
@@ -74,7 +75,9 @@ impl Api<'_> {
             json!({"name": "help-desk", "actions": actions}),
         )
         .await;
-        self.0.bind(self.1, "user/desk", "help-desk", "root").await;
+        self.server
+            .bind(self.token, "user/desk", "help-desk", "root")
+            .await;
         token
     }
 }
@@ -126,8 +129,9 @@ fn localhost_certificate(server: &Server, dir: &Path) -> (PathBuf, PathBuf) {
         .unwrap()
         .issue(&request, SystemTime::now())
         .unwrap();
-    let files = (dir.join("server.crt"), dir.join("server.key"));
-    std::fs::write(&files.0, issued.cert_pem).unwrap();
-    std::fs::write(&files.1, issued.key_pem).unwrap();
-    files
+    let cert_path = dir.join("server.crt");
+    let key_path = dir.join("server.key");
+    std::fs::write(&cert_path, issued.cert_pem).unwrap();
+    std::fs::write(&key_path, issued.key_pem).unwrap();
+    (cert_path, key_path)
 }

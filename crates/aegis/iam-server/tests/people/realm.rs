@@ -11,6 +11,7 @@ use crate::common::relying_party::{RelyingParty, claims};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
 const REALM: &str = include_str!("realm.json");
+/// The ID of the user `moved` in the realm.
 const SUB: &str = "5b0c7a52-3f0e-4d0b-9c55-000000000001";
 
 fn stored_hash(server: &Server) -> String {
@@ -28,15 +29,12 @@ async fn assert_realm_imported(server: &Server) {
         name: "My_App",
         secret: Some("canary-old-secret".to_owned()),
     };
-    let tokens = app
-        .sign_in(server, &mut open_browser(server, "moved").await.0)
-        .await;
+    let (mut browser, _) = open_browser(server, "moved").await;
+    let tokens = app.sign_in(server, &mut browser).await;
     let id_claims = claims(&tokens.str("/id_token"));
     let access_claims = claims(&tokens.str("/access_token"));
-    assert_eq!(
-        json!([id_claims["aud"], access_claims["aud"]]),
-        json!(["My_App", ["My_App", "api"]])
-    );
+    assert_eq!(id_claims["aud"], "My_App");
+    assert_eq!(access_claims["aud"], json!(["My_App", "api"]));
     for claim_set in [
         id_claims,
         access_claims,
@@ -45,10 +43,9 @@ async fn assert_realm_imported(server: &Server) {
             .await
             .json(),
     ] {
-        assert_eq!(
-            json!([claim_set["sub"], claim_set["name"], claim_set["org"]["unit"]]),
-            json!([SUB, "Jörg", "R&D"])
-        );
+        assert_eq!(claim_set["sub"], SUB);
+        assert_eq!(claim_set["name"], "Jörg");
+        assert_eq!(claim_set["org"]["unit"], "R&D");
         assert_eq!(claim_set["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
         assert_eq!(claim_set["realm_access"]["roles"], json!(["reader", "writer"]));
         assert_eq!(
@@ -56,6 +53,8 @@ async fn assert_realm_imported(server: &Server) {
             json!({"My_App": {"roles": ["edit"]}})
         );
     }
+
+    // The client's service account keeps its ID and roles.
     let client_claims = claims(
         &app.token(server, &[("grant_type", "client_credentials")])
             .await
@@ -64,6 +63,7 @@ async fn assert_realm_imported(server: &Server) {
     assert_eq!(client_claims["sub"], SUB.replace("01", "06"));
     assert_eq!(client_claims["realm_access"]["roles"], json!(["reader"]));
 
+    // None of the other users can sign in with the password alone.
     for (name, reason) in [
         ("coded", "requires a code"),
         ("counter", "requires a second factor"),
@@ -71,12 +71,12 @@ async fn assert_realm_imported(server: &Server) {
         ("reset", "incorrect"),
     ] {
         let refused = sign_in(server, name, PASSWORD).await;
-        assert!(
-            refused.status == 401 && refused.text.contains(reason),
-            "{name}: {}",
-            refused.text
-        );
+        assert_eq!(refused.status, 401, "{name}: {}", refused.text);
+        assert!(refused.text.contains(reason), "{name}: {}", refused.text);
     }
+
+    // Both TOTP keys of `coded` work. The second uses the next period, because a period is accepted only
+    // once.
     let parameters = Parameters {
         algorithm: Algorithm::HmacSHA256,
         digits: 8,
@@ -92,7 +92,9 @@ async fn assert_realm_imported(server: &Server) {
 #[tokio::test]
 async fn a_realm_is_imported_and_exported_with_its_credentials() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
+
+    // A dry run writes nothing, and reports what cannot be imported.
     let empty = server.store.dump();
     let planned = import(api, "dry_run=true", REALM).await;
     assert_eq!(outcomes(&planned), ["created"; 5]);
@@ -107,16 +109,21 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     ] {
         assert!(planned.text.contains(note), "{note}: {}", planned.text);
     }
+
+    // The import keeps Keycloak's password hash, and the first sign-in replaces it.
     assert_eq!(import(api, "", REALM).await.text, planned.text);
     assert!(stored_hash(&server).contains("$pbkdf2-sha256$"));
     assert_realm_imported(&server).await;
     assert!(stored_hash(&server).contains("$argon2id$"));
 
+    // Importing the realm again changes nothing.
     let before = server.store.dump();
     let reimport = import(api, "", REALM).await;
     assert_eq!(outcomes(&reimport), ["unchanged"; 5]);
-    assert!(server.store.dump() == before && !reimport.text.contains("differs"));
+    assert!(server.store.dump() == before);
+    assert!(!reimport.text.contains("differs"));
 
+    // An export changes nothing on its own server, and recreates everything on another.
     api.expect(
         200,
         "PATCH /v1/clients/My_App",
@@ -133,14 +140,15 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     let before = server.store.dump();
     assert_eq!(import(api, "", &export.str("/document")).await.status, 200);
     assert!(server.store.dump() == before);
+
     let (second_server, root) = bootstrapped().await;
     assert_eq!(
-        outcomes(&import(Api(&second_server, &root), "", &export.str("/document")).await),
+        outcomes(&import(Api::new(&second_server, &root), "", &export.str("/document")).await),
         ["created"; 5]
     );
     assert_realm_imported(&second_server).await;
     assert_eq!(
-        Api(&second_server, &root).get("/v1/clients/My_App").await["settings"]["allowed_groups"],
+        Api::new(&second_server, &root).get("/v1/clients/My_App").await["settings"]["allowed_groups"],
         json!(["staff"])
     );
 }
@@ -148,19 +156,21 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
 #[tokio::test]
 async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let mut realm = REALM.parse::<Value>().unwrap();
     import(api, "", REALM).await;
     api.expect(200, "PATCH /v1/users/moved", json!({"password": NEW_PASSWORD}))
         .await;
     api.expect(200, "PATCH /v1/users/counter", json!({"disabled": true}))
         .await;
+
     let mut users = realm["users"].take();
     users[0]["lastName"] = json!("King");
     users[0]["groups"] = json!(["/admins"]);
     users[1]["enabled"] = json!(false);
     users[1]["username"] = json!("root");
     users[4]["requiredActions"] = json!([]);
+
     // Split the realm into several files, as `kc.sh export --dir` does.
     let files = [
         realm,
@@ -183,13 +193,15 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
 #[tokio::test]
 async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let group = api
         .expect(200, "PUT /v1/groups/admins", json!({"members": []}))
         .await
         .str("/id");
     server.bind(&root, "group/admins", "admin", "root").await;
     let root_id = server.get("/v1/whoami", &root).await.str("/id");
+
+    // A user whose ID or name is taken is not imported.
     for (id, name) in [
         (root_id.as_str(), "root"),
         (&root_id, "other"),
@@ -198,12 +210,11 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
     ] {
         let user = json!({"id": id, "username": name, "enabled": true});
         let report = import(api, "", &json!({"realm": "x", "users": [user]}).to_string()).await;
-        assert!(
-            outcomes(&report).is_empty() && report.text.contains("not imported"),
-            "{}",
-            report.text
-        );
+        assert!(outcomes(&report).is_empty(), "{}", report.text);
+        assert!(report.text.contains("not imported"), "{}", report.text);
     }
+
+    // Another realm cannot claim this realm's users or roles.
     import(api, "", REALM).await;
     assert!(outcomes(&import(api, "", &REALM.replace("\"example\"", "\"other\"")).await).is_empty());
     let second = json!({"realm": "second", "clients": [{"clientId": "shop"}]});
@@ -215,18 +226,15 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
     );
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
         .await;
+
     // Raise the user's epoch once. The user is later re-created as disabled and then enabled, which also
     // raises it once, so the old tokens would work again if both users started at the same epoch.
     api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
         .await;
     let old_tokens = server.session_tokens("moved").await;
-    assert_eq!(
-        server
-            .get("/v1/users", &old_tokens.str("/access_token"))
-            .await
-            .status,
-        403
-    );
+    let response = server.get("/v1/users", &old_tokens.str("/access_token")).await;
+    assert_eq!(response.status, 403);
+
     // Add the user to more groups than a deletion updates in its transaction, so that stale memberships
     // remain.
     for n in 0..10 {
@@ -237,34 +245,27 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         )
         .await;
     }
+
     api.expect(204, "DELETE /v1/users/moved", Value::Null).await;
     assert_eq!(outcomes(&import(api, "", REALM).await)[0], "created");
     assert_eq!(api.get("/v1/users/moved").await["disabled"], true);
     api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
         .await;
     assert!(!api.get("/v1/users/moved").await.to_string().contains("local-"));
-    assert_eq!(
-        server
-            .get("/v1/whoami", &old_tokens.str("/access_token"))
-            .await
-            .status,
-        401
-    );
-    assert_eq!(
-        server
-            .token_for_credentials(&old_tokens.str("/refresh_token"))
-            .await
-            .status,
-        400
-    );
+    let response = server.get("/v1/whoami", &old_tokens.str("/access_token")).await;
+    assert_eq!(response.status, 401);
+    let response = server
+        .token_for_credentials(&old_tokens.str("/refresh_token"))
+        .await;
+    assert_eq!(response.status, 400);
 }
 
 #[tokio::test]
 async fn only_a_signed_in_administrator_gets_hashes() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let desk = api.create_help_desk_user().await;
-    assert_eq!(import(Api(&server, &desk), "", REALM).await.status, 403);
+    assert_eq!(import(Api::new(&server, &desk), "", REALM).await.status, 403);
     import(api, "", REALM).await;
     let key = api
         .expect(201, "POST /v1/keys", json!({"name": "k"}))
@@ -275,17 +276,23 @@ async fn only_a_signed_in_administrator_gets_hashes() {
     server.bind(&root, "user/limited", "admin", "root").await;
     let deny = json!({"on": "project/default", "actions": ["vmc.*"], "subjects": ["user/limited"]});
     api.expect(201, "POST /v1/denies", deny).await;
+
     for (token, status) in [(&desk, 403), (&key, 403), (&ordinary, 401), (&limited, 403)] {
-        Api(&server, token)
+        Api::new(&server, token)
             .expect(status, "POST /v1/user-exports", json!({"credentials": true}))
             .await;
     }
-    let without_credentials = Api(&server, &key)
+
+    let without_credentials = Api::new(&server, &key)
         .expect(200, "POST /v1/user-exports", json!({}))
         .await
         .str("/document");
     assert!(
-        !without_credentials.contains("secretData") && without_credentials.contains(r#"\"secrets\":[]"#),
+        !without_credentials.contains("secretData"),
+        "{without_credentials}"
+    );
+    assert!(
+        without_credentials.contains(r#"\"secrets\":[]"#),
         "{without_credentials}"
     );
 }

@@ -53,6 +53,7 @@ fn a_default_domain_synchronizes() {
     );
 }
 
+/// Creates the domain `CORP.TEST` in `dir`, with a group of 1051 users.
 fn provision(dir: &str) {
     std::fs::write(format!("{dir}/empty.conf"), "").unwrap();
     let options = [
@@ -71,6 +72,7 @@ fn provision(dir: &str) {
          --host-ip=127.0.0.1 --dns-backend=NONE --adminpass={SAMBA_PASSWORD}"
     );
     run(&line, &options.each_ref().map(String::as_str));
+
     let mut users = String::new();
     let mut group = format!("dn: CN=Sales – EMEA,{USERS_DN}\nobjectClass: group\n");
     for n in 0..1051 {
@@ -97,6 +99,7 @@ async fn in_namespace() {
         &["new", SAMBA_PASSWORD],
     );
     tool("group addmembers", &["Domain Admins", "front desk"]);
+
     let mut samba = tokio::process::Command::new(SAMBA);
     samba.args([
         &config,
@@ -110,14 +113,17 @@ async fn in_namespace() {
     wait::until_async("Samba listens", Duration::from_secs(180), connect).await;
 
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let mut settings = json!({"url": "ldap://127.0.0.1", "bind_dn": "Administrator@corp.test", "bind_password": SAMBA_PASSWORD, "primary_groups": true});
     configure_with_pinned_certificate(api, settings.clone()).await;
     settings["allow_plaintext"] = true.into();
     let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
     assert!(refused.text.contains("requires encryption"), "{}", refused.text);
+
+    // The domain has the 1051 provisioned users and the two from above.
     let report = sync(api).await;
-    assert_eq!(json!([report["users"], report["skipped"]]), json!([1053, []]));
+    assert_eq!(report["users"], 1053);
+    assert_eq!(report["skipped"], json!([]));
     let token = sign_in(&server, "CORP\\front desk", SAMBA_PASSWORD)
         .await
         .str("/access_token");
@@ -136,6 +142,8 @@ async fn in_namespace() {
         );
     }
     assert_eq!(sync(api).await["changes"], 0);
+
+    // Only the right password reveals that it must be changed.
     assert!(
         sign_in(&server, "new", SAMBA_PASSWORD)
             .await
@@ -143,6 +151,8 @@ async fn in_namespace() {
             .contains("must be changed")
     );
     assert!(sign_in(&server, "new", "wrong").await.text.contains("incorrect"));
+
+    // An expired account loses its tokens at the next synchronization.
     tool("user setexpiry --days=-1", &["front desk"]);
     sync(api).await;
     assert_eq!(server.get("/v1/whoami", &token).await.status, 401);

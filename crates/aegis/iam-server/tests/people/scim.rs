@@ -22,8 +22,8 @@ async fn create_provisioning_key(api: Api<'_>) -> String {
         json!({"name": "scim"}),
     )
     .await;
-    api.0
-        .bind(api.1, "service-account/default/scim", "admin", "root")
+    api.server
+        .bind(api.token, "service-account/default/scim", "admin", "root")
         .await;
     api.expect(
         201,
@@ -37,26 +37,26 @@ async fn create_provisioning_key(api: Api<'_>) -> String {
 #[tokio::test]
 async fn a_provisioning_client_manages_users_and_groups() {
     let (server, root) = bootstrapped().await;
-    let key = create_provisioning_key(Api(&server, &root)).await;
-    let admin = Api(&server, &root);
-    let scim = Api(&server, &key);
+    let key = create_provisioning_key(Api::new(&server, &root)).await;
+    let admin = Api::new(&server, &root);
+    let scim = Api::new(&server, &key);
+
+    // Create a user.
     let enterprise = "urn:ietf:params:scim:schemas:extension:enterprise:2.0:User";
     let new_user = json!({"userName": "Jane.Doe@example.org", "externalId": "00u1", "active": true, "password": PASSWORD, "title": "CTO",
         "name": {"givenName": "Jane", "formatted": "Jane Doe"}, enterprise: {"department": "IT"}});
     let created = scim.expect(201, "POST /scim/v2/Users", new_user.clone()).await;
     let id = created.str("/id");
     assert_eq!(created.headers["location"], created.str("/meta/location"));
-    assert_eq!(
-        scim.expect(409, "POST /scim/v2/Users", new_user)
-            .await
-            .str("/scimType"),
-        "uniqueness"
-    );
+    let response = scim.expect(409, "POST /scim/v2/Users", new_user).await;
+    assert_eq!(response.str("/scimType"), "uniqueness");
     assert_eq!(
         sign_in(&server, "jane.doe@example.org", PASSWORD).await.status,
         401,
         "the password in a SCIM request is a placeholder and must not sign in"
     );
+
+    // Find the user by filter and by page.
     for (filter, total) in [
         ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
         ("externalId eq \"00u1\"", 1),
@@ -75,6 +75,7 @@ async fn a_provisioning_client_manages_users_and_groups() {
         id
     );
 
+    // Add the user to a group and change attributes. The REST API shows the result.
     let group = scim
         .expect(201, "POST /scim/v2/Groups", json!({"displayName": "Site Admins"}))
         .await
@@ -91,13 +92,12 @@ async fn a_provisioning_client_manages_users_and_groups() {
     scim.expect(200, &format!("PATCH /scim/v2/Users/{id}"), changes)
         .await;
     let user = admin.get("/v1/users/jane.doe@example.org").await;
-    let actual = json!([
-        user["email"],
-        user["email_verified"],
-        user["disabled"],
-        user["groups"]
-    ]);
-    assert_eq!(actual, json!(["jane@example.org", true, true, ["Site Admins"]]));
+    assert_eq!(user["email"], "jane@example.org");
+    assert_eq!(user["email_verified"], true);
+    assert_eq!(user["disabled"], true);
+    assert_eq!(user["groups"], json!(["Site Admins"]));
+
+    // Remove the membership and the user. A group's ID does not name a user.
     let emptied = scim
         .expect(200, &format!("PATCH /scim/v2/Groups/{group}"), members("Remove"))
         .await;
@@ -106,23 +106,23 @@ async fn a_provisioning_client_manages_users_and_groups() {
         .await;
     scim.expect(204, &format!("DELETE /scim/v2/Users/{id}"), Value::Null)
         .await;
-    assert_eq!(
-        scim.expect(404, &format!("GET /scim/v2/Users/{id}"), Value::Null)
-            .await
-            .str("/status"),
-        "404"
-    );
+    let response = scim
+        .expect(404, &format!("GET /scim/v2/Users/{id}"), Value::Null)
+        .await;
+    assert_eq!(response.str("/status"), "404");
 }
 
 #[tokio::test]
 async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
     let (server, root) = bootstrapped().await;
-    let scim = Api(&server, &root);
+    let scim = Api::new(&server, &root);
     let mut ids = Vec::new();
     for name in ["amie@example.org", "arnie@example.org", "front desk"] {
         let new_user = json!({"userName": name, "emails": [{"value": "team@example.org"}]});
         ids.push(scim.expect(201, "POST /scim/v2/Users", new_user).await.str("/id"));
     }
+
+    // The user is deactivated even if the other operation in the request fails.
     let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
     for (id, status, conflict) in [
         (&ids[0], 409, replace("userName", "root")),
@@ -137,12 +137,14 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
         .await;
         assert_eq!(scim.get(&format!("/scim/v2/Users/{id}")).await["active"], false);
     }
+
     let filter = encode("meta.lastModified gt \"2020-01-01T00:00:00Z\"");
     assert_eq!(
         scim.get(&format!("/scim/v2/Users?filter={filter}")).await["totalResults"],
         3
     );
 
+    // Deleted and repeated members are ignored. If the new name is taken, members are still removed.
     let group = |name: &str, ids: &[String]| {
         let members: Vec<_> = ids.iter().map(|id| json!({"value": id})).collect();
         json!({"displayName": name, "members": members})
@@ -178,7 +180,7 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
 #[tokio::test]
 async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let (server, root) = bootstrapped().await;
-    let admin = Api(&server, &root);
+    let admin = Api::new(&server, &root);
     let desk = admin.create_help_desk_user().await;
     let unprivileged = server.create_user(&root, "kim").await;
     let group = admin
@@ -188,6 +190,8 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
     server.bind(&root, "group/admins", "admin", "root").await;
     let desk_id = server.get("/v1/whoami", &desk).await.str("/id");
     let root_id = server.get("/v1/whoami", &root).await.str("/id");
+
+    // The help desk cannot change an administrator or the administrators' group.
     let join = patch(&[json!({"op": "add", "path": "members", "value": [{"value": desk_id}]})]);
     let change_email = json!({"userName": "root", "emails": [{"value": "desk@example.org"}]});
     let user = format!("/scim/v2/Users/{root_id}");
@@ -199,8 +203,10 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
         (format!("DELETE {group}"), Value::Null),
     ];
     for (request, body) in &writes {
-        Api(&server, &desk).expect(403, request, body.clone()).await;
+        Api::new(&server, &desk).expect(403, request, body.clone()).await;
     }
+
+    // Without permissions or a valid token, every request is refused.
     let other_requests = [
         "GET /scim/v2/Users",
         "GET /scim/v2/Groups",
@@ -213,11 +219,11 @@ async fn scim_requires_the_same_permissions_as_the_rest_api() {
     let other_requests =
         other_requests.map(|request| (request.to_owned(), json!({"userName": "x", "displayName": "x"})));
     for (request, body) in writes.into_iter().chain(other_requests) {
-        Api(&server, &unprivileged)
+        Api::new(&server, &unprivileged)
             .expect(403, &request, body.clone())
             .await;
         assert!(
-            Api(&server, "junk")
+            Api::new(&server, "junk")
                 .expect(401, &request, body)
                 .await
                 .headers
@@ -235,7 +241,8 @@ async fn scim2_tester_finds_one_known_deviation() {
     let tasks = Tasks::new();
     let (server, url) = tls::serve(dir.path(), "127.0.0.1", &tasks).await;
     let root = server.create_first_administrator().await;
-    let key = create_provisioning_key(Api(&server, &root)).await;
+    let key = create_provisioning_key(Api::new(&server, &root)).await;
+
     let mut command = tokio::process::Command::new("scim-python");
     command
         .arg(concat!(
@@ -261,6 +268,7 @@ async fn scim2_tester_finds_one_known_deviation() {
         .unwrap();
     let output = tester.wait_with_output().await.unwrap();
     assert!(output.status.success());
+
     let results: Vec<Value> = String::from_utf8(output.stdout)
         .unwrap()
         .lines()
@@ -272,6 +280,7 @@ async fn scim2_tester_finds_one_known_deviation() {
         .map(|result| &result["reason"])
         .collect();
     println!("{} checks", results.len());
+
     // `active` cannot be removed, because a user is always either enabled or disabled.
     assert_eq!(failed, ["PATCH modify() did not remove attribute 'active'"]);
     assert!(results.len() > 100);

@@ -9,7 +9,7 @@ use crate::common::{PASSWORD, RequestAuth, bootstrapped, memory_store};
 #[tokio::test]
 async fn real_names_work_in_any_case_and_unicode_form() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     for name in [
         "Jane.Doe@example.org",
         "jane.doe",
@@ -32,6 +32,8 @@ async fn real_names_work_in_any_case_and_unicode_form() {
             name
         );
     }
+
+    // The name and the password also match when typed with combining characters.
     let new_user = json!({"name": "jörg", "password": "grüne Wiese am Bach", "email": "jm@example.org"});
     api.expect(201, "POST /v1/users", new_user).await;
     for typed in ["JO\u{308}RG ", "JM@example.org"] {
@@ -46,6 +48,7 @@ async fn real_names_work_in_any_case_and_unicode_form() {
         "jörg"
     );
 
+    // Group and member names ignore case, and a repeated change has no further effect.
     api.expect(
         200,
         "PUT /v1/groups/Site%20Admins",
@@ -58,33 +61,33 @@ async fn real_names_work_in_any_case_and_unicode_form() {
             .expect(200, "PATCH /v1/groups/site%20admins", change.clone())
             .await
             .json();
-        assert_eq!(
-            (&group["display_name"], &group["members"]),
-            (&json!("Site Admins"), &json!(["user/1042", "user/j_doe"]))
-        );
+        assert_eq!(group["display_name"], "Site Admins");
+        assert_eq!(group["members"], json!(["user/1042", "user/j_doe"]));
     }
     server.bind(&root, "group/Site Admins", "viewer", "root").await;
+
+    // A renamed user keeps the groups.
     let renamed = api
         .expect(200, "PATCH /v1/users/1042", json!({"username": "Kim"}))
         .await
         .json();
-    assert_eq!(
-        (&renamed["name"], &renamed["groups"]),
-        (&json!("kim"), &json!(["Site Admins"]))
-    );
+    assert_eq!(renamed["name"], "kim");
+    assert_eq!(renamed["groups"], json!(["Site Admins"]));
     api.expect(404, "GET /v1/users/1042", Value::Null).await;
 }
 
 #[tokio::test]
 async fn look_alikes_and_forged_text_are_refused() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     api.expect(
         201,
         "POST /v1/users",
         json!({"name": "ace", "email": "ace@example.org"}),
     )
     .await;
+
+    // The escapes are Cyrillic and full-width letters that look like Latin ones, and a zero-width space.
     for (status, new_user) in [
         (409, json!({"name": "\u{430}\u{441}\u{435}"})),
         (409, json!({"name": "ROOT"})),
@@ -106,13 +109,13 @@ async fn look_alikes_and_forged_text_are_refused() {
 #[tokio::test]
 async fn a_deleted_user_leaves_nothing_to_a_successor() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let kim = server.create_user(&root, "kim").await;
     let id = api
         .expect(200, "PATCH /v1/users/kim", json!({"email": "kim@example.org"}))
         .await
         .str("/id");
-    let key = Api(&server, &kim)
+    let key = Api::new(&server, &kim)
         .expect(201, "POST /v1/keys", json!({"name": "ci"}))
         .await
         .str("/secret");
@@ -129,11 +132,14 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
     for token in [&kim, &key] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 401);
     }
+
+    // Only the audit log and sessions, which both expire, may still mention the user.
     for stored in memory_store(&server).list("/aegis/v1/").await.unwrap() {
         let expires = stored.key.contains("/trail/") || stored.key.contains("/sessions/");
         let mentions_user = stored.key.contains(&id) || String::from_utf8_lossy(&stored.value).contains(&id);
         assert!(expires || !mentions_user, "{}", stored.key);
     }
+
     let successor = api.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
     assert_ne!(successor.str("/id"), id);
     assert_eq!(sign_in(&server, "kim", PASSWORD).await.status, 401);
@@ -142,8 +148,10 @@ async fn a_deleted_user_leaves_nothing_to_a_successor() {
 #[tokio::test]
 async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     let deny = json!({"on": "project/default", "actions": ["vmc.vm.stop"]});
+
+    // The first migration makes room for the second batch; the second migration raises nothing.
     for count in [51, 51] {
         for _ in 0..count {
             api.expect(201, "POST /v1/denies", deny.clone()).await;
@@ -151,6 +159,8 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
         server.aegis.migrate_quotas().await.unwrap();
     }
     api.expect(429, "POST /v1/denies", deny).await;
+
+    // Invalid quota updates are rejected.
     for update in [
         json!({"limits": {"moons": 1}}),
         json!({"limits": {"networks": 17}}),
@@ -164,7 +174,7 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
 #[tokio::test]
 async fn a_deleted_project_can_be_restored_with_its_id() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     api.expect(201, "POST /v1/organisations", json!({"name": "lab"}))
         .await;
     let id = api
@@ -176,6 +186,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .await
         .str("/id");
     let owner = server.create_user(&root, "kim").await;
+
     // Create more bindings than fit into one transaction.
     for number in 0..101 {
         server
@@ -188,7 +199,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
             .await;
     }
     server.bind(&root, "user/kim", "admin", "project/web").await;
-    Api(&server, &owner)
+    Api::new(&server, &owner)
         .expect(403, "DELETE /v1/projects/web", Value::Null)
         .await;
     api.expect(
@@ -197,6 +208,8 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         json!({"name": "ci"}),
     )
     .await;
+
+    // Only empty projects and organisations can be deleted.
     for (status, request) in [
         (412, "DELETE /v1/projects/web"),
         (412, "DELETE /v1/organisations/lab"),
@@ -208,16 +221,18 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
     ] {
         api.expect(status, request, Value::Null).await;
     }
+
+    // The project returns with its bindings, in the default organisation because its own is gone.
     let restored = api
         .expect(200, "POST /v1/projects/web/undelete", Value::Null)
         .await;
-    assert_eq!(
-        (restored.str("/id"), restored.str("/organisation")),
-        (id, "default".to_owned())
-    );
-    Api(&server, &owner)
+    assert_eq!(restored.str("/id"), id);
+    assert_eq!(restored.str("/organisation"), "default");
+    Api::new(&server, &owner)
         .expect(200, "GET /v1/projects/web", Value::Null)
         .await;
+
+    // It can also be restored without them.
     api.expect(204, "DELETE /v1/projects/web", Value::Null).await;
     api.expect(
         200,
@@ -225,7 +240,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         Value::Null,
     )
     .await;
-    Api(&server, &owner)
+    Api::new(&server, &owner)
         .expect(404, "GET /v1/projects/web", Value::Null)
         .await;
 }
@@ -233,7 +248,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
 #[tokio::test]
 async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     sign_in(&server, "ROOT", "wrong").await;
     sign_in(&server, NEW_PASSWORD, "wrong").await;
     let log = api.get("/v1/audit?action=user.sign-in-failed").await;
@@ -247,9 +262,11 @@ async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
 #[tokio::test]
 async fn a_help_desk_cannot_take_over_an_administrator() {
     let (server, root) = bootstrapped().await;
-    let token = Api(&server, &root).create_help_desk_user().await;
-    let desk = Api(&server, &token);
+    let token = Api::new(&server, &root).create_help_desk_user().await;
+    let desk = Api::new(&server, &token);
     desk.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
+
+    // Each request is refused for root and allowed for kim; `%` stands for the user.
     for (status, request, body) in [
         (201, "POST /v1/users/%/password-link", json!({})),
         (200, "PATCH /v1/users/%", json!({"email": "desk@example.org"})),
@@ -266,8 +283,8 @@ async fn a_help_desk_cannot_take_over_an_administrator() {
 #[tokio::test]
 async fn only_an_administrator_changes_smtp_directory_and_sign_in_settings() {
     let (server, root) = bootstrapped().await;
-    let token = Api(&server, &root).create_help_desk_user().await;
-    let desk = Api(&server, &token);
+    let token = Api::new(&server, &root).create_help_desk_user().await;
+    let desk = Api::new(&server, &token);
     let port = test_env::reserve_port().unwrap();
     desk.expect(
         403,
@@ -288,19 +305,13 @@ async fn only_an_administrator_changes_smtp_directory_and_sign_in_settings() {
 #[tokio::test]
 async fn only_the_operator_recovers_an_administrator() {
     let (server, root) = bootstrapped().await;
-    let api = Api(&server, &root);
+    let api = Api::new(&server, &root);
     server.create_user(&root, "kim").await;
     api.expect(200, "PATCH /v1/users/kim", json!({"disabled": true}))
         .await;
     let recover = async |auth: RequestAuth, name: &str| {
         server
-            .send(
-                "POST",
-                &format!("/v1/users/{name}/recover"),
-                &auth,
-                "",
-                String::new(),
-            )
+            .send_without_body("POST", &format!("/v1/users/{name}/recover"), &auth)
             .await
     };
     for auth in [
@@ -310,6 +321,8 @@ async fn only_the_operator_recovers_an_administrator() {
     ] {
         assert_eq!(recover(auth, "kim").await.status, 403);
     }
+
+    // The operator gets a password link for an administrator, who is enabled or created if necessary.
     for name in ["kim", "new.admin"] {
         let link = recover(RequestAuth::Certificate("operator/root"), name)
             .await
@@ -321,7 +334,7 @@ async fn only_the_operator_recovers_an_administrator() {
         );
         let token = server.sign_in(name).await;
         assert_eq!(
-            Api(&server, &token).get("/v1/whoami").await["bindings"][0]["role"],
+            Api::new(&server, &token).get("/v1/whoami").await["bindings"][0]["role"],
             "admin"
         );
     }

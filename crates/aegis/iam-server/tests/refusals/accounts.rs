@@ -1,4 +1,6 @@
 //! Events that revoke a user's credentials, and account changes that a restricted credential may not make.
+//!
+//! A user's epoch is a counter that each credential records. Raising it revokes all earlier credentials.
 
 use iam_server::store::Commit;
 use serde_json::{Value, json};
@@ -22,7 +24,7 @@ struct Credentials {
 
 impl Credentials {
     async fn create(server: &Server, root: &str) -> Self {
-        let wiki = RelyingParty::new(server, root, "wiki", false).await;
+        let wiki = RelyingParty::confidential(server, root, "wiki").await;
         let mut browser = Browser::default();
         let client = wiki.sign_in(server, &mut browser).await;
         let session = server.session_tokens("root").await;
@@ -58,7 +60,9 @@ impl Credentials {
         ];
         let working = statuses.iter().filter(|(_, response)| response.status == 200);
         let mut kinds: Vec<_> = working.map(|(kind, _)| *kind).collect();
-        kinds.extend(is_signed_in(server, &self.browser).await.then_some("cookie"));
+        if is_signed_in(server, &self.browser).await {
+            kinds.push("cookie");
+        }
         kinds
     }
 }
@@ -208,10 +212,11 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
     request_restricted_token(&server, &session_token, 403, "admin", "project/default").await;
     request_restricted_token(&server, &session_token, 200, "viewer", "project/default").await;
 
+    // Ending the session revokes only the token that came from it.
     let revoke = format!("token={}", session.str("/refresh_token"));
     assert_eq!(server.post_form("/oauth2/revoke", &revoke).await.status, 200);
     assert_eq!(server.get("/v1/whoami", &session_token).await.status, 401);
-    let introspector = RelyingParty::new(&server, &root, "gateway", false).await;
+    let introspector = RelyingParty::confidential(&server, &root, "gateway").await;
     for (token, is_active) in [(&session_token, false), (&key_token, true)] {
         let response = introspector
             .post(&server, "/oauth2/introspect", &[("token", token)])
@@ -219,6 +224,7 @@ async fn a_restricted_token_stays_within_its_scope_and_ends_with_its_source() {
         assert_eq!(response.json()["active"], is_active);
     }
 
+    // The other token ends when its API key expires.
     let store = memory_store(&server);
     let stored = store.list("/aegis/v1/public/api-keys/").await.unwrap().remove(0);
     let mut record: Value = stored.read().unwrap();
@@ -251,8 +257,8 @@ async fn the_account_page_needs_its_form_token_and_the_password() {
 #[tokio::test]
 async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let other = RelyingParty::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let other = RelyingParty::confidential(&server, &root, "other").await;
     let mut browser = Browser::default();
     let id_token = wiki.sign_in(&server, &mut browser).await.str("/id_token");
     server.create_user(&root, "ada").await;
@@ -260,6 +266,8 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
 
     let silent = ("prompt", Some("none"));
     let hint = ("id_token_hint", Some(id_token.as_str()));
+
+    // Returns the error of an authorization request, which is empty on success.
     let error = async |browser: &mut Browser, request: String| {
         parameter(
             &redirect_target(&browser.get(&server, &request).await).unwrap(),
@@ -267,6 +275,7 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
         )
         .unwrap_or_default()
     };
+
     assert_eq!(
         error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
         ""
@@ -347,6 +356,8 @@ async fn a_restored_project_gets_only_the_bindings_that_the_caller_could_create(
     let role = json!({"name": "restorer", "actions": ["iam.project.create"]});
     expect(&server, &root, 201, "POST /v1/roles", role).await;
     server.bind(&root, "user/ada", "restorer", "root").await;
+
+    // Kim's binding returns only if Ada may create bindings and holds the permission that it grants.
     for (project, held_actions, is_restored) in [
         ("a", vec!["vmc.vm.get"], false),
         ("b", vec!["iam.binding.create"], false),

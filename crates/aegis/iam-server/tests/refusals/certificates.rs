@@ -1,4 +1,5 @@
-//! Access to certificates and seal keys, and revocation of database certificates.
+//! Access to certificates and seal keys, and revocation of database certificates. Seal keys encrypt the
+//! secrets that Aegis stores.
 
 use std::time::SystemTime;
 
@@ -17,13 +18,7 @@ async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
     let (_, csr) = signing_request(path).unwrap();
     let body = json!({"path": path, "machine": "node02", "address": "10.0.0.2", "csr": csr});
     let caller = RequestAuth::Certificate(caller);
-    let response = server.send(
-        "POST",
-        "/v1/certificates",
-        &caller,
-        "application/json",
-        body.to_string(),
-    );
+    let response = server.send_json("POST", "/v1/certificates", &caller, body.to_string());
     response.await.status.as_u16()
 }
 
@@ -48,7 +43,7 @@ async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
         server.router = server.router.layer(Extension(names));
         let auth = RequestAuth::Certificate(caller);
         let response = server
-            .send("GET", "/v1/key-rotation/keyring", &auth, "", String::new())
+            .send_without_body("GET", "/v1/key-rotation/keyring", &auth)
             .await;
         assert_eq!(response.status, status, "{caller} on {machine}");
     }
@@ -60,6 +55,8 @@ async fn a_database_certificate_is_revoked_with_its_creators_permission_or_crede
     let ada = server.create_user(&root, "ada").await;
     let binding = server.bind(&root, "user/ada", "admin", "project/default").await;
     let key = expect(&server, &ada, 201, "POST /v1/keys", json!({"name": "ci"})).await;
+
+    // Ada creates one certificate with her session and one with her API key.
     for token in [&ada, &key.str("/secret")] {
         let (_, csr) = signing_request("client").unwrap();
         let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
@@ -71,6 +68,7 @@ async fn a_database_certificate_is_revoked_with_its_creators_permission_or_crede
         async |path: String| expect(&server, &root, 204, &format!("DELETE {path}"), Value::Null).await;
     assert_eq!(revoked_count().await, 0);
 
+    // Both are revoked for as long as she lacks either permission.
     for action in ["db.key.read", "db.key.write"] {
         let deny = json!({"on": "project/default", "actions": [action]});
         let deny = expect(&server, &root, 201, "POST /v1/denies", deny).await;
@@ -82,6 +80,7 @@ async fn a_database_certificate_is_revoked_with_its_creators_permission_or_crede
     server.bind(&root, "user/ada", "admin", "project/default").await;
     assert_eq!(revoked_count().await, 0);
 
+    // Deleting the key revokes its certificate. Raising her epoch revokes all her credentials.
     delete(format!("/v1/keys/{}", key.str("/key/id"))).await;
     assert_eq!(revoked_count().await, 1);
     set_principal_field(&server, "ada", "epoch", json!(9)).await;
@@ -129,7 +128,7 @@ async fn the_operators_certificate_exports_users_but_not_their_credentials() {
         let options = json!({"credentials": credentials}).to_string();
         let caller = RequestAuth::Certificate("operator/root");
         server
-            .send("POST", "/v1/user-exports", &caller, "application/json", options)
+            .send_json("POST", "/v1/user-exports", &caller, options)
             .await
     };
     let plain = export(false).await;

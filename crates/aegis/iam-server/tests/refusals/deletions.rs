@@ -103,6 +103,8 @@ async fn each_kind_of_content_blocks_deleting_an_organisation() {
             .assert_blocks_deletion("/v1/organisations/lab", collection, body)
             .await;
     }
+
+    // A binding does not block the deletion; it is deleted too.
     let before = admin.binding_count();
     admin.server.bind(&admin.token, WORKLOAD, "viewer", scope).await;
     admin.expect(204, "DELETE /v1/organisations/lab").await;
@@ -233,6 +235,8 @@ async fn only_an_interrupted_deletion_reopens_its_project() {
     let live = admin.create_project("live").await;
     let deleted = admin.create_project("gone").await;
     admin.expect(204, "DELETE /v1/projects/gone").await;
+
+    // A deletion first closes its project. If the project still exists a minute later, it was interrupted.
     for (project, age_s, stays_closed) in [(live, 0, true), (live, 60, false), (deleted, 60, true)] {
         let key = closed_key(project);
         let record = json!({"v": 1, "closed_ms": (now_s() - age_s) * 1000});

@@ -42,8 +42,8 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
         // Use a new server for each client, because a server limits the number of invalid user codes per
         // address.
         let (server, root) = bootstrapped().await;
-        let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-        let other = RelyingParty::new(&server, &root, "other", false).await;
+        let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+        let other = RelyingParty::confidential(&server, &root, "other").await;
         let mut browser = browser_for_user(&server, "root").await;
         let client = if is_cli { &CLI } else { &wiki };
         let request = begin(&server, client, &[]).await;
@@ -69,7 +69,7 @@ async fn a_device_code_is_for_its_client_and_is_decided_once() {
 #[tokio::test]
 async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = browser_for_user(&server, "root").await;
     expect(
         &server,
@@ -102,6 +102,7 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     configure(json!({"device_flow": true})).await;
     assert_eq!(poll(&server, &wiki, &code).await.status, 200);
 
+    // A sign-in from ten minutes ago satisfies only the longer `max_age`.
     edit_records(&server, "browsers/", |record| {
         record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 600);
     })
@@ -114,39 +115,33 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
     // A new client of the same name does not inherit the request.
     let request = begin(&server, &wiki, &[]).await;
     expect(&server, &root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
-    RelyingParty::new(&server, &root, "wiki", false).await;
+    RelyingParty::confidential(&server, &root, "wiki").await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
 }
 
 #[tokio::test]
 async fn an_approval_ends_with_the_users_epoch() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = browser_for_user(&server, "root").await;
     let cli_request = begin(&server, &CLI, &[]).await;
     let wiki_request = begin(&server, &wiki, &[]).await;
     for request in [&cli_request, &wiki_request] {
         assert_eq!(decide(&server, &mut browser, request, "approve").await, 200);
     }
+
+    // Raising the epoch revokes everything from the user's earlier sign-ins.
     set_principal_field(&server, "root", "epoch", json!(9)).await;
 
     let denied = poll(&server, &wiki, &wiki_request.str("/device_code")).await;
     assert_eq!(denied.str("/error"), "access_denied");
+
+    // The CLI still gets tokens, but they are already revoked.
     let tokens = poll(&server, &CLI, &cli_request.str("/device_code")).await;
-    assert_eq!(
-        server
-            .get("/v1/whoami", &tokens.str("/access_token"))
-            .await
-            .status,
-        401
-    );
-    assert_eq!(
-        server
-            .token_for_credentials(&tokens.str("/refresh_token"))
-            .await
-            .status,
-        400
-    );
+    let response = server.get("/v1/whoami", &tokens.str("/access_token")).await;
+    assert_eq!(response.status, 401);
+    let response = server.token_for_credentials(&tokens.str("/refresh_token")).await;
+    assert_eq!(response.status, 400);
 }
 
 #[tokio::test]

@@ -12,6 +12,8 @@ async fn a_list_has_nothing_of_another_tenant() {
     let (server, root) = bootstrapped().await;
     let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
     let ada = server.create_user(&root, "ada").await;
+
+    // Create two organisations, each with resources that are named after it.
     let mut project_ids = Vec::new();
     for (name, action) in [("ours", "vmc.vm.exec"), ("theirs", "vmc.vm.stop")] {
         let organisation = format!("organisation/{name}");
@@ -46,6 +48,7 @@ async fn a_list_has_nothing_of_another_tenant() {
     }
     server.bind(&root, "user/ada", "admin", "organisation/ours").await;
 
+    // Lists of one organisation never mention the other.
     let by_id = format!("/v1/audit?project={}", project_ids[0]);
     for (token, path) in [
         (&root, "/v1/organisations/ours/folders"),
@@ -59,12 +62,11 @@ async fn a_list_has_nothing_of_another_tenant() {
         (&ada, &by_id),
     ] {
         let text = server.get(path, token).await.text;
-        assert!(
-            text.contains("ours") && !text.contains("theirs"),
-            "{path}: {text}"
-        );
+        assert!(text.contains("ours"), "{path}: {text}");
+        assert!(!text.contains("theirs"), "{path}: {text}");
     }
 
+    // Requests that name the other's resources work for root, but find nothing for Ada.
     let by_id = format!("GET /v1/audit?project={}", project_ids[1]);
     let simulate = |change: Value| json!({"changes": [change]});
     let deny = server
@@ -103,6 +105,8 @@ async fn a_list_has_nothing_of_another_tenant() {
         expect(&server, &ada, 404, request, body.clone()).await;
         expect(&server, &root, 200, request, body).await;
     }
+
+    // Nor can she reach them under a path in her own organisation.
     let misplaced = "GET /v1/projects/ours/service-accounts/theirs/public-keys";
     expect(&server, &ada, 404, misplaced, Value::Null).await;
     expect(
@@ -120,7 +124,7 @@ async fn a_user_sees_no_session_of_another() {
     let (server, root) = bootstrapped().await;
     let ada = server.create_user(&root, "ada").await;
     browser_for_user(&server, "ada").await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.sign_in(&server, &mut Browser::default()).await;
     for (token, expected) in [
         (&root, vec!["browser", "cluster", "program"]),

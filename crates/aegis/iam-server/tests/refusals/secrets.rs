@@ -1,4 +1,5 @@
-//! A secret's handle appears in lists and logs, so knowing only the handle must not grant access.
+//! A secret consists of a handle, which identifies its record, and random bytes. The handle appears in lists
+//! and logs, so knowing only the handle must not grant access.
 
 use axum::body::Body;
 use axum::http::{HeaderMap, Request};
@@ -20,7 +21,7 @@ pub(super) fn forge_secret(kind: SecretKind, secret: &str) -> String {
 #[tokio::test]
 async fn a_handle_is_not_accepted_as_a_code_cookie_or_client_secret() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let mut browser = Browser::default();
     let code = wiki.authorization_code(&server, &mut browser, &[]).await;
 
@@ -60,13 +61,10 @@ async fn a_handle_is_not_accepted_as_an_api_key_link_or_account_secret() {
     let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
 
     let key = create("/v1/keys", json!({"name": "ci"})).await.str("/secret");
-    assert_eq!(
-        server
-            .get("/v1/whoami", &forge_secret(SecretKind::ApiKey, &key))
-            .await
-            .status,
-        401
-    );
+    let response = server
+        .get("/v1/whoami", &forge_secret(SecretKind::ApiKey, &key))
+        .await;
+    assert_eq!(response.status, 401);
     assert_eq!(server.get("/v1/whoami", &key).await.status, 200);
 
     create("/v1/users", json!({"name": "ada"})).await;
@@ -94,8 +92,8 @@ async fn a_handle_is_not_accepted_as_an_api_key_link_or_account_secret() {
 #[tokio::test]
 async fn a_code_is_refused_to_another_client_without_ending_its_tokens() {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
-    let other = RelyingParty::new(&server, &root, "other", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
+    let other = RelyingParty::confidential(&server, &root, "other").await;
     let code = wiki
         .authorization_code(&server, &mut Browser::default(), &[])
         .await;
@@ -136,6 +134,8 @@ async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
         let text = headers["set-cookie"].to_str().unwrap();
         text.split(';').next().unwrap().to_owned()
     };
+
+    // Sign in to get the application's cookie.
     let (_, start) = forward_auth(&server, "/", &[]).await;
     let request = start["location"].to_str().unwrap().strip_prefix(URL).unwrap();
     let mut browser = browser_for_user(&server, "root").await;
@@ -150,15 +150,15 @@ async fn forward_auth_admits_only_its_own_cookie_and_no_identity_header() {
 
     let (name, value) = cookie.split_once('=').unwrap();
     let forged_cookie = format!("{name}={}", forge_secret(SecretKind::AppRefresh, value));
-    assert_eq!(
-        forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await.0,
-        303
-    );
+    let (status, _) = forward_auth(&server, "/", &[("cookie", &forged_cookie)]).await;
+    assert_eq!(status, 303);
     for header in ["remote_user", "remote.groups", "remote-roles"] {
         let headers = [("cookie", cookie.as_str()), (header, "admins")];
-        assert_eq!(forward_auth(&server, "/", &headers).await.0, 403, "{header}");
+        let (status, _) = forward_auth(&server, "/", &headers).await;
+        assert_eq!(status, 403, "{header}");
     }
-    assert_eq!(forward_auth(&server, "/", &[("cookie", &cookie)]).await.0, 200);
+    let (status, _) = forward_auth(&server, "/", &[("cookie", &cookie)]).await;
+    assert_eq!(status, 200);
 
     // A link on another site ends the application's session, but not the one at Aegis.
     let headers = [("cookie", cookie.as_str()), ("sec-fetch-site", "cross-site")];

@@ -25,7 +25,7 @@ async fn put(server: &Server, key: &str, record: &Value) {
 /// Starts a server that has an unexpired record of every kind with a deadline.
 async fn server_with_live_records() -> Server {
     let (server, root) = bootstrapped().await;
-    let wiki = RelyingParty::new(&server, &root, "wiki", false).await;
+    let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let cli = RelyingParty {
         name: "hearth-cli",
         secret: None,
@@ -38,6 +38,7 @@ async fn server_with_live_records() -> Server {
     let body = json!({"database": "shop", "project": "default", "generation": 1, "days": 1, "csr": csr});
     server.post("/v1/certificates/database", Some(&root), &body).await;
 
+    // Write two kinds directly: a sign-in that awaits its second factor, and a used client assertion.
     let browsers = memory_store(&server)
         .list(&format!("{SECRETS}browsers/"))
         .await
@@ -73,6 +74,8 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
             edit_records(&server, prefix, |record| record[field] = json!(end_ms)).await;
             assert_eq!(server.aegis.sweep().await.unwrap(), swept, "{field} of {prefix}");
         }
+
+        // Restore the records for the next case.
         for stored in live {
             let record: Value = stored.read().unwrap();
             put(&server, &stored.key, &record).await;
@@ -158,6 +161,7 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
     for kind in ["sessions", "devices", "assertions"] {
         let stored = store.list(&format!("{SECRETS}{kind}/")).await.unwrap().remove(0);
         let mut record: Value = stored.read().unwrap();
+
         // The in-memory store yields before each request. Polling the sweep once more in each iteration
         // therefore places the renewal before each of the sweep's requests in turn.
         for polls in 1..100 {
