@@ -1,5 +1,8 @@
 //! Conversions between agent protocol messages and stored records. An *assignment* is the desired state of one
 //! VM, as it is sent to a node.
+//!
+//! A VM's *epoch* rises whenever it gets another node, and its *generation* whenever its desired state
+//! changes. In the protocol, 0 or an empty string means "not set", and `trouble` is an error message.
 
 use std::collections::BTreeMap;
 
@@ -63,6 +66,7 @@ pub(crate) fn node_record(
         agent_version: agent_version.to_owned(),
         boot_id: boot_id.to_owned(),
         features: features.iter().take(MAX_FEATURES).cloned().collect(),
+        // Administrators set these three fields. `Store::register_node` keeps their stored values.
         schedulable: true,
         draining: false,
         admin_labels: Labels::default(),
@@ -94,6 +98,7 @@ pub(crate) fn node_record(
     })
 }
 
+/// Converts a VM's status report. `reporter` identifies the agent process that sent it.
 pub(crate) fn observed_record(
     observed: &agent::Observed,
     reporter: &str,
@@ -390,10 +395,13 @@ fn volume_of_vm(volume: &VmVolume) -> agent::Volume {
 
 /// Builds the task for the node that manages a volume.
 pub fn volume_task(record: &VolumeRecord) -> agent::VolumeTask {
+    // These two describe an attachment to a VM, and are not sent.
+    let since_generation = 0;
+    let detaching = false;
     agent::VolumeTask {
         volume: Some(agent::Volume {
             trash_item: record.volume.trash_item.clone().unwrap_or_default(),
-            ..volume_of_vm(&record.to_vm_volume(0, false))
+            ..volume_of_vm(&record.to_vm_volume(since_generation, detaching))
         }),
         generation: record.volume.generation,
         delete: record.volume.deleting,

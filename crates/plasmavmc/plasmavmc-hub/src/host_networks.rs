@@ -1,5 +1,8 @@
 //! Cache of the bridged network and overlay configuration that is sent to agents, kept current by a Chainfire
 //! watch.
+//!
+//! A bridged network connects VMs directly to a LAN. The overlay carries guest traffic between nodes through
+//! tunnels.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,6 +62,7 @@ impl State {
             let Some(kv) = kv else {
                 return Ok(macs.remove(&mac).is_some());
             };
+            // An unreadable claim has no project, so its MAC address is listed but never trusted.
             let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
             let previous = macs.insert(mac, project);
             return Ok(previous != Some(project));
@@ -67,7 +71,10 @@ impl State {
             // nodes still get updates.
             let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
             return Ok(match node.map(|node| node.value).filter(NodeRecord::is_routed) {
-                Some(node) => self.nodes.insert(name, node.network.clone()) != Some(node.network),
+                Some(node) => {
+                    let previous = self.nodes.insert(name, node.network.clone());
+                    previous != Some(node.network)
+                }
                 None => self.nodes.remove(&name).is_some(),
             });
         } else {
@@ -90,6 +97,7 @@ impl State {
             node_interfaces: (settings.node_interfaces.iter())
                 .map(|(node, interface)| (node.to_string(), interface.to_string()))
                 .collect(),
+            // In the protocol, 0 means no VLAN.
             vlan: settings.vlan.unwrap_or(0).into(),
             dhcp: settings.ports.addresses.as_ref().map(|addresses| BridgedDhcp {
                 gateway: addresses
@@ -165,6 +173,7 @@ impl HostNetworkCache {
         })
     }
 
+    /// Rebuilds the message, and wakes the sessions only if it has changed.
     fn publish(&self, state: &State) {
         let bridges = state.bridges.iter();
         let message = Some(Arc::new(HostNetworks {

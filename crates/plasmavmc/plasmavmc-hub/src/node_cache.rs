@@ -6,6 +6,9 @@
 //!
 //! The cache records the revision at which each key was last seen, and applies only newer revisions.
 //! Duplicate or reordered updates from the watch, transaction responses and refreshes are therefore harmless.
+//!
+//! A node has three keys: `info` describes it, `alloc` lists the capacity that VMs and volumes have claimed,
+//! and `session` exists while its agent is alive.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -72,6 +75,7 @@ impl CachedNode {
         }
     }
 
+    /// Returns `None` if the node has no readable `info`, or has a corrupt `alloc`.
     fn snapshot(&self, name: &Name) -> Option<NodeSnapshot> {
         if self.is_alloc_corrupt {
             return None;
@@ -80,6 +84,7 @@ impl CachedNode {
             name: name.clone(),
             alive: self.alive,
             info: self.info.clone()?,
+            // A node without claims has no `alloc` key, which revision 0 stands for.
             alloc: self.alloc.clone().unwrap_or(Stored {
                 value: empty_alloc_record(),
                 revision: 0,
@@ -380,6 +385,7 @@ impl Cache for NodeCache {
             .collect();
         for (prefix, listing) in self.prefixes().iter().zip(listings) {
             listing.kvs.iter().for_each(|kv| inner.put(kv));
+            // A cached key that the sorted listing lacks was deleted while no watch ran.
             for key in cached_keys.iter().filter(|key| key.starts_with(prefix)) {
                 if listing
                     .kvs

@@ -14,6 +14,9 @@
 //! An *assignment* is the desired state of one VM on the agent's node.
 //!
 //! Any error ends the stream. The agent then reconnects, and both sides resend their full state.
+//!
+//! The *hub* is the control-plane endpoint for agents. A VM's *epoch* rises whenever it gets another node,
+//! and the VM is then *evicted* from the old one. An *incarnation* is one run of the agent process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -347,6 +350,7 @@ impl Session {
     async fn send_all_volume_work(&mut self) -> Result<(), SessionEnd> {
         let (revision, work) = self.store().volume_work(&self.node).await?;
         self.volume_work_revision = revision;
+        // The first message is marked as `full`, so it replaces the agent's list. The others add to it.
         let mut parts = work.chunks(MAX_VOLUME_TASKS_PER_MESSAGE);
         let first = parts.next().unwrap_or_default();
         self.send_volume_work(first, Vec::new(), true).await?;
@@ -443,6 +447,7 @@ impl Session {
         }
     }
 
+    /// Sends tasks on detached volumes. With `full`, they replace all tasks that the agent has.
     async fn send_volume_work(
         &self,
         work: &[VolumeRecord],
@@ -494,6 +499,7 @@ impl Session {
         let is_assigned = store
             .apply_volume_report(&self.node, volume, &report, now_ms())
             .await?;
+        // Withdraw a task that is no longer this node's.
         if !is_assigned {
             self.send_volume_work(&[], vec![volume.to_string()], false)
                 .await?;
@@ -692,6 +698,7 @@ impl Session {
                 self.send_delta(vec![removal], Vec::new()).await
             }
             evicted => {
+                // The evicted instance is gone, or a newer one has replaced it.
                 if evicted.is_some() {
                     store.delete_eviction_record(&self.node, vm).await?;
                 }

@@ -9,6 +9,9 @@
 //! Both transactions also require that this server is still the leader, and that the node has neither a guard
 //! lease nor an agent session. A decision based on stale state, such as one made before the node came back,
 //! therefore has no effect.
+//!
+//! A VM's *epoch* rises whenever it gets another node. The disks that it leaves on the lost node are
+//! *superseded*. In a `WriteSet`, `guards` are the transaction's conditions, not fencing agents.
 
 use std::collections::BTreeMap;
 
@@ -155,6 +158,7 @@ pub fn failover_candidate(vm: &VmRecord) -> Candidate {
         } else if vm.is_movable() && vm.volumes.iter().all(|volume| volume.class.is_shared()) {
             match vm.boot_volume() {
                 Some(volume) => Storage::Shared(volume.name.to_string()),
+                // The root disk is local, and is recreated from its image.
                 None => Storage::Scratch,
             }
         } else {
@@ -305,6 +309,7 @@ impl Store {
         let mut after = before.clone();
         after.placement.node = to.clone();
         after.placement.epoch = before.next_epoch();
+        // The VM has no files on the target yet.
         after.disks = DiskState::new();
         after.operation = operation.or(before.operation);
 
@@ -361,6 +366,7 @@ impl Store {
             encode(&keys::evicted(from, before.id), &evicted)?,
             incidents::ha_restart(before, to)?,
             Op::delete(keys::evicted(to, before.id)),
+            // The DNS name is published again when the target reports the guest as running.
             Op::delete(plasmavmc_client::names::key(&before.project, &before.name)),
         ];
         if let Some(item) = &superseded {

@@ -94,10 +94,9 @@ pub async fn adopt(
                 name,
                 notes,
             };
-            if store
-                .commit("adopting an orphan", change.and(idempotent.write_set(&response)?))
-                .await?
-            {
+            let change = change.and(idempotent.write_set(&response)?);
+            let committed = store.commit("adopting an orphan", change).await?;
+            if committed {
                 tracing::info!(
                     orphan = id,
                     project = %response.project,
@@ -127,10 +126,9 @@ pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) 
                 OrphanEntry::Volume(volume) => plan.delete_volume(&volume).await?,
             }
             let (change, _) = plan.finish()?;
-            if store
-                .commit("deleting an orphan", change.and(idempotent.write_set(&())?))
-                .await?
-            {
+            let change = change.and(idempotent.write_set(&())?);
+            let committed = store.commit("deleting an orphan", change).await?;
+            if committed {
                 tracing::info!(orphan = id, by = ctx.actor().name(), "orphan deleted");
                 return Ok(Some(()));
             }

@@ -149,13 +149,13 @@ pub async fn purge(
         IdempotentRequest::new(store, Some(access.scope.project.id), key, "purge_trash_item", &id)?;
     idempotent
         .run(|| async {
+            let item = access.find(id, DELETE).await?;
             let change = store
-                .set_trash_state_writes(&access.find(id, DELETE).await?, TrashItemState::Purging)
+                .set_trash_state_writes(&item, TrashItemState::Purging)
                 .await?;
-            if store
-                .commit(DESCRIPTION, change.and(idempotent.write_set(&())?))
-                .await?
-            {
+            let change = change.and(idempotent.write_set(&())?);
+            let committed = store.commit(DESCRIPTION, change).await?;
+            if committed {
                 tracing::info!(item = id, by = ctx.actor().name(), "trash item purged");
                 return Ok(Some(()));
             }
@@ -231,13 +231,9 @@ pub async fn restore(
             let state_change = store
                 .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now_ms() })
                 .await?;
-            if store
-                .commit(
-                    DESCRIPTION,
-                    change.and(state_change).and(idempotent.write_set(&response)?),
-                )
-                .await?
-            {
+            let change = change.and(state_change).and(idempotent.write_set(&response)?);
+            let committed = store.commit(DESCRIPTION, change).await?;
+            if committed {
                 tracing::info!(item = id, by = ctx.actor().name(), "trash item restored");
                 return Ok(Some(response));
             }

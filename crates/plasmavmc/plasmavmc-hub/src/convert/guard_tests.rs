@@ -69,6 +69,7 @@ fn volume_with_an_error_is_neither_gone_nor_ready() {
 fn every_firewall_part_but_the_last_sets_the_more_flag() {
     let mut firewall = agent::Firewall::default();
     firewall.groups.resize_with(3, Default::default);
+    // An empty group counts as 128 bytes, so the second group fills the first part.
     let parts = split_firewall_update(firewall, 200);
     let more_flags: Vec<bool> = parts.iter().map(|part| part.more).collect();
     let counts: Vec<usize> = parts.iter().map(|part| part.groups.len()).collect();
@@ -76,6 +77,7 @@ fn every_firewall_part_but_the_last_sets_the_more_flag() {
     assert_eq!(counts, [2, 1]);
 }
 
+/// Returns a running VM on `node01`, in epoch 3.
 fn vm() -> VmRecord {
     let record = json!({
         "id": Uuid::from_u128(1), "project_id": Uuid::from_u128(2), "project": "default", "name": "web",
@@ -90,10 +92,14 @@ fn vm() -> VmRecord {
 
 #[test]
 fn disks_waiting_for_data_are_not_replicated() {
+    // A VM is held while a job, such as a restore, replaces its disks.
     for (is_held, desired, address, is_replicated) in [
         (false, Desired::Stopped, "node02:1", true),
+        // The VM still runs, so the job has not touched its disks.
         (true, Desired::Running, "node02:1", true),
+        // The job may be overwriting the disks.
         (true, Desired::Stopped, "node02:1", false),
+        // The replica's node has not reported its address yet.
         (false, Desired::Running, "", false),
     ] {
         let mut replication = Replication::new("node02".parse().unwrap(), 60);

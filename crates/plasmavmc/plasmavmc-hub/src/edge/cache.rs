@@ -1,5 +1,7 @@
 //! Keeps the state of external addresses (floating IPs and load balancers) up to date from a Chainfire watch.
 //! Every server runs its own cache.
+//!
+//! A *plan* lists the external addresses that one node must serve.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -53,6 +55,7 @@ impl EdgeState {
             if vms.is_empty() {
                 self.vms.remove(&project);
             }
+            // A VM affects a plan only if its project has a record of external addresses.
             return before != summary && self.projects.contains_key(&project);
         }
         if text == POOLS {
@@ -61,6 +64,7 @@ impl EdgeState {
                 .map(|pools| pools.value)
                 .unwrap_or_default();
         } else if let Some(project) = text.strip_prefix(PROJECTS).and_then(|id| id.parse().ok()) {
+            // Here and for statuses, an unreadable record counts as deleted.
             self.projects.remove(&project);
             if let Some(record) = kv.and_then(decode_or_log) {
                 self.projects.insert(project, record);

@@ -134,6 +134,7 @@ impl EdgeState {
             .chain(settings.check_service())
             .collect();
         let vms = self.vms.get(&project).into_iter().flatten();
+        // A backend receives traffic on NIC 0. `nics` lists only the NICs that the node routes.
         let backends = vms.filter(|(_, vm)| {
             vm.running && vm.nics.contains_key(&0) && vm.labels.matches(&settings.selector)
         });
@@ -167,8 +168,10 @@ impl PlacementPass<'_> {
     fn choose_node(&mut self, current: Option<&Name>, lacks_link: impl Fn(&Name) -> bool) -> Option<Name> {
         let load = |node: &Name| self.load.get(node).copied().unwrap_or(0);
         let candidates = self.candidates.iter();
+        // `false` sorts before `true`, so each part of the key names a drawback.
         let best = candidates
             .min_by_key(|&(node, draining)| (lacks_link(node), *draining, Some(node) != current, load(node)));
+        // Without any candidate, the load balancer stays where it is.
         let node = best.map(|(node, _)| node).or(current)?.clone();
         if Some(&node) != current {
             *self.load.entry(node.clone()).or_default() += 1;

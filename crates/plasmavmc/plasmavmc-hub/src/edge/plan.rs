@@ -23,6 +23,7 @@ fn edge_nic(target: Target) -> EdgeNic {
     }
 }
 
+/// Returns `None` unless the health check has all its timings and thresholds.
 fn edge_check(check: &LoadBalancerHealthCheck) -> Option<EdgeCheck> {
     Some(EdgeCheck {
         http_path: check.path.clone().unwrap_or_default(),
@@ -43,6 +44,7 @@ impl EdgeState {
                 name: format!("{}/{name}", record.value.project),
                 ..address
             };
+            // Projects share a node's own address, so `node_address` below collects its forwards.
             for (name, ip) in record
                 .value
                 .floating_ips
@@ -61,6 +63,7 @@ impl EdgeState {
                     plan.addresses
                         .push(with_name(name, self.balancer_address(node, *project, balancer)));
                 } else {
+                    // Another node serves this address now, but it may move here.
                     plan.standby.push(self.base_address(&balancer.allocation));
                 }
                 plan.relays.extend(self.relays(node, *project, balancer));
@@ -128,6 +131,7 @@ impl EdgeState {
         Some(address.map(|address| address.to_string()).unwrap_or_default())
     }
 
+    /// Returns an entry with only the address and its interface, for the caller to complete.
     fn base_address(&self, allocation: &Allocation) -> EdgeAddress {
         let pool = self.pools.pools.get(&allocation.pool);
         EdgeAddress {
@@ -137,6 +141,7 @@ impl EdgeState {
         }
     }
 
+    /// Returns the entry for a floating IP that is attached to a NIC, if `node` hosts that NIC's VM.
     fn attached_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
         let target = ip.attached?;
         self.target_vm(project, target)?
@@ -174,9 +179,11 @@ impl EdgeState {
         })
     }
 
+    /// Returns the entry for a load balancer that runs on `node`.
     fn balancer_address(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> EdgeAddress {
         let settings = &balancer.settings;
         let mut vms: Vec<VmId> = balancer.relays.iter().map(|relay| relay.vm).collect();
+        // Placement stores the relays of one VM next to each other.
         vms.dedup();
         let backend = |vm: VmId| {
             let port = |service: Service| {
@@ -215,6 +222,7 @@ impl EdgeState {
         }
     }
 
+    /// Returns the relays that `node` must open for the backends that it hosts.
     fn relays(&self, node: &Name, project: ProjectId, balancer: &LoadBalancer) -> Vec<EdgeRelay> {
         let peer = balancer
             .node

@@ -1,4 +1,7 @@
 //! Tests of edge plans and load balancer placement on small in-memory states.
+//!
+//! A node's *plan* lists the external addresses that it serves. A *relay* is a port on a backend's node that
+//! passes a load balancer's traffic to the VM.
 
 use std::collections::BTreeMap;
 
@@ -110,6 +113,7 @@ fn a_floating_ip_goes_to_both_nodes_of_a_migration_and_not_to_a_replaced_nic() {
     assert_eq!(address_counts(&state), [1, 0, 0]);
     vm_mut(&mut state, 1).migrating_to = Some(name("c"));
     assert_eq!(address_counts(&state), [1, 0, 1]);
+    // Another serial means that a new NIC has replaced the one with the floating IP.
     vm_mut(&mut state, 1).nics.get_mut(&0).unwrap().serial = 9;
     assert_eq!(address_counts(&state), [0, 0, 0]);
 }
@@ -134,6 +138,7 @@ fn one_live_node_announces_port_forwards() {
         .iter()
         .map(|forward| forward.peer.as_str())
         .collect();
+    // A forward to a VM on the same node has no peer.
     assert_eq!(peers, ["", "10.0.0.2"]);
     state.live_nodes.remove(&name("a"));
     assert_eq!(announcers(&state), [false, true]);
@@ -142,6 +147,7 @@ fn one_live_node_announces_port_forwards() {
 #[test]
 fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
     let mut listener = LoadBalancerListener::default();
+    // This is also the first relay port, so the relays must start at 61001.
     listener.port = 61_000;
     let balancer = LoadBalancer {
         allocation: allocation(),
@@ -178,6 +184,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         "a [61001, 61002]"
     );
     assert_eq!(state.plan(&name("b")).relays[0].peer, "10.0.0.1");
+    // The load balancer moves when node a fails, and does not move back when it returns.
     assert_eq!(place(&mut state, &[("b", false)]), "b [61001, 61002]");
     assert_eq!(
         place(&mut state, &[("a", false), ("b", false)]),
@@ -223,6 +230,7 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
         .unwrap()
         .allocation
         .is_node_address = true;
+    // Node c owns the address and grants only port 80.
     let pool = Pool {
         ranges: vec!["192.0.2.7".parse().unwrap()],
         node: Some(name("c")),
@@ -237,6 +245,7 @@ fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
             .pop()
             .map(|entry| (entry.announce_forwards, entry.forwards.len()))
     });
+    // Node a hosts the target of port 80, node b only that of port 81, and node c announces.
     assert_eq!(entries, [Some((false, 1)), None, Some((true, 1))]);
     assert_eq!(address_counts(&state), [0, 0, 0]);
 }

@@ -1,4 +1,6 @@
 //! Exports a point-in-time copy of disks.
+//!
+//! An *item* is one disk or firmware state file.
 
 use bytes::Bytes;
 use hearth_service::error::ApiError;
@@ -75,6 +77,7 @@ impl Hub {
     /// Starts an export of a running or stopped VM.
     pub async fn export_vm(&self, vm: &VmRecord, options: ExportOptions) -> Result<Export, ApiError> {
         let request = TransferRequest {
+            // The size is left at 0, because the agent reports it.
             items: options.only.iter().map(|item| item.to_wire(0)).collect(),
             excluded_volume_ids: options.excluded.iter().map(ToString::to_string).collect(),
             checkpoint: options.checkpoint.map(|checkpoint| TransferCheckpoint {
@@ -172,6 +175,7 @@ mod tests {
             size_bytes: 2 * CHUNK_BYTES + 512,
             incremental: false,
         };
+        // Returns an extent's length if it is accepted as the second chunk of item 1.
         let length = |index, offset, content| {
             let wire = TransferExtent {
                 item: index,
@@ -184,15 +188,20 @@ mod tests {
             };
             validate_extent(wire, position, &item).map(|(_, length)| length)
         };
+        // These end at a chunk boundary and at the end of the disk.
         for good in [CHUNK_BYTES, CHUNK_BYTES + 512] {
             assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(good)), Some(good));
         }
+        // Empty, unaligned, and twice past the end.
         for bad in [0, 512, 2 * CHUNK_BYTES, u64::MAX] {
             assert_eq!(length(1, CHUNK_BYTES, Content::ZeroBytes(bad)), None);
         }
+        // The wrong item, then the wrong offset.
         assert_eq!(length(0, CHUNK_BYTES, Content::ZeroBytes(CHUNK_BYTES)), None);
         assert_eq!(length(1, 0, Content::ZeroBytes(CHUNK_BYTES)), None);
+        // Only an incremental export has unchanged ranges.
         assert_eq!(length(1, CHUNK_BYTES, Content::UnchangedBytes(CHUNK_BYTES)), None);
+        // Data must be exactly one chunk here, neither less nor more.
         assert_eq!(length(1, CHUNK_BYTES, Content::Data(vec![1; 512])), None);
         let chunk = vec![1; usize::try_from(CHUNK_BYTES).unwrap()];
         let mut rest_of_disk = chunk.clone();

@@ -28,7 +28,9 @@ pub struct Retention {
 /// An incrementally updated cache of the end times of one kind of record. An open record has `None`.
 #[derive(Debug, Default)]
 pub struct EndTimes {
+    /// Unix times in milliseconds.
     pub(crate) by_key: BTreeMap<Vec<u8>, Option<i64>>,
+    /// The first revision that has not been read yet.
     next_revision: i64,
 }
 
@@ -153,6 +155,7 @@ mod tests {
 
     #[test]
     fn trimming_deletes_expired_and_surplus_records_but_not_recent_ones() {
+        // The time is 1000, and each record's key is its age.
         let ended = |ages: &[i64]| ages.iter().map(|age| (1000 - age, vec![*age as u8])).collect();
         let retention = Retention {
             max_age_ms: 100,
@@ -164,9 +167,12 @@ mod tests {
             assert_eq!(keys_to_delete(ended(ages), retention, 1000), deleted, "{ages:?}");
         };
         check(&[], &[]);
+        // A record expires at the age of 100.
         check(&[5, 99], &[]);
         check(&[5, 100], &[100]);
+        // Only the two newest are kept.
         check(&[20, 30, 40, 50], &[50, 40]);
+        // Records younger than 10 stay even above that count.
         check(&[1, 2, 3, 4], &[]);
         check(&[1, 2, 3, 11], &[11]);
         check(&[120, 110, 1], &[120, 110]);

@@ -93,6 +93,7 @@ pub fn job_failed(job: &JobRecord, subject: &Name, error: &str) -> Result<Option
         Task::Request { kind, .. } => kind == "create_snapshot" && job.requested_by.starts_with("schedule/"),
         _ => false,
     };
+    // A cancellation sets the job's `outcome`, but not its `error`.
     if is_reported_elsewhere || job.error.is_none() {
         return Ok(None);
     }

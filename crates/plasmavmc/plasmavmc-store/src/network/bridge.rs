@@ -101,6 +101,7 @@ fn mac_claims_prefix(number: u16) -> String {
 
 /// Returns a guard that the network has no ports.
 pub fn has_no_ports(number: u16) -> Compare {
+    // Only an absent key has the creation revision 0.
     Compare::create_revision(mac_claims_prefix(number))
         .of_prefix()
         .equal(0)
@@ -150,6 +151,7 @@ impl Store {
             .ports()
             .into_iter()
             .find(|port| port.network_number() == Some(number) && port.mac() == mac && port.uses_lan_dhcp());
+        // No port takes this lease, so reporting it again would change nothing.
         let Some(mut port) = port else {
             return Ok(true);
         };

@@ -26,6 +26,7 @@ pub type Claims = BTreeMap<String, ClaimRecord>;
 #[derive(Debug)]
 pub struct AddressInUse(pub String);
 
+/// Returns a claim that one VM holds alone, without security groups.
 fn plain_claim(project_id: ProjectId, vm: VmId) -> ClaimRecord {
     ClaimRecord {
         version: VERSION,
@@ -68,6 +69,7 @@ pub fn claims_of(project: ProjectId, vm: VmId, ports: &[Port]) -> Claims {
             claims.insert(keys::mac(network, mac), plain_claim(project, vm));
         }
 
+        // A virtual IP is in the groups of all its holders, so the default group must be named explicitly.
         let mut groups: BTreeSet<Name> = port.security_groups.clone();
         if groups.is_empty() {
             groups.extend(DEFAULT_GROUP.parse::<Name>());
@@ -109,6 +111,7 @@ fn summarize_holders(mut claim: ClaimRecord) -> Option<ClaimRecord> {
 
 /// Removes `vm` from a claim. Returns `None` if no holder remains. Another VM's claim is returned unchanged.
 fn remove_holder(mut claim: ClaimRecord, vm: VmId) -> Option<ClaimRecord> {
+    // Only a virtual IP lists holders. Any other claim belongs to `claim.vm` alone.
     if claim.holders.is_empty() {
         return (claim.vm != vm).then_some(claim);
     }
@@ -259,9 +262,11 @@ mod tests {
         let address = claim(1, 1, None);
         let virtual_ip = claim(1, 1, Some("web"));
         for (held, requested) in [
+            // A plain address is never shared, whichever side has it.
             (&address, claim(1, 2, None)),
             (&address, claim(1, 2, Some("web"))),
             (&virtual_ip, claim(1, 2, None)),
+            // The second VM is in another project.
             (&virtual_ip, claim(2, 2, Some("web"))),
         ] {
             assert_eq!(

@@ -4,6 +4,8 @@
 //! When a whole cluster is shut down, the last nodes have no quorum with which to announce their shutdown. A
 //! stopping node therefore also marks all other live nodes as bystanders. A bystander's mark is removed if
 //! the node stays connected.
+//!
+//! An *incarnation* is one run of a node's agent process.
 
 use std::collections::BTreeMap;
 
@@ -59,6 +61,7 @@ impl Store {
     ) -> Result<(), StoreError> {
         let nodes = self.nodes().await?;
         self.change_marks(&|marks| {
+            // Drop the marks of deleted nodes.
             marks.retain(|name, _| nodes.iter().any(|existing| existing.name == *name));
             for other in &nodes {
                 let has_announced = matches!(marks.get(&other.name), Some(Mark::Announced { .. }));

@@ -2,6 +2,9 @@
 //!
 //! Several operations can be open at once. The VM's or volume's record refers to the latest one, which lists
 //! the others in its `concurrent` field.
+//!
+//! An operation's *goal* is the state of the VM at which it ends. Its *activity* is the kind of work that
+//! later requests may have to wait for.
 
 use hearth_types::ProjectId;
 use plasmavmc_core::admission::Activity;
@@ -72,6 +75,7 @@ impl OperationRecord {
             vm.is_rolling_back(self.id) && (next_deletes_vm || next.kind_name() == self.kind_name());
         let replaces_rescue = is_rescue(self) && is_rescue(next) && next.goal.generation > vm.generation;
         let has_same_goal = self.goal.desired == next.goal.desired && self.goal.paused == next.goal.paused;
+        // A deleted VM never finishes its creation, and never retries a failing change.
         let is_lost_by_deletion =
             next_deletes_vm && (self.kind == OperationKind::Create || self.error.is_some());
 
@@ -87,6 +91,7 @@ impl OperationRecord {
         } else if self.is_power_change() || is_lost_by_deletion {
             end(Some(next.superseded_message()))
         } else if next_deletes_vm {
+            // The change is stored, and the deletion leaves nothing to wait for.
             end(None)
         } else {
             Self {

@@ -1,4 +1,6 @@
 //! Derives the next state of an operation from the state of its VM or volume.
+//!
+//! An *observation* is a node's status report on a VM. The VM's *epoch* rises whenever it gets another node.
 
 use plasmavmc_core::{
     Desired, OperationState, Phase, Progress, VmObservation, Volume, VolumeGoal, progress, volume_progress,
@@ -50,6 +52,7 @@ impl OperationRecord {
         let Some(target) = &self.volume else {
             return self.clone();
         };
+        // A move updates its operation itself until the copy is complete.
         if volume.moving.is_some() {
             return self.clone();
         }
@@ -60,6 +63,7 @@ impl OperationRecord {
         // that the work continues, and holds the node's last error or an empty text.
         match volume_progress(target.goal, volume) {
             Ok(None) => next = next.end(None, now_ms),
+            // A detach overtook an attach that had no error. The attach does not count as failed.
             Err(_)
                 if matches!(target.goal, VolumeGoal::Attached(_))
                     && self.error.is_none()

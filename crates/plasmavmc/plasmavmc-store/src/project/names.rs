@@ -4,6 +4,9 @@
 //! Older releases let a deleted project and a new project of the same name (its successor) publish the same
 //! DNS name. A DNS record is therefore withdrawn only by the resource that it points to, and the successor's
 //! record is published again.
+//!
+//! A record is *stale* if it stores another name than its project has now. A deleted project's name is a
+//! placeholder. `current_name` also returns guards that fail if the project is deleted or restored.
 
 use std::collections::BTreeMap;
 
@@ -25,6 +28,7 @@ use crate::{Store, StoreError, WriteSet, encode, retry, revision_of, unchanged, 
 const MAX_BATCH_WRITES: usize = 64;
 const ACTION: &str = "updating project names";
 
+/// Returns an operation that deletes `key` only if it still has `value`.
 fn delete_if_equal(key: &str, value: Vec<u8>) -> Op {
     Op::txn(
         Txn::new()
@@ -83,6 +87,7 @@ impl Store {
             revision_of(view.observed.as_ref()),
         ));
 
+        // Withdraw the old DNS name, but only if it points to this VM.
         let key = old.published_name().key();
         if let Some(kv) = self.client().get(&key).await.map_err(while_doing(ACTION))?
             && old.project != new.project
@@ -113,6 +118,7 @@ impl Store {
         Ok(is_done.then_some(()))
     }
 
+    /// Updates the project names of floating IPs, load balancers and IP pools.
     async fn sync_addresses(&self, authorizer: &Authorizer) -> Result<Option<()>, StoreError> {
         let mut snapshot = self.edge(None).await?;
         let mut successor_changes = Vec::new();
@@ -132,6 +138,8 @@ impl Store {
             };
 
             let mut writes = Vec::new();
+            // Publish under the current name if it is new, or if another project may have overwritten its
+            // records.
             if !is_placeholder(&new.project) && (is_stale || is_name_shared()) {
                 for (name, allocation) in new.allocations() {
                     writes.push(Op::put(name.key(), published_value(allocation.address)));

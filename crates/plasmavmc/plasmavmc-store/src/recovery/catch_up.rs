@@ -6,6 +6,9 @@
 //!
 //! Only a restore can make the counters in a record go backwards, so none of this happens in a cluster that
 //! was never restored.
+//!
+//! The *generation* counts changes of the desired state. The *epoch* rises whenever another node may run the
+//! VM or open the volume. In the `retry` closures, `Ok(None)` starts over with fresh records.
 
 use chainfire_client::Op;
 use hearth_types::{Name, ProjectId};
@@ -101,6 +104,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         after.updates.guest_data_revision = spec.guest_data_revision;
         after.inherited = spec.into();
         after.updates.ha_unconfirmed |= record.ha && !spec.movable;
+        // The guest may have grown since the backup, and is charged for what it uses.
         after.keep_charged(record.claim().each_max(Resources {
             vcpus: spec.vcpus,
             memory_bytes: spec.memory_bytes,
@@ -110,6 +114,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     Some(after)
 }
 
+/// Parses a location that `node` reported. An empty `pool` is the default pool.
 fn location(node: &Name, class: &str, pool: &str) -> Option<Location> {
     let class: StorageClass = class.parse().ok()?;
     Some(Location {
@@ -231,6 +236,7 @@ impl Store {
             let Some(mut after) = updated_vm_record(&stored.value, node, reported) else {
                 return Ok(Some(()));
             };
+            // The desired state changes only when a deletion is cancelled.
             if after.desired != stored.value.desired
                 && !self.fail_deletion(record.project_id, after.operation).await?
             {
@@ -320,6 +326,8 @@ impl Store {
                 let (relocated, _) = caught_up.relocated(new_location, to.as_str());
                 Some(relocated)
             };
+            // A shared volume follows the VM. A local one follows if the node reported it, or else is
+            // detached.
             let next = VolumeRecord {
                 volume: volume
                     .moved(to.as_str())
@@ -366,6 +374,7 @@ impl Store {
                 volume,
                 ..stored.value.clone()
             };
+            // The trash item changes only when a deletion is cancelled.
             if after.volume.trash_item != stored.value.volume.trash_item
                 && !self.fail_deletion(record.project_id, after.operation).await?
             {
@@ -436,6 +445,7 @@ mod tests {
         for (copy_epoch, epoch, node) in [
             (None, 5, "own"),
             (None, 6, "other"),
+            // Epoch 6 was reserved for a copy, so a file in that epoch may be incomplete.
             (Some(6), 6, "own"),
             (Some(6), 7, "other"),
         ] {
@@ -464,6 +474,8 @@ mod tests {
             ..purged.clone()
         };
         for (before, epoch, is_deleting) in [
+            // The record has epoch 5, so a file in epoch 6 was used after the backup. A purge is never
+            // cancelled.
             (&purged, 6, true),
             (&trashed, 5, true),
             (&trashed, 6, false),

@@ -93,6 +93,7 @@ impl OrphanVm {
 }
 
 impl TrashRecord {
+    /// Presents the item's VM as an orphan under the item's ID. Returns `None` if the item has no VM.
     pub fn as_orphan(&self) -> Option<Orphan> {
         let orphan = OrphanVm {
             version: VERSION,
@@ -170,6 +171,7 @@ impl Store {
             let Some(number) = port.network_number() else {
                 continue;
             };
+            // A bridged network belongs to the cluster.
             let project = if port.bridge().is_some() {
                 NO_PROJECT
             } else {
@@ -182,6 +184,7 @@ impl Store {
                 .is_some_and(|owner| owner.value.project_id != project);
             change.guards.push(unchanged(&key, revision_of(owner.as_ref())));
         }
+        // Claim the VM's other addresses, either all of them or none.
         match self
             .claim_changes(vm.id, &Claims::new(), &vm.additional_claims())
             .await?

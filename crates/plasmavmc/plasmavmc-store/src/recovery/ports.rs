@@ -1,4 +1,7 @@
 //! Rebuilds an orphaned VM's NICs from its assignment, and adapts them to the project that adopts the VM.
+//!
+//! An *orphan* exists on a node but has no record. Its *assignment* is the desired state that the node last
+//! received, in which 0 or an empty string means "not set". A *port* is the stored form of a NIC.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -48,6 +51,7 @@ pub fn port_from_nic(nic: &Nic, groups: &[String]) -> Option<Port> {
         security_groups: group_names.collect::<Option<_>>()?,
         options: PortOptions {
             serial: nic.serial,
+            // A MAC address in the reserved range is derived from the IP address, and is not stored.
             mac: Some(mac).filter(|mac| !mac.is_reserved()),
             fixed_address: nic.static_ipv4,
             bridged: BridgedOptions {
@@ -73,6 +77,7 @@ fn mtu(mtu: u32) -> Option<u16> {
     u16::try_from(mtu).ok().filter(|mtu| *mtu > 0)
 }
 
+/// Rebuilds a NIC's network. An assignment does not name a private network, so that gets a generated name.
 fn network(nic: &Nic, address: Ipv4Addr) -> Option<VmNetwork> {
     let mask = u32::MAX.checked_shl(u32::BITS.checked_sub(nic.prefix_length)?)?;
     let base = Ipv4Addr::from_bits(address.to_bits() & mask);
@@ -121,6 +126,7 @@ impl Store {
             if primary.mac.is_some() || !primary.allowed.is_empty() {
                 primary.allowed.clear();
                 notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
+                // This restarts the guest with the changed NIC.
                 vm.boot_generation = vm.generation;
             }
             vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
@@ -157,6 +163,7 @@ impl Store {
             }
         }
 
+        // `released` leaves out the retained claims, so those are written again for the adopting project.
         let retained = vm.additional_claims();
         let mut released = reported.additional_claims();
         released.retain(|key, _| !retained.contains_key(key));

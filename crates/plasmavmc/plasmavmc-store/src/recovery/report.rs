@@ -1,6 +1,9 @@
 //! Reconciles the records with the VMs and volumes that a node reports (its holdings).
 //!
 //! An orphan is a VM or volume that exists on a node but has no record in any project.
+//!
+//! A VM's *epoch* rises whenever it gets another node. In the `retry` closures, `Ok(None)` means that the
+//! commit conflicted and is tried again.
 
 use std::collections::BTreeMap;
 
@@ -61,6 +64,7 @@ impl Store {
             .collect();
         let assigned = self.assignments(node).await?.vms.into_iter();
         let mut records: BTreeMap<VmId, VmRecord> = assigned.map(|vm| (vm.id, vm)).collect();
+        // Read all VMs of the cluster only if the node has one that is not assigned to it.
         if vms.iter().any(|(id, _)| !records.contains_key(id)) {
             let all_vms = self.list_all::<VmRecord>(keys::VMS).await?.into_iter();
             records = all_vms.map(|vm| (vm.value.id, vm.value)).collect();
@@ -69,6 +73,7 @@ impl Store {
         for (id, vm) in vms {
             if let Some(record) = records.get(&id) {
                 self.catch_up_vm(node, record, vm).await?;
+                // The VM is neither placed on this node nor migrating to it.
                 if record.side_of(node).is_none() {
                     self.supersede(node, record, vm.epoch).await?;
                 }
@@ -82,7 +87,8 @@ impl Store {
                 reply.unconfirmed.push(vm.vm_id.clone());
             } else if let Some(record) = vm_record(vm, node) {
                 let revision = orphans.get(&id).copied().unwrap_or(ABSENT_REVISION);
-                if self.record_orphan_vm(&record, revision).await? {
+                let has_conflict = self.record_orphan_vm(&record, revision).await?;
+                if has_conflict {
                     reply.stop.push(vm.vm_id.clone());
                 }
             } else {
@@ -226,13 +232,13 @@ impl Store {
         };
         retry(ACTION, || async {
             let stored = self.get::<OrphanVolume>(&volume_key(id)).await?;
+            // The volume was adopted, deleted or recorded by another node meanwhile.
             if revision_of(stored.as_ref()) != revision {
                 return Ok(Some(()));
             }
-            if self
-                .commit(ACTION, self.record_orphan_volume_writes(&volume, revision).await?)
-                .await?
-            {
+            let change = self.record_orphan_volume_writes(&volume, revision).await?;
+            let committed = self.commit(ACTION, change).await?;
+            if committed {
                 tracing::warn!(volume = %id, %node, "a volume belongs to no project");
                 return Ok(Some(()));
             }

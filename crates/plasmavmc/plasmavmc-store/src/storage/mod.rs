@@ -135,6 +135,7 @@ impl Store {
     #[hearth_service::boxed]
     pub async fn apply_storage_report(&self, node: &Name, report: &StorageReport) -> Result<(), StoreError> {
         retry(ACTION, || async {
+            // A report on a task has an empty `vm_id`.
             let is_done = match report.vm_id.parse() {
                 Ok(vm) => self.apply_vm_storage_report(node, vm, report).await?,
                 Err(_) => self.apply_task_report(node, report).await?,
@@ -160,6 +161,8 @@ impl Store {
             return Ok(true);
         };
         match &vm.value.disks.current_move {
+            // Before the node suspends the guest's I/O, it checks that the control plane can commit the move.
+            // Echoing its request number confirms that.
             Some(disk_move) if disk_move.id == report.id && report.request != 0 => {
                 let mut after = vm.value.clone();
                 after.disks.current_move = Some(Box::new(DiskMove {

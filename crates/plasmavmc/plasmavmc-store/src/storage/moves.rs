@@ -5,6 +5,9 @@
 //!
 //! A root disk that is not a volume is copied into a new volume, which is attached to the VM only by that
 //! transaction.
+//!
+//! A volume's *epoch* rises whenever another node may open it. Each copy has its own epoch, so a late order
+//! to discard an old copy cannot destroy a newer one.
 
 use chainfire_client::Op;
 use hearth_text::format::truncate;
@@ -157,6 +160,7 @@ impl Store {
         change
             .guards
             .push(unchanged(&keys::volume(project, id), stored.revision));
+        // The receiver is listening, so the sender can start.
         if is_receiver && !report.address.is_empty() {
             change.writes.push(
                 stored
@@ -222,6 +226,7 @@ impl Store {
         let mut change = match copy.location.node.as_ref().and_then(|node| node.parse().ok()) {
             Some(node) => {
                 self.update_claims_writes(&node, |alloc| {
+                    // A size of 0 releases the claim.
                     alloc.set_volume(copy.location.pool.as_deref(), copy.volume, 0)
                 })
                 .await?
@@ -245,6 +250,8 @@ impl Store {
             .volume
             .relocated(disk_move.to.clone(), disk_move.receiver());
         completion.volume.volume = volume;
+        // The operation waits for the volume's size, so it now stays open until the node reports the new
+        // file.
         completion.volume.volume.observed_bytes = 0;
 
         let released = match completion.converted_vm() {
@@ -257,6 +264,7 @@ impl Store {
                         ..record.new_attachment(vm.generation)
                     },
                 );
+                // The volume's own record has the serial number from now on.
                 vm.inherited.root_serial = None;
                 self.release_root_disk_writes(&before.value, vm).await?
             }

@@ -42,6 +42,7 @@ impl VmRecord {
         let lacks_boot_volume = self
             .local_volumes()
             .any(|volume| volume.boot && !replication.contains_volume(volume));
+        // The replica must have a root file exactly if the VM boots from one rather than from a volume.
         if has_root != needs_root || lacks_boot_volume {
             return None;
         }
@@ -147,6 +148,8 @@ impl Store {
         let error = (!report.error.is_empty()).then(|| truncate(&report.error, MAX_ERROR_CHARS));
         let is_receiver = replication.node == *node;
         let has_new_address = is_receiver && error.is_none() && replication.address != report.address;
+        // The receiver reports the replica's contents. The sender only sets or clears the error, and only for
+        // the latest requested run.
         if is_receiver && error.is_none() {
             replication.address.clone_from(&report.address);
             replication.last = report.replica.as_ref().map(Into::into);
@@ -164,6 +167,9 @@ impl Store {
                 writes: vec![encode(&key, &after)?],
             }
         };
-        Ok(after == vm.value || self.commit("recording a replica", change).await?)
+        if after == vm.value {
+            return Ok(true);
+        }
+        self.commit("recording a replica", change).await
     }
 }

@@ -6,6 +6,9 @@
 //! leadership.
 //!
 //! The sweep also *nudges* a node that is slow to act: it rewrites the VM's assignment, which sends it again.
+//!
+//! An *assignment* tells a node to run a VM. A node's *alloc* record lists the capacity that VMs and volumes
+//! have claimed on it.
 
 mod operations;
 pub mod volumes;
@@ -81,6 +84,7 @@ impl Store {
                 snapshot.incoming_claims(&key),
                 None,
             );
+            // `None` means that the snapshot was outdated, so `retry` takes a new one.
             Ok(trimmed.await?.map(drop))
         })
         .await
@@ -137,6 +141,7 @@ impl Store {
 
         // Records that list or count VMs.
         let mut allocs = Vec::new();
+        // Keys are sorted, so a node's `/alloc` comes directly before its `/info`.
         for kv in list(keys::NODES).await? {
             if node::node_name_from_key(&kv.key, "/alloc").is_some() {
                 allocs.push((kv.key_text().into_owned(), decode(&kv)?));
@@ -187,6 +192,7 @@ impl Store {
     }
 
     /// Runs one sweep. This is idempotent and safe to interrupt at any point.
+    /// A node is first nudged after `stuck_ms` without a report.
     pub async fn sweep(
         &self,
         leader: &Compare,
@@ -363,6 +369,8 @@ impl Store {
                 .observed
                 .get(&vm.value.id)
                 .map(|observed| &observed.value);
+            // An idle VM claims only disk space. `set_idle` acts on a copy here, to find the claims that must
+            // change.
             if let Some(idle) = self.should_idle(&vm.value, observed)
                 && let Some(claims) = allocs.get_mut(&keys::node_alloc(&vm.value.placement.node))
                 && claims.value.alloc.set_idle(vm.value.id, idle)

@@ -97,6 +97,7 @@ impl Store {
         limit_ms: i64,
     ) -> Result<bool, StoreError> {
         let operation = &open.value;
+        // A job ends its operation itself.
         if self.job_of(operation).await?.is_some() {
             return Ok(false);
         }
@@ -105,6 +106,7 @@ impl Store {
         }
         let view = self.vm(operation.project_id, operation.vm).await?;
         let next = match &view {
+            // The VM is gone with its snapshots, which is what these operations wanted.
             None if operation.goal.desired == Desired::Deleted
                 || operation.kind_name() == "delete_snapshot" =>
             {
@@ -162,6 +164,7 @@ impl Store {
             None => operation
                 .clone()
                 .end(Some("the volume no longer exists".to_owned()), now_ms),
+            // Copying a disk has no time limit.
             Some(record) if record.value.volume.moving.is_some() => return Ok(false),
             Some(record) => {
                 let next = operation.after_volume(&record.value.volume, now_ms);

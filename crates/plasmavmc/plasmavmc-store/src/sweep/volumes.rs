@@ -4,6 +4,8 @@
 //! A shared volume's reconciler may be replaced without proof that it is powered off. The old reconciler then
 //! has a lower epoch, and the epoch recorded next to the volume's file locks it out. If it still holds the
 //! file's lock, the new reconciler waits.
+//!
+//! A *work entry* is the key that tells a reconciler about its volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -41,6 +43,7 @@ impl Store {
         };
         let mut snapshot = VolumeSnapshot::default();
         for kv in list(keys::VOLUME_NAMES).await? {
+            // A volume's name claim stores the volume's ID in the field `vm`.
             let id = VolumeId::from_uuid(*decode::<ClaimRecord>(&kv)?.value.vm.as_uuid());
             snapshot.names.push((kv, id));
         }
@@ -72,6 +75,7 @@ impl Store {
             .collect();
         for (kv, id) in snapshot.names.iter().chain(snapshot.work.values()) {
             let is_work = kv.key.starts_with(keys::VOLUME_WORK.as_bytes());
+            // A name claim only needs its volume. A work entry must also be that of the current reconciler.
             let is_valid = volumes_by_id.get(id).is_some_and(|record| {
                 let reconciler = record.volume.reconciler();
                 !is_work || reconciler.is_some_and(|node| kv.key == keys::volume_work(node, *id).as_bytes())
@@ -168,6 +172,7 @@ impl Store {
 
     /// Corrects a node's volume claims and returns the number of records rewritten. Returns `None` if the
     /// snapshot is outdated.
+    /// `incoming` has the pool, ID and size of each copy that a migration or replica keeps on the node.
     pub(crate) async fn trim_volume_claims(
         &self,
         key: &str,

@@ -93,6 +93,7 @@ impl TrashRecord {
 
     /// Returns the item for the disks that a failover leaves on the old node, or `None` if there are none.
     pub fn for_superseded_vm(vm: &VmRecord, volumes: &[Stored<VolumeRecord>]) -> Option<Self> {
+        // The item always keeps the VM's record, but has an entry for it only if its directory holds data.
         let mut item = Self::new(Uuid::now_v7(), vm.project_id, TrashReason::Superseded);
         item.add_vm(vm, &vm.placement.node);
         let has_files = vm.boot_volume().is_none() || vm.has_firmware_state();
@@ -280,6 +281,7 @@ impl Store {
         let Some(id) = id else {
             return Ok(change);
         };
+        // No node worked on this deletion, so none has moved data into the trash.
         if volume.reconciler().is_none() {
             return Ok(change);
         }
@@ -295,6 +297,8 @@ impl Store {
 
     /// Whether all disks of an item have been moved into the trash.
     pub async fn is_in_trash(&self, item: &TrashRecord) -> Result<bool, StoreError> {
+        // The eviction record, like each volume's record below, names the item until the node has moved the
+        // data.
         if let Some(vm) = &item.vm
             && self
                 .evicted(&vm.placement.node, vm.id)

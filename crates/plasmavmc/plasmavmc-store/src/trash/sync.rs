@@ -40,6 +40,7 @@ struct ListedEntry {
 }
 
 impl Listing<'_> {
+    /// Whether the part is on the storage that this report describes.
     fn covers(&self, part: &TrashPart) -> bool {
         part.class == self.class && part.node.as_ref().is_none_or(|node| node == self.node)
     }
@@ -47,6 +48,7 @@ impl Listing<'_> {
     /// Returns `item` as updated by this report.
     fn apply_to(&self, item: &TrashRecord) -> TrashRecord {
         let mut after = item.clone();
+        // A part is dropped once its entry has been purged or restored.
         after.parts.retain_mut(|part| {
             if !self.covers(part) {
                 return true;
@@ -58,6 +60,7 @@ impl Listing<'_> {
                     let is_still_in_trash = entry.is_some_and(|entry| entry.reason.is_some());
                     if is_still_in_trash && now_ms() - at_ms > RESTORE_TIMEOUT_MS {
                         after.state = TrashItemState::Retained;
+                        // The retention period starts again.
                         after.created_at_ms = now_ms();
                     }
                     is_still_in_trash
@@ -66,6 +69,7 @@ impl Listing<'_> {
                     if let Some(entry) = entry {
                         part.used_bytes = entry.used_bytes;
                         part.listed = Some(true);
+                        // The node has purged this entry on its own, so the rest of the item follows.
                         if entry.reason.is_none() {
                             after.state = TrashItemState::Purging;
                         }
@@ -132,6 +136,7 @@ impl Store {
                 }
                 purges.extend(self.purges_for_item(&listing, &after).await?);
             }
+            // After a conflict, `None` makes `retry` start over.
             Ok(is_written.then_some(purges))
         })
         .await
@@ -144,11 +149,10 @@ impl Store {
         item: &TrashRecord,
     ) -> Result<Vec<Purge>, StoreError> {
         let mut purges = Vec::new();
-        for part in item
-            .parts
-            .iter()
-            .filter(|part| item.state == TrashItemState::Purging && listing.covers(part))
-        {
+        if item.state != TrashItemState::Purging {
+            return Ok(purges);
+        }
+        for part in item.parts.iter().filter(|part| listing.covers(part)) {
             // The disk is still on its way to the trash.
             if !listing.entries.contains_key(&(item.id, part.disk)) && !self.is_in_trash(item).await? {
                 continue;
@@ -164,6 +168,7 @@ impl Store {
                 entry: item.entry(&part.disk),
                 ..Purge::default()
             };
+            // A deleted VM's snapshots are also stored in its volumes, so the node must remove them there.
             if let Some(vm) = self
                 .deleted_vm_of_item(item)
                 .await?
@@ -263,6 +268,7 @@ impl Store {
                     item.add_volume(volume);
                 }
             } else if reason == Some(TrashReason::Superseded) {
+                // A disk that a failover left behind may have the newest data, so it never expires.
                 tracing::warn!(
                     node = %listing.node,
                     entry,

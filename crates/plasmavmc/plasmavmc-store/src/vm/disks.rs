@@ -129,6 +129,7 @@ impl Store {
         }
 
         // An HA restart onto this node may not have recreated the disk from its image yet.
+        // An epoch above 1 shows that the VM has been placed more than once.
         let is_reimaging = vm.ha
             && matches!(observed.phase, Phase::Preparing | Phase::Starting | Phase::Failed)
             && is_journaled
@@ -148,6 +149,7 @@ impl Store {
             was_changed_while_stopped && (is_layered || !is_journaled || has_no_boot_source);
         let was_filled = !vm.snapshots.entries.is_empty() || was_cloned_or_restored;
 
+        // Usage counters exist only if a guest has run on this node.
         Ok(observed.meter.is_some() || was_filled || (!is_reimaging && self.has_run(vm).await?))
     }
 }

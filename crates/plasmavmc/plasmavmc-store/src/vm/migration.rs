@@ -10,6 +10,9 @@
 //! end up on either.
 //!
 //! During a migration, the VM's placement groups count it as being on the target node.
+//!
+//! An *assignment* tells a node to run the VM. The *epoch* rises with each placement, so that the reports of
+//! an earlier node can be rejected. An *eviction record* tells a node to remove its copy.
 
 use chainfire_client::{Compare, Op, Txn};
 use hearth_types::{Name, VmId};
@@ -120,6 +123,7 @@ impl Store {
         report: &MigrationReport,
         now_ms: i64,
     ) -> Result<bool, StoreError> {
+        // Each attempt returns `Some(is_involved)`, or `None` to try again after a conflict.
         retry("taking over the report of a migration", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
                 return Ok(Some(false));
@@ -174,6 +178,8 @@ impl Store {
         }
     }
 
+    /// Shows the bytes sent in the migration's operation. Always returns true, because progress is not worth
+    /// a retry.
     async fn record_migration_progress(
         &self,
         stored: &Stored<VmRecord>,
@@ -194,6 +200,7 @@ impl Store {
             })
             .await?;
         let last_progress_ms = migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms);
+        // An unchanged operation means that the numbers are the same, which is not progress.
         if !operation_writes.writes.is_empty() && now_ms - last_progress_ms >= PROGRESS_PERIOD_MS {
             let key = keys::vm(vm.project_id, vm.id);
             let mut after = vm.clone();
@@ -262,11 +269,11 @@ impl Store {
         let from = &before.placement.node;
         let to = &migration.to;
         let readiness_check = Txn::new().when(node_ready_conditions(to, before));
-        if !self
+        let is_target_ready = self
             .txn("looking whether a node is there", readiness_check)
             .await?
-            .succeeded
-        {
+            .succeeded;
+        if !is_target_ready {
             let reason = format!("node {to} became unreachable");
             return self.abort_migration(vm, &reason, None, now_ms).await;
         }

@@ -67,6 +67,7 @@ impl Snapshots {
     fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
         let mut ended = Vec::new();
         let truncate_error = |error: &str| (!error.is_empty()).then(|| truncate(error, MAX_REASON_CHARS));
+        // An entry is removed only when the node confirms its deletion.
         self.entries.retain_mut(|entry| {
             let id = entry.id.to_string();
             let Some(reported) = report.snapshots.iter().find(|reported| reported.id == id) else {
@@ -86,6 +87,7 @@ impl Snapshots {
                 }
                 (State::Creating, SnapshotStatus::Failed) => {
                     end(Some(error.unwrap_or_default()));
+                    // The node must remove what the failed attempt has left.
                     entry.state = State::Deleting;
                 }
                 (State::Ready, SnapshotStatus::Failed) => {
@@ -96,6 +98,7 @@ impl Snapshots {
                     entry.state = State::Ready;
                     entry.reason = None;
                 }
+                // The node has not finished the deletion. Show its last error, if any.
                 (State::Deleting, SnapshotStatus::Pending) => entry.reason = error,
                 (State::Deleting, SnapshotStatus::Deleted) => {
                     end(None);
@@ -203,6 +206,7 @@ impl Store {
                 write_set = write_set.and(replace_operation_writes(&operation, &next)?);
             }
 
+            // A clone that is being deleted no longer needs its source either.
             let is_clone_finished = report.cloned || old.desired == Desired::Deleted;
             if is_clone_finished && let Some(source) = after.snapshots.clone_source.take() {
                 write_set = write_set.and(self.finish_clone_writes(project, source.vm, vm).await?);

@@ -1,4 +1,7 @@
 //! Updates a VM's volumes in the transactions that store the VM's status, move it or release it.
+//!
+//! A volume's *holder* may open its file. It is a VM, or a node that works on the detached volume (the
+//! *reconciler*, or `Holder::Keeper`). A new *generation* of the VM makes its node apply the record again.
 
 use std::collections::BTreeMap;
 
@@ -155,22 +158,17 @@ impl Store {
         for stored in self.volumes_of_vm(vm).await? {
             let before = &stored.value.volume;
             let to = vm.placement.node.as_str();
+            // `moved` succeeds only on shared storage. A local volume can follow only as a copy.
             let volume = match (before.moved(to), &before.node) {
                 (Some(shared), _) => shared,
                 (None, Some(from)) if copies.contains(&stored.value.id) => {
-                    let (local, epoch) = before.relocated(
-                        Location {
-                            node: Some(to.to_owned()),
-                            ..before.location()
-                        },
-                        to,
-                    );
-                    write_set.writes.push(
-                        stored
-                            .value
-                            .copy_at(before.location(), epoch)
-                            .discard(from, trash_item)?,
-                    );
+                    let destination = Location {
+                        node: Some(to.to_owned()),
+                        ..before.location()
+                    };
+                    let (local, discard_epoch) = before.relocated(destination, to);
+                    let original = stored.value.copy_at(before.location(), discard_epoch);
+                    write_set.writes.push(original.discard(from, trash_item)?);
                     local
                 }
                 (None, _) => return Ok(None),

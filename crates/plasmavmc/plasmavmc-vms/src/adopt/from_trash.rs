@@ -2,6 +2,9 @@
 //!
 //! The new records refer to the trash entries. The node moves those entries into place before it uses the
 //! disks.
+//!
+//! An *adoption* creates records for data that already exists on a node. A trash *item* has one *entry* on a
+//! node for each VM or volume. Whatever cannot be restored is explained to the user in `notes`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -141,6 +144,7 @@ impl AdoptionPlan<'_> {
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("put the disks back into it with `--overwrite`, or restore a copy with `--name`"));
         }
+        // The old id cannot be used here, so the VM becomes a copy.
         if exists
             || old.project_id != self.project_id
             || self.store.orphan(*old.id.as_uuid()).await?.is_some()
@@ -167,6 +171,7 @@ impl AdoptionPlan<'_> {
         self.reset_runtime_state(&mut vm);
 
         self.admit_vm(&vm).await?;
+        // Snapshots use volume space, but count as 0 volumes.
         if !vm.snapshots.is_empty() {
             let used =
                 self.placement_inputs
@@ -211,6 +216,7 @@ impl AdoptionPlan<'_> {
         };
         for entry in &mut vm.snapshots.entries {
             entry.operation = None;
+            // The snapshot was never confirmed, so it may be incomplete.
             if entry.state == VmSnapshotState::Creating {
                 entry.state = VmSnapshotState::Deleting;
             }
@@ -275,6 +281,7 @@ impl AdoptionPlan<'_> {
         restored: &BTreeMap<VolumeId, VolumeRecord>,
         item: Uuid,
     ) -> Result<(), ApiError> {
+        // Maps the former id to the current id of each volume that still contains its snapshots.
         let mut snapshot_volume_ids = BTreeMap::new();
         for attachment in std::mem::take(&mut vm.volumes) {
             let existing = self.store.volume(self.project_id, attachment.id).await?;
@@ -359,6 +366,7 @@ impl AdoptionPlan<'_> {
         self.join_network(vm, conflict).await?;
         self.join_security_groups(vm).await?;
         self.claim_address(vm, config).await?;
+        // That was NIC 0. Each other NIC now gives up the addresses that another VM has taken.
         for mut port in vm.nics.secondary.clone() {
             let subnet = port
                 .network
@@ -430,6 +438,7 @@ impl AdoptionPlan<'_> {
                 ));
             }
         }
+        // Read again, so that only the remaining groups are written.
         inputs = self.store.placement_inputs(self.project_id, &vm.groups).await?;
         self.add(group_membership_writes(vm, &inputs, &vm.placement.node)?);
         Ok(())
@@ -440,6 +449,7 @@ impl AdoptionPlan<'_> {
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
         let mut used = BTreeSet::new();
+        // This also records each image that it finds in `used`.
         let mut exists = |image: &ImageReference| {
             let record = images
                 .iter()
@@ -479,6 +489,8 @@ impl AdoptionPlan<'_> {
         let claims = self
             .store
             .update_claims_writes(node, |alloc| {
+                // A resource that is already overcommitted is no obstacle, as long as the restore does not
+                // add to it.
                 let limit: Resources = capacity.each_max(alloc.total());
                 if let Some(vm) = vm {
                     alloc.restore(vm.id, vm.claim());

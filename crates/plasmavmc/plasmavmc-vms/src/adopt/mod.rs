@@ -6,6 +6,9 @@
 //! An orphan keeps its ID, epoch and claims, so its node sees an ordinary update and does not restart a
 //! running guest. To delete an orphan, it is adopted into a placeholder project and marked for deletion. It
 //! then follows the normal deletion path, even if its node is down.
+//!
+//! The *epoch* rises whenever another node may use the VM or volume. A *claim* reserves a name, an address or
+//! capacity. An orphan has a *conflict* if its address or network number now has another owner.
 
 pub(crate) mod from_trash;
 pub(crate) mod overwrite;
@@ -41,10 +44,12 @@ pub struct AdoptionPlan<'a> {
     pub store: &'a Store,
     pub project_id: ProjectId,
     pub project: Name,
+    /// The project's quota and limits as they were read.
     placement_inputs: PlacementInputs,
     /// The project's quota, including everything adopted so far.
     pub quota: QuotaRecord,
     pub change: WriteSet,
+    /// Messages for the user about what had to change.
     pub notes: Vec<String>,
 }
 
@@ -138,6 +143,7 @@ impl<'a> AdoptionPlan<'a> {
         }
     }
 
+    /// Replaces the orphan's record with an ordinary one.
     async fn create_volume(
         &mut self,
         orphan: &Stored<OrphanVolume>,
@@ -147,6 +153,7 @@ impl<'a> AdoptionPlan<'a> {
         self.add_volume(record).await
     }
 
+    /// Adds a new volume record, and claims its name and quota.
     pub(crate) async fn add_volume(&mut self, record: &VolumeRecord) -> Result<(), ApiError> {
         if self
             .store
@@ -180,6 +187,7 @@ impl<'a> AdoptionPlan<'a> {
         let mut vm = self.vm_record(&orphan.value);
         vm.name = name.unwrap_or(vm.name);
         self.admit_vm(&vm).await?;
+        // The node was told to stop this guest because of the conflict. Keep it stopped.
         if orphan.value.conflict {
             vm.desired = Desired::Stopped;
             vm.forced = true;
@@ -247,6 +255,7 @@ impl<'a> AdoptionPlan<'a> {
         }
     }
 
+    /// Replaces the orphan's record with an ordinary one, keeping its claim on the node.
     async fn create_vm(&mut self, orphan: &Stored<OrphanVm>, vm: &VmRecord) -> Result<(), ApiError> {
         let claim = self
             .store
@@ -256,6 +265,7 @@ impl<'a> AdoptionPlan<'a> {
         self.add_vm(vm)
     }
 
+    /// Adds a new VM record, and the assignment that sends it to its node.
     pub(crate) fn add_vm(&mut self, vm: &VmRecord) -> Result<(), ApiError> {
         self.add(create_record_writes(&keys::vm(vm.project_id, vm.id), vm)?);
         let assign = encode(&keys::assign(&vm.placement.node, vm.id), &assignment_of(vm))?;
@@ -374,6 +384,7 @@ impl<'a> AdoptionPlan<'a> {
             });
         }
 
+        // Addresses are claimed per network number, so release the claim under the old number.
         if vm.network_number() != Some(reported.number) {
             if !conflict {
                 self.change.writes.push(Op::delete(keys::address(
@@ -510,6 +521,7 @@ impl<'a> AdoptionPlan<'a> {
             self.restart(vm, "its address has changed");
         }
 
+        // The IPv6 address follows from the IPv4 address, which may have changed.
         let mut port = vm.primary_port();
         port.derive_ipv6(port.options.ipv6.map(plasmavmc_core::Subnet6::of));
         vm.set_port(port);

@@ -47,6 +47,7 @@ pub(crate) async fn plan_overwrite(
     );
     let (write_set, notes) = plan.finish()?;
 
+    // Older servers cannot read a new kind, so the operation is stored as a `Start` with another name.
     let mut operation = operation::new_pending(
         cx.id,
         cx.actor,
@@ -115,6 +116,8 @@ fn is_across_failover(item: &TrashRecord, vm: &VmRecord, snapshot: &SnapshotEntr
         return false;
     }
     let is_snapshot_older = created_at_ms(&snapshot.id) < failover.at_ms;
+    // A superseded item holds the disks from before the failover. Any other item holds those that the VM had
+    // when the item was created.
     if item.reason == TrashReason::Superseded {
         !is_snapshot_older
     } else {
@@ -126,6 +129,7 @@ impl AdoptionPlan<'_> {
     /// Swaps an item's disks with the current disks of its VM and volumes. Returns the id and name of the VM,
     /// or of the first volume if the item has no VM.
     pub async fn overwrite(&mut self, item: &TrashRecord) -> Result<(Uuid, Name), ApiError> {
+        // The id of the new trash item for the replaced disks.
         let replaced = Uuid::now_v7();
         let mut main_resource = None;
         let mut vms = BTreeMap::new();

@@ -31,6 +31,7 @@ pub struct Admission {
     pub guards: Vec<Compare>,
 }
 
+/// Returns what a job does to its VM or volumes, or `None` if it cannot conflict with a request.
 pub(crate) fn activity_of(job: &JobRecord) -> Option<Activity> {
     match &job.task {
         Task::Backup(_)
@@ -138,6 +139,7 @@ impl Admission {
             }
             self.current.push(ongoing);
         }
+        // The operations of an unreachable node cannot finish, so they block nothing.
         if view.node_alive {
             self.add_operations(store, vm.project_id, vm.operation, name)
                 .await?;
@@ -243,6 +245,7 @@ impl Admission {
     /// Returns the current activities for which the admission table gives `verdict`.
     pub(crate) fn with_verdict(&self, verdict: Verdict) -> impl Iterator<Item = &OngoingActivity> {
         self.current.iter().filter(move |ongoing| {
+            // A request that is still queued has other rules than work that has started.
             let table = if ongoing.is_queued { admit_behind } else { admit };
             table(ongoing.activity, self.requested) == verdict
         })

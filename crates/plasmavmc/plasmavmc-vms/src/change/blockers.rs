@@ -1,4 +1,7 @@
 //! Decides whether a queued job may start, and describes what it is waiting for.
+//!
+//! An *activity* is a kind of work on a VM or volume. *Admission* compares the job's activity with those in
+//! progress, and gives a verdict for each.
 
 use hearth_service::error::ApiError;
 use plasmavmc_core::admission::{Activity, Verdict};
@@ -28,6 +31,7 @@ pub(crate) async fn wait_reason(
     job: &JobRecord,
     earlier_jobs: &[&JobRecord],
 ) -> Result<Option<String>, ApiError> {
+    // A provisioning job fills new disks, on which no earlier work can exist.
     let Some(activity) = activity_of(job).filter(|activity| *activity != Activity::Provision) else {
         return Ok(None);
     };

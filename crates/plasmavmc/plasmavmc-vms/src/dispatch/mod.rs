@@ -9,6 +9,9 @@
 //!
 //! Planning only reads. A request is validated against the state that the requests queued before it will
 //! produce, and is validated again when it leaves the queue.
+//!
+//! The *subject* is the VM or volume that the request acts on. *Admission* compares the request with the work
+//! in progress on it.
 
 mod planners;
 pub mod queue;
@@ -81,6 +84,7 @@ async fn submit(
             let projected = queue::projected_subject(&cx, ids, &current, &earlier_jobs).await?;
             let subject = projected.as_ref().unwrap_or(&current);
             let mut planned = change.plan(&cx, subject).await?;
+            // A plan without an operation changes nothing. As at the end, `None` asks for another attempt.
             let Some(operation) = &planned.operation else {
                 let stored = idempotent
                     .store_response(&planned.response, current.guards())

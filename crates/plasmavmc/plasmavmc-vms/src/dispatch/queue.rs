@@ -1,4 +1,7 @@
 //! Queued requests. Each is a job that plans and commits its change once nothing blocks it.
+//!
+//! The *subject* is the VM or volume that a request acts on. A *hold* keeps a VM stopped while a job fills
+//! its disks.
 
 use chainfire_client::Op;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -86,11 +89,10 @@ pub(crate) async fn enqueue(
     };
     let cluster_id = cx.scope.store.cluster(None).await?.chainfire_cluster_id;
     let earlier_jobs = || jobs.iter().filter(|job| subject.is_used_by(job));
-    if earlier_jobs()
+    let queued_count = earlier_jobs()
         .filter(|job| matches!(job.task, Task::Request { .. }))
-        .count()
-        >= MAX_QUEUED
-    {
+        .count();
+    if queued_count >= MAX_QUEUED {
         let message = format!(
             "`{}` already has {MAX_QUEUED} queued requests",
             planned_operation.vm_name
@@ -134,6 +136,7 @@ pub(crate) async fn enqueue(
 }
 
 fn add_warning(response: &mut serde_json::Value, change: &Change, warning: String) {
+    // The response to a restore from the trash has `notes` instead of `warnings`.
     let field = match change {
         Change::Overwrite { .. } => "notes",
         _ => "warnings",
@@ -208,6 +211,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         caller: None,
         id: record.id,
     };
+    // A local volume must be on the VM's node before it can be attached.
     if request.activity == Activity::Attach {
         disk_move::move_to_vm_node(job, &cx, request.ids).await?;
     }
@@ -228,11 +232,12 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         // The new operation replaces the queued one, and keeps its creation time and its first step.
         if let Some(queued) = store.operation(record.project_id, record.id).await? {
             operation.created_at_ms = queued.value.created_at_ms;
-            operation
-                .steps
-                .splice(..0, queued.value.steps.into_iter().take(1));
+            if let Some(first_step) = queued.value.steps.into_iter().next() {
+                operation.steps.insert(0, first_step);
+            }
         }
 
+        // The runner has already waited for the earlier jobs, so none are passed.
         let mut admission = Admission::decide(store, &subject, &[], planned.activity).await?;
         admission.wait_for_move(&subject);
         // A hold that did not exist when the request was admitted belongs to a later restore, which is

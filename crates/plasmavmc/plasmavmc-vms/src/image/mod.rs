@@ -170,13 +170,9 @@ pub async fn set_public(
                 // The image already has the requested visibility.
                 (None, Some(existing)) => {
                     let response = project_image(&existing.value);
-                    if idempotent
-                        .store_response(
-                            &response,
-                            vec![unchanged(&existing.value.key(), existing.revision)],
-                        )
-                        .await?
-                    {
+                    let guard = unchanged(&existing.value.key(), existing.revision);
+                    let committed = idempotent.store_response(&response, vec![guard]).await?;
+                    if committed {
                         return Ok(Some(response));
                     }
                 }
@@ -202,10 +198,9 @@ pub async fn set_public(
                         ..image.value.clone()
                     };
                     let response = project_image(&moved);
-                    if store
-                        .move_image(&image, &moved, idempotent.write_set(&response)?)
-                        .await?
-                    {
+                    let write_set = idempotent.write_set(&response)?;
+                    let committed = store.move_image(&image, &moved, write_set).await?;
+                    if committed {
                         tracing::info!(image = name, project, public, "image visibility changed");
                         return Ok(Some(response));
                     }
@@ -315,6 +310,7 @@ async fn retire(
     Ok(store.rename_image(image, &retired, change).await?)
 }
 
+/// Also deletes the owner's retired images that have become unused. A failure does not fail the request.
 async fn after_deletion(app: &App, project: Option<ProjectId>) {
     if let Err(error) = delete_retired(app, &deferred::prefix(deferred::IMAGES, project)).await {
         tracing::warn!(%error, "cannot delete retired images");
@@ -335,12 +331,14 @@ pub async fn delete_retired(app: &App, prefix: &str) -> Result<(), ApiError> {
         let project = marker.value.project;
         let name = marker.value.name.as_str();
         let stored = find(store, project, name).await?;
+        // Another creation time means that a later image has taken the name.
         if let Some(image) = stored.filter(|image| image.value.created_at_ms == marker.value.created_at_ms) {
             if used.contains(&image.value.id) {
                 continue;
             }
             let when_unused = false;
             match delete_from(app, store, project, name, when_unused, &IdempotencyKey(None)).await {
+                // The image is in use after all, or was just deleted. Keep the marker for the next call.
                 Err(error) if matches!(error.kind, ErrorKind::FailedPrecondition | ErrorKind::NotFound) => {
                     continue;
                 }

@@ -1,4 +1,7 @@
 //! The handle through which an executor reports a job's progress, guards its writes and ends it.
+//!
+//! A job has two records: its own, which is deleted when it ends, and an *operation*, which users see. A
+//! *hold* keeps a VM stopped while the job fills its disks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -31,6 +34,7 @@ pub struct Job {
     pub leader: Compare,
     /// The job's record as of the start of the current attempt.
     pub record: JobRecord,
+    /// When [`Self::progress`] last wrote to the operation.
     reported_at_ms: Arc<AtomicI64>,
 }
 
@@ -88,6 +92,7 @@ impl Job {
         }))
     }
 
+    /// Reads the current records of the job and its operation.
     async fn records(&self) -> Result<(Stored<JobRecord>, Stored<OperationRecord>), ApiError> {
         let store = self.store();
         let record = &self.record;
@@ -109,6 +114,8 @@ impl Job {
         self.guards_at(&job)
     }
 
+    /// Like [`Self::guards`], for a record that was already read. Any outcome, even a success, forbids more
+    /// writes.
     fn guards_at(&self, job: &Stored<JobRecord>) -> Result<Vec<Compare>, ApiError> {
         match &job.value.outcome {
             Some(Ok(outcome) | Err(outcome)) => Err(precondition(outcome)),
@@ -162,6 +169,7 @@ impl Job {
         .map(drop)
     }
 
+    /// Shows in the operation that the job has reached the step `name`.
     pub async fn step(&self, name: &str, detail: Option<String>) -> Result<(), ApiError> {
         let change = |_: &mut JobRecord, operation: &mut OperationRecord| {
             operation.state = OperationState::Running;

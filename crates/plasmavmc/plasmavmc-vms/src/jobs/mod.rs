@@ -80,6 +80,7 @@ pub async fn wait(
         match watcher.next().await.map_err(while_doing("waiting for a job"))? {
             WatchUpdate::Events { events, .. } => {
                 for event in events {
+                    // Any other event is the record's deletion. `job` keeps its last state.
                     let WatchEvent::Put { kv, .. } = event else {
                         break 'watch;
                     };
@@ -87,6 +88,7 @@ pub async fn wait(
                 }
             }
             WatchUpdate::Progress { .. } => {}
+            // Events were missed, so read the record and watch from there.
             WatchUpdate::Compacted { .. } => {
                 let listing = store
                     .client()
@@ -106,6 +108,7 @@ pub async fn wait(
             hint,
             ..ApiError::new(kind, message)
         }),
+        // A cancelled job has an outcome, but no error.
         (None, Some(Err(reason))) => Err(precondition(reason)),
         (None, _) => Ok(()),
     }

@@ -1,5 +1,8 @@
 //! The job runner, a background task on the leader. It starts a worker for each job that is ready, and stops
 //! the workers of cancelled jobs.
+//!
+//! A job gets two workers in turn. The first runs it until its record has an *outcome*: a result, an error or
+//! a cancellation. The second cleans up and deletes the record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,6 +73,7 @@ struct Worker {
     is_clean_up: bool,
     /// Dropping this guard cancels the worker.
     stop: Option<DropGuard>,
+    /// Is cancelled when the worker's task has ended.
     ended: CancellationToken,
 }
 
@@ -104,6 +108,7 @@ impl Runner {
         let mut failure = None;
         for job in &jobs.all {
             match self.advance(&job.value, &jobs, restored_revision).await {
+                // The job waits for other work, so check again when a VM or operation changes.
                 Ok(true) => next = Next::OnChange(keys::CHANGES, jobs.revision),
                 Ok(false) => {}
                 Err(error) => failure = Some(error),
@@ -136,10 +141,13 @@ impl Runner {
         }
 
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
+        // A job that came out of a backup of Chainfire may have finished since, and must not overwrite disks
+        // again.
         if jobs.existed_at(record, restored_revision) && stale::is_destructive(record) {
             stale::abandon(&job).await?;
             return Ok(false);
         }
+        // This transfer has lost its HTTP request, so only the clean-up remains.
         if matches!(record.task, Task::Transfer(_)) {
             job.record
                 .outcome
@@ -263,6 +271,7 @@ impl Shared {
 /// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.
 fn retry_after(job: &JobRecord, error: ErrorKind, errors: &mut u32) -> Option<Duration> {
     let max_errors = match job.task {
+        // These two retry without a limit, unless the data is lost or the drain was stopped.
         Task::ClusterRestore { .. } => return (error != ErrorKind::DataLoss).then_some(RETRY_INTERVAL),
         Task::Drain { .. } => return (error != ErrorKind::FailedPrecondition).then_some(RETRY_INTERVAL),
         // Waiting for a repository's lock does not count as an error, however long it takes.

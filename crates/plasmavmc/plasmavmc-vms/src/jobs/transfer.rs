@@ -56,6 +56,7 @@ impl Transfer {
             sleep(POLL_INTERVAL).await;
         };
         job.update(WriteSet::default(), &|job, operation| {
+            // This marks the job as started.
             job.attempts = 1;
             operation.state = OperationState::Running;
             operation.detail = None;
@@ -75,6 +76,7 @@ impl Transfer {
             job.outcome.is_some()
         })
         .await;
+        // The record vanished without an error: the runner ended the job after its lease expired.
         ended.err().unwrap_or_else(|| {
             ApiError::new(
                 ErrorKind::Unavailable,

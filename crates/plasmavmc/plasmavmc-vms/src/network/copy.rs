@@ -22,6 +22,7 @@ pub(crate) async fn for_clone(
     PortsDraft::from_config(app, scope, &config).await
 }
 
+/// Returns the NIC without the addresses that belong to the original VM.
 fn without_identity(nic: &NicCreate) -> NicCreate {
     let mut stripped = nic.clone();
     stripped.address = None;
@@ -84,12 +85,14 @@ pub async fn adapt_restored(
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     for saved in std::mem::take(&mut config.nics) {
+        // A NIC without an index is a secondary one. The network of NIC 0 is a field of the VM.
         let index = saved.index.unwrap_or(1);
         let network = if index == 0 {
             &config.vm.network
         } else {
             &saved.network
         };
+        // First check whether the NIC can exist at all, without its optional settings.
         let mut restored = without_identity(&saved);
         restored.network.clone_from(network);
         restored.trunk_vlans = Vec::new();
@@ -121,6 +124,7 @@ pub async fn adapt_restored(
                 )),
             }
         }
+        // NIC 0 named the VM's network only for the checks. A request must not give it twice.
         restored.network.clone_from(&saved.network);
         config.nics.push(restored);
     }
@@ -130,6 +134,7 @@ pub async fn adapt_restored(
 /// Returns the reason why a new VM could not have this NIC, or `None` if it could.
 async fn rejection_reason(app: &App, scope: &Scope<'_>, nic: &NicCreate) -> Result<Option<String>, ApiError> {
     let check = async {
+        // Plan the NIC as NIC 0 of a placeholder VM. Nothing is committed.
         let mut draft = PortsDraft::default();
         let vm = VmId::from_uuid(uuid::Uuid::nil());
         draft.add(app, scope, 0, nic).await?;

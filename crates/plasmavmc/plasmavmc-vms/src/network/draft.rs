@@ -134,6 +134,7 @@ pub(crate) fn free_index(requested: Option<u8>, used: &BTreeSet<u8>) -> Result<u
 /// Returns all NICs of a new VM with their indexes, starting with NIC 0.
 fn indexed_nics(config: &VmConfig) -> Result<Vec<(u8, NicCreate)>, ApiError> {
     let mut used = BTreeSet::new();
+    // Reserve the explicit indexes first. A duplicate is a mistake in the request, not an existing NIC.
     for index in config.nics.iter().filter_map(|nic| nic.index) {
         let free = free_index(Some(index), &used);
         used.insert(free.map_err(|error| ApiError {
@@ -259,6 +260,7 @@ impl PortsDraft {
         }
         let mut write_set =
             write_set.and(claim(scope, vm.id, &Claims::new(), &vm.additional_claims()).await?);
+        // The creation itself guards the security groups of NIC 0.
         let groups: BTreeSet<Name> = vm
             .nics
             .secondary
@@ -331,6 +333,7 @@ pub fn check_addresses(app: &App, port: &Port) -> Result<(), ApiError> {
         ))
         .hint("choose one in that subnet, other than its first two and its last"));
     }
+    // An allowed address is either a single address of the subnet, or lies in a secondary range.
     let ranges = private.map_or(&[][..], |network| &network.options.secondary_ranges);
     for range in port.options.allowed.iter().map(|allowed| allowed.range) {
         if range.single() == Some(port.address) {

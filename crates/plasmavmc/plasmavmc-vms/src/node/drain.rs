@@ -1,6 +1,8 @@
 //! Node drains. A job migrates the VMs off a draining node, a few at a time. After the node's maintenance, a
 //! task on the leader migrates them back. A VM that cannot move yet is retried, so capacity that becomes
 //! available later is used.
+//!
+//! A *cordoned* node is not `schedulable`: it gets no new VMs.
 
 use std::time::Duration;
 
@@ -70,6 +72,7 @@ async fn pass(app: &App, leader: &Compare) -> PassResult {
     for (node, record) in store.maintenances().await? {
         let outcome = end_maintenance(&drain_migrator(app), &node, &record, leader).await;
         if result.is_ok() {
+            // Keep polling for as long as any node has a maintenance record.
             result = outcome.map(|()| Next::Again);
         }
     }
@@ -137,6 +140,7 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             };
             match started {
                 Ok(true) => in_progress += 1,
+                // The VM is busy or has just changed. The next round tries again.
                 Ok(false) => {}
                 Err(reason) => {
                     let vm = &view.record.value;
@@ -169,6 +173,7 @@ async fn end_maintenance(
     let node = store.node(name).await?;
     match node.filter(|node| node.info.value.schedulable == remaining.returning) {
         None => remaining.vms.clear(),
+        // The maintenance is still on, or the node is not back yet.
         Some(node) if !remaining.returning || !node.alive => return Ok(()),
         Some(_) => {
             let mut free_slots = MAX_CONCURRENT_MIGRATIONS;
@@ -176,22 +181,27 @@ async fn end_maintenance(
                 if free_slots == 0 {
                     break;
                 }
-                match store.vm(*project, *vm).await? {
-                    Some(view) if migrate_back(migrator, &view, name, leader).await? => free_slots -= 1,
-                    _ => {
-                        remaining.vms.remove(vm);
-                    }
+                let is_pending = match store.vm(*project, *vm).await? {
+                    Some(view) => migrate_back(migrator, &view, name, leader).await?,
+                    None => false,
+                };
+                if is_pending {
+                    free_slots -= 1;
+                } else {
+                    remaining.vms.remove(vm);
                 }
             }
         }
     }
 
     if remaining != record.value || remaining.vms.is_empty() {
-        let change = maintenance_write(
-            name,
-            record.revision,
-            Some(&remaining).filter(|remaining| !remaining.vms.is_empty()),
-        )?;
+        // The record is deleted once no VM is left to return.
+        let next_record = if remaining.vms.is_empty() {
+            None
+        } else {
+            Some(&remaining)
+        };
+        let change = maintenance_write(name, record.revision, next_record)?;
         store.advance_maintenance(change, leader.clone()).await?;
     }
     Ok(())
@@ -221,6 +231,7 @@ async fn migrate_back(
             .await
         {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
+            // The return is pending whether the migration has started or must be tried again.
             result => return result.map(|_| true),
         },
     };

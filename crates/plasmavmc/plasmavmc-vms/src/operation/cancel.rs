@@ -1,4 +1,7 @@
 //! Cancels operations: jobs, migrations and disk moves.
+//!
+//! An *operation* is the record through which a user follows a request. A *job* is work that the control
+//! plane runs or has queued. Cancelling needs the same permission as starting the work.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
@@ -22,14 +25,13 @@ pub async fn cancel(
 ) -> Result<Operation, ApiError> {
     retry("cancelling an operation", || async {
         let (scope, operation) = operation::find(app, ctx, project, id).await?;
-        if Cancellation::plan(scope.store, ctx, &operation)
-            .await?
-            .commit(scope.store, ctx)
-            .await?
-        {
-            return Ok(Some(wire::operation(&operation, &scope.project.name)));
+        let cancellation = Cancellation::plan(scope.store, ctx, &operation).await?;
+        let committed = cancellation.commit(scope.store, ctx).await?;
+        if !committed {
+            // A record changed concurrently. `None` makes `retry` start over.
+            return Ok(None);
         }
-        Ok(None)
+        Ok(Some(wire::operation(&operation, &scope.project.name)))
     })
     .await
 }
@@ -42,6 +44,16 @@ pub async fn cancel_job(app: &App, ctx: &OpContext, project: &str, id: &str) -> 
         return Err(ApiError::new(ErrorKind::NotFound, message).hint("list operations with `hearth op list`"));
     }
     cancel(app, ctx, Some(project), id).await
+}
+
+fn is_moved_by(record: &VolumeRecord, operation: &OperationRecord) -> bool {
+    let disk_move = record.volume.moving.as_ref();
+    disk_move.is_some_and(|disk_move| disk_move.id == operation.id.to_string())
+}
+
+fn is_migrated_by(vm: &VmRecord, operation: &OperationRecord) -> bool {
+    let migration = vm.migration.as_ref();
+    migration.is_some_and(|migration| migration.operation == operation.id)
 }
 
 /// The work that a cancellation stops.
@@ -61,6 +73,7 @@ impl Cancellation {
     ) -> Result<Self, ApiError> {
         let id = operation.id;
         let project = operation.project_id;
+        // `CLUSTER` is the placeholder project of cluster-wide operations.
         let resource = if project == CLUSTER {
             ResourceRef::Root
         } else {
@@ -68,6 +81,8 @@ impl Cancellation {
         };
         if let Some(job) = store.job_of(operation).await? {
             let (_, permission) = job.value.kind_and_permission();
+            // The job stores its permission as text, but `check` needs a static name. The admin role serves
+            // as the list of known permissions.
             let action = Role::Admin.actions().find(|action| action.name == permission);
             let action = action.ok_or_else(|| {
                 precondition(format!("this server does not know the permission `{permission}`"))
@@ -87,24 +102,15 @@ impl Cancellation {
         // Of the work that a node has already received, only disk moves and migrations can be cancelled.
         if let Some(target) = &operation.volume
             && let Some(volume) = store.volume(project, target.id).await?
-            && volume
-                .value
-                .volume
-                .moving
-                .as_ref()
-                .is_some_and(|moving| moving.id == id.to_string())
+            && is_moved_by(&volume.value, operation)
         {
+            // Moving a volume has no permission of its own, and uses the one for resizing.
             ctx.check("vmc.volume.resize", &resource)?;
             return Ok(Self::Move(Box::new(volume)));
         }
 
         let vm = store.vm(project, operation.vm).await?.map(|view| view.record);
-        let Some(vm) = vm.filter(|vm| {
-            vm.value
-                .migration
-                .as_ref()
-                .is_some_and(|migration| migration.operation == id)
-        }) else {
+        let Some(vm) = vm.filter(|vm| is_migrated_by(&vm.value, operation)) else {
             let message = format!(
                 "this `{}` cannot be cancelled, because it was already sent to the node",
                 operation.kind_name()
@@ -113,8 +119,10 @@ impl Cancellation {
                 .hint("wait for it to finish, or request the state that you want instead"));
         };
         if operation.requested_by == drain::ACTOR {
+            // An administrator is emptying the node or moving its VMs back. A tenant must not prevent that.
             ctx.check("vmc.node.update", &ResourceRef::Root)?;
         } else {
+            // Migrating a VM uses the permission for starting it.
             ctx.check("vmc.vm.start", &resource)?;
         }
         Ok(Self::Migration(Box::new(vm)))
@@ -126,7 +134,9 @@ impl Cancellation {
         Ok(match self {
             Self::Job(job) => {
                 let mut change = stop_job_writes(&job, Err(reason))?;
-                if let (Task::Drain { node }, None) = (&job.value.task, &job.value.outcome) {
+                // Also clear the node's `draining` flag, or the leader would queue another drain job.
+                let is_unfinished = job.value.outcome.is_none();
+                if is_unfinished && let Task::Drain { node } = &job.value.task {
                     change = change.and(drain::stop(store, node).await?);
                 }
                 store.commit("cancelling a job", change).await?
@@ -134,7 +144,11 @@ impl Cancellation {
             Self::Move(volume) => store.abort_move(&volume, &reason).await?,
             Self::Migration(vm) => {
                 let reason = format!("{reason}; the VM stays on node {}", vm.value.placement.node);
-                store.abort_migration(&vm, &reason, None, now_ms()).await?
+                // Any server may cancel, not only the leader.
+                let leader_guard = None;
+                store
+                    .abort_migration(&vm, &reason, leader_guard, now_ms())
+                    .await?
             }
         })
     }

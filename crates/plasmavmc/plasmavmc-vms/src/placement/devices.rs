@@ -1,5 +1,8 @@
 //! Checks a VM's request for passthrough devices against its project's access and quota, and claims the
 //! devices.
+//!
+//! A *mapping* is a named set of host devices that a VM can request. The *inventory* holds all mappings and
+//! the VMs' stored claims.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -47,19 +50,16 @@ pub(crate) async fn claim_on_current_node(
     vm: &mut VmRecord,
 ) -> Result<WriteSet, ApiError> {
     let write_set = claim(inventory, vm, &vm.placement.node.clone())?;
+    // A migrating VM has claims on two nodes, but is charged only for those on its own.
     let claimed_count = |vm: &VmRecord| {
         vm.device_claims
             .iter()
             .filter(|claim| claim.device.node == vm.placement.node)
             .count() as u64
     };
-    let additional = claimed_count(vm).saturating_sub(
-        inventory
-            .vms
-            .iter()
-            .find(|stored| stored.id == vm.id)
-            .map_or(0, claimed_count),
-    );
+    let stored_vm = inventory.vms.iter().find(|stored| stored.id == vm.id);
+    let already_claimed = stored_vm.map_or(0, claimed_count);
+    let additional = claimed_count(vm).saturating_sub(already_claimed);
     if additional > 0 {
         let used = inventory
             .vms

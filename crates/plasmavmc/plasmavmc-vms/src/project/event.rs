@@ -73,6 +73,7 @@ pub async fn follow(
     // If nothing has changed since that position, start from now. This works even if Chainfire has compacted
     // that revision.
     let resume_from = resume_from.filter(|resume_from| *resume_from < last_change);
+    // A stream that starts from now tells the client its position at once.
     let first_item = EventStreamItem {
         event,
         position: resume_from.is_none().then_some(current_revision),

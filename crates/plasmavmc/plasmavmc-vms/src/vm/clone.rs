@@ -34,6 +34,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
     // A volume that is being detached may still be attached when a queued clone runs.
     let has_volumes =
         !volumes.is_empty() || before.record.value.volumes.iter().any(|volume| volume.detaching);
+    // A queued request has no caller. Its permissions were checked when it was accepted.
     if has_volumes && let Some(caller) = cx.caller {
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
@@ -85,6 +86,7 @@ async fn build_clone_records(
     clone.user_data.clone_from(&config.user_data);
     clone.resources.disk_bytes = source.resources.disk_bytes;
     clone.node_requirements.clone_from(&source.node_requirements);
+    // This feature marks the clone's disks as layered.
     clone
         .node_requirements
         .features
@@ -239,6 +241,7 @@ async fn place(
     }
     let nic_writes = nics.attach_to(app, scope, &mut clone).await?;
 
+    // The source lists the clone until its disks exist, which blocks conflicting requests.
     let mut updated_source = source.value.clone();
     updated_source.snapshots.clones.push(clone.id);
     let source_key = keys::vm(updated_source.project_id, updated_source.id);

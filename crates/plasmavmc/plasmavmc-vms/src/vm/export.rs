@@ -70,6 +70,7 @@ pub async fn export(
     Ok((Some(length), body))
 }
 
+/// Sends the finished OVA. Dropping `_directory` at the end deletes the temporary files.
 async fn send_file(
     _directory: StagedUpload,
     file: std::fs::File,
@@ -89,6 +90,7 @@ impl VmExport {
         let record = &view.record.value;
         check_transferable(job.store(), record).await?;
         view.check_disks_present()?;
+        // The permission to back up a VM covers only its own root disk.
         if record
             .volumes
             .iter()
@@ -100,6 +102,8 @@ impl VmExport {
 
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;
         let vm = describe(record, &export);
+        // The node exports *items*: disks and state files. Each disk, and of the state files only the UEFI
+        // variables, fills the next *part* of the stream.
         let mut parts = vm.parts().into_iter();
         let variables = uefi_variables(vm.secure_boot);
         let is_included = |item: &Item| !matches!(item, Item::State(_)) || (vm.uefi && *item == variables);
@@ -165,6 +169,7 @@ impl VmExport {
     }
 }
 
+/// Describes the VM's hardware and exported disks for the importing side.
 fn describe(record: &VmRecord, export: &Export) -> Description {
     let settings = &record.settings;
     let model = MODELS

@@ -78,7 +78,8 @@ impl FailoverMonitor {
     async fn pass(&mut self) -> PassResult {
         // Fencing needs an uninterrupted series of reads, so polling pauses only when no other node could
         // take a guest.
-        let can_idle = self.poll_leases().await? && self.nodes.count() == 1;
+        let is_healthy = self.poll_leases().await?;
+        let can_idle = is_healthy && self.nodes.count() == 1;
         Ok(if can_idle { Next::Idle } else { Next::Again })
     }
 
@@ -160,6 +161,7 @@ impl FailoverMonitor {
                 .is_some_and(|at| at.elapsed() >= LEASE_SETTLE_TIME);
             if guard.has_lease && !record.fenced && has_settled {
                 for VmView { record: vm, .. } in self.store.movable_on(node).await? {
+                    // Rewriting the unchanged record sends it to the node again.
                     self.store
                         .commit("assigning a VM again", vm_rewrite(&vm, &vm.value)?)
                         .await?;
@@ -215,6 +217,7 @@ impl FailoverMonitor {
             self.store.abort_migration(vm, &reason, guard, now_ms()).await?;
             return Ok(());
         }
+        // A disk move cannot finish either.
         if record.disks.current_move.is_some() {
             return self
                 .store
@@ -344,6 +347,7 @@ pub(crate) fn describe_failover_status(
         }) if guard_record.fenced => FencingState::Fenced {
             revision: guard_record.revision,
         },
+        // Only the leader knows how far the countdown is, so show its full length.
         Some(_) => FencingState::Gone {
             left_ms: DEFAULT_TIMINGS.margin_ms,
         },

@@ -1,5 +1,8 @@
 //! Plans live and offline VM migrations: checks that the VM can move, chooses the target node and reserves
 //! capacity on it.
+//!
+//! An *offline* migration copies the files of a stopped VM. The VM and each copied volume get a new *epoch*
+//! on the target, which tells them from the instances on the source.
 
 use std::collections::BTreeSet;
 
@@ -183,11 +186,9 @@ impl Migrator<'_> {
         let subject = Subject::of_vm(before);
         let earlier_jobs: Vec<_> = jobs.records().collect();
         let admission = Admission::decide(self.store, &subject, &earlier_jobs, Activity::Migrate).await?;
-        if admission
-            .first_with_verdict(Verdict::Queue)
-            .or(admission.first_with_verdict(Verdict::Refuse))
-            .is_some()
-        {
+        let must_wait = admission.first_with_verdict(Verdict::Queue).is_some();
+        let is_refused = admission.first_with_verdict(Verdict::Refuse).is_some();
+        if must_wait || is_refused {
             return Ok(false);
         }
         guards.extend(admission.guards.into_iter().chain(jobs.guards));
@@ -338,6 +339,7 @@ impl Migrator<'_> {
                 "choose another node",
             ));
         }
+        // The VM must not count as its own neighbour in its placement groups.
         let groups = inputs.groups.iter().filter_map(|(_, group)| {
             let mut group = group.as_ref()?.value.clone();
             group.members.remove(&record.id);

@@ -1,4 +1,7 @@
 //! Requests that change a VM's power state, including its deletion.
+//!
+//! Each request has an operation kind, which is stored, and an *activity*, which decides what it waits for.
+//! `Activity::Pause` covers everything that keeps the guest's process: pause, resume and reset.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use plasmavmc_client::settings::VmSettings;
@@ -39,6 +42,7 @@ pub async fn plan(
         PowerAction::Pause => (OperationKind::Pause, Activity::Pause),
         PowerAction::Resume => (OperationKind::Resume, Activity::Pause),
         PowerAction::Reset => (OperationKind::Reset, Activity::Pause),
+        // Older servers know no reboot, so it is stored as a reset with another display name.
         PowerAction::Reboot(_) => (OperationKind::Reset, Activity::Start),
         PowerAction::Rescue(Some(_)) => (OperationKind::Rescue, Activity::Start),
         PowerAction::Rescue(None) => (OperationKind::Unrescue, Activity::Start),
@@ -49,6 +53,7 @@ pub async fn plan(
     };
 
     let mut after = desired.apply_to(old);
+    // A job that is replacing the VM's disks must not start it afterwards.
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
     }
@@ -96,6 +101,7 @@ pub async fn claim_for_start(app: &App, vm: &VmRecord) -> Result<WriteSet, ApiEr
         }
         change.writes.push(encode(&key, &claims)?);
     }
+    // Guard the claim even if it is unchanged, because a concurrent report of the stop may release it.
     if app.config().release_stopped_vms || !change.writes.is_empty() {
         change.guards.push(unchanged(&key, node.alloc.revision));
     }
@@ -118,6 +124,7 @@ async fn desired_state<'i>(
         PowerAction::Start => {
             // A guest that has shut itself down is started again.
             let is_off = matches!(view.phase(), Phase::Stopped | Phase::Failed);
+            // An explicit start also applies to a guest that waits for its turn in the node's start order.
             let is_queued = view
                 .current_observation()
                 .is_some_and(|observation| observation.state_cause() == StateCause::StartOrder);
@@ -163,6 +170,7 @@ async fn desired_state<'i>(
         PowerAction::Rescue(_) => {
             let is_same_image =
                 record.rescue.as_ref().map(|image| image.id) == image.map(|image| image.value.id);
+            // The VM is already out of rescue mode, or already runs this rescue image.
             if is_same_image && (image.is_none() || check_powered_on(view, vm).is_ok()) {
                 return Ok(None);
             }
@@ -234,6 +242,7 @@ async fn plan_unchanged(
     if kind == OperationKind::Stop {
         after.cancel_pending_start();
     }
+    // An open creation also ends when the VM reaches its desired state.
     let is_same = |open: &OperationRecord| open.kind_name() == kind.as_str() || open.kind_name() == "create";
     // A queued request, which has no caller, already has an operation of its own.
     if cx.caller.is_some()

@@ -61,6 +61,7 @@ pub async fn plan(
         (_, None) => return Err(not_replicated(old)),
         (ReplicationAction::Failover, _) => return fail_over(cx, before).await,
         (ReplicationAction::Run, Some(replication)) => {
+            // The node starts a run when this counter rises.
             replication.request += 1;
             replication.error = None;
             "request_replication"
@@ -79,6 +80,7 @@ pub async fn plan(
             "delete_replication"
         }
     };
+    // The operation ends at once. It is stored as a `Start`, because older servers cannot read a new kind.
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut after)
         .with_display_kind(kind)
@@ -220,6 +222,7 @@ pub(crate) fn failover_target(
 async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
     let store = cx.scope.store;
     let vm = &before.record.value;
+    // The guard is the node's fencing agent. Its lease shows that the host is up even without its agent.
     if before.node_alive
         || store
             .guards()
@@ -238,10 +241,8 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
         ))
         .hint("use `hearth vm migrate`; if its storage is lost, switch the node off first"));
     }
-    if let Some(shared) = vm
-        .volumes
-        .iter()
-        .find(|volume| volume.class.is_shared() && !before.stays_off())
+    if !before.stays_off()
+        && let Some(shared) = vm.volumes.iter().find(|volume| volume.class.is_shared())
     {
         return Err(precondition(format!(
             "the guest may still be writing to the shared volume `{}`",

@@ -57,6 +57,7 @@ impl RootDisk {
             return Self::from_volume(scope, request, name).await;
         }
         let kind = match request.volume_class.as_deref() {
+            // Only a volume can be in a named pool.
             None if request
                 .pool
                 .as_ref()
@@ -148,6 +149,7 @@ impl RootDisk {
                 .insert(pool.clone(), round_up_to_mib(placement.resources.disk_bytes));
         }
         if let Some(class) = self.class() {
+            // A volume needs no space in the VM's directory.
             placement.resources.disk_bytes = 0;
             placement.features.insert(volume_feature(class));
         }
@@ -190,6 +192,7 @@ impl RootDisk {
                     None,
                     Volume {
                         class: *class,
+                        // A new root volume is local exactly if it has a pool.
                         node: pool.as_ref().map(|_| node.to_owned()),
                         pool: pool.clone(),
                         ..volume
@@ -225,6 +228,7 @@ impl RootDisk {
         };
         let mut attachment = after.new_attachment(vm.generation);
         attachment.boot = true;
+        // Only a volume that is created with the VM is deleted with it.
         attachment.is_root_disk = before.is_none();
         vm.volumes.push(attachment);
         let volume_write = VolumeWrite {

@@ -110,6 +110,8 @@ fn snapshot_response(vm: &VmRecord, entry: &SnapshotEntry, record: Option<&Snaps
 /// Creates an operation that runs alongside the VM's latest one, without superseding it or being superseded.
 /// The node's report on the snapshot ends it, so it gets a goal that no observation of the VM can reach.
 fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> OperationRecord {
+    // The VM is cloned so that its record keeps its latest operation. Older servers cannot read a new kind,
+    // so `Create` is stored.
     let mut operation = cx
         .begin_operation(OperationKind::Create, &mut vm.clone())
         .with_display_kind(kind);
@@ -237,6 +239,7 @@ pub(crate) async fn plan_create(
     let response = snapshot_response(old, &entry, Some(&record));
     let mut after = old.next_generation();
     after.snapshots.entries.push(entry);
+    // This feature marks the VM's disks as layered.
     after
         .node_requirements
         .features
@@ -285,6 +288,7 @@ pub(crate) async fn plan_delete(
 
     let operation = side_operation(cx, old, "delete_snapshot");
     let mut write_set = WriteSet::default();
+    // The snapshot is still being created. The deletion supersedes that operation.
     if let Some(open) = open {
         let ended = open
             .value

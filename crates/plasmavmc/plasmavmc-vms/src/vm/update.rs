@@ -1,5 +1,7 @@
 //! Updates a VM. After validation, one transaction changes its record, name, quota usage, node allocation and
 //! operation.
+//!
+//! A VM's *generation* counts changes of its desired state. A node's *guard* is its fencing agent.
 
 use std::collections::BTreeMap;
 
@@ -156,6 +158,7 @@ pub async fn prepare(
 ) -> Result<(VmRecord, WriteSet), ApiError> {
     let old = &before.record.value;
     let drives = after.settings.cdrom_drives.unwrap_or(0);
+    // Eject the CDs of removed drives.
     after.cdroms.retain(|drive, _| *drive <= drives);
     if after == *old {
         return Ok((old.next_generation(), WriteSet::default()));
@@ -168,6 +171,7 @@ pub async fn prepare(
         after.updates.guest_data_revision += 1;
     }
     if after.ha != old.ha {
+        // A running guest may fail over only after its node confirms that the guard covers it.
         after.updates.ha_unconfirmed = after.ha && !before.stays_off();
     }
 
@@ -238,13 +242,9 @@ async fn check_node(scope: &Scope<'_>, before: &VmRecord, after: &VmRecord) -> R
         if after.local_volumes().next().is_some() && after.disks.replication.is_none() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
-        if !scope
-            .store
-            .guards()
-            .await?
-            .get(name)
-            .is_some_and(|guard| guard.has_lease)
-        {
+        let guards = scope.store.guards().await?;
+        let has_running_guard = guards.get(name).is_some_and(|guard| guard.has_lease);
+        if !has_running_guard {
             return Err(precondition(format!(
                 "node {name} has no running guard, which highly available VMs require"
             ))
@@ -263,6 +263,7 @@ pub fn plan_record_change(
     extra: WriteSet,
 ) -> Result<PlannedChange, ApiError> {
     let old = &before.record.value;
+    // Older servers cannot read a new kind, so the operation is stored as a `Start` with another name.
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut after)
         .with_display_kind("update");
@@ -270,6 +271,7 @@ pub fn plan_record_change(
         // A guest that has shut itself down stays off.
         operation.goal.desired = Desired::Stopped;
     }
+    // The activity decides which work in progress this change waits for or is refused by.
     let activity = if changes_disks(old, &after) {
         if old.desired == Desired::Deleted {
             Activity::Update

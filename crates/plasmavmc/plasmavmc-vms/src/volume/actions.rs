@@ -32,6 +32,7 @@ pub async fn plan(
 
     let (kind, activity, goal) = match action {
         VolumeAction::Attach(_) => {
+            // Unlike the other actions, this one fails if the VM no longer exists.
             let vm = vm.insert(subject.vm()?.record.value.next_generation());
             if let Some(node) = required_destination(subject) {
                 // This plan is only a projection: the request will be queued, and its job moves the volume
@@ -104,7 +105,8 @@ pub async fn plan(
     let mut alloc = None;
     let added_bytes = after.volume.size_bytes - before.value.volume.size_bytes;
     if added_bytes > 0 {
-        quota = Some(charge_quota(scope, 0, added_bytes).await?);
+        let added_volumes = 0;
+        quota = Some(charge_quota(scope, added_volumes, added_bytes).await?);
         if let Some(node) = &after.volume.node {
             alloc = Some(claim_on_named_node(cx.app, scope, node, &after).await?);
         }
@@ -189,7 +191,8 @@ pub async fn check_attachable(
     if vm.volumes.len() >= plasmavmc_core::MAX_VOLUMES_OF_VM {
         return Err(volume_error(&VolumeRequestError::TooMany));
     }
-    draft::check_devices(vm, 1)?;
+    let added_volumes = 1;
+    draft::check_devices(vm, added_volumes)?;
     if vm.hypervisor != plasmavmc_core::Hypervisor::KVM {
         let text = format!(
             "VM `{}` runs on {}, which does not support volumes",
@@ -208,6 +211,7 @@ pub async fn check_attachable(
         let text = format!("node {} is unknown", vm.placement.node);
         return Err(precondition(text).hint("check `hearth node list`"));
     };
+    // If the VM's node lacks the volume's pool, the volume moves into the default pool there.
     let pool = record
         .volume
         .pool

@@ -1,5 +1,7 @@
 //! Moves a volume or a root disk to another pool, class or node, either on request or because the volume is
 //! being attached to a VM on another node.
+//!
+//! A volume's *epoch* rises whenever another node may open it. The new copy reserves an epoch of its own.
 
 use std::time::Duration;
 
@@ -175,6 +177,7 @@ async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord,
     })
 }
 
+/// Returns the named node, or fails unless it is reachable and has storage of `class`.
 fn ready_node<'a>(
     nodes: &'a [NodeSnapshot],
     name: &str,
@@ -258,6 +261,7 @@ impl Disk<'_> {
         if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
+        // The remaining checks concern only moves to or from Ceph.
         if ![from, to.class].contains(&StorageClass::Rbd) {
             return Ok(());
         }
@@ -267,6 +271,7 @@ impl Disk<'_> {
                     .hint(format!("run `hearth vm stop {} --wait` first", vm.name)),
             );
         }
+        // The root disk is either the boot volume or not among the volumes. Every snapshot includes it.
         let is_root = vm
             .volumes
             .iter()
@@ -286,6 +291,7 @@ impl Disk<'_> {
         }
     }
 
+    /// Plans the start of the move. The response is left as `null` for the caller to fill in.
     async fn plan(self, cx: &Context<'_>, request: &DiskMove) -> Result<PlannedChange, ApiError> {
         let nodes = cx.scope.store.nodes().await?;
         let before = &self.record.volume;
@@ -346,6 +352,7 @@ impl Disk<'_> {
 
         // A VM's node learns of the move from the VM's record. Otherwise the receiver gets a task.
         let vm_move = records::DiskMove {
+            // The node has not asked to switch to the copy yet.
             request: 0,
             id: disk_move.id.clone(),
             to: after.copy_at(disk_move.to.clone(), disk_move.epoch),
@@ -362,6 +369,8 @@ impl Disk<'_> {
             write_set.writes.push(task);
         }
 
+        // Older servers know no move, so it is stored as a resize to the same size. It ends when the node
+        // reports that size for the new copy.
         let new_operation = operation::begin_on_volume(
             cx,
             OperationKind::ResizeVolume,

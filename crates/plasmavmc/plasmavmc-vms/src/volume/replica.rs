@@ -23,6 +23,7 @@ pub fn check_replica_not_last_copy(view: &VmView) -> Result<(), ApiError> {
             .filter(|volume| !replica.contains_volume(volume));
         unreplicated.any(|volume| *disk == Disk::Volume(volume.id))
     };
+    // The replica is expendable if the VM's node is up and still has every disk that the replica holds.
     if view.node_alive && view.lost_disks().iter().all(is_unreplicated) {
         return Ok(());
     }

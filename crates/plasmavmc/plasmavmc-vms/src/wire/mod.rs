@@ -219,6 +219,7 @@ pub fn operation(record: &OperationRecord, project: &Name) -> Operation {
         vm: record.vm_name.clone(),
         vm_id: record.vm,
         volume: match record.kind_name() {
+            // These jobs store the volume's name in `vm_name`.
             "upload_volume" | "download_volume" => Some(record.vm_name.clone()),
             _ => record.volume.as_ref().map(|target| target.name.clone()),
         },
@@ -291,6 +292,7 @@ fn basic_volume(record: &VolumeRecord, vms: &BTreeMap<VmId, Name>) -> Volume {
         Holder::Vm { plugged: true, .. } => VolumeState::Attached,
         Holder::Vm { .. } => VolumeState::Attaching,
         Holder::Nobody | Holder::Keeper { .. } if !volume.provisioned => VolumeState::Creating,
+        // A keeper is a node that works on a detached volume.
         Holder::Keeper { .. } => VolumeState::Resizing,
         Holder::Nobody => VolumeState::Available,
     };
@@ -379,6 +381,7 @@ pub fn security_group(group: &SecurityGroupRecord, vms: Vec<String>) -> Security
         name: group.name.clone(),
         rules: rules.collect(),
         vms,
+        // The built-in default group has no creation time.
         created_at: (group.created_at_ms > 0).then(|| rfc3339(group.created_at_ms)),
     }
 }

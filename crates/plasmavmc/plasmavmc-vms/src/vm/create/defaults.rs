@@ -46,6 +46,7 @@ pub async fn with_defaults(
             Err(error) if error.kind == ErrorKind::NotFound => None,
             result => Some(result?),
         };
+        // A boot volume gets the hardware settings of its image, unless another image has taken that name.
         if let Some(origin) = volume.and_then(|volume| volume.value.image)
             && let Some(image) = image::resolve(&scope, origin.name.as_str()).await?
             && image.value.id == origin.id
@@ -72,6 +73,7 @@ pub async fn with_defaults(
 fn apply_defaults(mut request: VmConfig, image_defaults: &ImageDefaults) -> VmConfig {
     // Only KVM runs firmware. The other hypervisors boot a kernel directly, regardless of the firmware that
     // the image expects.
+    // An empty name also means KVM.
     let has_firmware = ["", Hypervisor::KVM.as_str()].contains(&request.hypervisor.as_str());
     if has_firmware {
         request.settings.inherit_hardware(&image_defaults.settings);

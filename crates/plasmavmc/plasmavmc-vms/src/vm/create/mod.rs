@@ -1,4 +1,7 @@
 //! Creates a VM: validates the request, chooses a node, and commits everything in one transaction.
+//!
+//! In this file, `inputs` are the project's quota and the VM's placement groups, read at one revision. A
+//! `Placement` lists what the VM needs from a node, and `alloc` is the capacity claimed on a node.
 
 pub mod batch;
 pub mod defaults;
@@ -253,13 +256,15 @@ impl PendingCreation<'_> {
             let new_operation =
                 operation::begin(self.ctx.actor().name(), OperationKind::Create, &mut vm, now_ms());
             let mut alloc = node.alloc.value.clone();
+            // If the VM or its data disks do not fit after all, choose a node again.
             if alloc.alloc.claim(self.id, resources, decision.limits).is_err() {
                 continue;
             }
             let Some(media_writes) = media.attach_to(&mut vm, &mut alloc.alloc, decision.limits.node)? else {
                 continue;
             };
-            check_devices(&vm, 0)?;
+            let further_volumes = 0;
+            check_devices(&vm, further_volumes)?;
             let device_writes = devices::claim_on_current_node(scope, &inventory, &mut vm).await?;
 
             // Commit all of that, together with the response for retries.
@@ -305,6 +310,7 @@ impl PendingCreation<'_> {
                         return Ok(replayed);
                     }
                 }
+                // The next attempt picks another address.
                 CreateVmOutcome::AddressTaken => {}
                 CreateVmOutcome::Changed {
                     node,
@@ -315,6 +321,7 @@ impl PendingCreation<'_> {
                     for key in &absent {
                         app.nodes().observe_absent(key, revision);
                     }
+                    // The image or the boot volume may be what changed.
                     root = RootDisk::from_request(scope, self.request).await?;
                 }
             }
@@ -405,6 +412,7 @@ impl PendingCreation<'_> {
         })
     }
 
+    /// Builds the VM's first record. It gets its address when the NICs are attached.
     fn record(&self, image: Option<&ImageReference>, node: &Name, network_mode: NetworkMode) -> VmRecord {
         let placement = VmPlacement {
             node: node.clone(),

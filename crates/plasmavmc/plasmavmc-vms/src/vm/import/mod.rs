@@ -38,6 +38,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long to wait for the node to report the new VM, and how long to retry a contended write.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Returns the state file that holds a VM's UEFI variables.
 pub(crate) fn uefi_variables(secure_boot: bool) -> Item {
     Item::State(
         if secure_boot {
@@ -76,6 +77,7 @@ pub async fn import(
     if let Some(response) = idempotent.stored_response().await? {
         return Ok(response);
     }
+    // Every disk after the first becomes a volume.
     if source.disks.len() > 1 {
         app.in_project(ctx, "vmc.volume.create", project)?;
     }
@@ -107,6 +109,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
     let scope = job.scope();
     let guards = job.guards().await?;
     let add_identity_and_hold = |vm: &mut VmRecord| {
+        // The report has a UUID only if the source's is kept.
         let uuid = if plan.report.uuid.is_some() {
             plan.identity.uuid
         } else {
@@ -136,6 +139,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
         Instant::now() + PLACEMENT_TIMEOUT,
         ctx.authorizer().clone(),
     );
+    // The import stores its own response at the end, so the creation uses no idempotency key.
     let unkeyed = scope.idempotent_request(&IdempotencyKey::default(), "create_vm", &())?;
     let id = Box::pin(create::place(
         &job.app,
@@ -211,6 +215,7 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
                 "the data at byte {offset} of the stream belongs to no disk"
             ))
         })?;
+        // Drop the bytes that lie beyond the end of this part.
         data.truncate(usize::try_from(part.start + part.size_bytes - offset).unwrap_or(usize::MAX));
         job.progress("importing", offset, source.stream_bytes()).await;
         import.write(index, offset - part.start, data).await?;
@@ -238,6 +243,7 @@ async fn release_hold(
         let change = serials
             .and(vm_rewrite(&view.record, &vm)?)
             .and(idempotent.write_set(&report)?);
+        // The job's record stays as it is. Committing through it fails if the job was cancelled.
         match job.update(change, &|_, _| {}).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await

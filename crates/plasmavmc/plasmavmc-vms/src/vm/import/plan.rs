@@ -86,6 +86,7 @@ impl ImportPlan {
             name: name
                 .parse()
                 .map_err(|error| invalid(format!("invalid VM name: {error}")))?,
+            // The VM has no image, because the upload fills its disks.
             config: VmCreate::new(name, String::new()).into(),
             identity: Identity::from_uuid(VmId::from_uuid(uuid::Uuid::now_v7())),
             report: VmImport::default(),
@@ -118,6 +119,7 @@ impl ImportPlan {
         })?;
         config.vcpus = query.vcpus.or(source.vcpus).unwrap_or(1);
         config.pool.clone_from(&query.pool);
+        // A local root disk is requested by giving no class.
         config.volume_class = query.volume_class.clone().filter(|class| class != "local");
         config.start = false;
         let settings = &mut config.settings;
@@ -219,6 +221,7 @@ impl ImportPlan {
         keeps_macs: bool,
     ) -> Result<(), ApiError> {
         let map = network_map(query.networks.as_deref().unwrap_or_default(), &source.nics)?;
+        // A chosen MAC address needs a node with routed networking, which reports this feature.
         let is_routed = scope
             .store
             .nodes()
@@ -227,6 +230,7 @@ impl ImportPlan {
             .any(|node| node.info.value.features.contains(nics::FEATURE));
         self.config.settings.nic_model = query.nic_model;
         for nic in &source.nics {
+            // The most specific entry wins: the NIC's name, then its network, then the default.
             let target = [nic.name.as_str(), &nic.network, ANY_NIC]
                 .into_iter()
                 .find_map(|key| map.get(key))
@@ -294,6 +298,7 @@ impl ImportPlan {
             .map(|(_, setting)| *setting);
         match self.config.settings.nic_model {
             None => self.config.settings.nic_model = model,
+            // If the first NIC is an e1000, the hypervisor emulates the others as e1000e.
             Some(NicModel::E1000) if nic.model == Model::E1000e => {}
             Some(NicModel::E1000) => self.warn(format!("NIC {} becomes an e1000e", nic.name)),
             first if first != model => self.warn(format!("NIC {} gets the model of the first NIC", nic.name)),

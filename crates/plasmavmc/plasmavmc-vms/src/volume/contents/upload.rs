@@ -138,11 +138,13 @@ fn io_error(error: std::io::Error) -> ApiError {
 }
 
 impl Upload<'_> {
+    /// Sends the upload to the node and commits it. With `raw`, its format is not detected.
     async fn run(mut self, raw: bool) -> Result<VolumeRecord, ApiError> {
         let first = self.blocks.next().await?;
         if self.blocks.size_bytes() == 0 {
             return Err(invalid("the upload is empty").hint("check the file; the volume is unchanged"));
         }
+        // Blocks of zeros are skipped. If the first block is not at offset 0, there is no header to detect.
         let converted = match &first {
             Some((0, head)) if !raw => self.convert(head.clone()).await?,
             _ => None,
@@ -175,6 +177,7 @@ impl Upload<'_> {
 
         self.job.begin_commit().await?;
         import.commit().await?;
+        // A reconciler is a node with unfinished work on the volume, such as a resize.
         if current.volume.reconciler().is_none() {
             return Ok(current);
         }
@@ -223,6 +226,7 @@ impl Upload<'_> {
         Ok((volume, import))
     }
 
+    /// Streams the blocks to the node, starting with `next`, which was already read.
     async fn send_raw(
         &mut self,
         import: &mut Import,
@@ -237,6 +241,7 @@ impl Upload<'_> {
             import.write(VOLUME_ITEM_INDEX, offset, block).await?;
             next = self.blocks.next().await?;
         }
+        // A fixed VHD looks like a raw disk until its footer arrives.
         if !raw && plasmavmc_image::ends_with_vhd_footer(self.blocks.tail()) {
             return Err(
                 invalid("the upload is a fixed VHD, which cannot be uploaded as it is")
@@ -294,6 +299,7 @@ async fn write_at(file: &Arc<File>, offset: u64, block: Bytes) -> Result<(), Api
 /// Sends the data of a converted disk to the node, leaving out blocks of zeros.
 async fn send_mapped(import: &mut Import, disk: MappedDisk) -> Result<(), ApiError> {
     let file = Arc::new(File::open(&disk.path).map_err(io_error)?);
+    // An extent's `offset` is its position in the file, and `start` its position in the volume.
     for extent in disk.extents {
         for done_bytes in (0..extent.length.div_ceil(BLOCK_BYTES)).map(|block| block * BLOCK_BYTES) {
             let file = file.clone();
