@@ -1,6 +1,9 @@
 //! Migrations preserve disk contents, and merges and backups stay within their space and memory limits. No
 //! guest OS boots.
 //!
+//! A snapshot freezes a disk's current qcow2 file as a layer, and deleting the snapshot merges that layer.
+//! The reserve is the space that a node keeps free on its file system.
+//!
 //! Covers: plasmavmc-agent::copy, plasmavmc-agent::transfer, plasmavmc-agent::blocked_merges,
 //! plasmavmc-hypervisor::layers, plasmavmc-hypervisor::space, plasmavmc-vms::migrate, plasmavmc-vms::snapshot,
 //! plasmavmc-store::migration, plasmavmc-store::snapshot, plasmavmc-backups, hearth-disk
@@ -38,6 +41,8 @@ fn volume_file(platform: &Platform, name: &str) -> Result<PathBuf> {
     Ok(output.stdout.trim().into())
 }
 
+/// Runs one `qemu-io` command per line of `commands`. `write -P N` fills a range with the byte N, and `read
+/// -P N` fails unless the range holds only that byte.
 fn qemu_io(file: &Path, flags: &str, commands: &str) -> Result<()> {
     let io = commands
         .lines()
@@ -65,6 +70,8 @@ fn migrations_and_backups_keep_disks_and_guests_intact() -> Result<()> {
     })
 }
 
+/// Restores a blank disk over a VM whose image is not blank. If a migration skipped the zeros, the image's
+/// bytes would show through.
 fn a_restored_disk_keeps_its_zeros_in_a_live_migration(platform: &Platform) -> Result<()> {
     let dir = platform.sandbox().path();
     fs::write(dir.join("image.raw"), vec![b'i'; 4 << 20])?;
@@ -121,6 +128,7 @@ fn a_paused_guest_survives_migrations_and_changes_of_its_disks(platform: &Platfo
         )?;
         let vm_id = resource_id(platform, &format!("vm show {vm}"))?;
         for change in [
+            // The first round changes nothing, and so tests the migration alone.
             "vm show VM",
             "vm update VM --disk 1GiB --wait",
             "vm snapshot create VM s --wait",
@@ -198,6 +206,7 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
             .expect_text(&["not enough space"])?;
         run(platform, &["volume delete copy --wait"])?;
 
+        // With more space, the postponed merge completes and keeps the data of all three writes.
         Cmd::new("mount").words("-o remount,size=2G").arg(&volumes).ok()?;
         run(platform, &[stop])?;
         wait::until_true("the merge", 90, || {
@@ -224,6 +233,7 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
     let file = volume_file(platform, "huge")?;
     for day in 1..=4_u64 {
         // Touch one cluster in each L2 table, which allocates 32 MiB of tables.
+        // A table maps 512 MiB (1 << 29), and a cluster is 64 KiB (1 << 16).
         let writes: Vec<_> = (0..512_u64)
             .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
             .collect();

@@ -60,6 +60,8 @@ fn crashes_at_fail_points_neither_duplicate_nor_leak_vms() -> Result<()> {
     })
 }
 
+/// A file in this directory arms the fail point of the same name. A service that reaches the point deletes
+/// the file and exits.
 pub(super) fn fail_point_dir(platform: &Platform, service: &str) -> PathBuf {
     platform.data().join(service).join("fail-points")
 }

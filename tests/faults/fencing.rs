@@ -109,6 +109,7 @@ fn install_proxy(platform: &Platform, node: &str) -> Result<PartitionProxy> {
         let mut lines = Vec::new();
         for line in text.lines() {
             let mut line = line.to_owned();
+            // `endpoints` lists the Chainfire members, and `hubs` the PlasmaVMC servers.
             if line.starts_with("endpoints") || line.starts_with("hubs") {
                 for (port, proxy_port) in &ports {
                     line = line.replace(
@@ -225,6 +226,8 @@ fn a_cut_off_node_never_runs_a_guest_twice() -> Result<()> {
     })
 }
 
+/// Cuts node01 off while it runs an HA VM, checks the failover, and heals the partition. `run` numbers the
+/// repetition.
 fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Result<()> {
     let vm = create_on(
         platform,
@@ -276,6 +279,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         Observer::pause();
     }
 
+    // A VM's epoch counts its assignments to a node, so it is 2 after one failover.
     let vm_json = platform.vm("web")?;
     ensure!(
         vm_json["epoch"] == 2 && vm_json["node"] != "node01",
@@ -338,6 +342,7 @@ fn volume_files(platform: &Platform, names: &[&str]) -> Result<Vec<PathBuf>> {
 }
 
 /// Shell expression for the guest's device of the data volume, which it finds by size.
+/// The volume's 8 MiB are 16384 sectors.
 const SECOND_DISK: &str =
     "$(for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done)";
 

@@ -22,6 +22,7 @@ const CUT_POINTS: [(&str, u32); 9] = [
     ("copy begun", 3000),
     ("configure begun", 200),
     ("boot begun", 400),
+    // The installed system prints this when it boots.
     ("node07 at", 3000),
     ("node07 at", 8000),
 ];
@@ -87,6 +88,7 @@ fn check_refused_installations(first: &Machine, metal: &mut MetalMachine) -> Res
         "another disk was written to"
     );
 
+    // Flip one bit of the system image. It is put back at the end.
     let system = fs::File::options()
         .read(true)
         .write(true)
@@ -142,6 +144,7 @@ fn check_power_cuts(first: &Machine, metal: &mut MetalMachine, cuts: u32) -> Res
             CUT_POINTS[CUT_POINTS.len() - 1]
         };
         metal.wait_for_console_text(message)?;
+        // The clock's microseconds serve as a random number.
         let delay_ms = std::time::UNIX_EPOCH.elapsed()?.subsec_micros() % max_delay_ms;
         std::thread::sleep(Duration::from_millis(delay_ms.into()));
         metal.cut_power();

@@ -24,6 +24,7 @@ use super::fencing::WAIT_FOR_MOUNT;
 
 const SERVER: &str = "plasmavmc";
 /// Guest script that increments a counter in memory and on disk, and runs `$pause` between steps.
+/// `/data/all` lists every number so far, and `/tmp/count` holds the last number that was synced.
 const COUNTER_SCRIPT: &str = "{ (i=0; : >/data/all; while :; do i=$((i+1)); echo $i >>/data/all; echo $i >/data/n; \
     mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; $pause; done) & }";
 
@@ -41,6 +42,7 @@ enum Victim {
 
 /// For each migration of a round, the processes that crash and their fail points.
 const SHARED_DISK_ROUND: [&[(Victim, &str)]; 7] = [
+    // No fault.
     &[],
     &[
         (Victim::Source, "agent.migrate.handed"),
@@ -56,14 +58,19 @@ const SHARED_DISK_ROUND: [&[(Victim, &str)]; 7] = [
         (Victim::Target, "agent.migrate.resumed"),
         (Victim::Server, "migrate.begun"),
     ],
+    // QEMU has no fail points; the test kills it.
     &[(Victim::Guest, "")],
 ];
 
 /// The subset of [`SHARED_DISK_ROUND`] for a guest whose local disk is migrated with it.
 const LOCAL_DISK_ROUND: [&[(Victim, &str)]; 4] = [
+    // No fault.
     SHARED_DISK_ROUND[0],
+    // The source crashes while it sends.
     SHARED_DISK_ROUND[4],
+    // The source crashes after the handover.
     SHARED_DISK_ROUND[1],
+    // The target crashes after it has claimed the guest.
     SHARED_DISK_ROUND[3],
 ];
 
@@ -161,6 +168,8 @@ fn try_read_counters(platform: &Platform) -> Result<Counters> {
     })
 }
 
+/// Migrates `web` to the other node with crashes at `points`, and checks the outcome. `number` makes the
+/// idempotency key unique.
 fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str)]) -> Result<()> {
     let before = read_counters(platform)?;
     let source = platform.vm("web")?["node"]
@@ -278,6 +287,7 @@ fn verify_disk_command(count: u64) -> String {
     )
 }
 
+/// Runs [`LOCAL_DISK_ROUND`] and a drain on a new VM. Deletes the VM and returns its id.
 fn check_local_disk_migration(platform: &Platform) -> Result<String> {
     platform
         .hearth("vm create web --image tiny --cpus 1 --memory 96MiB --wait")

@@ -112,6 +112,7 @@ fn kill_all(machines: &Machines, mut order: usize) -> Result<()> {
             machine.pid(&format!("agent-node0{number}"))?,
         ]);
     }
+    // Read `order` as a factorial-base number: each digit picks one of the remaining victims.
     for remaining in (1..=victims.len()).rev() {
         send_signal(victims.remove(order % remaining), Signal::SIGKILL);
         order /= remaining;

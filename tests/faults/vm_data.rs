@@ -101,7 +101,9 @@ fn twenty_kills_lose_nothing_and_leak_nothing() -> Result<()> {
 /// The acknowledged snapshots and backups, each with the contents that it must hold.
 struct History<'a> {
     platform: &'a Platform,
+    /// Each snapshot's name, and the output of [`READ_CONTENTS`] when it was taken.
     snapshots: Vec<(String, String)>,
+    /// The same for backups, by id.
     backups: Vec<(String, String)>,
     /// The ids of all VMs and volumes that have existed.
     ids: BTreeSet<String>,
@@ -162,6 +164,8 @@ impl<'a> History<'a> {
             Ok(())
         })?;
         self.platform.wait_until_healthy(60)?;
+        // The same key returns the first result again. Only a backup's output is used, so other commands need
+        // not print JSON.
         Ok(command().ok()?.json().unwrap_or_default())
     }
 
@@ -186,6 +190,7 @@ impl<'a> History<'a> {
         retry_transient(|| self.command(&format!("volume delete {volume}")), |_| false).map(drop)
     }
 
+    /// Writes new contents, runs `step` while `victim` is killed, and checks what the guest reads afterwards.
     fn run_round(&mut self, round: usize, step: Step, victim: &str, kill: Kill) -> Result<()> {
         // Writing also shows that no earlier kill has left the guest frozen.
         let write = format!(
@@ -195,6 +200,7 @@ impl<'a> History<'a> {
         );
         let mut contents = exec::shell(self.platform, "web", &write)?;
         let run_with_kill = |history: &Self, args: String| history.run_killed(round, &args, victim, kill);
+        // This is an error only for the steps that need a backup.
         let newest_backup = self.backups.last().cloned().context("no backup yet");
         match step {
             Snapshot => {

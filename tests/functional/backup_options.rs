@@ -76,6 +76,7 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     expect_download(platform, "volume download cache", b'y')
 }
 
+/// Returns the CLI arguments that select `web` in the cluster backup.
 fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
     run(platform, &["cluster backup create --disks --wait"])?;
     let before = platform.vm("web")?;
@@ -86,6 +87,7 @@ fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
         .hearth(&format!("backup delete {source_args}"))
         .expect_failure()?
         .expect_text(&["cannot delete one VM"])?;
+    // The appended `x` misspells the VM's name.
     platform
         .hearth(&format!("vm restore {source_args}x"))
         .expect_failure()?
@@ -133,6 +135,7 @@ fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// Returns the id of a backup of the database `orders`.
 fn check_scheduled_databases(platform: &Platform) -> Result<String> {
     run(
         platform,
@@ -175,6 +178,8 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
     Ok(orders)
 }
 
+/// `from_cluster` holds the arguments that select a VM in a cluster backup, and `database` is the id of a
+/// database backup.
 fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
     run(platform, &["project create other"])?;
     let password = "a long enough password";

@@ -138,6 +138,7 @@ fn identity(platform: &Platform) -> Result<Vec<String>> {
         vm["address"].to_string(),
         platform.json("volume show state")?["serial"].to_string(),
     ];
+    // Collect the word after each of these prefixes. `52:54:` begins a MAC address.
     for key in ["-uuid ", "52:54:", "\"serial\":\"", "\"instance-id\": \""] {
         ensure!(combined.contains(key), "no {key} in {qemu}");
         values.extend(
@@ -193,12 +194,14 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     expect_original_identity("a restore")?;
 
     run(&delete)?;
+    // Create the VM again, but leave out the last command, which starts it.
     run(&create[..4])?;
     run(&[&format!("{restore} --overwrite"), "vm start app"])?;
     expect_original_identity("a restore into another VM")?;
     a_backup_stops_at_the_reserve(platform)
 }
 
+/// A backup fails rather than use the reserve, the space that is kept free on the target's file system.
 fn a_backup_stops_at_the_reserve(platform: &Platform) -> Result<()> {
     let shell = |script: &str| {
         Cmd::new("sh")

@@ -1,5 +1,8 @@
 //! The storage class `rbd` against a real Ceph cluster: one monitor and one OSD in the test's network namespace.
 //!
+//! The RADOS object `hearth_owners` holds owner records, which say which node opened a volume in which epoch.
+//! A node must not open a volume that has a record from a later epoch than its own.
+//!
 //! Covers: plasmavmc-agent::ceph, plasmavmc-hypervisor::rbd
 
 use std::fs::{self, File};
@@ -94,6 +97,7 @@ impl<'a> Fixture<'a> {
         self.admin("rados", "-p vms -N hearth").words(args)
     }
 
+    /// Runs a `hearth` command and returns the string field `name` of its JSON output.
     fn field(&self, command: &str, name: &str) -> Result<String> {
         let response = self.platform.json(command)?;
         let value = response[name]
@@ -133,6 +137,7 @@ impl<'a> Fixture<'a> {
         self.write_on(&mut self.console(vm)?, volume, line)
     }
 
+    /// Makes the guest write `line` at the start of a volume, and checks that it has reached Ceph.
     fn write_on(&self, console: &mut Console, volume: &str, line: &str) -> Result<()> {
         let device = self.device(console, volume)?;
         console.run(&format!("echo {line} | dd of=/dev/{device} conv=sync,fsync"))?;
@@ -195,6 +200,7 @@ fn a_volume_is_created_used_copied_and_deleted_through_crashes() -> Result<()> {
         let mut console = ceph.console("web")?;
         let device = ceph.device(&mut console, "data")?;
         let sectors = console.run(&format!("cat /sys/block/{device}/size"))?;
+        // 12 MiB in sectors of 512 bytes.
         ensure!(sectors == "24576", "the guest sees {sectors} sectors");
         drop(console);
         ceph.hearth("volume detach data --wait")?;
@@ -351,6 +357,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         })?;
         ceph.assert_note("web", "kept")?;
         ceph.write("web", "data", "restarted")?;
+        // Give the old guest time to overwrite the line, if it still can.
         ceph.console("web")?.run("sleep 3")?;
         ensure!(is_running(old_qemu));
         ensure!(ceph.first_line("data")? == "restarted");
@@ -516,6 +523,8 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
             .expect_failure()?
             .expect_text(&["stopped"])?;
         for (class, images) in [("rbd", 2), ("local", 0), ("rbd", 2), ("shared", 0)] {
+            // `images` is the number of RBD images after the move. Adding it makes consecutive rounds write
+            // different values.
             writer.fill(0..64, 7 + images)?;
             ceph.hearth("vm stop vm --force --wait")?;
             ceph.hearth(&format!("vm move-disk vm --class {class} --wait"))?;

@@ -237,6 +237,7 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
     check_read_only_commands(platform)
 }
 
+/// Checks the backup commands, and returns the path of an intact backup.
 fn backup(platform: &Platform) -> Result<std::path::PathBuf> {
     let dir = platform.sandbox().path();
     let file = dir.join("backup");
@@ -400,6 +401,7 @@ fn run_guide_chapter(
 fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
     let before = json(platform, "status")?;
     let old_ids: BTreeSet<String> = ids(&before);
+    // This chapter uses no backup file.
     let outputs = run_guide_chapter(platform, "Two of three disks are lost", "", || {
         expect_refused(
             platform,
@@ -429,6 +431,7 @@ fn check_loss_of_two_disks(platform: &Platform) -> Result<()> {
         ensure!(sound[0]["member"] == "chainfire-2", "{inspection}");
         Ok(())
     })?;
+    // The chapter's second command is the recovery.
     outputs[1].expect_text(&[
         "chainfire-2",
         "chainfire-1, chainfire-2, chainfire-3",
@@ -454,6 +457,7 @@ fn restore_backup(platform: &Platform, backup: &std::path::Path) -> Result<()> {
             &["not empty", "move the directory away"],
         )
     })?;
+    // The chapter's third command is the restore.
     outputs[2].expect_text(&[
         "chainfire-1, chainfire-2, chainfire-3",
         "next revision",

@@ -54,6 +54,7 @@ fn add_lan() -> Result<()> {
         .map(drop)
 }
 
+/// Runs a browser scenario against the platform. `mirror` is the directory with the Terraform provider.
 fn browse(platform: &Platform, scenario: &str, limit_s: u64, mirror: Option<&Path>) -> Result<()> {
     let scratch = platform.sandbox().path();
     let node = super::terraform::tofu::with_plugin_settings(Cmd::new("node"))
@@ -148,6 +149,7 @@ fn the_console_joins_installs_and_upgrades_machines() -> Result<()> {
             .hearth("up --no-first-vm --address")
             .arg(&first.address)
             .ok()?;
+        // The argument `bash` fills `$0`, so that all later arguments reach Node.js.
         let node = first
             .shell("exec node \"$@\"")
             .arg("bash")

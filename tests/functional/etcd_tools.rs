@@ -81,6 +81,7 @@ fn revision_of(key: &str) -> Result<i64> {
 
 fn transaction() -> Result<()> {
     etcdctl().words("put /tour/t old").ok()?;
+    // Empty lines separate the condition, the operations on success and those on failure.
     let guarded = "value(\"/tour/t\") = \"old\"\n\nput /tour/t new\nget /tour/t\n\nget /tour/none\n\n";
     let first = etcdctl().words("txn").stdin(guarded).ok()?;
     ensure!(first.stdout.contains("SUCCESS"), "{first}");

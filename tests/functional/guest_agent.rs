@@ -202,6 +202,7 @@ fn check_commands(platform: &Platform) -> Result<()> {
     // The limits on time, output and input.
     let slow = shell(platform, "web", "--timeout 5", "echo begun; sleep 987; true");
     expect_exit_code(slow, exit_code::DEADLINE_EXCEEDED, &["begun", "killed after 5 s"])?;
+    // The brackets keep grep from matching its own command line.
     ensure!(run_in_web(platform, "ps | grep -c 'sleep 98[7]' || true")? == "0");
     let truncated = expect_exit_code(
         shell(platform, "web", "", "head -c 5000000 /dev/zero"),
@@ -274,6 +275,7 @@ fn check_prometheus_metrics(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
+/// After a resume or a migration, the guest's clock must be corrected and its metrics history kept.
 fn check_clock_and_migration(platform: &Platform) -> Result<()> {
     let first_point = || anyhow::Ok(platform.json("vm metrics web")?["points"][0].take());
     let history = first_point()?;
@@ -313,6 +315,7 @@ fn check_snapshot(platform: &Platform, name: &str, is_consistent: bool) -> Resul
 fn check_thaw_after_crash(platform: &Platform) -> Result<()> {
     // Reproduce the state in which a crash between freeze and thaw leaves the guest and its agent.
     let mut console = Console::open(platform.hearth("vm console web"))?;
+    // The tiny image runs the guest agent through the dynamic loader, so the process has the loader's name.
     console.run(
         "fsfreeze --freeze /data; touch /run/qga.state.isfrozen; kill -9 $(pidof ld-linux-x86-64.so.2)",
     )?;

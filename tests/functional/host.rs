@@ -47,6 +47,8 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             host.hearth_ok(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
         }
         let running_state = network_state(host)?;
+        // Expect the gateway address, a routing rule, a private network's device, a firewall chain and proxy
+        // ARP. Global forwarding stays off.
         for change in [
             "10.78.0.1/32",
             "fwmark",

@@ -142,6 +142,7 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
         .hearth("vm update web --cpus 2 --memory 384MiB --wait")
         .ok()?;
     wait_for_guest_output(control, "cat /sys/devices/system/cpu/online", "0-1")?;
+    // 384 MiB are three memory blocks of 128 MiB.
     wait_for_guest_output(
         control,
         "grep -l online /sys/devices/system/memory/*/state | wc -l",
@@ -170,6 +171,8 @@ fn check_cgroup_limits(node: &mut Node, vcpus: u64, memory_mib: u64) -> Result<(
         node,
         "cd /sys/fs/cgroup$(cut -d : -f 3 cgroup); cat cpu.max memory.max pids.max",
     )?;
+    // QEMU gets the guest's memory plus overhead, and one core more than the guest has vCPUs. `cpu.max` is a
+    // quota and a period in microseconds.
     let memory = (memory_mib + memory_mib / 32 + 512 + 160) << 20;
     let expected = format!("{} 100000\n{memory}\n{}", (vcpus + 1) * 100_000, vcpus + 2048);
     ensure!(actual == expected, "the limits are {actual:?}, not {expected:?}");
@@ -191,6 +194,7 @@ fn wait_for_guest_output(control: &Machine, script: &str, expected: &str) -> Res
         STEP_TIMEOUT_S,
         || match control.hearth("vm exec web -- sh -ec").arg(script).ok() {
             Ok(output) if !output.stdout.contains(expected) => bail!("no `{expected}`: {output}"),
+            // This ends the wait, and passes on the error of a failed command.
             result => Ok(Some(result.map(drop))),
         },
     )?

@@ -1,6 +1,8 @@
 //! Joins three machines into one cluster with the README's commands, and checks that the cluster survives the
 //! loss of a machine.
 //!
+//! A join token has the form `NODE.SECRET.HASH`, where the hash identifies the cluster.
+//!
 //! Covers: kindling-server, kindling-client, hearth-node, hearth::join, hearth::node
 
 mod compute_only;
@@ -267,6 +269,7 @@ fn check_remaining_machines(
     wait::until_ok("the database has leaders for all regions", 60, || {
         let status = second.hearth("-o json db status").ok()?.json()?;
         let stores = status["stores"].as_array().context("no stores")?;
+        // `heard_s` is the age of a store's last heartbeat. A region without a leader has leader 0.
         let lost = stores
             .iter()
             .find(|store| store["heard_s"].as_u64().is_none_or(|s| s > 5));

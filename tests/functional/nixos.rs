@@ -238,6 +238,7 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
         return Ok(());
     }
     let directory = tempfile::tempdir()?;
+    // Add two machines: `old` lists its roles by their former names, and `gpu` is compute-only.
     let specs = eval_nix(&format!(
         r#"let base = import ./cluster.nix; c = base // {{ nodes = base.nodes // {{
              old = {{ address = "10.90.0.20"; roles = [ "chainfire" "aegis" "flaredb" "flashdns" "kindling" "metrics" "plasmavmc-server" "plasmavmc-agent" ]; }};
@@ -343,6 +344,7 @@ fn run_installer(dir: &Path, mac: &str, disk: &str, command_line: &str) -> Resul
     }
     write_stub(dir.join("partition"))?;
     fs::write(dir.join("calls"), "")?;
+    // This file makes the `wipefs` stub report a partition table.
     fs::write(dir.join("used"), "")?;
     fs::write(dir.join("net/eth0/address"), format!("{mac}\n"))?;
     fs::write(dir.join("command-line"), command_line)?;
@@ -380,10 +382,15 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     let dir = dir.path().join("machine");
     let mac = "52:54:00:90:00:02";
     for (mac, disk, command_line, message) in [
+        // An unknown machine.
         ("52:54:00:90:00:99", "right", "", "in the inventory"),
+        // The disk that the inventory names is absent.
         (mac, "other", "", "available disks: other"),
+        // The disk holds data, and no wipe is allowed.
         (mac, "right", "quiet", "is not empty"),
+        // The wipe is allowed for another node.
         (mac, "right", "hearth.wipe=node01", "is not empty"),
+        // The wipe is allowed, but fails.
         (mac, "right", "hearth.wipe=node02 write-protected", "cannot wipe"),
     ] {
         let (output, calls) = run_installer(&dir, mac, disk, command_line)?;

@@ -2,6 +2,9 @@
 //! and that writes succeed. The same data, marked with a newer format version, must be refused and left
 //! unchanged.
 //!
+//! Scripts run after the `prelude` of the fixture's `expected.json`. It enters the `client` directory, and
+//! defines shell helpers such as `json`, `db`, `dns`, `https` and `boots`.
+//!
 //! Covers: kv-engine, raft-host, hearth-node, hearth-seal, hearth-backup, chainfire-member, flaredb-server, flaredb-pd,
 //! iam-app, flashdns-nameserver, kindling-server, plasmavmc-store, plasmavmc-client, plasmavmc-backups,
 //! plasmavmc-agent::journal, plasmavmc-hypervisor::intent, hearthd::data_format
@@ -28,6 +31,7 @@ const NEEDS: [Requirement; 7] = [
 ];
 
 /// For each service, a script that writes and reads back, and the expected output.
+/// The scripts are retried, so each must be safe to repeat.
 const WRITES: [(&str, &str); 7] = [
     ("hearth quota set --vms 4321; hearth quota show", "4321"),
     ("etcdctl put /app/new written; etcdctl get /app/new", "written"),
@@ -73,6 +77,7 @@ fn data_of_42771329_opens_intact() -> Result<()> {
     ))
 }
 
+/// `overrides` lists the settings that the fixture made with `hearth config set`, as `KEY VALUE SOURCE`.
 fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     // Initialize a new node for comparison now, before the old node takes the ports.
     fixture
@@ -237,6 +242,7 @@ fn includes(actual: &Value, expected: &Value) -> bool {
     }
 }
 
+/// Marks each versioned file in turn with the future format version 99.
 fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
     // Changes a file, checks that the command refuses it and writes nothing, and then restores the file.
     let expect_refused = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
@@ -329,6 +335,7 @@ fn newer_placement_state_is_refused(fixture: &Fixture) -> Result<()> {
 /// An unpacked archive in a sandbox, with the clock offset at which it has to be opened.
 struct Fixture {
     expected: Value,
+    /// Sets the clock back to a time at which the archive's certificates are valid.
     clock_offset_s: i64,
     _sandbox: Sandbox,
 }

@@ -234,6 +234,7 @@ fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
             .json()?;
         backups.push(backup["id"].as_str().context("no id")?.to_owned());
     }
+    // Such paths are now refused, so move the repositories there and leave symbolic links behind.
     for (name, temp_dir) in [("one", "/var/tmp"), ("two", "/tmp")] {
         shell(&format!(
             "mv /srv/{name} {temp_dir}/systemd-private-*-hearth.service-*/tmp; ln -s {temp_dir}/{name} /srv/{name}"
@@ -245,6 +246,7 @@ fn back_up_and_upgrade(machine: &SystemdMachine) -> Result<Vec<String>> {
     Ok(backups)
 }
 
+/// Checks that the upgrade has kept all `backups`, and that the unit can create a target in `new_directory`.
 fn check_backups(machine: &SystemdMachine, backups: &[String], new_directory: &str) -> Result<()> {
     wait::until_ok("every target is in a permanent directory", 60, || {
         let status = machine.hearth("status").ok()?;

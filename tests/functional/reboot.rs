@@ -86,13 +86,10 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     // Create the VMs in reverse, so that the order of creation cannot explain the order of starts.
     let mut vms = Vec::new();
     for (name, options) in VMS.into_iter().rev() {
-        vms.insert(
-            0,
-            machine
-                .hearth(&format!("-o json vm create {name} {SMALL_VM_ARGS} {options}"))
-                .ok()?
-                .json()?,
-        );
+        let create = format!("-o json vm create {name} {SMALL_VM_ARGS} {options}");
+        let vm = machine.hearth(&create).ok()?.json()?;
+        // Keep `vms` in start order.
+        vms.insert(0, vm);
     }
     let start_times = || {
         vms.iter()

@@ -1,5 +1,8 @@
 //! Tests the installer on typical server disks, controllers and networks, with Debian's full kernel.
 //!
+//! The system is mirrored on the disks `NVME` and `SAS`, and the data on `DATA1` and `DATA2`. `OLDER` holds
+//! an unrelated installation that must stay untouched, and `SPARE` later replaces `NVME`.
+//!
 //! Covers: kindling-installer
 
 use std::fs;
@@ -111,6 +114,7 @@ fn ensure_identical(actual: &Path, expected: &Path) -> Result<()> {
     compare.arg(actual).arg(expected).timeout_s(600).ok().map(drop)
 }
 
+/// Searches the disk through `tar --sparse`, which skips the holes of the file.
 fn holds_a_private_key(disk: &Path) -> Result<bool> {
     let search = Cmd::new("sh")
         .arg("-c")
@@ -175,6 +179,7 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     metal.wait_for_console_text("booting from the local disk")?;
     metal.cut_power();
     let machine = metal.inventory_record(first)?;
+    // Looks up an identifier, such as the WWID, of the disk that the kernel calls `name`.
     let id = |name: &str, kind: &str| {
         let mut disks = machine["devices"]["disks"].as_array().into_iter().flatten();
         let matching = disks.find(|disk| disk["name"] == name);
@@ -228,6 +233,7 @@ fn check_installed_layout(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()>
         "bond0.7",
         "^* 10.90.0.254",
     ])?;
+    // `[UU]` in mdstat means that both halves of a mirror are up.
     ensure!(state.stdout.matches("[UU]").count() == 2, "{state}");
     ensure!(state.stdout.matches(" : active").count() == 2, "{state}");
 

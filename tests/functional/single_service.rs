@@ -111,6 +111,7 @@ fn check_primary_zone(platform: &Platform) -> Result<()> {
         .ok()?
         .expect_text(&["types TXT"])?;
 
+    // The serial was set to 2026122501, and three changes have followed.
     platform
         .hearth("dns zone show example.com")
         .ok()?

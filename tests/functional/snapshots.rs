@@ -145,6 +145,7 @@ impl<'a> Guest<'a> {
         Console::open(self.platform.hearth(&format!("vm console {}", self.name)))
     }
 
+    /// Runs `command` in the guest once for each disk, with the device in `$d`.
     fn on_both_disks(&self, command: &str) -> Result<String> {
         let line = format!(
             "for d in /dev/vda /dev/vdb; do until [ -b $d -a -e /data/boots ]; do sleep 1; done; {command}; done; echo"
@@ -164,6 +165,7 @@ impl<'a> Guest<'a> {
         .map(drop)
     }
 
+    /// `marks` has two letters: the root disk's mark, and the volume's.
     fn expect_marks(&self, marks: &str) -> Result<()> {
         let output =
             self.on_both_disks("dd if=$d bs=1M skip=520 count=1 iflag=direct 2>/dev/null | head -c 1")?;

@@ -1,6 +1,8 @@
 //! Exhausts Chainfire's quota through the API. Requests that create resources must be refused, while the
 //! reserve still lets users sign in and lets an administrator delete resources.
 //!
+//! The reserve is the last part of the quota, which ordinary writes may not use.
+//!
 //! Covers: chainfire-member, hearth-api, iam-app
 
 use anyhow::{Context, Result, ensure};

@@ -57,6 +57,7 @@ pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
 
 pub(crate) fn check_incremental_backups(platform: &Platform, id: &str) -> Result<()> {
     let backup_dir = platform.data().with_file_name("backups");
+    // Takes a backup, checks that the command's output mentions `kind`, and returns the new file's path.
     let backup = |kind: &str| {
         let output = platform.hearth("vm backup web").arg(&backup_dir).ok()?;
         anyhow::Ok(output.expect_text(&[kind])?.stdout.trim().to_owned())

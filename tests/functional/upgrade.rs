@@ -1,6 +1,8 @@
 //! Tests `hearth cluster upgrade` and `hearth cluster rollback` with builds that fail, on one machine and on
 //! three.
 //!
+//! `installed` is the release name of the build with which a machine was set up.
+//!
 //! Covers: kindling-server::release, hearthd::supervise, hearth::upgrade, hearth::metal::os, hearth::os_image
 
 use std::fs;
@@ -48,6 +50,7 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
         return Ok(());
     }
     on_one_machine(|machines, first| {
+        // `$1` is the role and `$3` its configuration file, which is replaced by an edited copy.
         let wrong_port = format!(
             r#"[ $1 != {role} ] || {{ sed 's/:{port}"/:1"/g' "$3" >"$3.lost"; set -- $1 $2 "$3.lost" $4; }}"#
         );
@@ -127,6 +130,7 @@ fn kill_guard(machine: &Machine) -> Result<()> {
     let renewed_ms = || {
         let state: serde_json::Value =
             serde_json::from_slice(&fs::read(machine.data().join("guard-node01/guard.json"))?)?;
+        // `basis_ms` is the time from which the last renewal counts.
         state["basis_ms"].as_u64().context("the guard has lost its lease")
     };
     let expiry_ms = renewed_ms()? + LEASE_TTL_MS;
@@ -149,6 +153,7 @@ fn find_guest(machines: &Machines) -> Option<(u32, String)> {
 fn count_processes_of_build(machines: &Machines, name: &str) -> usize {
     let has_mark = |(pid, line): &(u32, String)| {
         let environment = fs::read_to_string(format!("/proc/{pid}/environ")).unwrap_or_default();
+        // The supervisor passes this flag to every service.
         line.contains("--own-session") && environment.contains(&format!("BUILD={name}"))
     };
     machines.processes().into_iter().filter(has_mark).count()

@@ -78,6 +78,7 @@ fn wait_for_output(platform: &Platform, vm: &str, command: &str, expected: &str)
     })
 }
 
+/// Returns the settings whose changes wait for the next reboot.
 fn pending_fields(platform: &Platform, vm: &str) -> Result<Vec<String>> {
     let vm = platform.vm(vm)?;
     let changes = vm["pending"].as_array().into_iter().flatten();
@@ -168,6 +169,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
 
 fn move_stopped(platform: &Platform) -> Result<()> {
     platform.hearth("vm stop www --wait").ok()?;
+    // Each round crashes the source's agent (`true`) or the target's at a fail point.
     for (on_source, point) in [(true, "files"), (false, "arrived"), (true, "handed")] {
         let source = vm_field(platform, "www", "node")?;
         let target = if source == "node01" { "node02" } else { "node01" };

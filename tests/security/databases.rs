@@ -23,8 +23,10 @@ pub(crate) fn check_project_isolation(platform: &Platform) -> Result<()> {
         keys.push(text(&created_key["secret"])?.to_owned());
     }
     platform.hearth("db create shop --project other").ok()?;
-    check_hidden_from_other_projects(platform, &keys[1])?;
-    check_key_api(platform, &keys[0])?;
+    let own_project_key = &keys[0];
+    let foreign_project_key = &keys[1];
+    check_hidden_from_other_projects(platform, foreign_project_key)?;
+    check_key_api(platform, own_project_key)?;
     super::database_keys::check_key_commands(platform)?;
     check_client_certificates(platform)?;
     for id in &ids {
@@ -102,6 +104,7 @@ fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
         ("PUT", "/ff?encoding=hex", &[], 204, ""),
         ("GET", "?prefix=a/&limit=1", &[], 200, r#"["a/1"],"more":true"#),
         ("GET", "?prefix=a/&after=a/1", &[], 200, r#"["a/2"],"more":false"#),
+        // The page token is `a/1` in hex.
         ("GET", "?page_token=612f31&prefix=a/", &[], 200, r#"["a/2"]"#),
         // The retry with the same idempotency key is not applied, so the value stays 1.
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
@@ -109,7 +112,9 @@ fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
         ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
         ("DELETE", "/a%2F2", &[IF_VALUE_IS_1], 204, ""),
         ("GET", "?encoding=hex", &[], 200, r#"["612f31","ff"]"#),
+        // The key 0xff is not valid UTF-8, so it cannot be listed as text.
         ("GET", "", &[], 400, "encoding=hex"),
+        // A misspelt parameter.
         ("PUT", "/brief?ttl=1", &[], 400, "ttl_s"),
         ("PUT", "/brief?ttl_s=1", &[], 204, ""),
     ];
@@ -143,6 +148,7 @@ fn check_client_certificates(platform: &Platform) -> Result<()> {
         let (_, body) = https_with(platform, "GET", REGIONS_URL, None, &cert_args)?;
         Ok(body.matches("start_key").count())
     };
+    // A database has one region for raw keys and one for transactional keys.
     ensure!(
         visible_regions()? == 2,
         "the certificate must see exactly its database's regions"

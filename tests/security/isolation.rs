@@ -93,6 +93,7 @@ fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob: &str) ->
 
 /// Returns whether this guest gets a reply from the echo service at `address`.
 fn can_reach(guest: &mut Console, address: &str) -> Result<bool> {
+    // The empty quotes keep the console's echo of this line from matching.
     let output = guest.run(&format!("echo he''llo | nc -w 2 {address} 7"))?;
     Ok(output.contains("hello"))
 }

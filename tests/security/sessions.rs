@@ -75,6 +75,8 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
         for client in listener.incoming().flatten() {
             let before = before.clone();
             let response_dropped = response_dropped.clone();
+            // A changed session means that Aegis has rotated the token. The swap lets only one connection
+            // drop its response.
             let should_drop = move || {
                 !response_dropped.load(SeqCst)
                     && stored_sessions().is_ok_and(|current| current != before)

@@ -70,6 +70,7 @@ impl Machines {
         self.path().join("storage")
     }
 
+    /// With `storage`, each machine gets a tmpfs, and that directory backs their shared mount.
     fn run(
         count: u8,
         needs: &[Requirement],
@@ -77,6 +78,7 @@ impl Machines {
         scenario: impl FnOnce(&Machines) -> Result<()>,
     ) -> Result<()> {
         let hearth = program("hearth")?;
+        // Fail early if the server has not been built.
         program("hearthd")?;
         let image = tiny_image()?;
         let needs: Vec<Requirement> = [QEMU, Requirement::Program("nsenter", "util-linux")]

@@ -118,6 +118,7 @@ impl MetalMachine {
     pub fn power_on(&mut self, disks: &[&str]) -> Result<()> {
         self.cut_power();
 
+        // An empty `romfile=` removes iPXE from the network card, so that UEFI uses its own PXE client.
         let uefi = "-device virtio-rng-pci -fw_cfg name=opt/org.tianocore/IPv6Support,string=no";
         let (rom, firmware) = match self.firmware {
             Firmware::Bios => ("", "-boot reboot-timeout=1000".to_owned()),

@@ -2,6 +2,8 @@
 //! alone, Chainfire's members, the replicas of a FlareDB region, FlareDB's stores with many regions, and the
 //! fencing rule that no disk is open twice.
 //!
+//! A planted bug is a deliberate defect that can be switched on, to show that the simulation detects it.
+//!
 //! Without `--seed`, it does what CI does: it runs seeds with three and with five members, and then searches
 //! for every planted bug. It fails if a seed fails, if some kind of fault never occurred, or if a planted bug
 //! is not found within its seed budget.
@@ -168,7 +170,7 @@ impl System {
         let all = Fault::ALL.into_iter();
         match self {
             System::Fence => Vec::new(),
-            // This system has many Raft groups, so its group-level faults are counted in `kinds` instead.
+            // This system has many Raft groups, so its group-level faults are counted as events instead.
             System::Stores => all.filter(|fault| fault.is_host_level()).collect(),
             _ => all.collect(),
         }
@@ -271,6 +273,8 @@ fn first_line(text: &str) -> String {
     hearth_text::format::truncate(text.lines().next().unwrap_or(text), MAX_LINE_CHARS)
 }
 
+/// Runs the seeds, checks that every kind of fault occurred, and then searches for all planted bugs. Without
+/// `members`, the seeds are divided between clusters of three and of five.
 fn run_seed_range(
     system: System,
     first_seed: u64,
@@ -355,6 +359,7 @@ fn find_all_planted_bugs(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>
     let mut lines = Vec::new();
     for group in bugs.chunks(jobs.max(1)) {
         let results: Vec<Result<String>> = std::thread::scope(|scope| {
+            // Each search starts at seed 0, with three members.
             let searches: Vec<_> = group
                 .iter()
                 .map(|(bug, budget)| scope.spawn(|| find_planted_bug(*bug, 0, *budget, 3)))

@@ -24,6 +24,7 @@ fn build() -> Result<()> {
     let directory = current_exe
         .parent()
         .and_then(|parent| parent.file_name()?.to_str());
+    // Each profile builds into a directory of its own name, except that `test` uses `debug`.
     let profile = directory.filter(|name| *name != "debug").unwrap_or("test");
     let target = current_exe
         .ancestors()

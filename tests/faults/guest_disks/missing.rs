@@ -32,6 +32,7 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
     })
 }
 
+/// The agent starts before its file system is mounted, and recovers when the disks appear.
 fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
     let platform = disks.platform;
     let root = disks.root_disk_path("web")?;
@@ -154,6 +155,7 @@ fn check_lost_firmware_state(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["vm start web"])?;
     disks.wait_for_status(&["efivars.fd"])?;
     ensure!(!variables.exists());
+    // With this file, the operator accepts the loss and lets the VM start with new variables.
     fs::write(variables.with_file_name("firmware-reset"), "")?;
     disks.platform.wait_until_settled("web", "running", 30)?;
     // The firmware ignores the power button, and would keep a core busy during the shutdown.

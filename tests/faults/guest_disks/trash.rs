@@ -1,5 +1,8 @@
 //! Deleted and overwritten disks can be restored from the trash.
 //!
+//! Each version of a disk is marked with its own byte (1, 2, ...), which shows which version a restore has
+//! brought back. The checks run in order, and each uses what the previous ones left.
+//!
 //! Covers: plasmavmc-agent::trash, plasmavmc-vms::trash, plasmavmc-store::trash, hearth::trash
 
 use std::fs;
@@ -105,6 +108,8 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     ensure!(copy["nics"].as_array().map(Vec::len) == Some(2), "{copy}");
     disks.expect_volume_contents(copy["volumes"][0].as_str().context("no volume")?, 1)?;
 
+    // Once the VMs are deleted, nothing is left of them. That includes `pin.json`, which records that a
+    // snapshot needs a volume's layers.
     let ids = [text(&disks.platform.vm("web")?, "id")?, text(&copy, "id")?];
     disks.run(&[
         "vm snapshot rollback copy first --wait",

@@ -31,6 +31,7 @@ impl<'a> TwoNodeCluster<'a> {
             "volume attach log vm --wait",
         ])?;
         let mut writer = Writer::connect(platform, "vm", &["data", "log"])?;
+        // 512 blocks of 16 KiB fill each volume. The value is arbitrary, but not zero.
         writer.fill(0..512, 7)?;
         Ok((nodes, writer))
     }
@@ -46,6 +47,7 @@ impl<'a> TwoNodeCluster<'a> {
                 .sandbox()
                 .mount_tmpfs(&nodes.pool().join(node), 1 << 30)?;
         }
+        // An agent uses a directory as a pool only if it has this marker.
         fs::write(nodes.pool().join(".hearth-pool"), "")?;
         platform
             .hearth("config set agent.pools.fast")
@@ -100,6 +102,7 @@ impl<'a> TwoNodeCluster<'a> {
         };
         resize(used_kib + 1024)?;
         work()?;
+        // Back to the original 1 GiB.
         resize(1 << 20).map(drop)
     }
 

@@ -8,6 +8,7 @@ use hearth_tests::Platform;
 
 use super::TwoNodeCluster;
 
+/// The directories of the root disk, `data` and `log` while the VM is on node01.
 const ON_NODE01: [&str; 3] = ["agent-node01/vms", "agent-node01/volumes", "fast/node01/fast"];
 const ON_NODE02: [&str; 3] = ["agent-node02/vms", "agent-node02/volumes", "fast/node02/fast"];
 
@@ -26,6 +27,7 @@ fn a_node_drains_while_its_guest_writes_to_local_volumes() -> Result<()> {
             nodes.expect_refused("vm migrate vm --wait", "failed")
         })?;
         nodes.wait_for_disk_dirs(&ON_NODE02)?;
+        // The second pool is `fast`, which holds the 8 MiB volume `log`.
         let pools = platform.json("node pools node02")?;
         ensure!(pools[1]["allocated_bytes"] == 8 << 20, "{pools}");
         ensure!(pools[1]["used_bytes"].as_u64() > Some(8 << 20), "{pools}");

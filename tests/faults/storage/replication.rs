@@ -1,5 +1,9 @@
 //! Replication of VMs with local disks: incremental runs, failover, and protection of the last copy.
 //!
+//! `writer.fill(blocks, value)` makes the guest write to a range of 16 KiB blocks on both of its volumes.
+//! `writer.check()` compares the volumes with `writer.expected`. The VM has 17 MiB of disks: a 1 MiB root
+//! disk and two 8 MiB volumes.
+//!
 //! Covers: plasmavmc-agent::storage, plasmavmc-vms::replication, plasmavmc-store::storage, plasmavmc-core::storage,
 //! hearth::replication, hearth::storage
 
@@ -29,6 +33,7 @@ impl TwoNodeCluster<'_> {
             platform.pid(&format!("agent-{node}"))?,
             platform.pid(&format!("guard-{node}"))?,
         ];
+        // Otherwise the supervisor would restart the services.
         send_signal(supervisor, Signal::SIGSTOP);
         let guest_pids = platform.guests().into_iter().map(|(pid, _)| pid);
         for pid in pids.into_iter().chain(guest_pids) {
@@ -77,6 +82,7 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         // of it.
         writer.write()?;
         writer.fill(0..256, 10)?;
+        // The guest must read the replica's contents after the failover.
         let latest = std::mem::replace(&mut writer.expected, replica);
         nodes.with_full_pool("node02", || {
             nodes.expect_refused("vm replication run vm --wait", "space")?;
@@ -90,6 +96,8 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
             })
         })?;
         writer.check()?;
+        // The direction is now reversed. The replica was at least as old as the 15 s lease that had to
+        // expire.
         let after = platform.json("vm replication show vm")?;
         ensure!(after["node"] == "node01", "{after}");
         ensure!(

@@ -156,6 +156,7 @@ impl<'a> Mock<'a> {
     fn check_power_and_boot(&self) -> Result<()> {
         self.boot("pxe").ok()?.expect_text(&["off", "Pxe, once"])?;
         self.check_reset_types("on", &["On"])?;
+        // The machine is already on, so nothing is sent.
         self.check_reset_types("on", &[])?;
         self.check_reset_types("cycle", &["ForceRestart"])?;
         self.boot("disk").ok()?;
@@ -202,6 +203,7 @@ impl<'a> Mock<'a> {
 
         // A different origin that reaches the same mock.
         let other_origin = format!("https://localhost:{PORT}/redfish/v1/");
+        // Each response is `[status, headers, body]`.
         for (response, message) in [
             (
                 json!([307, {"Location": other_origin}, null]),
@@ -226,6 +228,7 @@ impl<'a> Mock<'a> {
         Ok(())
     }
 
+    /// When the BMC has no session to spare, the default mode `auto` falls back to Basic authentication.
     fn check_authentication(&self) -> Result<()> {
         self.set("max_sessions", json!(0))?;
         self.set("basic", json!(true))?;
@@ -240,6 +243,7 @@ impl<'a> Mock<'a> {
         Ok(())
     }
 
+    /// Serves a CA-issued certificate, and changes the record from the pinned fingerprint to that CA.
     fn replace_certificate(&self) -> Result<Server> {
         let ca = Certificate::create(self.platform, "ca", EC_KEY)?;
         let other_ca = Certificate::create(self.platform, "other", EC_KEY)?;

@@ -71,6 +71,8 @@ pub(super) fn fill_project(platform: &Platform, count: u32) -> Result<()> {
                 writeln!(puts, "put {} {}", rename(key), json!(record.to_string()))?;
             }
         }
+        // `etcdctl txn` reads conditions, success operations and failure operations, each ended by an empty
+        // line.
         let output = etcdctl(platform).arg("txn").stdin(format!("\n{puts}\n\n")).ok()?;
         ensure!(output.stdout.starts_with("SUCCESS"), "{output}");
     }

@@ -1,6 +1,8 @@
 //! Tests restoring a cluster backup while the original cluster is still running on the same network. A drill
 //! is a trial restore, which must not affect anything outside its own machines.
 //!
+//! `live` is the machine of the original cluster, and `spare` the machine on which its backup is restored.
+//!
 //! Covers: plasmavmc-backups, hearth-service, hearth-node, hearth::cluster::restore
 
 use std::fs;
@@ -128,6 +130,7 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage,
             "the drill has changed the original's storage"
         );
+        // There must be no tap device of a guest (`hv...`), and proxy ARP, the last line, must be off.
         let links = spare
             .shell("ip -brief link; cat /proc/sys/net/ipv4/conf/eth0/proxy_arp")
             .ok()?;
@@ -157,6 +160,7 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
     scenario(2, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
+        // This cluster needs no special settings, volume or VM.
         let is_needed = |line: &&str| {
             !["config set", "volume", "vm create"]
                 .iter()
@@ -172,6 +176,7 @@ fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
         check_delete_and_cancel_during_backup(live)?;
 
         // Files left on a machine by an earlier restore must not affect the cluster that it joins.
+        // One of them is named after the incarnation, the id that tells a restored cluster from its original.
         spare.shell("cd $HEARTH_DATA_DIR; old=$(cat pki/incarnation); cd; hearth reset --yes; mkdir -p d/kindling; touch d/kindling/{restored,$old}").ok()?;
         machines.share_kvm_verdict()?;
         join(spare, live, "")?;

@@ -1,6 +1,8 @@
 //! Tests that after `hearth cluster rotate-keys` a removed machine's keys are useless, while the cluster can
 //! still decrypt all of its data.
 //!
+//! A seal key encrypts a service's stored secrets. A keyring holds the current seal key and earlier ones.
+//!
 //! Covers: hearth-seal, iam-app::rotation, kindling-server, hearth::rotate_keys
 
 use std::fs;
@@ -14,6 +16,8 @@ use nix::sys::signal::Signal;
 use super::runbook::Runbook;
 use super::{destroy, join, scenario, sign_in, with_light_image};
 
+/// Starts without an address, and waits until Aegis has recorded itself as a certificate holder under the
+/// machine name `local`. That record is stale once the machine has an address, and must not block a rotation.
 const SETUP_SCRIPT: &str = r#"
 cd "$HOME/.."
 echo a-long-passphrase > passphrase
@@ -40,6 +44,7 @@ struct BackedUpKey {
     backup: String,
 }
 
+/// `previous_backup_id` is the only earlier backup, if there is one. It must still be listed afterwards.
 fn create_key_and_backup(
     machine: &Machine,
     name: &str,
@@ -94,6 +99,7 @@ fn count_decryptable_records(sealer: &Sealer, machine: &Machine) -> Result<usize
             .filter_map(|byte| u8::from_str_radix(byte, 16).ok())
             .collect()
     };
+    // The lines alternate between keys and values.
     let lines: Vec<Vec<u8>> = listing.lines().map(unhex).collect();
     Ok(lines
         .chunks(2)
@@ -115,8 +121,9 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
             .arg("--oauth2-bearer")
             .arg(api_key)
     };
-    let servers = [first.pid("aegis")?, second.pid("aegis")?];
-    send_signal(servers[1], Signal::SIGSTOP);
+    let first_aegis = first.pid("aegis")?;
+    let second_aegis = second.pid("aegis")?;
+    send_signal(second_aegis, Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
     wait::until_true("the first node has the new key", 60, || {
         Ok(keyrings(first)?[0].keys().count() == 2)
@@ -130,7 +137,7 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
             .all(|keyring| keyring.current() == keyring.first()),
         "a key that one node lacks is in use"
     );
-    for server in servers {
+    for server in [first_aegis, second_aegis] {
         send_signal(server, Signal::SIGKILL);
     }
     for machine in [first, second] {

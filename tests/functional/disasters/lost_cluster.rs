@@ -157,6 +157,7 @@ fn check_backup_lifecycle(machine: &Machine, offsite: &OffsiteRepository) -> Res
     ensure!(backups[0]["state"] == "ok", "{backups}");
     ensure!(backups[0]["disks"] == true, "{backups}");
     let id = backups[0]["id"].as_str().context("no id")?;
+    // Cut one byte off the largest chunk.
     machine
         .shell(&format!(
             "truncate -s -1 $(ls -S {}/chunks/cluster-*/*/* | sed -n 1p)",
@@ -300,6 +301,7 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
 /// Checks that the restored schedule (keep one backup, run every minute) prunes pre-restore backups only
 /// after the schedule has been set again.
 fn check_restored_retention(new: &Machine) -> Result<()> {
+    // `source` is the backup from which the cluster was restored.
     let source = new.hearth_ok("-o json cluster restore-status")?.json()?["backup"].take();
     let newest_run = || anyhow::Ok(new.hearth_ok("-o json cluster backup status")?.json()?["runs"][0].take());
     let source_survives_next_run = || {
@@ -356,6 +358,7 @@ fn backup_survives_server_crash_and_restores_from_s3() -> Result<()> {
             return Ok(());
         };
         platform.hearth("db create shop").ok()?;
+        // The server exits when it reaches this fail point, and deletes the file.
         fs::write(&fail_point, "")?;
         platform.hearth("cluster backup create").ok()?;
         wait::until_ok("the restarted server completes the backup", 300, || {

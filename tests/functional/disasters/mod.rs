@@ -54,6 +54,8 @@ pub(super) fn sign_in(machine: &Machine, password: &str) -> Result<()> {
     login.stdin(password).ok().map(drop)
 }
 
+/// Waits until FlareDB's regions cover the whole key space with `count` replicas each, and no move is
+/// planned.
 pub(super) fn wait_for_replicas(machine: &Machine, count: usize) -> Result<()> {
     wait::until_ok(&format!("every region has {count} replicas"), 300, || {
         let status = machine.hearth("-o json db status").ok()?.json()?;

@@ -69,6 +69,7 @@ fn replace(machines: &Machines, lost: &Machine, survivor: &Machine, roles: &str)
     survivor.wait_for_failover()?;
     run_step(survivor, "fail_over")?;
     runbook.run("Remove it", survivor, &[("NODE", "lost")])?;
+    // Only a control-plane node has held the cluster's keys.
     if roles != "compute" {
         runbook.run("Rotate the keys", survivor, &[])?;
     }

@@ -1,5 +1,9 @@
 //! Tests that real faults cause notifications to a real SMTP server and to webhooks.
 //!
+//! A finding is a problem that a health check reports, and a target is a destination for notifications.
+//! `receiver.py` plays all targets, and logs each message under a channel such as `mail`. It also runs the
+//! name server on port 2553 that refuses every request.
+//!
 //! Covers: monitor-core, monitor-server, monitor-client, hearth-mail, plasmavmc-store::incidents, hearth::notification
 
 use std::fs;
@@ -46,6 +50,7 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .ok()?;
         platform
             .hearth("backup schedule create nightly --all --schedule")
+            // 29 February, so that only the manual run below happens.
             .arg("0 0 29 2 *")
             .ok()?;
         with_file_missing(&repository, || {
@@ -68,6 +73,7 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .arg(silence["id"].as_str().context("no id")?)
             .ok()?;
         receiver.wait("refused", "copy.test. is not served")?;
+        // Suspending the only Chainfire member loses the quorum.
         let member = platform.pid("chainfire-1")?;
         let started_at = Instant::now();
         send_signal(member, Signal::SIGSTOP);

@@ -128,6 +128,7 @@ fn selectors(expression: &str) -> Vec<&str> {
         rest = &rest[start..];
         let (word, after) = rest.split_at(rest.find(|c| !is_name(c)).unwrap_or(rest.len()));
         let length_through = |end: char| rest.find(end).map_or(rest.len(), |index| index + 1);
+        // A grouping keyword takes its label list with it, and a series its label matchers.
         let length = match after.chars().next() {
             _ if GROUPING.contains(&word) => length_through(')'),
             Some('{') => length_through('}'),
@@ -165,6 +166,7 @@ fn generate_traffic(platform: &Platform, key: &str) -> Result<()> {
 fn check_dashboard_series(platform: &Platform, key: &str) -> Result<()> {
     let processes = items(&platform.json("status --local")?).count();
     wait::until_ok("every target is up", 180, || {
+        // The one extra target serves the health checks.
         check_has_result(&format!("sum(up) == {}", processes + 1))
     })?;
     for file in fs::read_dir(root().join("monitoring/grafana"))? {
@@ -234,6 +236,7 @@ fn wait_for_alert(alert: &str) -> Result<()> {
 
 fn check_alerts_fire(platform: &Platform, key: &str) -> Result<()> {
     set_foreign_firewall(Cmd::new("nft"), "forward", "policy drop")?;
+    // With an invalid configuration, the killed gateway cannot restart.
     fs::write(platform.data().join("conf/flaredb-gateway.toml"), "[")?;
     send_signal(platform.pid("flaredb-gateway")?, Signal::SIGKILL);
     wait_for_alert("HearthCritical: forward-drop on node01")?;

@@ -183,6 +183,7 @@ fn check_chainfire_quota(platform: &Platform) -> Result<()> {
             16 * MIB
         ))
         .ok()?;
+    // 13 MiB of the 16 cause a warning, and 17 MiB exceed the quota.
     for number in 0..13 {
         put(number)?;
     }

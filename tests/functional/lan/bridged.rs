@@ -1,4 +1,6 @@
 //! Tests bridged networks on the machines' only interface, which also carries the cluster traffic.
+//!
+//! No machine has an `eth9`. Naming it as a node's interface leaves that node without the bridge.
 
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};

@@ -12,6 +12,8 @@ use hearth_tests::{guest, wait};
 use crate::functional::networking::edge::{SERVE_HOSTNAME, hostname_at, wait_for_guest_at};
 use crate::functional::networking::wait_for_output;
 
+/// Addresses are assigned in order: .200 to the floating IP `site`, .201 to `ports`, and .202 to the
+/// balancer.
 const CREATE_POOL: &str = "ip-pool create lan --range 10.90.0.200-10.90.0.239";
 const BALANCER_ADDRESS: &str = "10.90.0.202:80";
 
@@ -53,6 +55,7 @@ fn migrate(lan: &Lan<'_>, vm: &str, node: &str, stream: &TcpStream) -> Result<()
         .context("the connection broke")
 }
 
+/// `expected` holds the health of the two backends, ordered by VM name.
 fn wait_for_backend_health(lan: &Lan<'_>, expected: [&str; 2]) -> Result<()> {
     wait::until_ok(&format!("the backends are {expected:?}"), 60, || {
         let balancer = lan.json("load-balancer show front")?;
@@ -79,6 +82,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     cli("floating-ip create site --vm shared")?;
     guest::wait_for_echo("10.90.0.200".parse()?, 60)?;
     let stream = connect("10.90.0.200:7")?;
+    // The guest must see the client's real address.
     wait_for_output(&mut console, "netstat -tn", &format!("{ROUTER}:"))?;
     drop(console);
     migrate(lan, "shared", "node01", &stream)?;

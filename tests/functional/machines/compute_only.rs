@@ -1,6 +1,8 @@
 //! Tests that a compute-only node can join, run a VM, be upgraded and be lost without ever holding a cluster
 //! secret or a Raft vote.
 //!
+//! The relay is the process that forwards a compute-only node's connections to the control plane.
+//!
 //! Covers: kindling-server, kindling-client, hearth-node, plasmavmc-hub, hearth::join, hearth::node, hearth::upgrade,
 //! hearth::metal::os, hearth::os_image
 

@@ -1,5 +1,8 @@
 //! Tests that a cluster can roll back only to the previous release, and only until its upgrade is finalized.
 //!
+//! The feature level says which data formats the cluster may write. Finalizing raises it, after which older
+//! releases cannot read the data. `installed` names the build with which the node was set up.
+//!
 //! Covers: feature-tables, kindling-server::release, iam-app::feature_level, iam-client::feature_level, hearth::upgrade,
 //! hearth::metal::os, hearth::os_image
 

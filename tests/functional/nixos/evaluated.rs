@@ -150,6 +150,7 @@ fn a_guest_behind_the_firewall_gets_its_address_metadata_and_dns() -> Result<()>
 fn disko_script(checkouts: &Checkouts, attribute: &str) -> Result<String> {
     let script = evaluate(checkouts, attribute)?;
     let script = script.as_str().unwrap_or_default();
+    // `?` is only a fallback for a script that does not use the helper.
     let helper = script
         .split(' ')
         .find(|word| word.ends_with("/disk-deactivate"))

@@ -33,6 +33,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
     }
     let (files, key) = metal_image_for_updates()?;
     let guest_image = idle_image()?;
+    // If this is set, the node is installed from that earlier release's image.
     let old_image = std::env::var_os("HEARTH_OLD_METAL_IMAGE").map(PathBuf::from);
     let started_at = Instant::now();
     let log_progress = |milestone: &str| println!("{milestone} after {:.0?}", started_at.elapsed());
@@ -89,6 +90,7 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             let boots_before = boot_count(&metal);
             let command = scope.spawn(|| update(&good).expect_failure());
             metal.wait_until("the trial has booted", || Ok(boot_count(&metal) > boots_before))?;
+            // This cuts the power first.
             metal.power_on(&["DISK"])?;
             command
                 .join()
@@ -167,6 +169,7 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
     ] {
         first.hearth_ok(words)?;
     }
+    // Mark the VM's disk and the node's own files. Both must survive every update.
     ssh.command(&format!(
         "qemu-io -c 'write -P 7 64k 64k' {ROOT_DISK} && touch /etc/own /own"
     ))

@@ -102,6 +102,7 @@ fn update(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
         .stdin(script)
 }
 
+/// Whether FlashDNS transfers `zone` with this TSIG key, judged by the TXT record that every zone has.
 fn can_transfer(key: &str, zone: &str) -> Result<bool> {
     Ok(dig(
         FLASHDNS_PORT,
@@ -120,6 +121,7 @@ fn serial(port: u16, zone: &str) -> Result<u32> {
 
 /// Checks that a resolver that trusts the old server's DNSSEC key validates FlashDNS's responses.
 fn check_dnssec_validates(fixture: &ImportFixture<'_>, zone: &str, dnskey: &str) -> Result<()> {
+    // Flags 257 (a key-signing key), protocol 3, algorithm 13 (ECDSA P-256).
     let key = dnskey
         .trim()
         .strip_prefix("257 3 13 ")
@@ -168,6 +170,7 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
     })
 }
 
+/// Returns the running PowerDNS, which the BIND import needs as the primary of `copy.test`.
 fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
     fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;

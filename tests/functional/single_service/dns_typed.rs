@@ -5,6 +5,7 @@ use anyhow::{Result, ensure};
 use hearth_tests::{Platform, exit_code};
 
 pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result<()> {
+    // Accepted input, with a part of the output. A leading newline anchors that part to the start of a line.
     for (command, expected) in [
         ("zone create bücher.test", "xn--bcher-kva.test."),
         (
@@ -27,6 +28,7 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
             "record add 0/26.2.0.192.in-addr.arpa 192.0.2.5 PTR a.test",
             "\n5.0/26.2.0.192",
         ),
+        // Times are shown in UTC.
         ("history bücher.test", "Z "),
     ] {
         platform
@@ -54,6 +56,7 @@ pub(super) fn check_input_is_converted_or_refused(platform: &Platform) -> Result
             .expect_failure()?
             .expect_text(&[reason])?;
     }
+    // The root zone `.` must not turn into another URL path, whose error would name the HTTP method.
     let root = platform
         .hearth("dns record add . a A 192.0.2.1")
         .expect_failure()?;

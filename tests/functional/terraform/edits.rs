@@ -126,6 +126,7 @@ impl Editor {
         let mut editor = Self {
             resources,
             rng: ChaCha8Rng::seed_from_u64(seed),
+            // New volumes have 4 MiB, so every later value is a larger size.
             counter: 4,
         };
         for _ in 0..2 {
@@ -157,6 +158,7 @@ impl Editor {
         text.replace('#', &self.counter.to_string())
     }
 
+    /// Picks a resource of this kind. If there is none, returns an address that matches nothing.
     fn random_address(&mut self, kind: &str) -> String {
         let candidates = self
             .resources
@@ -241,6 +243,7 @@ impl Editor {
 
     pub(super) fn attach_volume(&mut self, volume: &str) {
         let attachment = json!({"volume": self.reference_to(volume), "vm": self.random_reference("vm")});
+        // `volume.n5` gets the address `volume_attachment.n5`, which replaces any earlier attachment.
         self.resources
             .insert(volume.replace('.', "_attachment."), attachment);
     }
@@ -254,6 +257,7 @@ impl Editor {
         });
         for resource in self.resources.values_mut().filter_map(Value::as_object_mut) {
             resource.retain(|_, value| !refers_to_removed(value));
+            // A DNS record that has lost its VM needs a fixed address instead.
             if resource.contains_key("zone") && !resource.contains_key("vm") {
                 resource.entry("values").or_insert(json!(["192.0.2.1"]));
             }
@@ -272,6 +276,7 @@ impl Editor {
             .choose(&mut self.rng)
             .map(|(address, _)| address.to_owned())
         else {
+            // No VM uses a network, so change any of them.
             return self.set(
                 "network",
                 "subnet",

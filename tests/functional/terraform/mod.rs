@@ -227,6 +227,7 @@ fn create(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         actions.keys().eq(RESOURCES.iter().map(|(address, _)| address)),
         "{actions:?}"
     );
+    // main.tf compares its data sources with its resources, and outputs one boolean per comparison.
     let checks = tofu.json("output -json data_sources")?;
     ensure!(
         checks
@@ -321,6 +322,7 @@ fn check_changes_applied(platform: &Platform) -> Result<()> {
     )
 }
 
+/// Changes resources outside Terraform, and checks that the next apply reverts exactly those changes.
 fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     for command in [
         "vm update web --label extra=1 --wait",
@@ -354,6 +356,7 @@ fn repair(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         .find(|line| line.starts_with("expires_at"))
         .context("no session")?;
     ensure!(expiry != "expires_at = 0", "the session was not refreshed");
+    // Expire the session again, so that the CLI has to use the refresh token that the provider saved.
     fs::write(&context, text.replace(expiry, "expires_at = 0"))?;
     check_changes_applied(platform)
 }
@@ -366,6 +369,7 @@ fn import_blocks(resources: &[(&str, &str)]) -> Result<String> {
     Ok(blocks)
 }
 
+/// Imports every resource into an empty state, and checks that none is created or replaced.
 fn import(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
     let bindings = platform.json("iam binding list --on project/shop")?;
     let binding = bindings[0]["id"].as_str().context("no binding")?;

@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::tofu::{self, Tofu, expect_failure};
 
+/// The name of a case's project, and its test.
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
 /// Only the first three cases run without `--full`.
@@ -37,6 +38,7 @@ fn valid_plans_apply_and_others_destroy_nothing() -> Result<()> {
             let main = json!({
                 "terraform": {"required_providers": {"hearth": {"source": "hearth.internal/hearth/hearth"}}},
                 "provider": {"hearth": {"project": name}},
+                // The first two octets of the case's subnets.
                 "locals": {"net": format!("10.{}", 60 + number)},
             });
             let tofu = Tofu::prepare(platform, &mirror, name, &[("main.tf.json", &main.to_string())])?;
@@ -133,6 +135,7 @@ fn vm_with_address(name: &str, host: u8) -> Value {
 }
 
 fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
+    // Room for three VMs of 64 MiB.
     project.hearth("quota set --memory 192MiB")?;
     project
         .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
@@ -197,6 +200,8 @@ fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
         .check_rejected_safely("apply -auto-approve", "quota")
 }
 
+/// A new block label makes Terraform destroy one resource and create another of the same name. That is valid,
+/// but two blocks with one name are not.
 fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
     for label in ["old", "new"] {
         let record = json!({"zone": format!("${{hearth_dns_zone.{label}.id}}"), "name": "www", "type": "A", "values": ["192.0.2.1"]});

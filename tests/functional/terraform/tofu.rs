@@ -154,6 +154,7 @@ impl<'a> Tofu<'a> {
     /// Applies a plan, and checks that the next one is empty. Returns the actions, such as `update`, by resource.
     pub(super) fn converge(&self) -> Result<BTreeMap<String, String>> {
         let plan_output = self.command("plan -out=plan").ok()?;
+        // The user data in the test configuration contains these words.
         ensure!(
             !plan_output.stdout.contains("a secret"),
             "the plan shows user data: {plan_output}"
@@ -172,6 +173,7 @@ impl<'a> Tofu<'a> {
                 Some([only_action]) if only_action == "no-op" && change["importing"].is_object() => "import",
                 Some([only_action]) if only_action == "no-op" || only_action == "read" => continue,
                 Some([only_action]) => only_action.as_str().context("no action")?,
+                // A replacement has two actions, a delete and a create.
                 _ => "replace",
             };
             let address = resource["address"].as_str().context("no address")?;

@@ -88,6 +88,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
     Platform::scenario(NEEDS, |platform| {
         platform.up("--no-first-vm --nodes 2")?;
         let fixture = ImportFixture { platform };
+        // Create a root disk, two data disks, a truncated disk, and an Ignition file padded to 40034 bytes.
         fixture.sh(&format!(
             r#"qemu-img create -f qcow2 -F qcow2 -b {} root.qcow2
             for disk in scsi sata; do echo on-$disk >$disk.raw; truncate -s 2M $disk.raw; done
@@ -124,6 +125,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         // The guest sees its Ignition configuration, and the SCSI disk with its serial number.
         fixture.wait_for_guest_output(
             "modprobe qemu_fw_cfg; wc -c /sys/firmware/qemu_fw_cfg/by_name/opt/*/config/raw",
+            // The file is offered under two names.
             &["80068 total"],
         )?;
         fixture.wait_for_guest_output(

@@ -38,6 +38,7 @@ pub(super) struct CredentialKind {
     /// The API routes that issue this kind, as `SERVICE METHOD PATH`.
     pub(super) routes: &'static [&'static str],
     pub(super) lifetime: Lifetime,
+    /// The ways of authenticating with which this kind can be obtained.
     pub(super) sources: &'static [Source],
     pub(super) issue: for<'a> fn(&'a User<'a>, Source) -> Result<Probe<'a>>,
 }
@@ -159,7 +160,10 @@ fn exchanged_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> 
             .words(&format!("-d subject_token={token}"));
         text(&request.ok()?.json()?["access_token"])
     };
-    Ok(token_probe(user, exchange(exchange(user.bearer(source)?)?)?))
+    // Exchange twice, because a revocation must also reach tokens that derive from derived tokens.
+    let child = exchange(user.bearer(source)?)?;
+    let grandchild = exchange(child)?;
+    Ok(token_probe(user, grandchild))
 }
 
 fn restricted_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
@@ -184,6 +188,7 @@ fn tsig_key(user: &User<'_>, source: Source, purpose: &str) -> Result<String> {
     Ok(format!("{name}:{}", text(&key["secret"])?))
 }
 
+/// Returns a probe that succeeds if `key` can transfer `zone`.
 fn transfer_probe<'a>(user: &'a User<'a>, key: &str, zone: &str) -> Probe<'a> {
     let query = format!("@127.0.0.1 -p 5300 -y hmac-sha256:{key} {zone} AXFR");
     Box::new(move || {
@@ -220,6 +225,7 @@ fn update_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     }))
 }
 
+/// Uses one TSIG key to create another through the PowerDNS-compatible API, and probes the second key.
 fn powerdns_key<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let name = format!("{}.example.", unique_name(user, source));
     let parent = tsig_key(user, source, "parent")?;
@@ -276,6 +282,7 @@ impl Drop for Connection {
     }
 }
 
+/// Opens a TLS connection to a store. The probe succeeds until the store closes that connection.
 fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let file = issue_certificate_file(user, source, "open")?;
     let responses = file.with_extension("log");
@@ -311,6 +318,7 @@ fn database_connection<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'
 fn join_token<'a>(user: &'a User<'a>, source: Source) -> Result<Probe<'a>> {
     let node = unique_name(user, source);
     let token = text(&user.call(source, KINDLING_PORT, "POST /v1/tokens", &json!({"node": node}))?["token"])?;
+    // The secret is the second of the token's dot-separated fields.
     let request = json!({"node": node, "secret": token.split('.').nth(1)}).to_string();
     Ok(Box::new(move || {
         is_accepted(

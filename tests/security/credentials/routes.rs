@@ -65,6 +65,7 @@ fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
     value.as_object().into_iter().flatten()
 }
 
+/// Judges a field by its last word. Page tokens, `*_url` fields and most `*_key` fields hold no secret.
 fn looks_like_credential(field: &str) -> bool {
     match field.rsplit_once('_') {
         None => CREDENTIAL_WORDS.contains(&field),

@@ -37,6 +37,7 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
         wait_for_project_dns("shop", false)?;
+        // Nor do the records resolve under the placeholder name of the deleted project.
         wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), false)?;
 
         // A new project takes the name. The old one's resources are reported, and block its purge.
@@ -325,6 +326,7 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
 
 fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     let platform = tenant.platform;
+    // Delete dependents first. The project's deletion is refused until the last resource is gone.
     for delete in KINDS.iter().rev().filter_map(|kind| kind.delete) {
         platform
             .hearth("project delete last")
@@ -358,6 +360,7 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
             .split("\"Key\" : ")
             .filter(|entry| entry.contains(id) || entry.contains("last.hearth"));
         let remaining_keys: Vec<_> = entries.filter_map(|entry| entry.lines().next()).collect();
+        // The history must be found, or the search itself is broken.
         ensure!(!remaining_keys.is_empty(), "{remaining_keys:#?}");
         ensure!(
             remaining_keys.iter().all(|key| is_history(key)),

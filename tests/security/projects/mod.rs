@@ -89,6 +89,7 @@ impl<'a> Tenant<'a> {
                 "{file}" => command
                     .arg(self.platform.sandbox().path().join("disk.raw"))
                     .words("--format raw"),
+                // 29 February, so that the schedule does not run during the test.
                 "{cron}" => command.arg("0 0 29 2 *"),
                 _ => command.arg(word),
             })

@@ -1,5 +1,7 @@
 //! Tests that a tenant is stopped at the quota for every kind of resource, without affecting other tenants.
 //!
+//! `greedy` is the tenant that reaches the limits. The reserve is the disk space that Hearth keeps free.
+//!
 //! Covers: iam-client::projects, flashdns-server, flaredb-gateway, plasmavmc-networks, plasmavmc-store::quota,
 //! plasmavmc-vms::quota, hearth::quota
 
@@ -123,6 +125,7 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .map(drop)
 }
 
+/// Sets each quota to the current usage, and checks that a further resource is refused.
 fn check_amount_quotas(greedy: Tenant<'_>) -> Result<()> {
     let quotas = greedy.quotas()?;
     for (name, flag, consumer) in AMOUNT_QUOTAS {
@@ -143,6 +146,7 @@ fn check_amount_quotas(greedy: Tenant<'_>) -> Result<()> {
     Ok(())
 }
 
+/// With room for one more resource, exactly one of four concurrent creations may succeed.
 fn check_concurrent_requests(greedy: Tenant<'_>) -> Result<()> {
     for name in [
         "security_groups",

@@ -139,7 +139,9 @@ impl Action {
             (_, Cancel) => true,
             // A paused guest cannot release a device.
             (Detach | RemoveNic, Pause) => true,
+            // A change of the power state may interrupt a transfer from the VM's disks.
             (Download | Image | Export, _) => self.is_power(),
+            // These restart the guest, which supersedes an earlier power request.
             (_, Rollback | Overwrite) => earlier.is_power(),
             _ => {
                 (self.is_power() || self == Delete)
@@ -234,6 +236,7 @@ mod tests {
             );
         }
         let unknown = Vec::from_iter(routes.difference(&known).filter(|route| {
+            // The first segment is the method, and the second is the collection.
             let segments = Vec::from_iter(route.split([' ', '/']));
             let is_relevant = ["backups", "backup-jobs", "trash", "operations"].contains(&segments[1])
                 || segments

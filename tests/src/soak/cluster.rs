@@ -206,6 +206,7 @@ impl<'a> Cluster<'a> {
                 let nodes = self
                     .api(self.machines.get(server)?, PLASMAVMC_PORT, "/v1")?
                     .list("nodes")?;
+                // 64 vCPUs show that the agent runs with the settings from `configure`.
                 let is_ready = |node: &&serde_json::Value| {
                     node["state"] == "ready" && node["vcpus"].as_u64() >= Some(64)
                 };
@@ -230,6 +231,7 @@ impl<'a> Cluster<'a> {
             .filter(|line| !line.starts_with("warning: disk-slow"))
             // After an upgrade, the soak runs at the previous release's feature level.
             .filter(|line| !line.starts_with("warning: upgrade-not-finalized"));
+        // The number of findings that may remain after those filters, and a text that must be in the output.
         let (count, expected) = if *lock(&self.has_exposed_keys) {
             (1, "warning: keys-exposed")
         } else if output.stdout.contains("warning: upgrade-not-finalized") {
@@ -254,6 +256,7 @@ impl<'a> Cluster<'a> {
     /// Checks that no trace of a VM or volume remains on any machine or in Chainfire. All projects must have
     /// been emptied.
     pub(super) fn check_leaks(&self) -> Result<()> {
+        /// Prints the guests' tap devices, and the disk directories, which are named after UUIDs.
         const FIND_LEFTOVERS_SCRIPT: &str = r#"ip -brief link | grep -E '^hv[0-9a-f]{8}' || true
             find "$HEARTH_DATA_DIR"/agent-* "$STORAGE/shared" -regextype egrep -regex '.*/(vms|volumes|imports|shared|\.replicas|\.trash)/[0-9a-f]{8}-[^/]*'"#;
         const KEY_TABLES: &str = "vms observed assign evicted addresses networkaddresses macs snapshots volumes volumework vmnames \

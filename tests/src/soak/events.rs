@@ -1,5 +1,7 @@
 //! Machine-level events such as joins, reboots and faults, and the check that `hearth status` is green
 //! exactly when the probes succeed.
+//!
+//! The status is green if it reports no problem. The probes test the machines, guests and disks directly.
 
 use std::fs;
 
@@ -54,6 +56,7 @@ impl Runner<'_> {
             Event::Upgrade => self.upgrade(number).context("in the upgrade")?,
             Event::Install => machine.install(crate::program("hearth")?),
             _ => {
+                // The remaining events are network faults. Consecutive ones on a machine share their guests.
                 let keep_fixture = Event::HOST_NETWORK_FAULTS
                     .iter()
                     .any(|fault| next == Some(&Line::Event(*fault, number)));
@@ -173,6 +176,7 @@ impl Runner<'_> {
                 Action::Unrescue,
                 Action::Unreplicate,
             ])?;
+            // Move detached local volumes to shared storage. `choice` counts from the newest volume.
             for (volume, choice) in project.model.vm.volumes.clone().iter().rev().zip(0..) {
                 if !volume.is_attached && project.listing.volume(&volume.name)["class"] == "local" {
                     project.run(&Step::Group(vec![super::script::Item::Request(

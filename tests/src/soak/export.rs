@@ -54,6 +54,7 @@ fn decode_disks(body: &[u8]) -> Result<Vec<Disk>> {
     Ok(disks)
 }
 
+/// Checks that the export holds the VM's root disk, followed by exactly its attached volumes in any order.
 pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
     let mut disks = decode_disks(body)?;
     vm.root.check(&disks.remove(0), "an exported root disk")?;
@@ -66,6 +67,8 @@ pub(super) fn check(vm: &Vm, body: &[u8]) -> Result<()> {
 }
 
 impl Project<'_> {
+    /// Imports an export as the VM `name`, checks that exporting it again gives the same disks, and purges
+    /// it.
     pub(super) fn check_import(&self, name: &str, body: &[u8]) -> Result<()> {
         self.api.send_bytes(
             "POST",

@@ -70,6 +70,7 @@ impl Project<'_> {
         })
     }
 
+    /// Starts each item without waiting for the earlier ones. `node` is the VM's node, which a crash hits.
     fn submit_all(&mut self, items: &[Item], node: &str) -> Result<Vec<(Request, Pending)>> {
         // Later requests refer to what earlier ones will create.
         let mut expected = self.model.clone();
@@ -78,6 +79,7 @@ impl Project<'_> {
             match *item {
                 Item::SleepMs(ms) => std::thread::sleep(Duration::from_millis(ms.into())),
                 Item::Crash => {
+                    // A VM in the trash has no node. Crash the first member then.
                     let number = self.cluster.number_of(node).unwrap_or(self.cluster.members()[0]);
                     self.cluster
                         .machines
@@ -122,6 +124,7 @@ impl Project<'_> {
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
             let may_be_aborted = later.any(|(later, _)| later.may_abort(request));
             match outcome {
+                // Only the first request must be accepted. A later one may conflict with one that still runs.
                 Outcome::Refused(_) if must_succeed && index == 0 && !may_be_aborted => {
                     bail!("`{action_name}` was refused")
                 }
@@ -137,6 +140,7 @@ impl Project<'_> {
                     candidates.extend(carried_out);
                     allow_restart(&mut candidates);
                 }
+                // The guest may still release the volume after the detach has failed.
                 Outcome::Failed(_) if action == Action::Detach && may_be_aborted => {
                     self.may_drop_volume = true
                 }
@@ -173,6 +177,7 @@ impl Project<'_> {
             )
         });
         let listing_may_lag = crashed || restores || self.may_drop_volume;
+        // A timeout of 0 allows a single attempt.
         let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
         poll(timeout_s, || self.adopt_matching_model(&candidates))?;
         self.check_node(results, node)?;
@@ -198,9 +203,12 @@ impl Project<'_> {
         };
         let moves = results.iter().filter(is_move).count();
         let current_node = text(&self.listing.vm(&self.model.vm.name)["node"]);
+        // A VM in the trash has no node, and several migrations may end where they began.
         let is_unknown = previous_node.is_empty() || current_node.is_empty() || moves > 1;
+        let has_moved = current_node != previous_node;
+        let should_have_moved = moves == 1;
         ensure!(
-            is_unknown || (current_node != previous_node) == (moves == 1),
+            is_unknown || has_moved == should_have_moved,
             "wrong node: {current_node}, after {moves} migrations from {previous_node}"
         );
         Ok(())
@@ -213,6 +221,7 @@ impl Project<'_> {
                 self.check_import(&request.new_name, body)?;
             }
             let image = &request.new_name;
+            // Read the image by creating a volume from it and downloading that.
             if request.action == Action::Image && matches!(outcome, Outcome::Done(_)) {
                 self.wait_for_success(&self.api.post(
                     "volumes",

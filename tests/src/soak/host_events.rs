@@ -35,11 +35,14 @@ const BALANCER_ADDRESS: &str = "10.91.0.100";
 pub(super) struct HostFaultFixture<'a> {
     cluster: &'a Cluster<'a>,
     api: Api,
+    /// The number of the affected machine.
     number: usize,
     machine: &'a Machine,
+    /// The control-plane machine that runs the CLI. If possible, it is not the affected one.
     observer: &'a Machine,
     /// The VM `near` runs on the affected machine and is probed from the other one. The VM `far` is the
     /// reverse.
+    /// `near` comes first.
     guests: Vec<Guest>,
 }
 
@@ -80,6 +83,8 @@ impl<'a> HostFaultFixture<'a> {
         Ok(fixture)
     }
 
+    /// Creates both guests, `far` on machine `other`. They start in the security group `closed`, which allows
+    /// only the control port. The group `open` also allows the service port.
     fn create(&mut self, other: usize) -> Result<()> {
         for (group, last_port) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
             let rules = (CONTROL_PORT..=last_port).map(
@@ -160,6 +165,7 @@ impl<'a> HostFaultFixture<'a> {
             Event::SysctlsReset => self.shell(RESET_SYSCTLS)?,
             Event::RulesetFlushed => self.run_with_agent_stopped("nft flush ruleset")?,
             Event::RulesetStale => {
+                // Save the firewall rules while the port is open, and load them again after it was closed.
                 self.set_group("open")?;
                 self.shell("(echo flush ruleset; nft list ruleset) >~/saved.nft")?;
                 self.set_group("closed")?;
@@ -245,6 +251,7 @@ impl<'a> HostFaultFixture<'a> {
         })
     }
 
+    /// Waits until the API's network trace gives `verdict` for a packet to the closed port of `near`.
     fn wait_for_trace_verdict(&self, verdict: &str) -> Result<()> {
         poll(TIMEOUT_S, || {
             let trace = self.api.get(&format!(

@@ -11,10 +11,8 @@ pub(super) fn listen() -> Result<()> {
         .enable_io()
         .build()?;
     std::thread::spawn(move || {
-        IS_REQUESTED.store(
-            runtime.block_on(tokio::signal::ctrl_c()).is_ok(),
-            Ordering::Relaxed,
-        )
+        let is_interrupted = runtime.block_on(tokio::signal::ctrl_c()).is_ok();
+        IS_REQUESTED.store(is_interrupted, Ordering::Relaxed);
     });
     Ok(())
 }

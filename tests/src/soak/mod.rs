@@ -268,6 +268,7 @@ impl Args {
         println!("shortening the script of: {}", failure.step);
         let is_same_failure =
             |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
+        // The joins at the start build the cluster, so they are always kept.
         let joins = failure
             .script
             .iter()
@@ -279,6 +280,7 @@ impl Args {
         let mut requests = rest.clone();
         requests.retain(|line| matches!(line, Line::Lane(_, step) if !step.crashes()));
         let mut needs_events = true;
+        // That works only if the failing line, which is the last, is itself a request.
         if self.from.is_none() && requests.last() == rest.last() {
             self.with_cluster(|runner| {
                 runner.run(joins)?;
@@ -295,6 +297,7 @@ impl Args {
                 Ok(())
             })?;
         }
+        // Otherwise, each attempt needs a new cluster.
         if needs_events {
             let attempt = |lines: &[Line]| {
                 if should_stop(deadline) {

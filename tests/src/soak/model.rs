@@ -52,6 +52,7 @@ pub(super) struct Vm {
     pub(super) is_rescue: bool,
     pub(super) has_second_nic: bool,
     pub(super) is_replicated: bool,
+    /// Whether the VM's security group allows the guest's service port.
     pub(super) is_port_open: bool,
     /// Whether the guest has booted since it was last checked, or `None` if that is unknown.
     pub(super) has_booted: Option<bool>,
@@ -63,6 +64,7 @@ pub(super) struct Vm {
     /// The volumes that were changed while the VM was in the trash. The VM's snapshots may no longer include
     /// them.
     pub(super) changed_in_trash: Vec<String>,
+    /// The volume that was deleted last, which `UndeleteVolume` restores.
     pub(super) deleted_volume: Option<Volume>,
     pub(super) snapshots: Vec<RestorePoint>,
     pub(super) backups: Vec<RestorePoint>,
@@ -92,6 +94,7 @@ pub(super) struct Request {
     pub(super) backup: String,
     /// The name of any resource that the request creates.
     pub(super) new_name: String,
+    /// The size in bytes of a new or enlarged disk.
     pub(super) size: usize,
     pub(super) opens_port: bool,
     pub(super) upload: Disk,
@@ -133,6 +136,7 @@ impl Vm {
         }
     }
 
+    /// Sets `has_booted` already, because the guest must boot before it can be checked again.
     fn power_off(&mut self) {
         self.power = Power::Stopped;
         self.has_booted = Some(true);
@@ -215,6 +219,7 @@ impl Model {
             items.iter().rev().nth(choice as usize % items.len().max(1))
         }
         let vm = &self.vm;
+        // With nothing to choose from, the request names `none`, which does not exist.
         let name = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
         let volume = match action {
             Action::UndeleteVolume => vm.deleted_volume.as_ref(),
@@ -225,6 +230,8 @@ impl Model {
             Action::Resize => volume.map_or(0, |volume| volume.disk.size()),
             _ => 0,
         };
+        // Choice 3 grows the disk by 4 MiB, which is the size of a backup chunk.
+        let growth = if choice == 3 { 4 * MIB } else { MIB };
         let mut upload = Disk::default();
         if action == Action::Upload {
             upload.grow_to(MIB / 2);
@@ -240,8 +247,7 @@ impl Model {
             snapshot: name(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
             backup: name(choose(&vm.backups, choice).map(|saved| &saved.name)),
             new_name: format!("n{serial}"),
-            // Choice 3 grows the disk by 4 MiB, which is the size of a backup chunk.
-            size: size + if choice == 3 { 4 * MIB } else { MIB },
+            size: size + growth,
             opens_port: !vm.is_port_open,
             upload,
         }
@@ -256,6 +262,7 @@ impl Model {
         let is_detached = volume.is_some_and(|volume| !volume.is_attached);
         let has_backup = vm.backups.iter().any(|saved| saved.name == request.backup);
         match request.action {
+            // The operation may finish before the cancellation arrives.
             Cancel => false,
             CreateVolume => true,
             VerifyBackup | DeleteBackup | Restore => has_backup,
@@ -310,7 +317,7 @@ impl Model {
         self.has_moved |= matches!(request.action, MoveVolume | MoveRoot);
         let vm = &mut self.vm;
         let name = &request.new_name;
-        let volume = vm.volumes.iter().position(|volume| volume.name == request.volume);
+        let volume_index = vm.volumes.iter().position(|volume| volume.name == request.volume);
         let new_volume = |disk| Volume {
             name: name.clone(),
             origin: name.clone(),
@@ -330,17 +337,18 @@ impl Model {
             CreateVolume => vm.volumes.push(new_volume(Disk::zeros(request.size))),
             CopyVolume => self
                 .volume_copies
-                .push(new_volume(vm.volumes[volume?].disk.clone())),
+                .push(new_volume(vm.volumes[volume_index?].disk.clone())),
             Detach => {
-                vm.volumes[volume?].is_attached = false;
+                vm.volumes[volume_index?].is_attached = false;
                 vm.former_volumes.retain(|name| *name != request.volume);
             }
-            Resize => vm.volumes[volume?].disk.grow_to(request.size),
-            Upload => vm.volumes[volume?].disk.replace(&request.upload),
-            DeleteVolume => vm.deleted_volume = Some(vm.volumes.remove(volume?)),
+            Resize => vm.volumes[volume_index?].disk.grow_to(request.size),
+            Upload => vm.volumes[volume_index?].disk.replace(&request.upload),
+            DeleteVolume => vm.deleted_volume = Some(vm.volumes.remove(volume_index?)),
             UndeleteVolume => vm.volumes.push(vm.deleted_volume.take()?),
             DeleteBackup => vm.backups.retain(|saved| saved.name != request.backup),
             Restore => self.add_copy(name, find_restore_point(&self.vm.backups, &request.backup)?),
+            // A VM in the trash is already in the state that these ask for.
             Delete | Stop | ForceStop | Unrescue if vm.is_deleted => {}
             Resume if vm.power == Power::Stopped => {}
             Undelete => {
@@ -357,6 +365,7 @@ impl Model {
             Pause => vm.power = Power::Paused,
             Reboot => vm.boot(),
             Reset => vm.has_booted = Some(true),
+            // The VM is already in the requested mode, so it does not reboot.
             Rescue | Unrescue if vm.is_rescue == (request.action == Rescue) => {}
             Rescue | Unrescue => {
                 vm.is_rescue = request.action == Rescue;
@@ -383,7 +392,7 @@ impl Model {
             Rename => vm.name.clone_from(name),
             AddNic | RemoveNic => vm.has_second_nic = request.action == AddNic,
             Secure => vm.is_port_open = request.opens_port,
-            Attach => vm.volumes[volume?].is_attached = true,
+            Attach => vm.volumes[volume_index?].is_attached = true,
         }
         Some(())
     }

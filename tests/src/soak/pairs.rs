@@ -17,6 +17,8 @@ const MAX_PAIRS_PER_BATCH: usize = 24;
 const TARGET_BATCHES: usize = 8;
 /// Serial number for requests that are only simulated on the model. It is higher than that of any real name.
 const SIMULATED_SERIAL: u32 = 1 << 30;
+/// Makes a request use the newest snapshot, backup or volume.
+const NEWEST: u32 = 0;
 
 /// Which pairs to run.
 #[derive(Debug, clap::Args)]
@@ -74,6 +76,7 @@ impl Selection {
         let mut pairs = vec![];
         for &first in firsts {
             for &power in &self.state {
+                // Whether a pair is possible depends only on its first action, so try that one with itself.
                 let repeated = Pair {
                     power,
                     first,
@@ -112,7 +115,11 @@ impl Selection {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SearchState {
     power: Power,
-    flags: [bool; 5],
+    is_deleted: bool,
+    is_rescue: bool,
+    has_second_nic: bool,
+    is_replicated: bool,
+    has_deleted_volume: bool,
     is_volume_attached: Option<bool>,
     is_volume_in_snapshot: Option<bool>,
     snapshots: usize,
@@ -125,13 +132,11 @@ impl SearchState {
         let volume = vm.volumes.last();
         Self {
             power: vm.power,
-            flags: [
-                vm.is_deleted,
-                vm.is_rescue,
-                vm.has_second_nic,
-                vm.is_replicated,
-                vm.deleted_volume.is_some(),
-            ],
+            is_deleted: vm.is_deleted,
+            is_rescue: vm.is_rescue,
+            has_second_nic: vm.has_second_nic,
+            is_replicated: vm.is_replicated,
+            has_deleted_volume: vm.deleted_volume.is_some(),
             is_volume_attached: volume.map(|volume| volume.is_attached),
             is_volume_in_snapshot: volume.map(|volume| vm.is_in_snapshot(volume)),
             snapshots: vm.snapshots.len().min(6),
@@ -155,6 +160,8 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
         ForceStop,
     ];
     let candidate_actions = [pair.first.prerequisites(), pair.second.prerequisites(), &common].concat();
+    // Each entry holds a state, the actions that lead to it, and the next serial number. The pair itself uses
+    // the first two serial numbers.
     let mut queue = VecDeque::from([(model.clone(), vec![], SIMULATED_SERIAL + 2)]);
     let mut visited = BTreeSet::new();
     let mut best = None;
@@ -165,9 +172,9 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
             continue;
         }
         if vm.power == pair.power
-            && let Some(next) = model.after(pair.first, 0, SIMULATED_SERIAL)
+            && let Some(next) = model.after(pair.first, NEWEST, SIMULATED_SERIAL)
         {
-            let allows_second = next.after(pair.second, 0, SIMULATED_SERIAL + 1).is_some();
+            let allows_second = next.after(pair.second, NEWEST, SIMULATED_SERIAL + 1).is_some();
             // Scores compare lexicographically, so the first criterion matters most.
             let score = [
                 allows_second,
@@ -186,7 +193,7 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
             if action == CreateVolume && volume.is_some() {
                 continue;
             }
-            if let Some(next) = model.after(action, 0, serial) {
+            if let Some(next) = model.after(action, NEWEST, serial) {
                 let mut next_path = path.clone();
                 next_path.push(action);
                 queue.push_back((next, next_path, serial + 1));
@@ -197,6 +204,7 @@ fn plan_preparation(model: &Model, pair: Pair) -> Option<Vec<Action>> {
 }
 
 impl Project<'_> {
+    /// Prepares the VM, runs both actions, checks what they left, and tidies up for the next pair.
     pub(super) fn run_pair(&mut self, pair: Pair) -> Result<()> {
         let Pair { first, second, .. } = pair;
         self.prepare(pair)?;
@@ -214,8 +222,8 @@ impl Project<'_> {
         }
         if pair.overlaps {
             self.run(&Step::Group(vec![
-                Item::Request(first, 0),
-                Item::Request(second, 0),
+                Item::Request(first, NEWEST),
+                Item::Request(second, NEWEST),
             ]))?;
         } else {
             self.run(&first.into())?;
@@ -235,6 +243,7 @@ impl Project<'_> {
         if !self.model.copies.is_empty() || !self.model.volume_copies.is_empty() {
             self.run(&Step::Prune)?;
         }
+        // Keep at most three snapshots. Choice 2 deletes the third newest, from the middle of the chain.
         while self.model.vm.snapshots.len() > 3 {
             self.run(&Step::Group(vec![Item::Request(Action::DeleteSnapshot, 2)]))?;
         }
@@ -261,7 +270,7 @@ impl Project<'_> {
 
     pub(super) fn run_if_allowed(&mut self, actions: &[Action]) -> Result<()> {
         for &action in actions {
-            if self.model.after(action, 0, SIMULATED_SERIAL).is_some() {
+            if self.model.after(action, NEWEST, SIMULATED_SERIAL).is_some() {
                 self.run(&action.into())?;
             }
         }

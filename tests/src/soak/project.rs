@@ -1,4 +1,6 @@
 //! A project with one VM under test, from its creation to the final check for leftover resources.
+//!
+//! The model says what the project should contain, and the listing is what the API reports.
 
 use std::collections::BTreeMap;
 
@@ -98,6 +100,7 @@ impl<'a> Project<'a> {
     fn create(&mut self, storage: Storage) -> Result<()> {
         // Servers learn of a new project asynchronously, through a watch.
         poll(TIMEOUT_S, || self.api.get("quota"))?;
+        // `closed` allows only the guest's control port, and `open` also its service port.
         for (group, last_port) in [("closed", CONTROL_PORT), ("open", SERVICE_PORT)] {
             let rule =
                 |port| json!({ "direction": "ingress", "peer": "anyone", "traffic": format!("udp:{port}") });
@@ -179,6 +182,7 @@ impl<'a> Project<'a> {
         self.wait_for_success(&self.api.delete(&format!("{collection}/{name}?purge=true"))?)
     }
 
+    /// Purges the clones, restored VMs and volume copies, and removes them from the model.
     fn prune(&mut self) -> Result<()> {
         let mut volumes = std::mem::take(&mut self.model.volume_copies);
         for copy in std::mem::take(&mut self.model.copies) {

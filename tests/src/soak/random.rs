@@ -76,6 +76,7 @@ impl Generator {
             (Event::Join, a),
             (Event::Join, b),
         ];
+        // An episode is a run of events that keep their order when the episodes are shuffled.
         let mut episodes = vec![membership.map(Some).to_vec(), vec![None], vec![None]];
         for fault in [
             Event::Reboot,
@@ -93,6 +94,8 @@ impl Generator {
         episodes.concat()
     }
 
+    /// Returns a lane's next step, and applies it to `model`. Most steps are one request or several that
+    /// overlap.
     fn step(&mut self, model: &mut Model) -> Step {
         if model.copies.len() + model.volume_copies.len() > 2 {
             model.copies.clear();
@@ -128,6 +131,7 @@ impl Generator {
         Step::Group(items)
     }
 
+    /// Returns a request that is shortly followed by a power cut.
     fn crash(&mut self, model: &mut Model) -> Step {
         // These actions report their outcome only in the HTTP response, which the crash may lose.
         let request = self.request(model, &[Action::Upload, Action::Image]);
@@ -147,6 +151,7 @@ impl Generator {
         loop {
             let action = actions[self.rng.random_range(0..actions.len())];
             let choice = self.rng.random_range(0..4);
+            // Add no volume to a VM that has three or more.
             let max_volumes = model.vm.volumes.len().max(3);
             if let Some(next) = model.after(action, choice, self.serial)
                 && next.vm.volumes.len() <= max_volumes

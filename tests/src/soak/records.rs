@@ -50,6 +50,8 @@ impl Records {
     pub(super) fn change(&mut self, api: &Api) -> Result<()> {
         self.round += 1;
         let round = self.round;
+        // Round N overwrites key 0, and adds key N and record N. Every third round also deletes what the
+        // previous one added.
         let deleted = round.is_multiple_of(3).then(|| round - 1);
         for (database, mode) in DATABASES.iter().flat_map(|name| [(name, "raw"), (name, "txn")]) {
             let path = |key| format!("databases/{database}/keys/k{key}?mode={mode}");

@@ -47,6 +47,7 @@ impl Project<'_> {
             Action::Upload => {
                 let bytes = request.upload.to_bytes();
                 let mut exchange = self.api.begin_upload(&format!("{path}?raw=true"), bytes.len())?;
+                // 100 Continue means that the upload is accepted.
                 if exchange.read_head()? == 100 {
                     return Ok(Pending::Transfer(thread::spawn(move || {
                         thread::sleep(UPLOAD_DELAY);
@@ -150,6 +151,7 @@ impl Project<'_> {
         })
     }
 
+    /// Fills in the action's path template. A resource that does not exist gets [`NONEXISTENT_ID`].
     fn path(&self, request: &Request, previous: Option<&Pending>) -> Result<String> {
         let segments = request.action.path_template().split('/').map(|segment| {
             let value = match (segment, previous) {
@@ -160,6 +162,7 @@ impl Project<'_> {
                     .backup_ids
                     .get(&request.backup)
                     .map_or(NONEXISTENT_ID, String::as_str),
+                // Only the second NIC is ever removed.
                 ("{index}", _) => "1",
                 ("{item}", _) => return self.trash_item(request),
                 ("{operation}", Some(Pending::Operation(id))) => id,
@@ -181,6 +184,7 @@ impl Project<'_> {
             .to_owned())
     }
 
+    /// Returns the id of the newest trash item that `request` could restore. Ids sort by creation time.
     fn trash_item(&self, request: &Request) -> Result<String> {
         let name = if request.action == Action::Undelete {
             &request.vm
@@ -204,6 +208,7 @@ impl Project<'_> {
         let moves_to_local = self.listing.volume(volume)["class"] == "shared" && !request.is_vm_deleted;
         let class = if moves_to_local { "local" } else { "shared" };
         let is_detached = self.listing.volume(volume)["vm"].is_null();
+        // A detached volume has no node to follow, so send it to the node of the VM under test.
         let node = if moves_to_local && is_detached {
             &self.listing.vm(&self.model.vm.name)["node"]
         } else {

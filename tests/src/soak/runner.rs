@@ -82,6 +82,7 @@ impl<'a> Runner<'a> {
                 }
             }
         }
+        // Include the lanes that have no steps left, so that `after` applies to them too.
         for lane in self.projects.keys() {
             steps.entry(lane.clone()).or_default();
         }
@@ -99,6 +100,7 @@ impl<'a> Runner<'a> {
         self.cluster.check_leaks()
     }
 
+    /// Runs each lane's steps on the worker threads, and returns when all have finished.
     fn run_lanes(&mut self, steps: BTreeMap<String, Vec<Step>>, after: AfterSteps) {
         let lane = |(name, steps)| Lane {
             project: self.projects.remove(&name),
@@ -149,6 +151,7 @@ impl<'a> Lane<'a> {
         }
     }
 
+    /// Runs one step. If the lane has no project, as after a failure, this first creates one with a VM.
     fn run_step(&mut self, cluster: &'a Cluster<'a>, storage: Storage, step: &Step) -> Result<()> {
         if let Some(project) = &mut self.project {
             return project.run(step);

@@ -74,7 +74,9 @@ impl Writer {
                 self.guest.write(serial, &write)?;
                 // QEMU ignores a trim while it copies the disk. The model adopts whichever contents the guest
                 // reads next, and these must then persist.
-                if !matches!(write.fill, Fill::Trim) || disk.check(&self.guest.read(serial)?, "").is_err() {
+                let is_ignored =
+                    matches!(write.fill, Fill::Trim) && disk.check(&self.guest.read(serial)?, "").is_ok();
+                if !is_ignored {
                     disk.apply(&write);
                 }
             }

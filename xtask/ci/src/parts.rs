@@ -131,6 +131,7 @@ pub(crate) static PARTS: &[Part] = &[
         "functional::cloud_image", "functional::life_cycle", "functional::install", "functional::guest_agent",
         "functional::vm_import", "functional::vm_update",
     ]),
+    // All remaining scenarios.
     scenarios("end-to-end", &[""]),
     packages("chainfire-faults", &["chainfire-*"], Build::Standard).with_test_names("nemesis|differential|crash"),
     packages("chainfire", &["chainfire-*"], Build::Optimised),
@@ -164,6 +165,7 @@ impl Part {
         Some(filter)
     }
 
+    /// Returns the nextest filter for all tests that the part matches, even those that an earlier part takes.
     fn matching_tests(&self) -> Option<String> {
         let mut filters = vec![];
         match self.scenarios {
@@ -199,6 +201,8 @@ impl Part {
         has_step || has_package || has_module
     }
 
+    /// Whether the part runs any test of `package`. An earlier part with `test_names` takes only some of
+    /// them.
     fn has_tests_of(&self, package: &str) -> bool {
         if package == END_TO_END {
             return !self.scenarios.is_empty();
@@ -217,6 +221,7 @@ impl Part {
         matches(self) && !is_taken_earlier
     }
 
+    /// Whether the part runs any end-to-end test in `module`.
     fn has_scenarios_of(&self, module: &str) -> bool {
         let has_whole_module = |part: &Part| part.scenarios.iter().any(|name| is_in_module(module, name));
         let overlaps_module =
@@ -229,6 +234,7 @@ impl Part {
     }
 }
 
+/// Whether `name` is `module` or lies within it. The empty module is the crate's root.
 fn is_in_module(name: &str, module: &str) -> bool {
     let rest = name.strip_prefix(module);
     module.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with("::"))

@@ -79,12 +79,14 @@ fn load() -> Result<BTreeMap<String, Pass>> {
     Ok(text.lines().filter_map(parse).collect())
 }
 
+/// Returns one digest per part, over the names and contents of the files that can affect it.
 fn input_digests(parts: &[&Part]) -> Result<Vec<String>> {
     let mut files = git::files()?;
     files.retain(|file| file != FILE);
     let workspace = Workspace::load(&files)?;
     let mut listings = vec![String::new(); parts.len()];
     for (file, hash) in files.iter().zip(git::hash_files(&files)?) {
+        // `None` means that the file can affect every part.
         let selection = workspace.select(std::slice::from_ref(file)).ok();
         for (part, listing) in parts.iter().zip(&mut listings) {
             if selection

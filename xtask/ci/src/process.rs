@@ -48,6 +48,7 @@ pub(crate) fn run(name: &str, command: &mut Command, limit: Duration, logs: &Pat
         kill(Pid::from_raw(i32::try_from(child.id())?), Signal::SIGTERM)?;
     }
     let report = child.wait_with_output()?;
+    // The supervisor prints only the CPU time to standard output.
     let cpu_ms = String::from_utf8_lossy(&report.stdout).trim().parse();
     Ok(Outcome {
         succeeded: report.status.success(),

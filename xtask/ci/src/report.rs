@@ -243,6 +243,7 @@ SKIPPED: not supported on this machine: no KVM</system-out></testcase>
 
     #[test]
     fn a_required_test_must_run() {
+        // The report has one failure. A required test that was skipped or is absent adds another.
         for (name, failed) in [("passes", 1), ("no_kvm", 2), ("renamed", 2)] {
             let mut results = Results::from_junit(REPORT).unwrap();
             results.require(name);

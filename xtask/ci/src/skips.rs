@@ -45,6 +45,8 @@ impl ExpectedSkips {
         Self::parse(&text, level, has_micromamba)
     }
 
+    /// Parses the list. Each line is a skip reason, under a `[section]` that says in which runs it is
+    /// expected.
     pub(crate) fn parse(text: &str, level: Level, has_micromamba: bool) -> Result<Self> {
         let mut expected = vec![];
         // Whether the current section applies to this run, or `None` before the first section.
@@ -61,7 +63,11 @@ impl ExpectedSkips {
                     _ if untested.is_some() => level < Level::Full && !has_micromamba,
                     _ => bail!("{FILE}: unknown section `{line}`"),
                 });
-            } else if applies.with_context(|| format!("{FILE}: `{line}` is outside a section"))? {
+                continue;
+            }
+            let section_applies =
+                applies.with_context(|| format!("{FILE}: `{line}` is outside a section"))?;
+            if section_applies {
                 expected.push(ExpectedSkip {
                     reason: line.to_owned(),
                     untested: untested.map(str::to_owned),

@@ -1,4 +1,7 @@
 //! Defines the steps that each test level runs.
+//!
+//! The levels are `./test --quick`, `./test` (standard) and `./test --full`. A part is a share of the full
+//! level that can run alone. `dist` is the build profile of the released programs.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -85,8 +88,10 @@ pub(crate) fn all(options: &Options, changed: Option<&Selection>, target: &Path)
     steps
 }
 
+/// The inputs from which the steps of one run are derived.
 struct Plan<'a> {
     options: &'a Options,
+    /// The checks that `--changed` selected, or `None` to run all.
     changed: Option<&'a Selection>,
     build: TestBuild,
 }
@@ -160,6 +165,7 @@ impl Plan<'_> {
         let part = self.options.part;
         let mut filters = Vec::from_iter(self.changed.map(Selection::filter));
         filters.extend(part.and_then(Part::filter));
+        // The KVM tests run in their own step.
         if self.is_full() && part.is_none() {
             filters.extend(parts::KVM.filter().map(|kvm| format!("not ({kvm})")));
         }
@@ -168,6 +174,7 @@ impl Plan<'_> {
             let is_on_dist = part.is_some_and(|part| part.build == Build::StandardOnDist);
             step.script = self.program_variables(is_on_dist) + &step.script;
         }
+        // Only an unfiltered run can be expected to include every required test.
         if self.options.level == Level::Standard && filters.is_empty() && self.options.filter.is_none() {
             step.required = &gate::REQUIRED_TESTS;
         }
@@ -192,6 +199,7 @@ impl Plan<'_> {
             let clippy = "cargo clippy --locked --workspace --all-targets --profile test -- -D warnings";
             self.step("clippy", Lane::Background, clippy)
         } else {
+            // The build step has already run clippy, as a wrapper of rustc.
             self.step("clippy", Lane::First, &self.build.check_warnings())
         }
     }
@@ -319,6 +327,7 @@ mod tests {
                         .iter()
                         .any(|file| step.script.contains(file))
             });
+            // A part has the build step as well if one of its steps uses the build's output.
             let expected = part.steps.len() + usize::from(uses_test_build);
             assert_eq!(steps.len(), expected, "{}", part.name);
             covered_steps.extend(steps.iter().map(|step| step.name));

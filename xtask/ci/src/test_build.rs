@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::changed::{FEATURES, Selection};
 use crate::parts::{Build, Part};
 
+/// Runs clippy as part of the build, so that it needs no second pass over the workspace.
 const CLIPPY_WRAPPER_ENV: &str = "export RUSTC_WORKSPACE_WRAPPER=\"$PWD/scripts/rustc-with-clippy\"; ";
 /// Environment for an optimised build. Crates that set their own optimisation level in the profile keep it.
 const OPTIMISED_BUILD_ENV: &str =
@@ -70,6 +71,7 @@ impl TestBuild {
     /// Returns a script that fails if the build had warnings. It compiles nothing, because cargo replays
     /// cached warnings.
     pub(crate) fn check_warnings(&self) -> String {
+        // `! grep ^` prints any output, and fails if there is some.
         format!(
             "{}{} --quiet 2>&1 | (! grep ^)",
             self.environment(),
@@ -122,6 +124,8 @@ impl TestBuild {
         }
     }
 
+    /// Returns the quoted path of `name` in the build's output directory, or that directory if `name` is
+    /// empty.
     fn profile_path(&self, name: &str) -> String {
         let directory = if self.is_optimised() {
             "optimised/debug"

@@ -2,6 +2,9 @@
 
 use std::process::Command;
 
+/// A shell script, in which `$0` is the script under test. It saves the build `a`, restores it as `b` and
+/// lists the result. It then checks that other compiler flags restore nothing, that a truncated cache is
+/// deleted and restores nothing, and that an unwritable cache is no error.
 const SCENARIO: &str = r#"
 cd "$(mktemp -d)"; trap 'rm -rf "$PWD"' EXIT
 export HEARTH_CRATE_CACHE="$PWD/the cache"

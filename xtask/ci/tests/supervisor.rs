@@ -52,6 +52,7 @@ fn daemon_is_killed_when_the_step_is_terminated() {
 
 #[test]
 fn daemon_is_killed_when_the_driver_is_killed() {
+    // `; true` keeps the shell alive as the supervisor's parent, so that it stands in for the driver.
     assert!(!assert_server_ends(
         r#""$@"; true"#,
         "sleep 600",

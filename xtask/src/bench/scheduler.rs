@@ -61,6 +61,7 @@ fn measure(nodes: usize, name: &str, constrained: bool, duration: Duration) -> R
             updated_node.claimed = Resources::default();
         }
         cluster.upsert(updated_node);
+        // Every eighth decision moves the group's member, so that the excluded node varies.
         if constrained && latencies_us.len().is_multiple_of(8) {
             placement.groups = anti_affinity_groups(&decision.node);
         }
@@ -88,6 +89,7 @@ fn node(number: usize, rng: &mut SmallRng) -> Result<NodeView> {
     Ok(NodeView {
         pools: BTreeMap::new(),
         name: format!("node{number:05}"),
+        // Of every 20 nodes, one is dead and another is cordoned.
         alive: number % 20 != 7,
         schedulable: number % 20 != 13,
         capacity: Resources {
@@ -131,6 +133,8 @@ fn anti_affinity_groups(node: &str) -> Vec<Group> {
     }]
 }
 
+/// Returns the request for a small VM. A `constrained` VM also needs a certain rack, KVM and a single NUMA
+/// cell, and belongs to an anti-affinity group.
 fn request(constrained: bool) -> Result<Placement> {
     let selector = if constrained {
         BTreeMap::from([("rack".to_owned(), "rack1".to_owned())])

@@ -31,6 +31,7 @@ pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Ve
                 "{path} has tests but no `//! Covers:` header; name the crates that they test"
             ));
         }
+        // A crate's asynchronous integration tests may have the header too.
         if !subjects.is_empty() && !is_scenario && !source.text.contains("#[tokio::test") {
             findings.push(format!(
                 "{path} has a `//! Covers:` header but no test; move it to the file with the tests"
@@ -47,7 +48,9 @@ pub(super) fn check(sources: &[SourceFile], exists: impl Fn(&str) -> bool) -> Ve
             if !is_known {
                 findings.push(format!("{path} covers `{subject}`, which does not exist"));
             }
-            uncovered.retain(|name| !is_scenario || subject.package() != Some(name));
+            if is_scenario {
+                uncovered.retain(|name| subject.package() != Some(name));
+            }
         }
     }
     let advice = "name it in the `//! Covers:` header of the scenarios that test it";

@@ -218,12 +218,12 @@ pub(crate) fn check(packages: &[Package]) -> Vec<Finding> {
         let dependents = packages
             .iter()
             .filter(|dependent| dependent.non_dev_dependencies().any(|name| name == package.name));
+        // A server role that only `hearthd` links needs no entry in the table.
         let is_role = dependents
             .map(|dependent| dependent.name.as_str())
             .eq(["hearthd"]);
-        let Some((layer, service)) =
-            layer_and_service(&package.name).or(is_role.then_some((Layer::Server, "")))
-        else {
+        let default_position = is_role.then_some((Layer::Server, ""));
+        let Some((layer, service)) = layer_and_service(&package.name).or(default_position) else {
             findings.push(format!(
                 "`{}` is not in the layer table (xtask/src/tidy/layers.rs): say where it stands",
                 package.name
@@ -273,50 +273,52 @@ pub(crate) fn check_base_directory(packages: &[Package], root: &Path) -> Vec<Fin
 
 /// Checks one dependency. `from` and `to` hold the layer and service of `name` and of `dependency`.
 fn check_edge(name: &str, from: (Layer, &str), dependency: &str, to: (Layer, &str)) -> Vec<Finding> {
+    let (from_layer, from_service) = from;
+    let (to_layer, to_service) = to;
     let mut findings = vec![];
     // xtask may use two top-layer crates: its benchmarks drive guests with the black-box test harness, and
     // `tidy` parses scenario headers with the same code as `./test`.
     let is_xtask_exception = name == "xtask" && ["hearth-tests", "hearth-ci"].contains(&dependency);
     let is_among_support = is_support_crate(name) && is_support_crate(dependency);
-    if to.0 > from.0 || (to.0 == Layer::Top && !is_xtask_exception && !is_among_support) {
+    if to_layer > from_layer || (to_layer == Layer::Top && !is_xtask_exception && !is_among_support) {
         findings.push(format!(
             "`{name}` -> `{dependency}` points up (invariant 1): arrows point down only"
         ));
     }
     let simulated = SIMULATIONS.iter().find(|(simulation, _)| *simulation == name);
-    if SIMULATIONS
+    let depends_on_simulation = SIMULATIONS
         .iter()
-        .any(|(simulation, _)| *simulation == dependency)
-        && name != "xtask"
-    {
+        .any(|(simulation, _)| *simulation == dependency);
+    if depends_on_simulation && name != "xtask" {
         findings.push(format!(
             "`{name}` -> `{dependency}`: a simulation is for xtask only"
         ));
     }
-    if is_support_crate(dependency) && !is_among_support && from.0 != Layer::Top && simulated.is_none() {
+    if is_support_crate(dependency) && !is_among_support && from_layer != Layer::Top && simulated.is_none() {
         findings.push(format!("`{name}` -> `{dependency}`: it is a dev-dependency only"));
     }
-    let is_other_service = !to.1.is_empty() && to.1 != from.1;
-    if is_other_service && from.0 != Layer::Top && to.0 != Layer::Client {
+    let is_other_service = !to_service.is_empty() && to_service != from_service;
+    if is_other_service && from_layer != Layer::Top && to_layer != Layer::Client {
         findings.push(format!(
             "`{name}` -> `{dependency}` (invariant 3): a service depends on another one's -client only"
         ));
     }
-    if from.1 == "chainfire" && to.1 == "aegis" {
+    if from_service == "chainfire" && to_service == "aegis" {
         findings.push(format!(
             "`{name}` -> `{dependency}` (invariant 3): Chainfire knows nothing of Aegis"
         ));
     }
     // Each server is a separate process, so it never links another server, even one of the same service.
-    let is_same_server =
-        server_or_self(dependency) == simulated.map_or(server_or_self(name), |(_, server)| server);
-    if from.0 == Layer::Server && to.0 == Layer::Server && !is_same_server {
+    // A simulation counts as part of the server that it simulates.
+    let own_server = simulated.map_or(server_or_self(name), |(_, server)| server);
+    let is_same_server = server_or_self(dependency) == own_server;
+    if from_layer == Layer::Server && to_layer == Layer::Server && !is_same_server {
         findings.push(format!(
             "`{name}` -> `{dependency}`: servers are processes, not libraries"
         ));
     }
     // The CLI links client crates, never a server.
-    if name == "hearth" && to.0 == Layer::Server {
+    if name == "hearth" && to_layer == Layer::Server {
         findings.push(format!(
             "`hearth` -> `{dependency}`: the command line depends on clients only"
         ));

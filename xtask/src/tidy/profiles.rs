@@ -66,6 +66,7 @@ mod tests {
             .iter()
             .filter_map(|text| text.split(';').next()?.rsplit('`').nth(1))
             .collect();
+        // `fast` is unknown, `a` is unoptimised in `release`, and `dist` inherits the low level of `c`.
         assert_eq!(names, ["fast", "a", "c"]);
     }
 }

@@ -16,11 +16,13 @@ const CALL_PREFIXES: [&str; 7] = [
 /// The installer is exempt because it runs in its own image.
 const EXEMPT_DIR: &str = "/kindling-installer/";
 
+/// `list` is the text of `packaging/host-programs`, whose rows begin with a name and a semicolon.
 pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
     let is_product = (path.starts_with("crates/") || path.starts_with("bin/")) && path.contains("/src/");
     if !is_product || path.contains("tests") || test_env::is_support_file(path) || path.contains(EXEMPT_DIR) {
         return vec![];
     }
+    // Leave out the unit tests at the end of the file.
     let end = ["\nmod tests {", "\npub(crate) mod tests {"]
         .into_iter()
         .find_map(|start| source.find(start));
@@ -35,13 +37,15 @@ pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {
         let before: String = before.split_whitespace().collect();
         let is_call = CALL_PREFIXES.iter().any(|call| before.ends_with(call))
             && !before.ends_with("clap::Command::new(\"");
-        let is_call = is_call || (path.contains("/rbd/") && before.ends_with(".run(\""));
-        literal
-            .split(' ')
-            .next()?
-            .rsplit('/')
-            .next()
-            .filter(|name| is_call && !name.contains('{'))
+        // The RBD code starts Ceph's tools through its own `run` method.
+        let is_ceph_call = path.contains("/rbd/") && before.ends_with(".run(\"");
+        if !is_call && !is_ceph_call {
+            return None;
+        }
+        let program_path = literal.split(' ').next()?;
+        let name = program_path.rsplit('/').next()?;
+        // A name with a format placeholder is known only at run time.
+        (!name.contains('{')).then_some(name)
     });
     program_names
         .filter(|name| !is_listed(name))

@@ -19,7 +19,7 @@ pub(crate) fn print(files: &[PathBuf], root: &Path) -> Result<()> {
         functions.extend(
             function_lengths(&text)
                 .into_iter()
-                .map(|(n, l)| (l, format!("{display_path}: {n}"))),
+                .map(|(name, lines)| (lines, format!("{display_path}: {name}"))),
         );
         lengths.push((text.lines().count(), display_path));
     }
@@ -54,11 +54,11 @@ pub(crate) fn function_lengths(text: &str) -> Vec<(String, usize)> {
             continue;
         };
         let closing = format!("{}}}", " ".repeat(line.len() - trimmed.len()));
-        let body = lines
-            .iter()
-            .skip(start)
-            .position(|l| *l == closing || l.trim_end().ends_with(");"));
-        if let Some(length) = lines.iter().skip(start).position(|l| *l == closing).or(body) {
+        let rest = || lines.iter().skip(start);
+        let closing_brace = rest().position(|line| *line == closing);
+        // A declaration without a body has no closing brace.
+        let declaration_end = rest().position(|line| line.trim_end().ends_with(");"));
+        if let Some(length) = closing_brace.or(declaration_end) {
             functions.push((name, length + 1));
         }
     }

@@ -4,6 +4,7 @@
 use super::finding::Finding;
 
 pub(super) const EXPECTED_SKIPS_FILE: &str = ".config/expected-skips.txt";
+/// The text is split so that this file does not match its own check.
 const CALL: &str = concat!("requires_full", "(");
 
 pub(super) fn check(path: &str, source: &str, list: &str) -> Vec<Finding> {

@@ -82,7 +82,9 @@ pub(crate) fn is_test_file(path: &Path) -> bool {
 /// Reports unit tests in a crate with `test = false`, which cargo silently ignores.
 pub(crate) fn check_tests_can_run(display_path: &str, text: &str, manifest: &str) -> Option<Finding> {
     let is_test = |line: &str| line == "#[test]" || line.starts_with("#[tokio::test");
-    (manifest.lines().any(|line| line == "test = false") && text.lines().map(str::trim).any(is_test)).then(
+    let are_tests_disabled = manifest.lines().any(|line| line == "test = false");
+    let has_tests = text.lines().map(str::trim).any(is_test);
+    (are_tests_disabled && has_tests).then(
         || {
             format!(
                 "{display_path}: its tests never run; move them to tests/, or remove `test = false` from Cargo.toml"

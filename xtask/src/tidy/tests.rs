@@ -74,13 +74,12 @@ fn invariant_1_rejects_overlong_chain() {
         "raft-host",
         "kv-engine",
         "hearth-service",
+        "iam-authz",
+        "iam-authn",
     ];
     let mut packages = vec![];
-    for (index, name) in names.iter().chain(["iam-authz", "iam-authn"].iter()).enumerate() {
-        let next = names
-            .iter()
-            .chain(["iam-authz", "iam-authn"].iter())
-            .nth(index + 1);
+    for (index, name) in names.iter().enumerate() {
+        let next = names.get(index + 1);
         let dependencies: Vec<_> = next
             .iter()
             .map(|n| serde_json::json!({"name": n, "kind": null}))

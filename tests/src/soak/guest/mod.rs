@@ -31,6 +31,8 @@ const STATUS_NO_DISK: u32 = 1;
 
 /// A datagram starts with a sequence number, a [`Request`], a 20-byte serial number and a status.
 const HEADER_WORDS: usize = 11;
+/// Number of blocks in the reply to a read. The reply has the disk's block count, and then one word per
+/// block.
 const REPLY_BLOCKS: usize = 256;
 const DATAGRAM_BYTES: usize = 4 * (HEADER_WORDS + 1 + REPLY_BLOCKS);
 const RESEND_INTERVAL: Duration = Duration::from_millis(400);
@@ -50,6 +52,7 @@ pub(super) fn build_image(scratch: &Path) -> Result<Vec<u8>> {
         .ok()?;
     let program = fs::read(scratch.join("guest.bin"))?;
     ensure!(program.len() <= BLOCK_BYTES, "the guest is larger than one block");
+    // 64 blocks, each filled with a different non-zero word.
     let mut image = Disk((0x1111_0000..0x1111_0040).collect()).to_bytes();
     image[..program.len()].copy_from_slice(&program);
     Ok(image)
@@ -79,6 +82,7 @@ pub(super) struct Guest {
     socket: UdpSocket,
     address: Ipv4Addr,
     sequence: u32,
+    /// Whether the service port has replied to the latest [`Guest::info`].
     service_replied: bool,
     /// Whether any reply has come from the service port, including late replies to earlier requests.
     pub(super) service_ever_replied: bool,
@@ -184,6 +188,7 @@ impl Guest {
             let mut reply: Vec<u32> = words(&datagram).collect();
             let sequence = reply[0];
             let status = reply[HEADER_WORDS - 1];
+            // Skip late replies to earlier requests.
             if sequence != self.sequence {
                 continue;
             }

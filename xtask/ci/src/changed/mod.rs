@@ -82,7 +82,9 @@ const STEPS_OF_CRATES: [(&str, &[&str]); 9] = [
 #[derive(Debug)]
 struct SourceFile {
     path: String,
+    /// The repository paths that the file's string literals name.
     references: Vec<Reference>,
+    /// The entries of the file's `Covers:` header.
     subjects: Vec<Subject>,
     is_scenario: bool,
     /// For a file in a scenario directory, the names in its `crate::` and `super::` paths. Empty for other
@@ -130,7 +132,8 @@ impl Workspace {
     pub(crate) fn select<'a>(&self, files: &'a [String]) -> Result<Selection, &'a str> {
         let mut selection = Selection::default();
         for file in files {
-            if !self.add_file(file, &mut selection) {
+            let has_limited_effect = self.add_file(file, &mut selection);
+            if !has_limited_effect {
                 return Err(file);
             }
         }
@@ -217,6 +220,7 @@ impl Workspace {
         is_read
     }
 
+    /// Selects the tests that a change to `file`, which belongs to `package`, can affect.
     fn add_file_of(&self, package: &Package, file: &str, selection: &mut Selection) {
         let relative = &file[package.directory.len() + 1..];
         if package.name == END_TO_END {
@@ -258,6 +262,7 @@ impl Workspace {
             .iter()
             .flat_map(|source| &source.subjects)
             .any(names_module);
+        // Every scenario runs these programs, so any of them may depend on the file.
         if !is_named && PROGRAMS.contains(&package.name.as_str()) {
             selection.packages.insert(END_TO_END.to_owned());
         }
@@ -281,6 +286,7 @@ impl Workspace {
             selection.packages.insert(END_TO_END.to_owned());
             return;
         };
+        // A breadth-first search, in which `groups` is both the queue and the result.
         let mut groups = vec![group];
         let mut next = 0;
         while let Some(imported_group) = groups.get(next) {
@@ -304,6 +310,7 @@ impl Workspace {
         selection.compile_only.insert(END_TO_END.to_owned());
     }
 
+    /// Selects the tests that are defined in `source`.
     fn add_module(&self, source: &SourceFile, selection: &mut Selection) {
         let Some(package) = self.packages.owner(&source.path) else {
             return;

@@ -36,6 +36,7 @@ impl<'a> Tree<'a> {
         let mut references = vec![];
         let mut is_in_test_module = false;
         let mut preceding_text = "";
+        // This also yields the code between literals, which is harmless because it resolves to no path.
         for literal in source.split('"') {
             is_in_test_module |= preceding_text.contains("#[cfg(test)]\nmod tests {");
             let is_path = literal.contains('/') || preceding_text.ends_with("root().join(");
@@ -57,6 +58,7 @@ impl<'a> Tree<'a> {
             Some((start, _)) => parent(start),
             None => literal,
         };
+        // A literal that starts with `/../` is appended to the crate's directory by `concat!`.
         let mut rest = literal
             .strip_prefix("/../")
             .unwrap_or(literal)
@@ -112,6 +114,7 @@ mod tests {
             (r#"format!("guides/{name}.md")"#, "guides"),
             (r#"join("pictures/tiny/build.sh")"#, "pictures/tiny"),
             (r#"root().join("start")"#, "start"),
+            // No references: a URL path, a plain word, and a file that does not exist.
             (r#"get("/guides/x.md"); run("start"); join("guides/y.md")"#, ""),
         ];
         for (source, expected) in cases {

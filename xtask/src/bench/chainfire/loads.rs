@@ -156,6 +156,7 @@ async fn send_request(kv: &mut KvClient<Channel>, load: Load, n: usize) -> Resul
     Ok(())
 }
 
+/// Returns a transaction that overwrites key `n` if it exists, and reads it either way.
 fn txn(n: usize) -> TxnRequest {
     let op = |request| RequestOp {
         request: Some(request),
@@ -198,6 +199,7 @@ async fn run_watchers(
             let (requests, stream) = tokio::sync::mpsc::channel(REQUEST_QUEUE_CAPACITY);
             let create = WatchCreateRequest {
                 key: Bytes::from_static(PREFIX),
+                // `0` is the byte after `/`, so this ends the prefix.
                 range_end: Bytes::from_static(b"watched0"),
                 ..Default::default()
             };
@@ -207,6 +209,7 @@ async fn run_watchers(
             requests.send(create).await?;
             let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
             let mut responses = client.watch(stream).await?.into_inner();
+            // The first response confirms that the watch exists.
             responses.message().await?;
             watches_created.wait().await;
             let mut latencies_us = Vec::new();

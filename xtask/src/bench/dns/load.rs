@@ -85,6 +85,7 @@ fn dnsperf(
     extra_args: &[&str],
 ) -> Result<String> {
     let mut command = Command::new("dnsperf");
+    // Use EDNS (`-e`), a timeout of one second (`-t`) and one thread (`-T`).
     command
         .args([
             "-s",
@@ -221,6 +222,7 @@ impl<'a> Editor<'a> {
         Ok(Some(Self::DynamicUpdates { child, zone }))
     }
 
+    /// Makes edit number `n`, which gives one of the names an address derived from `n`.
     fn edit(&mut self, n: u32) -> Result<()> {
         let [.., a, b] = n.to_be_bytes();
         let n = n % EDITED_NAMES;

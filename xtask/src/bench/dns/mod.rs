@@ -100,6 +100,7 @@ pub(super) fn summarize(
     prepare()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let _entered = runtime.enter();
+    // The larger zone only shows how the figures scale, so it is measured once.
     for (records, rounds) in [
         (MAX_EDITED_ZONE_RECORDS, rounds),
         (MAX_EDITED_ZONE_RECORDS * SCALE_FACTOR, 1),
@@ -249,6 +250,7 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
             let rates = measurements.rates.get(&(case, product))?;
             Some(median(rates, |rate| rate.edits_per_second))
         });
+        // Show the lowest edit rate that any product reached.
         let edits = edits.fold(f64::INFINITY, f64::min);
         let mut line = format!("| {records} | {} | {edits:.0} |", load.name());
         for product in Product::ALL {

@@ -42,6 +42,7 @@ enum Load {
     Updates,
 }
 
+/// The label, zone and load of each row of the table.
 const ROWS: [(&str, &str, Load); 7] = [
     ("unsigned answers per CPU-second, UDP", UNSIGNED_ZONE, Load::Udp),
     ("unsigned answers per CPU-second, TCP", UNSIGNED_ZONE, Load::Tcp),
@@ -142,6 +143,7 @@ fn dnsperf_input(zone: &str, load: Load, round: usize) -> String {
     (0..3 * NAME_COUNT).map(line).collect()
 }
 
+/// Returns updates per second of wall-clock time, or queries per CPU-second of the server `pid`.
 fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u64) -> Result<f64> {
     let (server_cores, client_cores) = if load == Load::Updates {
         ("0,1", "0,1")
@@ -151,6 +153,8 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
     Cmd::new("taskset")
         .words(&format!("-a -c -p {server_cores} {pid}"))
         .ok()?;
+    // `-u` sends updates, `-e` enables EDNS, and `-D` asks for signatures. `-c` is the number of clients, and
+    // `-q` the limit on outstanding requests.
     let options = match load {
         Load::Updates => format!("-u -c 32 -q 32 -y hmac-sha256:bench:{TSIG_SECRET}"),
         Load::Tcp => "-e -t 1 -q 400 -m tcp -c 20".to_owned(),
@@ -173,11 +177,10 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
         process_cpu_time(pid)? - before
     };
     wait_until_idle(pid)?;
+    // A compact denial has the response code NOERROR.
     let expects_nxdomain = load == Load::Denials || (load == Load::CompactDenials && port == KNOT_PORT);
-    Ok(
-        completed_queries(&report, if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" })?
-            / time.as_secs_f64(),
-    )
+    let response_code = if expects_nxdomain { "NXDOMAIN" } else { "NOERROR" };
+    Ok(completed_queries(&report, response_code)? / time.as_secs_f64())
 }
 
 /// Adds one name to the signed zone, and returns the size of the resulting IXFR.
@@ -211,6 +214,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
         for (port, _) in servers {
             wait::until_ok("the zone is signed", 600, || {
                 std::thread::sleep(Duration::from_secs(1));
+                // `h7x` does not exist. Once the NSEC chain is built, the denial names its successor `h8`.
                 dig(port, &format!("+dnssec h7x.{SIGNED_ZONE}"))
                     .ok()?
                     .expect_text(&["h8.signed"])

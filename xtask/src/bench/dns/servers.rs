@@ -94,6 +94,7 @@ impl DnsEnv {
         };
         for size in sizes {
             ensure!(*size > 2, "a zone has at least 3 records");
+            // The NS record and its address are the other two records.
             let names = size - 2;
             let zone = zone(*size);
             let mut text = format!(
@@ -322,6 +323,7 @@ fn has_record(socket: &UdpSocket, name: &str, rtype: u8) -> bool {
         query.push(u8::try_from(label.len()).unwrap_or(0));
         query.extend(label.as_bytes());
     }
+    // The type, and the class IN. The name's trailing dot has already produced the root label.
     query.extend([0, rtype, 0, 1]);
     let mut reply = [0; 512];
     let result = socket.send(&query).and_then(|_| socket.recv(&mut reply));

@@ -41,6 +41,7 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
     }
     // Simulate records that are older than the one hour of history that Chainfire retains.
     runtime.block_on(store.compact(revision))?;
+    // Waits until the server answers for name number `n`, and prints its resource usage so far.
     let report = |server: &Server, n, phase: &str| -> Result<()> {
         server.wait_for_records(&env, &[name(n)], TYPE_A)?;
         println!(
@@ -54,6 +55,7 @@ pub(super) fn run(programs: &Programs, runtime: &Runtime, names: usize) -> Resul
     std::thread::sleep(SETTLE_TIME);
     report(&first, 0, "and until it has saved them")?;
     drop(first);
+    // Add a name that the saved state lacks. The server answers for it only after it has caught up.
     runtime.block_on(store.txn(Txn::new().then([put(names)])))?;
     let server = Server::start(Product::FlashDns, &env)?;
     report(&server, 0, "restart until it answers")?;

@@ -144,6 +144,7 @@ pub(super) fn summarize(
     })
 }
 
+/// Starts a system and connects to it. The engine runs in this process, so it has no servers.
 async fn start(system: System, programs: &Programs) -> Result<(Database, Option<Servers>)> {
     Ok(match system {
         System::OneStore | System::ThreeStores => {
@@ -151,6 +152,7 @@ async fn start(system: System, programs: &Programs) -> Result<(Database, Option<
             (stores.open().await?, Some(Servers::FlareDb(stores)))
         }
         System::Engine => (Database::engine(&programs.dir)?, None),
+        // PostgreSQL never gets here, because `run` starts it separately.
         System::Etcd | System::Postgres => {
             let cluster = Cluster::start(Product::Etcd, 3, programs)?;
             let database = Database::Etcd(cluster.connect().await?);

@@ -210,6 +210,7 @@ impl Client {
                 };
                 kv.put(put).await?;
             }
+            // A TTL of 0 means that the key never expires.
             Client::FlareDb(raw) => raw.put(&key, value, 0).await?,
             Client::Engine(engine, keyspace) => {
                 let mut batch = Batch::new();
@@ -220,6 +221,8 @@ impl Client {
         Ok(())
     }
 
+    /// Reads up to `count` pairs. The range has no end, which etcd writes as `\0` and FlareDB as an empty
+    /// key.
     async fn scan(&mut self, from: Vec<u8>, count: u64) -> Result<()> {
         match self {
             Client::Etcd(kv) => {

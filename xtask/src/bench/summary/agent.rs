@@ -1,5 +1,7 @@
 //! A simulated agent. It speaks the real protocol over mutual TLS, and immediately reports every assigned VM
 //! as running.
+//!
+//! The hub is the part of the PlasmaVMC server to which agents connect.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -51,6 +53,7 @@ pub(super) async fn run(hub: Channel, node: String, progress: Arc<Progress>) -> 
     let mut seq = 0;
     while let Some(message) = from_hub.message().await? {
         let assignments = match message.kind {
+            // The hub begins a session with a full list of assignments, which is empty for a new node.
             Some(hub_message::Kind::FullSync(_)) => {
                 progress.connected.fetch_add(1, Ordering::Relaxed);
                 continue;

@@ -81,6 +81,7 @@ pub(super) fn measure(
     duration: Duration,
 ) -> Result<()> {
     let runtime = tokio::runtime::Runtime::new()?;
+    // Each round measures one and three members. A last run on one member has more keys.
     let regular_cases = std::iter::repeat_n([(1, KEY_COUNT), (3, KEY_COUNT)], rounds).flatten();
     for (members, keys) in regular_cases.chain([(1, KEY_COUNT * SCALE_FACTOR)]) {
         let title = match (members, keys) {
@@ -101,7 +102,8 @@ pub(super) fn measure(
                 run_benchmark(benchmark, &cluster, load, duration)
                     .with_context(|| format!("{product:?}, {}", load.name))
             };
-            for load in if keys == KEY_COUNT { &READS[..] } else { &[GET] } {
+            let reads: &[Load] = if keys == KEY_COUNT { &READS } else { &[GET] };
+            for load in reads {
                 add(load.name, run(load)?);
             }
             if members == 1 {
@@ -202,6 +204,7 @@ async fn measure_paged_list(
     duration: Duration,
 ) -> Result<Sample> {
     let mut kv = KvClient::new(channel);
+    // Write an unrelated key, and list at the revision before it.
     let write = kv
         .txn(TxnRequest::from(Txn::new().then([Op::put("other", "")])))
         .await?;
@@ -222,6 +225,7 @@ async fn measure_paged_list(
             let page = kv.range(request.clone()).await?.into_inner();
             key_count += page.kvs.len();
             match page.kvs.last() {
+                // Appending a zero byte gives the smallest key after the last one.
                 Some(last) if page.more => request.key = [&last.key[..], &[0]].concat().into(),
                 _ => break,
             }

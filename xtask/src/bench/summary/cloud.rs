@@ -40,6 +40,7 @@ pub(super) fn measure(
     rounds: usize,
     duration: Duration,
 ) -> Result<()> {
+    // Every agent has its own connection, so raise the limit on open files to its maximum.
     let (_, open_files) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, open_files, open_files)?;
     Platform::scenario_with_binary(programs.hearthd.with_file_name("hearth"), |platform| {
@@ -62,6 +63,7 @@ pub(super) fn measure(
                 Sample::cost(memory_mib(platform)?),
             );
         }
+        // Keep the VMs off the real node.
         platform.hearth("node cordon node01").ok()?;
         let mut projects: Vec<Name> = Vec::new();
         for number in 0..PROJECTS {
@@ -104,6 +106,7 @@ async fn measure_vm_creation(
     let token = Arc::new(StaticToken(platform.access_token()?));
     let client = PlasmaClient::new(&format!("https://{SERVER}"), tls, token)?;
     let mut created_count = 0;
+    // The rounds alternate between one project and all projects.
     for round in 0..2 * rounds {
         let (shape, projects) = match round % 2 {
             0 => ("one project".to_owned(), &projects[..1]),
@@ -116,6 +119,7 @@ async fn measure_vm_creation(
             .wait_until(|progress| progress.assignments.load(Ordering::Relaxed) >= created_count)
             .await?;
         wait_until_published(&chainfire, created_count).await?;
+        // The first and the last round also show how the figures change as the VMs accumulate.
         if round == 0 || round + 1 == 2 * rounds {
             let title = format!("{AGENTS} nodes, {created_count} VMs");
             table.add(&format!("{title}: VMs created a second"), Side::Hearth, sample);
@@ -200,6 +204,7 @@ impl Agents {
         let lease = chainfire.lease_grant(3600).await?;
         for number in 1..=AGENTS {
             let node = format!("sim{number:04}");
+            // A node counts as alive while its session key exists.
             chainfire
                 .put_with_lease(format!("/plasmavmc/v1/sessions/{node}"), "{}", lease.id())
                 .await?;

@@ -25,6 +25,7 @@ const FLAREDB_SECONDS: u64 = 10;
 pub(super) fn run(args: &BenchArgs) -> Result<()> {
     let mut programs = resolve_programs(args)?;
     let tools = args.dir.canonicalize()?.join("etcd");
+    // Build etcd and its `benchmark` tool. The cloud part compares with nothing, so alone it needs neither.
     if args.part != [SummaryPart::Cloud] {
         let status = Command::new("go")
             .args(["build", "-gcflags=all=", "-o"])

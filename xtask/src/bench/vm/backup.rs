@@ -59,6 +59,7 @@ fn write_data(path: &Path, gib: u32) -> Result<()> {
     text.truncate(random.len());
     let mut out = BufWriter::new(File::create(path)?);
     let mut noise = File::open("/dev/urandom")?;
+    // Each pass writes 2 MiB.
     for _ in 0..gib * 512 {
         std::io::Read::read_exact(&mut noise, &mut random)?;
         // Start each page of text with random bytes, so that no two pages are equal.
@@ -173,10 +174,12 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     let list = || hearth.json(&format!("backup list --target {NAME}"));
     // Open the repository before timing anything, because that runs the key derivation once per server start.
     list()?;
+    // This call only resets the peaks.
     peak_memory(hearth)?;
     let replicate = |verb: &str| time_command(command(format!("vm replication {verb} {NAME} --wait")));
     let back_up = || time_command(command(format!("backup create {NAME} --target {NAME} --wait")));
     let backup = back_up()?;
+    // The full backup has index 0 in the list.
     for (index, mib) in (1..).zip(CHANGES_MIB) {
         modify_volume(hearth, mib)?;
         measurements.push((format!("incremental backup of {mib} MiB, s"), back_up()?));

@@ -73,7 +73,8 @@ impl Guest<'_> {
         let source = format!("head -c {} /dev/zero", u64::from(NETWORK_MIB) << 20);
         let send = format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null");
         let receive = format!("dd of=/dev/null bs=1M count={NETWORK_MIB} iflag=fullblock 2>/dev/null");
-        let (guest, host, expected) = if to_guest {
+        // The host counts the bytes that it receives. A receiving guest sends one newline when it is done.
+        let (guest_script, host_script, expected) = if to_guest {
             (
                 format!("{receive}; echo"),
                 format!("{source} >&3 && wc -c <&3"),
@@ -83,8 +84,8 @@ impl Guest<'_> {
             (send, "wc -c <&3".to_owned(), u64::from(NETWORK_MIB) << 20)
         };
         self.console
-            .run(&format!("(nc -l -p 5001 -e sh -c '{guest}' &); sleep 1"))?;
-        let script = format!("exec 3<>/dev/tcp/{}/5001 && {host}", self.address);
+            .run(&format!("(nc -l -p 5001 -e sh -c '{guest_script}' &); sleep 1"))?;
+        let script = format!("exec 3<>/dev/tcp/{}/5001 && {host_script}", self.address);
         let started_at = Instant::now();
         let received = (self.shell)()?.arg(script).timeout_s(300).ok()?.stdout;
         let seconds = started_at.elapsed().as_secs_f64();
@@ -131,11 +132,13 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
         &mut bare_guest,
         rounds,
     )?;
+    // Repeat the disk loads on the bare guest's disk that uses the host's page cache, after allocating it.
     bare_guest.disk = "/dev/vdc";
     bare_guest.write(0)?;
+    let disk_loads = &LOADS[..2];
     compare(
         "bare QEMU with the page cache",
-        &LOADS[..2],
+        disk_loads,
         &mut hearth_guest,
         &mut bare_guest,
         rounds,
@@ -190,6 +193,7 @@ fn measure_snapshots(
     sizes_gib: &[u32],
 ) -> Result<()> {
     println!("\n`vm snapshot create --wait` of the running VM, in milliseconds   p50 / p99");
+    // The throughput loads have already written the first GiB.
     let mut written_gib = 1;
     for &size_gib in sizes_gib {
         for gib in written_gib..size_gib {
