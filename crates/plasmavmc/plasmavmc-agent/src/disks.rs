@@ -20,7 +20,8 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// Creates a volume as a copy of another. If a guest has the source open, its hypervisor makes the copy.
 async fn copy_volume(node: &Node, volume: &Volume) -> Result<(), VmError> {
     let copy_plan = node.volumes.claim_for_copy(volume).await?;
-    if node.volumes.copy_rbd(volume, &copy_plan).await? {
+    let copied_by_ceph = node.volumes.copy_rbd(volume, &copy_plan).await?;
+    if copied_by_ceph {
         return Ok(());
     }
     // Freeing space is best effort: the copy itself fails if the source is unreadable or the disk is full.
@@ -80,6 +81,7 @@ pub(crate) async fn root_disk(
 /// Prepares the disk to boot from in rescue mode.
 pub(crate) async fn rescue_disk(node: &Node, spec: &VmSpec) -> Result<Option<DiskSpec>, VmError> {
     match &spec.rescue {
+        // Size 0: the overlay is as large as the image.
         Some(image) => overlay(node, image, 0).await.map(Some),
         None => Ok(None),
     }
@@ -97,6 +99,7 @@ pub(crate) async fn cached_image(node: &Node, image: &ImageRef) -> Result<std::p
             image.size_bytes.saturating_add(reserve),
         )
         .await;
+        // A download may evict other images, so also protect those that disks in the trash need.
         in_use = trash::images_in_use(node);
     }
     Ok(node.images.ensure(image, &in_use).await?)
@@ -112,7 +115,8 @@ async fn overlay(node: &Node, image: &ImageRef, size_bytes: u64) -> Result<DiskS
 
 /// Claims a volume in its epoch, creating it from its image or source if it has never existed.
 pub(crate) async fn prepare_volume(node: &Node, volume: &Volume) -> Result<ReadyVolume, VmError> {
-    if Box::pin(node.volumes.restore(volume, None)).await? {
+    let restored_from_trash = Box::pin(node.volumes.restore(volume, None)).await?;
+    if restored_from_trash {
         node.trash.request_sync();
     }
     if !volume.source_id.is_empty() && node.volumes.is_new(volume)? {

@@ -67,6 +67,7 @@ async fn report_with_ceph(node: &Arc<Node>, channel: Channel) {
     }
 }
 
+/// Repeats the report while the reply lists unconfirmed orphans. Each report confirms those listed so far.
 async fn send_reports(node: &Arc<Node>, channel: Channel, ceph: Option<&Ceph>) -> Result<(), Status> {
     let mut client = NodeHoldingsClient::new(channel);
     let mut confirmed = Vec::new();

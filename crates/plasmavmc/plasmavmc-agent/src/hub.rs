@@ -145,6 +145,7 @@ struct Session<'a> {
     node: &'a Arc<Node>,
     volumes: &'a Arc<VolumeReconciler>,
     current_hub: &'a CurrentHub,
+    /// Identifies this run of the agent process.
     incarnation: &'a str,
     hub: &'a str,
 }
@@ -168,6 +169,7 @@ impl Session<'_> {
         let mut storage = self.node.storage.subscribe();
         let mut sent_reports = BTreeMap::new();
         let mut volume_results = self.volumes.subscribe();
+        // The status of the edge, which serves public addresses. The stream is empty on a node without one.
         let edge = self.node.network.edge().map(Edge::status);
         let mut edge = futures::stream::iter(edge).flat_map(WatchStream::new);
         let mut sent_observations = BTreeMap::new();
@@ -293,13 +295,15 @@ impl Session<'_> {
         sent.retain(|id, _| latest.contains_key(id));
         for (id, observed) in latest {
             let version = (observed.epoch, observed.seq);
-            if sent.insert(id, version) != Some(version) {
+            let last_sent = sent.insert(id, version);
+            if last_sent != Some(version) {
                 send(outbound, agent_message::Kind::Observed(observed)).await?;
             }
         }
         Ok(())
     }
 
+    /// Sends the results of volume work that differ from those in `sent`.
     async fn send_results(
         &self,
         outbound: &mpsc::Sender<AgentMessage>,

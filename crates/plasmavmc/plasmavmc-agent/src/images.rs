@@ -175,6 +175,7 @@ impl ImageCache {
         if result.is_ok() {
             let mut keep = in_use.clone();
             keep.insert(sha256);
+            // Enforce only the cache's limit, without freeing any further bytes.
             if let Err(error) = self.evict(&keep, 0) {
                 tracing::warn!(%error, "cannot clean the image cache");
             }
@@ -189,6 +190,7 @@ impl ImageCache {
         for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let meta = entry.metadata()?;
+            // Files with an extension are downloads in progress.
             if entry.path().extension().is_none() {
                 files.push((meta.modified()?, meta.len(), entry.path()));
             }
@@ -520,8 +522,11 @@ mod tests {
             ..cache
         };
         for (keep, bytes_to_free, remaining) in [
+            // No space is needed.
             (BTreeSet::new(), 0, 2),
+            // Space is needed, but the old image is in use.
             (used, u64::MAX, 2),
+            // The old image is no longer in use.
             (BTreeSet::new(), u64::MAX, 1),
         ] {
             cache.evict(&keep, bytes_to_free).unwrap();

@@ -5,6 +5,10 @@
 //!
 //! Files are replaced atomically and synced before the agent acts on them, so a crash leaves either the old
 //! or the new record.
+//!
+//! An *assignment* is the control plane's desired state for a VM. Its *epoch* is a fencing token, which rises
+//! when the VM changes node. An *action* is a one-time request from the control plane (the hub), such as a
+//! reset.
 
 mod progress;
 mod running;
@@ -346,8 +350,10 @@ mod tests {
             )
         };
         for (name, text, is_readable) in [
+            // Protobuf: the tag of field 2, and the value 1.
             ("vm-1.vm", entry("1001"), true),
             ("vm-1.vm", entry("not hexadecimal"), false),
+            // The tag without its value.
             ("vm-1.vm", entry("10"), false),
             ("vm-1.vm", "{".to_owned(), false),
             (ACTIONS_FILE, "[]".to_owned(), true),

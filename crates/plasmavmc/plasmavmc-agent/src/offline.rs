@@ -137,6 +137,7 @@ async fn stop_guest(
         }
         machine.press_power_button().await?;
         let press_at = deadline.min(Instant::now() + POWER_BUTTON_INTERVAL);
+        // Wait until the guest stops running, or until it is time to press again.
         while timeout_at(press_at, machine.changed()).await.is_ok() {
             if machine.status().await? != RunState::Running {
                 break;

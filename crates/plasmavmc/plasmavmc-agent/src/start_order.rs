@@ -38,6 +38,7 @@ impl StartPosition {
         Self {
             project: spec.map(|spec| spec.project.clone()).unwrap_or_default(),
             name: spec.map(|spec| spec.name.clone()).unwrap_or_default(),
+            // A VM without a start order starts last.
             order: settings.start_order.unwrap_or(u32::MAX),
             delay: seconds(settings.start_delay_s.unwrap_or(0)),
             shutdown_timeout: settings.shutdown_timeout_s.map(seconds),
@@ -71,13 +72,15 @@ pub(crate) struct StartQueue(Mutex<BTreeMap<MachineId, QueueEntry>>);
 
 impl StartQueue {
     pub(crate) fn new<'a>(vms: impl Iterator<Item = (&'a MachineId, &'a Assignment)>, now: Instant) -> Self {
-        let slot = |vm| QueueEntry {
+        let new_entry = |vm| QueueEntry {
             position: StartPosition::from_assignment(vm),
             power_generation: power_generation(vm),
             state: StartState::Starting { since: now },
             had_turn: false,
         };
-        Self(Mutex::new(vms.map(|(id, vm)| (id.clone(), slot(vm))).collect()))
+        Self(Mutex::new(
+            vms.map(|(id, vm)| (id.clone(), new_entry(vm))).collect(),
+        ))
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<MachineId, QueueEntry>> {
@@ -86,9 +89,9 @@ impl StartQueue {
 
     /// Applies a changed assignment.
     pub(crate) fn update(&self, id: &MachineId, vm: &Assignment) {
-        if let Some(slot) = self.lock().get_mut(id) {
-            slot.position = StartPosition::from_assignment(vm);
-            slot.had_turn |= slot.power_generation != power_generation(vm);
+        if let Some(entry) = self.lock().get_mut(id) {
+            entry.position = StartPosition::from_assignment(vm);
+            entry.had_turn |= entry.power_generation != power_generation(vm);
         }
     }
 
@@ -97,37 +100,37 @@ impl StartQueue {
     }
 
     pub(crate) fn mark_started(&self, id: &MachineId, at: Instant) {
-        if let Some(slot) = self
+        if let Some(entry) = self
             .lock()
             .get_mut(id)
-            .filter(|slot| !matches!(slot.state, StartState::Started { .. }))
+            .filter(|entry| !matches!(entry.state, StartState::Started { .. }))
         {
-            slot.state = StartState::Started { at };
-            slot.had_turn = true;
+            entry.state = StartState::Started { at };
+            entry.had_turn = true;
         }
     }
 
     /// Records that something other than the start order prevents the VM from starting.
     pub(crate) fn mark_unable_to_start(&self, id: &MachineId, now: Instant) {
-        if let Some(slot) = self
+        if let Some(entry) = self
             .lock()
             .get_mut(id)
-            .filter(|slot| matches!(slot.state, StartState::Waiting { .. }))
+            .filter(|entry| matches!(entry.state, StartState::Waiting { .. }))
         {
-            slot.state = StartState::Starting { since: now };
+            entry.state = StartState::Starting { since: now };
         }
     }
 
     /// Called for a VM that is ready to start. Returns the name of the VM that it must wait for, or `None` if
     /// it may start, and updates its state accordingly.
     pub(crate) fn blocker(&self, id: &MachineId, now: Instant) -> Option<String> {
-        let mut slots = self.lock();
-        let entry = slots.get(id).filter(|entry| !entry.had_turn)?;
+        let mut entries = self.lock();
+        let entry = entries.get(id).filter(|entry| !entry.had_turn)?;
         let ready_since = match entry.state {
             StartState::Waiting { since } => since,
             _ => now,
         };
-        let earlier = slots
+        let earlier = entries
             .values()
             .filter(|other| other.position.is_before(&entry.position));
         // An earlier VM blocks while it is trying to start (for a limited time), while it waits itself, and
@@ -140,7 +143,7 @@ impl StartQueue {
         let blocker = blocking
             .max_by_key(|other| other.position.order)
             .map(|other| other.position.name.clone());
-        let entry = slots.get_mut(id)?;
+        let entry = entries.get_mut(id)?;
         entry.had_turn = blocker.is_none();
         entry.state = if entry.had_turn {
             StartState::Starting { since: now }
@@ -154,6 +157,7 @@ impl StartQueue {
 /// The generation of the last power request. Only a newer one starts a guest that has shut itself down.
 pub(crate) fn power_generation(assignment: &Assignment) -> u64 {
     match assignment.power_generation {
+        // If the field is unset, every new generation counts as a power request.
         0 => assignment.generation,
         generation => generation,
     }

@@ -16,6 +16,9 @@
 //!
 //! The task is level-triggered: each step compares the desired state with the actual state and takes the next
 //! action. The agent may crash at any point; [`Hypervisor::adopt`] recovers the actual state.
+//!
+//! An *assignment* is the control plane's desired state of the VM. Its *generation* counts changes, and its
+//! *epoch* is a fencing token that rises when the VM changes node.
 
 mod cdrom;
 mod commands;
@@ -212,6 +215,7 @@ impl VmTask {
         Ok(self.node.vms.save_guest_off(&self.id, self.guest_off)?)
     }
 
+    /// Ends a successful step: resets the back-off, and waits for the next poll.
     fn idle(&mut self) -> Next {
         self.failures = 0;
         Next::Wait(Instant::now() + POLL_INTERVAL)

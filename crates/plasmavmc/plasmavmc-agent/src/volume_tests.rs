@@ -205,6 +205,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
     fixture.restart().await;
     wait_for_volume(&fixture, 2, 3).await;
 
+    // After a claim in epoch 9, an assignment in epoch 2 cannot grow the volume. It is reported with size 0.
     drop(fixture.node.volumes.claim(&volume(9, 3)).await.unwrap());
     fixture
         .assign(assignment_with_volumes(3, Power::OffForced, vec![volume(2, 5)]))
@@ -357,10 +358,12 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
             .await
             .unwrap()
     };
+    // Create the volume, then grow it.
     submit(1, 1, 2, false);
     assert_eq!(wait_for_result(1).await.size_bytes, 2 * MIB);
     submit(2, 2, 4, false);
     assert_eq!(wait_for_result(2).await.size_bytes, 4 * MIB);
+    // A deletion fails in a stale epoch, and succeeds in a later one.
     submit(1, 3, 4, true);
     assert!(wait_for_result(3).await.trouble.contains("which is later than 1"));
     submit(3, 4, 4, true);

@@ -8,6 +8,8 @@
 //!
 //! The shared directory is used only while it contains the marker file [`SHARED_MARKER_FILE`], so that an
 //! empty mount point is not mistaken for it.
+//!
+//! The *epoch* is a fencing token, which the control plane raises whenever the volume's holder changes.
 
 pub(crate) mod pools;
 mod rbd;
@@ -205,6 +207,7 @@ impl Volumes {
             ("local", _) => Ok(self.local.clone()),
             ("shared", Some(dir)) if dir.join(SHARED_MARKER_FILE).is_file() => Ok(dir.join("volumes")),
             ("shared", Some(dir)) => Err(VolumeError::NotMounted(dir.clone())),
+            // The data is in Ceph. This directory holds only locks, owner records and temporary files.
             (ceph::CLASS, _) if self.ceph.is_some() => Ok(self.local.with_file_name(ceph::CLASS)),
             (other, _) => Err(VolumeError::Class(other.to_owned())),
         }
@@ -272,6 +275,7 @@ impl Volumes {
     async fn claim_directory(&self, volume: &Volume) -> Result<VolumeClaim, VolumeError> {
         let id = DiskId::try_from(volume.volume_id.clone())?;
         let dir = self.pool_root(&volume.class, &volume.pool)?.join(id.as_str());
+        // Create no new volume in a directory that would not survive a reboot.
         if volume.class == "shared"
             && !dir.exists()
             && let Some(volatility) = self.shared_volatility()

@@ -8,6 +8,8 @@
 //! blocklists the clients of earlier holders. `confirm` covers a holder that is superseded between its claim
 //! and its open: either that holder sees the later claim in `confirm`, or the later holder sees its client
 //! record and blocklists the client.
+//!
+//! A volume's *holder* is the node that may open it. Its *epoch* rises with every change of holder.
 
 mod owners;
 
@@ -98,6 +100,7 @@ impl Ceph {
         }
     }
 
+    /// Builds this node's owner record. Without a `client`, the record is a claim.
     fn record(&self, volume: &Volume, client: Option<String>) -> OwnerRecord {
         OwnerRecord {
             volume: volume.volume_id.clone(),
@@ -198,6 +201,7 @@ impl Ceph {
     pub(crate) async fn owners(&self) -> Result<BTreeMap<String, Owner>, CephError> {
         let lines = self.pool.owner_records().await?;
         let records = lines.iter().filter_map(|line| OwnerRecord::parse(line));
+        // Records sort by epoch, so the map keeps the latest of each volume.
         Ok(records.map(|record| (record.volume, record.owner)).collect())
     }
 

@@ -5,6 +5,9 @@
 //! bytes) that ends with an empty extent at the file's length. Extents of zeros are omitted. The target
 //! writes the files in place, because it does not use them until their arrival is journaled, and it deletes
 //! an interrupted copy.
+//!
+//! The *active* layer is the qcow2 file that the guest writes to. Snapshots keep the *frozen* layers below
+//! it.
 
 use std::io::{self, SeekFrom};
 use std::path::{Component, Path, PathBuf};
@@ -97,6 +100,7 @@ impl Manifest {
         Ok(manifest)
     }
 
+    /// Whether the target only creates the active layer, so that QEMU must mirror the contents into it.
     pub(crate) const fn needs_mirror(&self) -> bool {
         self.parent.is_some() || self.blank_bytes.is_some()
     }
@@ -248,6 +252,7 @@ fn state_file_names(root: &LayeredDisk) -> Vec<String> {
     files.iter().map(|file| file.name.to_owned()).collect()
 }
 
+/// Writes extents to a new file, up to the empty extent that gives the file's length.
 async fn receive_file(path: &Path, reader: Reader<'_>) -> Result<(), MigrationError> {
     create_dir(path.parent().unwrap_or(path)).await?;
     let created = File::options()
@@ -414,6 +419,7 @@ mod tests {
             files: vec![PathBuf::from("disk.qcow2")],
             ..Manifest::default()
         };
+        // Only the final extent: offset 0 and length 0.
         let empty_file = [0_u8; 16];
         manifest
             .receive(&target, None, &mut &empty_file[..])

@@ -55,6 +55,7 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
+    /// Starts to expect connections from the node `peer` for the VM or task `id`. Opens the port if needed.
     pub(crate) async fn open(node: &Node, peer: &str, id: &str) -> Result<Self, MigrationError> {
         let identity = node.identity.clone().ok_or(MigrationError::NoIdentity)?;
         let mut state = node.port.state.lock().await;
@@ -103,6 +104,7 @@ impl Port {
     /// Runs until the last listener is dropped.
     async fn serve(&self, socket: TcpListener, identity: &Identity) {
         let mut handshakes = FuturesUnordered::new();
+        // This future returns with the lock held, so that no listener registers on a port that is closing.
         let all_listeners_dropped = async {
             loop {
                 self.listener_dropped.notified().await;
@@ -131,6 +133,8 @@ impl Port {
         state.address = None;
     }
 
+    /// Authenticates a connection, reads its first message, and queues both for the listener that expects
+    /// them.
     async fn route(&self, tcp: TcpStream, identity: &Identity) -> io::Result<()> {
         let peers: Vec<String> = self
             .state

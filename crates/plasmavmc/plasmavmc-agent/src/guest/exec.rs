@@ -61,6 +61,8 @@ impl Commands {
         self.results.retain(|(_, result)| result.pid != pid);
     }
 
+    /// Caches and returns the result of a command that has ended. Evicts the oldest results beyond the
+    /// limits.
     fn finish(&mut self, pid: u32, state: State, mut output: ExecOutput) -> ExecReport {
         for stream in [&mut output.stdout, &mut output.stderr] {
             output.truncated |= stream.len() > MAX_OUTPUT_BYTES;
@@ -100,6 +102,7 @@ impl Guest {
         let mut agent = self.agent().await?;
         let uncollected: Vec<u32> = lock(&self.state).commands.deadlines.keys().copied().collect();
         if uncollected.len() >= MAX_RUNNING {
+            // Make room: some of these commands may have ended without being polled.
             for pid in uncollected {
                 match self.collect(&mut agent, pid, State::Exited).await {
                     Ok(_) | Err(GuestError::UnknownCommand(_)) => {}
@@ -119,6 +122,7 @@ impl Guest {
         let pid = agent.exec(spec).await?;
         let deadline = Instant::now() + Duration::from_secs(start.timeout_s.into());
         let commands = &mut lock(&self.state).commands;
+        // The guest may have reused the process id of a cached result.
         commands.remove(pid);
         commands.deadlines.insert(pid, deadline);
         self.wake.notify_one();
@@ -159,6 +163,7 @@ impl Guest {
             return Ok(result);
         }
         match agent.kill(pid).await {
+            // Forget the command, or the maintenance task would try to kill it forever.
             Err(error @ GuestAgentError::Rejected(_)) => {
                 lock(&self.state).commands.remove(pid);
                 return Err(error.into());
@@ -212,8 +217,10 @@ mod tests {
         for pid in 0..100 {
             commands.finish(pid, State::Exited, ExecOutput::default());
         }
+        // Only the last `MAX_RESULTS` (64) remain.
         assert!(commands.result(35).is_none());
         assert!(commands.result(36).is_some());
+        // The cache has room for two outputs of the maximum size.
         for pid in 100..103 {
             let output = ExecOutput {
                 stdout: vec![0; MAX_OUTPUT_BYTES + 1],

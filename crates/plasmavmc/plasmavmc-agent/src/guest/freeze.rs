@@ -46,6 +46,7 @@ pub(crate) enum Consistency {
 #[must_use = "dropping it thaws the guest"]
 pub(crate) struct Freeze(Result<Hold, String>);
 
+/// Ownership of one freeze of a guest.
 #[derive(Debug)]
 struct Hold {
     guest: Arc<Guest>,
@@ -54,10 +55,12 @@ struct Hold {
 }
 
 impl Hold {
+    /// Whether this freeze is still in force. It ends early after `MAX_FREEZE_DURATION`.
     fn is_current(&self) -> bool {
         lock(&self.guest.state).freeze == FreezeState::Held { since: self.since }
     }
 
+    /// Returns the number of file systems that were thawed.
     async fn thaw(&self) -> Result<u32, GuestError> {
         let mut agent = self.guest.lock_agent().await?;
         if !self.is_current() {
@@ -100,6 +103,7 @@ impl Freeze {
             // after ten seconds at most.
             Ok(Ok(0)) if hold.file_systems > 0 => thawed_early(),
             Ok(Err(GuestError::NoAgent | GuestError::Agent(GuestAgentError::Rejected(_)))) => thawed_early(),
+            // A timeout or another failure to thaw is no sign that the freeze ended early.
             _ => Consistency::FileSystem,
         }
     }

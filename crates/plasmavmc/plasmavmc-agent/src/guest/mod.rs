@@ -3,6 +3,8 @@
 //! A VM's task only publishes what the hypervisor observes. Everything that waits for a guest runs in other
 //! tasks, except the freeze for a snapshot, so a hung or malicious guest agent cannot keep its VM from being
 //! stopped or deleted.
+//!
+//! In this module, "agent" means the QEMU guest agent inside the VM, not this node's agent.
 
 mod calls;
 mod exec;
@@ -80,9 +82,11 @@ pub(crate) struct Guest {
     ended: CancellationToken,
 }
 
+/// The mutable state of a [`Guest`]. `probe` is the hypervisor's latest observation.
 #[derive(Debug, Default)]
 struct State {
     probe: GuestProbe,
+    /// The vCPU count and the memory size.
     size: Option<(u32, u64)>,
     freeze: FreezeState,
     commands: exec::Commands,
@@ -204,7 +208,8 @@ impl Guest {
         let deadline = tokio::time::Instant::now() + QUEUE_TIMEOUT;
         loop {
             let mut agent = self.lock_agent().await?;
-            if self.thaw_if_due(&mut agent).await? {
+            let is_thawed = self.thaw_if_due(&mut agent).await?;
+            if is_thawed {
                 return Ok(agent);
             }
             drop(agent);
@@ -218,6 +223,7 @@ impl Guest {
     /// The maintenance loop: thaws the guest, sets its clock and kills overdue commands when needed.
     async fn maintain(&self) {
         loop {
+            // Due: there is work now. Idle: there is none, and no command or cached result can expire either.
             let (is_due, is_idle) = {
                 let mut state = lock(&self.state);
                 let is_due = state.commands.overdue().is_some()
@@ -238,10 +244,12 @@ impl Guest {
 
     async fn do_due_work(&self) -> Result<(), GuestError> {
         let mut agent = self.lock_agent().await?;
-        if !self.thaw_if_due(&mut agent).await? {
+        let is_thawed = self.thaw_if_due(&mut agent).await?;
+        if !is_thawed {
             return Ok(());
         }
-        if std::mem::take(&mut lock(&self.state).clock_is_behind) {
+        let clock_is_behind = std::mem::take(&mut lock(&self.state).clock_is_behind);
+        if clock_is_behind {
             match agent.set_clock().await {
                 Ok(()) => tracing::info!(vm = %self.id, "set the guest's clock"),
                 Err(GuestAgentError::Rejected(reason)) => {

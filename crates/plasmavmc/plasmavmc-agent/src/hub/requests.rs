@@ -1,5 +1,8 @@
 //! Serves the control plane's requests that run in tasks of their own: actions such as a reset, consoles and
 //! disk transfers.
+//!
+//! The *hub* is the control plane's endpoint for agents. A *tunnel* is a console stream that carries VNC or
+//! backup data instead of the serial port.
 
 use std::sync::Arc;
 
@@ -32,6 +35,7 @@ pub(super) struct RequestContext {
     pub(super) hub: String,
     pub(super) identity: Option<Identity>,
     pub(super) outbound: mpsc::Sender<AgentMessage>,
+    /// Limits the number of concurrent requests.
     pub(super) slots: Arc<Semaphore>,
 }
 
@@ -96,6 +100,7 @@ pub(super) async fn serve_console(context: RequestContext, open: OpenConsole) {
         data: data.into(),
         error,
     };
+    // `None` for a tunnel, which does not use the serial console.
     let viewer = open
         .tunnel
         .is_none()

@@ -82,10 +82,12 @@ impl Progress {
     }
 
     /// The record to journal before the guest is reset, if a reset is due.
+    /// An `in_place` reset keeps the hypervisor process, and pauses the guest meanwhile.
     pub(crate) fn begin_reset(&self, desired: &Assignment, pid: u32, in_place: bool) -> Option<Self> {
         if self.resets >= desired.resets {
             return None;
         }
+        // When an interrupted reset is repeated, keep the pid of the first attempt.
         let pending = self.pending_reset.filter(|(number, _)| *number == desired.resets);
         Some(Self {
             pending_reset: Some(pending.unwrap_or((desired.resets, pid))),

@@ -4,6 +4,8 @@
 //! holds it. The agent therefore probes the port with ARP requests: one for each virtual IP, and one for the
 //! guest's own address for each allowed range. A reply or a gratuitous ARP adds the route, and unanswered
 //! probes remove it. A guest that is still migrating to this node is paused, so it gets no routes.
+//!
+//! An *allowed address* is one that a guest may use besides its own: a virtual IP (a /32) or a whole range.
 
 use std::io::{self, Read};
 use std::net::Ipv4Addr;
@@ -181,13 +183,16 @@ impl AllowedAddressTracker {
     async fn handle_arp_from(&mut self, sender: Ipv4Addr) {
         let mut targets = std::mem::take(&mut self.targets);
         for target in &mut targets {
-            if target.probed != sender || target.misses == Some(0) {
+            let has_answered_last_probe = target.misses == Some(0);
+            if target.probed != sender || has_answered_last_probe {
                 continue;
             }
             // Add the route after every probe, not just the first, because another port of this node may have
             // taken it over in the meantime.
             self.add_route(self.route_to_guest(target)).await;
-            if target.misses.replace(0).is_none() {
+            let is_new_route = target.misses.is_none();
+            target.misses = Some(0);
+            if is_new_route {
                 tracing::info!(range = %target.range, "the guest has an allowed address");
                 target.announcements_left = ANNOUNCEMENT_COUNT;
             }
@@ -204,6 +209,7 @@ impl AllowedAddressTracker {
         self.targets = targets;
     }
 
+    /// Removes the routes of silent targets, sends the next probes, and renews the routes to other nodes.
     async fn tick(&mut self) {
         let mut targets = std::mem::take(&mut self.targets);
         for target in &mut targets {

@@ -41,6 +41,7 @@ pub(super) struct Relay {
 
 impl Relay {
     pub(super) fn new(resolvers: Resolvers, guest: &Guest) -> Self {
+        // The search domain starts with the project's name.
         let first_label = guest.search_domain.split('.').next();
         Self {
             resolvers,
@@ -57,12 +58,14 @@ impl Relay {
     /// Resolves a query in this NIC's network. If that fails, the query is repeated in the VM's other
     /// networks.
     async fn resolve(&self, from: SocketAddr, query: &[u8]) -> io::Result<Vec<u8>> {
-        let message = |network| [&self.header(from, network, false)[..], query].concat();
+        let over_tcp = false;
+        let message = |network| [&self.header(from, network, over_tcp)[..], query].concat();
+        // The response code is the low half of the DNS header's fourth byte.
         let code = |response: &[u8]| response.get(3).map(|flags| flags & 0xf);
-        let response = self.resolvers.query(&message(self.network), false).await?;
+        let response = self.resolvers.query(&message(self.network), over_tcp).await?;
         if code(&response) != Some(NOERROR) {
             for network in &self.other_networks {
-                let other = self.resolvers.query(&message(*network), false).await?;
+                let other = self.resolvers.query(&message(*network), over_tcp).await?;
                 if code(&other) == Some(NOERROR) {
                     return Ok(other);
                 }
@@ -71,6 +74,7 @@ impl Relay {
         Ok(response)
     }
 
+    /// Builds the header that identifies the guest. `is_connection` is true for TCP.
     fn header(&self, from: SocketAddr, network: u16, is_connection: bool) -> Vec<u8> {
         let guest = match from {
             SocketAddr::V4(from) => from,

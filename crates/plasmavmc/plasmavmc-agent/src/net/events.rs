@@ -94,6 +94,7 @@ fn drain(mut socket: &Socket, mut on_datagram: impl FnMut(&[u8])) -> bool {
 impl Events {
     pub(super) fn subscribe(node: &str) -> io::Result<Self> {
         let ruleset = netlink::subscribe(libc::NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
+        // Exceeding the system's limit needs a privilege. Without it, take what the limit allows.
         if setsockopt(ruleset.get_ref(), sockopt::RcvBufForce, &RECEIVE_BUFFER_BYTES).is_err() {
             ruleset.get_ref().set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
         }
@@ -142,6 +143,8 @@ impl Events {
             .get(4..)
             .and_then(|attributes| netlink::text(attributes, TABLE_ATTRIBUTE))
             .unwrap_or_default();
+        // The node's tables are named `BASE` or `BASE.SUFFIX`. The gate's table is rewritten in response to
+        // every other write, so writing it must not count as one.
         let (base, suffix) = name.split_once('.').unwrap_or((name, ""));
         if name == table::MARKER_TABLE {
             changes.own_generation = generation(body);

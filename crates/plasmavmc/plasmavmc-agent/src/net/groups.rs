@@ -1,7 +1,8 @@
 //! The security groups received from the control plane, and their translation to nftables rules.
 //!
 //! The groups are stored in a file, so that an agent can enforce them after a restart even if the control
-//! plane is unreachable. An `outside` rule applies only to peers that are not guests.
+//! plane is unreachable. A rule's *peer* is the other end of the guest's connection. An `outside` rule
+//! applies only to peers that are not guests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,7 +32,7 @@ pub(super) struct Groups {
     dir: PathBuf,
     known: BTreeMap<String, SecurityGroup>,
     shared_ranges: Vec<IpNet>,
-    /// The parts received so far of an update that spans several messages.
+    /// What has arrived so far of an update that spans several messages.
     partial_update: Firewall,
 }
 
@@ -70,19 +71,20 @@ impl Groups {
 
     /// Handles one message of an update from the control plane. With the last message, the update is applied
     /// and written to disk before this returns.
-    pub(super) fn apply_update(&mut self, part: Firewall) -> Result<(), NetError> {
+    pub(super) fn apply_update(&mut self, message: Firewall) -> Result<(), NetError> {
         let mut update = std::mem::take(&mut self.partial_update);
-        if part.full {
+        if message.full {
             // Any earlier partial update came from a stream that has ended.
             update = Firewall::default();
         }
-        if !part.shared_ranges.is_empty() {
-            self.shared_ranges = parse_ranges(&part.shared_ranges);
+        // A message without ranges leaves them unchanged.
+        if !message.shared_ranges.is_empty() {
+            self.shared_ranges = parse_ranges(&message.shared_ranges);
         }
-        update.full |= part.full;
-        update.groups.extend(part.groups);
-        update.removed_groups.extend(part.removed_groups);
-        if part.more {
+        update.full |= message.full;
+        update.groups.extend(message.groups);
+        update.removed_groups.extend(message.removed_groups);
+        if message.more {
             self.partial_update = update;
             return Ok(());
         }
@@ -107,34 +109,35 @@ impl Groups {
     /// traffic.
     pub(super) fn parts<'a>(&self, used: impl Iterator<Item = &'a String>) -> BTreeMap<Part, String> {
         let mut parts = BTreeMap::new();
-        let mut peers = BTreeSet::new();
+        let mut peer_groups = BTreeSet::new();
         for id in used.collect::<BTreeSet<_>>() {
             let group = self.known.get(id);
             let name = name_of(id);
             let ingress = group.map_or(&[][..], |group| &group.ingress);
             let egress = group.map_or(&[][..], |group| &group.egress);
-            for (side, peer, group_rules) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)] {
+            for (direction, peer_field, rules) in [("ingress", "saddr", ingress), ("egress", "daddr", egress)]
+            {
                 parts.insert(
-                    Part::Outside(format!("{name}_{side}")),
-                    rules(id, group_rules, peer, true),
+                    Part::Outside(format!("{name}_{direction}")),
+                    outside_rules(id, rules, peer_field),
                 );
             }
-            parts.insert(Part::Ingress(name.clone()), rules(id, ingress, "saddr", false));
-            parts.insert(Part::Egress(name), rules(id, egress, "daddr", false));
+            parts.insert(Part::Ingress(name.clone()), ordinary_rules(id, ingress, "saddr"));
+            parts.insert(Part::Egress(name), ordinary_rules(id, egress, "daddr"));
             let referenced = ingress.iter().chain(egress).map(|rule| &rule.group);
-            peers.extend(referenced.filter(|group| !group.is_empty()));
+            peer_groups.extend(referenced.filter(|group| !group.is_empty()));
         }
 
         // Add the member sets of the groups that the rules refer to.
-        for id in peers {
+        for id in peer_groups {
             let members = self.known.get(id).into_iter().flat_map(|group| &group.members);
             let members: BTreeSet<IpAddr> = members.filter_map(|address| address.parse().ok()).collect();
-            let elements = |ipv6: bool| {
-                let family = members.iter().filter(|address| address.is_ipv6() == ipv6);
+            let elements = |is_in_family: fn(&IpAddr) -> bool| {
+                let family = members.iter().filter(|address| is_in_family(address));
                 Vec::from_iter(family.map(IpAddr::to_string)).join(", ")
             };
-            parts.insert(Part::Members(name_of(id)), elements(false));
-            parts.insert(Part::Members6(name_of(id)), elements(true));
+            parts.insert(Part::Members(name_of(id)), elements(IpAddr::is_ipv4));
+            parts.insert(Part::Members6(name_of(id)), elements(IpAddr::is_ipv6));
         }
         parts
     }
@@ -156,11 +159,20 @@ fn by_id(groups: Vec<SecurityGroup>) -> BTreeMap<String, SecurityGroup> {
         .collect()
 }
 
-/// Renders the rules whose `outside` flag equals `outside`. An invalid rule is skipped, so it allows nothing.
-fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String {
+fn outside_rules(id: &str, rules: &[FirewallRule], peer_field: &str) -> String {
+    render_rules(id, rules.iter().filter(|rule| rule.outside), peer_field)
+}
+
+fn ordinary_rules(id: &str, rules: &[FirewallRule], peer_field: &str) -> String {
+    render_rules(id, rules.iter().filter(|rule| !rule.outside), peer_field)
+}
+
+/// Renders rules of the group `id` as nftables text. `peer_field` is the header field that holds the peer's
+/// address: `saddr` or `daddr`. An invalid rule is skipped, so it allows nothing.
+fn render_rules<'a>(id: &str, rules: impl Iterator<Item = &'a FirewallRule>, peer_field: &str) -> String {
     let mut text = String::new();
-    for rule in rules.iter().filter(|rule| rule.outside == outside) {
-        match rule_text(rule, side) {
+    for rule in rules {
+        match rule_text(rule, peer_field) {
             Some(lines) => text.push_str(&lines),
             None => tracing::warn!(
                 group = id,
@@ -173,6 +185,7 @@ fn rules(id: &str, rules: &[FirewallRule], side: &str, outside: bool) -> String 
 }
 
 /// Returns the nftables match for a rule's protocol and ports, and the protocol number.
+/// The number is `None` if the rule allows any protocol. The whole result is `None` if the rule is invalid.
 fn protocol_match(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
     let first = u16::try_from(rule.first_port).ok()?;
     let last = u16::try_from(rule.last_port).ok()?;
@@ -196,31 +209,37 @@ fn protocol_match(rule: &FirewallRule) -> Option<(String, Option<u8>)> {
 
 /// Renders one rule, or returns `None` if it is invalid. The rule came over the network, so every field is
 /// parsed or hashed before it enters the script.
-fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
+fn rule_text(rule: &FirewallRule, peer_field: &str) -> Option<String> {
     let (traffic_match, protocol) = protocol_match(rule)?;
     let mut ipv4 = Vec::new();
     let mut ipv6 = Vec::new();
     if !rule.group.is_empty() {
-        let members = format!("{side} @{}_members", name_of(&rule.group));
+        let members = format!("{peer_field} @{}_members", name_of(&rule.group));
         ipv4.push(format!("ip {members}"));
         ipv6.push(format!("ip6 {members}6"));
     } else if rule.outside {
         // The guest's own chain has already excluded its neighbors and the other guests of this node.
+        // `network` is the guests' shared network. Its gateway is the node itself, so it counts as outside.
         let shared: Ipv4Net = rule.network.parse().ok()?;
         let gateway = Ipv4Addr::from_bits(shared.addr().to_bits().checked_add(1)?);
-        ipv4.extend([format!("ip {side} != {shared}"), format!("ip {side} {gateway}")]);
+        ipv4.extend([
+            format!("ip {peer_field} != {shared}"),
+            format!("ip {peer_field} {gateway}"),
+        ]);
         ipv6.push("meta nfproto ipv6".to_owned());
     } else if !rule.network.is_empty() {
         match rule.network.parse().ok()? {
-            IpNet::V4(network) => ipv4.push(format!("ip {side} {network}")),
-            IpNet::V6(network) => ipv6.push(format!("ip6 {side} {network}")),
+            IpNet::V4(network) => ipv4.push(format!("ip {peer_field} {network}")),
+            IpNet::V6(network) => ipv6.push(format!("ip6 {peer_field} {network}")),
         }
     } else if matches!(protocol, Some(ICMP | ICMPV6)) {
+        // Any peer is allowed, but the rule must still name the IP version.
         ipv4.push("meta nfproto ipv4".to_owned());
         ipv6.push("meta nfproto ipv6".to_owned());
     } else {
         return Some(format!("{traffic_match}accept\n"));
     }
+    // Each version of ICMP is allowed only over its own version of IP.
     let peers = match protocol {
         Some(ICMP) => ipv4,
         Some(ICMPV6) => ipv6,
@@ -238,37 +257,60 @@ fn rule_text(rule: &FirewallRule, side: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn rule(protocol: &str, ports: (u32, u32), network: &str, outside: bool, group: &str) -> FirewallRule {
+    /// A rule that allows `protocol` on all ports, with any peer.
+    fn allow(protocol: &str) -> FirewallRule {
         FirewallRule {
             protocol: protocol.to_owned(),
-            first_port: ports.0,
-            last_port: ports.1,
+            ..FirewallRule::default()
+        }
+    }
+
+    fn allow_all() -> FirewallRule {
+        FirewallRule::default()
+    }
+
+    fn allow_ports(protocol: &str, first_port: u32, last_port: u32) -> FirewallRule {
+        FirewallRule {
+            first_port,
+            last_port,
+            ..allow(protocol)
+        }
+    }
+
+    fn from_network(network: &str, rule: FirewallRule) -> FirewallRule {
+        FirewallRule {
             network: network.to_owned(),
-            outside,
-            group: group.to_owned(),
+            ..rule
+        }
+    }
+
+    fn from_outside(network: &str, rule: FirewallRule) -> FirewallRule {
+        FirewallRule {
+            outside: true,
+            ..from_network(network, rule)
         }
     }
 
     #[test]
     fn valid_rules_are_rendered_and_invalid_rules_are_rejected() {
         let text = |rule: FirewallRule| rule_text(&rule, "saddr");
+        let gre = "47";
+        let icmpv6 = "58";
+        let sctp = "132";
         let good = [
-            (rule("", (0, 0), "", false, ""), "accept\n"),
+            (allow_all(), "accept\n"),
             (
-                rule("tcp", (22, 22), "192.0.2.0/24", false, ""),
+                from_network("192.0.2.0/24", allow_ports("tcp", 22, 22)),
                 "ip saddr 192.0.2.0/24 meta l4proto 6 th dport 22 accept\n",
             ),
             (
-                rule("icmp", (0, 0), "10.77.0.0/16", true, ""),
+                from_outside("10.77.0.0/16", allow("icmp")),
                 "ip saddr != 10.77.0.0/16 meta l4proto 1 accept\nip saddr 10.77.0.1 meta l4proto 1 accept\n",
             ),
-            (rule("47", (0, 0), "", false, ""), "meta l4proto 47 accept\n"),
+            (allow(gre), "meta l4proto 47 accept\n"),
+            (allow(icmpv6), "meta nfproto ipv6 meta l4proto 58 accept\n"),
             (
-                rule("58", (0, 0), "", false, ""),
-                "meta nfproto ipv6 meta l4proto 58 accept\n",
-            ),
-            (
-                rule("132", (1, 9), "2001:db8::/32", false, ""),
+                from_network("2001:db8::/32", allow_ports(sctp, 1, 9)),
                 "ip6 saddr 2001:db8::/32 meta l4proto 132 th dport 1-9 accept\n",
             ),
         ];
@@ -276,18 +318,18 @@ mod tests {
             assert_eq!(text(rule).as_deref(), Some(lines));
         }
         let bad = [
-            rule("sctp", (0, 0), "", false, ""),
-            rule("256", (0, 0), "", false, ""),
-            rule("47", (1, 1), "", false, ""),
-            rule("icmp", (1, 2), "", false, ""),
-            rule("tcp", (9, 8), "", false, ""),
-            rule("tcp", (1, 65_536), "", false, ""),
-            rule("", (0, 0), "", true, ""),
-            rule("", (0, 0), "10.0.0.0/33", false, ""),
-            rule("", (0, 0), "10.0.0.0; drop/8", false, ""),
+            ("SCTP is known only by its number", allow("sctp")),
+            ("protocol number too large", allow("256")),
+            ("GRE has no ports", allow_ports(gre, 1, 1)),
+            ("ICMP has no ports", allow_ports("icmp", 1, 2)),
+            ("reversed port range", allow_ports("tcp", 9, 8)),
+            ("port too large", allow_ports("tcp", 1, 65_536)),
+            ("`outside` without a network", from_outside("", allow_all())),
+            ("prefix too long", from_network("10.0.0.0/33", allow_all())),
+            ("script injection", from_network("10.0.0.0; drop/8", allow_all())),
         ];
-        for rule in bad {
-            assert_eq!(text(rule.clone()), None, "{rule:?}");
+        for (defect, rule) in bad {
+            assert_eq!(text(rule), None, "{defect}");
         }
     }
 
@@ -296,26 +338,31 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let group = |id: &str, peer: &str| SecurityGroup {
             id: id.to_owned(),
-            ingress: vec![rule("", (0, 0), "", false, peer)],
+            ingress: vec![FirewallRule {
+                group: peer.to_owned(),
+                ..allow_all()
+            }],
+            // The last member is not an address, and must be ignored.
             members: vec!["10.77.0.9".to_owned(), "fd77::a4d:9".to_owned(), "x".to_owned()],
             ..Default::default()
         };
-        let update = |groups, full| Firewall {
+        let full_update = |groups| Firewall {
             groups,
-            full,
+            full: true,
             ..Default::default()
         };
         let mut groups = Groups::open(dir.path());
         groups
-            .apply_update(update(vec![group("a", "b"), group("b", "b")], true))
+            .apply_update(full_update(vec![group("a", "b"), group("b", "b")]))
             .unwrap();
         let reopened = Groups::open(dir.path());
         assert_eq!(reopened.known, groups.known);
         let parts = reopened.parts(["a".to_owned()].iter());
         assert_eq!(parts.get(&Part::Members(name_of("b"))).unwrap(), "10.77.0.9");
         assert_eq!(parts.get(&Part::Members6(name_of("b"))).unwrap(), "fd77::a4d:9");
+        // Four chains for `a`, and two member sets for its peer `b`.
         assert_eq!(parts.len(), 6, "{parts:?}");
-        groups.apply_update(update(vec![group("c", "c")], true)).unwrap();
+        groups.apply_update(full_update(vec![group("c", "c")])).unwrap();
         assert_eq!(groups.known.len(), 1);
         assert_eq!(
             groups

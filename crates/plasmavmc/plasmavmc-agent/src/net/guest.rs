@@ -115,6 +115,7 @@ impl Guest {
             id: port_id(id, options.index),
             instance: id.clone(),
             uuid: spec.guest_uuid.clone(),
+            // An empty hypervisor name means the default, `kvm`.
             multiqueue: options.index == 0
                 && spec.vcpus > 1
                 && matches!(spec.hypervisor.as_str(), "" | "kvm"),

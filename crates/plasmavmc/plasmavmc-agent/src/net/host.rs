@@ -140,6 +140,7 @@ impl Host {
         Some((route.network, route.prefix))
     }
 
+    /// Applies `change` to the record, and stores the record if that is needed.
     fn record(&mut self, change: impl FnOnce(&mut Changes)) {
         let before = self.changes.clone();
         change(&mut self.changes);
@@ -182,6 +183,7 @@ impl Host {
     /// Enables forwarding on every host interface, including new ones, so that replies can reach guests. The
     /// rules that restrict forwarding to guest traffic are applied first.
     pub(super) async fn forward_for_guests(&mut self) -> Result<(), NetError> {
+        // A router forwards on every interface already, and must not be restricted.
         let candidates = if is_router() {
             BTreeSet::new()
         } else {
@@ -213,6 +215,7 @@ impl Host {
             .chain(candidates.iter().filter(|name| is_managed(name)))
         {
             let setting = forwarding_setting(name);
+            // Ignore the error if the interface has disappeared meanwhile.
             match write_sysctl(&setting, "1") {
                 Err(error) if read_sysctl(&setting).is_some() => return Err(error),
                 _ => {}

@@ -63,6 +63,7 @@ impl Probe {
         }
     }
 
+    /// Whether this models a load balancer's packet to another node.
     fn is_balanced(&self) -> bool {
         self.interfaces.is_empty()
     }
@@ -80,6 +81,7 @@ impl Probe {
         Vec::from_iter(words).join(" ")
     }
 
+    /// Returns the iptables arguments that accept the packet.
     fn iptables(&self) -> String {
         if self.is_balanced() {
             return format!("-m mark --mark {BALANCED_MARK:#x} -j ACCEPT");
@@ -87,6 +89,7 @@ impl Probe {
         self.interface_args("-i", "-o") + " -j ACCEPT"
     }
 
+    /// Returns the nft expression that matches the packet.
     fn nft(&self) -> String {
         if self.is_balanced() {
             return format!("meta mark {BALANCED_MARK:#x}");
@@ -99,6 +102,7 @@ impl Probe {
         .join(" ")
     }
 
+    /// Returns the command that makes ufw accept the packet.
     fn ufw(&self) -> String {
         if self.is_balanced() {
             return format!("iptables -I ufw-before-forward {}", self.iptables());
@@ -133,6 +137,7 @@ impl Traffic {
             }
         }
         if is_ipv4 && self.has_balancers {
+            // A probe without interfaces stands for a load balancer's packet.
             probes.push(Probe::new("forward", &[], ""));
         }
         probes
@@ -187,6 +192,7 @@ async fn nft_list(args: &[&str]) -> Result<Value, NetError> {
         .map_err(|error| NetError::Nft(format!("cannot read the host's firewall: {error}")))
 }
 
+/// Builds a finding whose remedy is `commands`. Without commands nothing is dropped, so there is no finding.
 fn finding(firewall: &str, hook: &str, mut commands: Vec<String>) -> Option<HostFinding> {
     commands.dedup();
     let (check, dropped_traffic) = match hook {
@@ -386,6 +392,7 @@ fn check_legacy_table(program: &str, rules: &str, probes: &[Probe]) -> Vec<HostF
         let commands = missing
             .map(Probe::iptables)
             .filter(|allow| {
+                // The accepting rule may be in a sub-chain, so guess its hook from the word `input`.
                 let in_hook = |rule: &&str| rule.to_lowercase().contains("input") == (hook == "input");
                 !rules.lines().filter(in_hook).any(|rule| rule.ends_with(allow))
             })

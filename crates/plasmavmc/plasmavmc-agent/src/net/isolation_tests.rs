@@ -2,6 +2,10 @@
 //! and second NICs.
 //!
 //! A test first shows that a packet arrives without the firewall rule, and then that the rule drops it.
+//!
+//! `assert_dropped` takes the sender, the frame, the guest and the reason of the drop counter that must rise,
+//! and the receiver with the bytes that it must not see. `allow("", 0, GROUP)` allows any protocol and port
+//! from a group's members.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -53,6 +57,7 @@ macro_rules! variants {
     )*};
 }
 
+// Module name: whether it uses IPv6, and the NIC's index.
 variants! {
     ipv4: false, 0;
     ipv6: true, 0;

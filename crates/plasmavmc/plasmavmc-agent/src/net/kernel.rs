@@ -96,6 +96,7 @@ impl Links {
         let ports = self.0.iter().filter(|(name, port)| {
             port.master == Some(link.index) && port.kind != "tun" && !layout::is_managed(name)
         });
+        // Veths usually lead to containers, so they count as uplinks only if the bridge has no other port.
         let (veths, others): (Vec<_>, Vec<_>) = ports.partition(|(_, port)| port.kind == "veth");
         let uplinks = if others.is_empty() { veths } else { others };
         !uplinks.is_empty() && uplinks.iter().all(|(_, port)| port.flags & IFF_LOWER_UP == 0)
@@ -147,6 +148,7 @@ pub(super) const TCA_BPF_NAME: u16 = 7;
 
 /// Lists the filters at a hook: BPF filters by their name, others by their kind.
 pub(super) fn filters(index: u32, hook: Hook) -> io::Result<Vec<String>> {
+    // `struct tcmsg`: family, device, handle, parent and info.
     let header = [0, index, 0, hook as u32, 0].map(u32::to_ne_bytes).concat();
     Client::open(libc::NETLINK_ROUTE)?.dump(libc::RTM_GETTFILTER, &header, |body| {
         let attributes = body.get(TCMSG_BYTES..)?;
@@ -241,7 +243,9 @@ fn parse_route(body: &[u8]) -> Option<(u32, IpNet, u32)> {
     if attribute(attributes, libc::RTA_GATEWAY).is_some() {
         return None;
     }
-    let destination = IpNet::new(parse_ip(attribute(attributes, libc::RTA_DST)?)?, *body.get(1)?).ok()?;
+    let address = parse_ip(attribute(attributes, libc::RTA_DST)?)?;
+    let prefix_length = *body.get(1)?;
+    let destination = IpNet::new(address, prefix_length).ok()?;
     Some((
         number(attributes, libc::RTA_TABLE)?,
         destination,
@@ -297,6 +301,7 @@ impl Snapshot {
     pub(super) fn satisfies(&self, fact: &Fact) -> bool {
         let link =
             |name: &str, predicate: &dyn Fn(&Link) -> bool| self.links.get(name).is_some_and(predicate);
+        // No device has index 0, so a missing device matches nothing.
         let index = |name: &str| self.links.get(name).map_or(0, |link| link.index);
         match fact {
             Fact::Up(device) => link(device, &|link| link.flags & IFF_UP != 0),

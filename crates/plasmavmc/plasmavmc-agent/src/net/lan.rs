@@ -53,6 +53,7 @@ pub(super) fn guest_mtu(link: Option<&ClusterLink>, network: u16, requested: Opt
     let requested = requested.unwrap_or(ETHERNET_MTU);
     let Some(link) = link else { return requested };
     let overhead = if link.encrypted {
+        // Inside WireGuard, VXLAN always runs over IPv6.
         wireguard::overhead(link.address) + overlay::overhead(Ipv6Addr::UNSPECIFIED.into())
     } else if network != SHARED_NETWORK || link.tunnels_shared {
         overlay::overhead(link.address)
@@ -215,14 +216,17 @@ mod tests {
                 None,
             )
         };
+        // The shared network (0) is not tunneled, so it gets the link's MTU.
         assert_eq!(
             [mtu("192.0.2.1", 1500, 0), mtu("192.0.2.1", 1400, 0)],
             [1500, 1400]
         );
+        // A private network (7) loses 50 bytes to VXLAN over IPv4, and 70 over IPv6.
         assert_eq!(
             [mtu("192.0.2.1", 1500, 7), mtu("2001:db8::1", 1500, 7)],
             [1450, 1430]
         );
+        // A guest gets more than 1500 only on request.
         assert_eq!(
             [mtu("192.0.2.1", 9000, 7), guest_mtu(None, 7, None)],
             [1500, 1500]

@@ -33,7 +33,9 @@ pub(super) struct Transport {
     nodes: BTreeSet<IpAddr>,
     /// The device through which tunnels' packets arrive.
     pub(super) device: String,
+    /// This node's tunnel endpoint: its cluster address, or its WireGuard address if encryption is on.
     local: IpAddr,
+    /// The other nodes' tunnel endpoints.
     remotes: BTreeSet<IpAddr>,
     multicast: bool,
     /// The largest packet inside a tunnel.
@@ -92,6 +94,7 @@ impl Transport {
         } = self;
         let name = tunnel_device(network);
         let group = self.group(network);
+        // Multicast needs a fixed device, and encrypted packets must not leave through any other.
         let is_bound = (group.is_some() || device == WIREGUARD_DEVICE) && ip::exists(device);
         let existing = ip::link(&name).await?;
         let is_up_to_date = existing.as_ref().is_some_and(|link| {
@@ -103,6 +106,7 @@ impl Transport {
             address(["local", "local6"]) == Some(*local)
                 && address(["group", "group6"]) == group
                 && vxlan["link"].as_str() == is_bound.then_some(device.as_str())
+                // With a TTL of 1, the tunnel could not cross a router.
                 && vxlan["ttl"] != 1
         });
         if !is_up_to_date {

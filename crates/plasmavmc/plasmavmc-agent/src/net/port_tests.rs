@@ -211,24 +211,27 @@ async fn ranges_and_rate_limits_inside() {
     let directory = tempfile::tempdir().unwrap();
     let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
-    let mut node = NamespaceGuest::start(&routed, 5, &["10.244.1.0/24"]).await;
+    let mut pod_host = NamespaceGuest::start(&routed, 5, &["10.244.1.0/24"]).await;
     let peer = NamespaceGuest::start(&routed, 6, &[]).await;
-    assert!(node.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
+    assert!(pod_host.run("ip addr add 10.244.1.7/32 dev lo; ip addr add 10.244.2.7/32 dev lo"));
     wait_until("the pod is reached", || peer.pings("10.244.1.7")).await;
     assert!(!peer.pings("10.244.2.7"));
-    assert!(!node.pings("-I 10.244.2.7 10.0.0.6"));
-    assert_eq!(routed.count_now().await[&tap_name(&node.guest.id)]["source"], 1);
+    assert!(!pod_host.pings("-I 10.244.2.7 10.0.0.6"));
+    assert_eq!(
+        routed.count_now().await[&tap_name(&pod_host.guest.id)]["source"],
+        1
+    );
 
     // At the lowest rate, the bucket passes a burst of 13 such packets, and 6 more per second.
     for (to_guest, from_guest) in [(64_000, 0), (0, 64_000), (0, 0)] {
-        node.guest.options.ingress_bits_per_second = to_guest;
-        node.guest.options.egress_bits_per_second = from_guest;
-        routed.attach_port(&node.guest, &[]).await.unwrap();
+        pod_host.guest.options.ingress_bits_per_second = to_guest;
+        pod_host.guest.options.egress_bits_per_second = from_guest;
+        routed.attach_port(&pod_host.guest, &[]).await.unwrap();
         // The limit, if any, applies from `sender` to `receiver`.
         let (sender, receiver) = if from_guest > 0 {
-            (&node, &peer)
+            (&pod_host, &peer)
         } else {
-            (&peer, &node)
+            (&peer, &pod_host)
         };
         if to_guest + from_guest > 0 {
             let passed = sender.burst_to(receiver);
@@ -243,8 +246,8 @@ async fn ranges_and_rate_limits_inside() {
     }
 
     // A restarted agent removes the routes and limits that its predecessor set up.
-    node.guest.options.egress_bits_per_second = 1_000_000;
-    routed.attach_port(&node.guest, &[]).await.unwrap();
+    pod_host.guest.options.egress_bits_per_second = 1_000_000;
+    routed.attach_port(&pod_host.guest, &[]).await.unwrap();
     wait_until("the range is routed", || routes().contains("10.244.1.0/24")).await;
     assert!(run_on_host("tc qdisc").contains("tbf"));
     tasks.stop("test");
@@ -252,17 +255,17 @@ async fn ranges_and_rate_limits_inside() {
     drop(routed);
     let tasks = Tasks::new();
     let routed = open(directory.path(), &tasks).await;
-    node.guest.options.allowed.clear();
-    node.guest.options.egress_bits_per_second = 0;
-    routed.attach_port(&node.guest, &[]).await.unwrap();
+    pod_host.guest.options.allowed.clear();
+    pod_host.guest.options.egress_bits_per_second = 0;
+    routed.attach_port(&pod_host.guest, &[]).await.unwrap();
     assert!(!routes().contains("10.244.1.0/24"));
     assert!(!run_on_host("tc qdisc").contains("tbf"));
 
-    node.guest.options.egress_bits_per_second = 1_000_000;
-    for stack in [&node, &peer] {
+    pod_host.guest.options.egress_bits_per_second = 1_000_000;
+    for stack in [&pod_host, &peer] {
         routed.attach_port(&stack.guest, &[]).await.unwrap();
     }
-    for stack in [&node, &peer] {
+    for stack in [&pod_host, &peer] {
         routed.detach_all(&stack.guest.instance).await.unwrap();
     }
     let leftovers = run_on_host("ip -o link; ip rule; nft list tables");

@@ -69,6 +69,7 @@ impl Routed {
             previous = None;
         }
         let options = &guest.options;
+        // If the options are unchanged, keep the port's limits and its routing task.
         let previous = match previous {
             Some(mut applied) if applied.guest.options == *options => {
                 applied.guest = guest.clone();
@@ -189,6 +190,7 @@ impl Network {
             .ok_or_else(|| NetError::Invalid("it has no network interface".to_owned()))?;
         let attachment = self.attach(&primary.guest, &primary.groups, running).await?;
         let mut secondary = Vec::new();
+        // A restore drill runs in user mode, which supports one NIC. Leave the others out instead of failing.
         if matches!(self, Self::User(user) if user.is_drill) {
             return Ok((attachment, secondary));
         }
@@ -213,6 +215,7 @@ impl Network {
             let serial = lock(&routed.ports.applied)
                 .get(&port)
                 .map(|applied| applied.guest.options.serial);
+            // A different serial means that the NIC was replaced by another with the same index.
             let is_desired = |desired: &Port| {
                 desired.guest.id == port && serial.is_none_or(|serial| serial == desired.guest.options.serial)
             };
@@ -226,6 +229,7 @@ impl Network {
             if routed.is_current(guest) {
                 routed.set_security_groups(&guest.id, &port.groups).await?;
             } else {
+                // A new NIC is attached as if its guest were not running, so that its addresses are checked.
                 let is_new = guest.options.index > 0 && !has_tap(&guest.id);
                 self.attach(guest, &port.groups, !is_new).await?;
             }

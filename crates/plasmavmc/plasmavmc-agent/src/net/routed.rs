@@ -3,6 +3,8 @@
 //!
 //! Taps share no resources, so several agents can run in one network namespace: devices are named after VM
 //! ids, sockets are bound to their device, and each node has its own nftables table.
+//!
+//! A *port* is the host's side of one NIC. A guest is on *standby* while it is still migrating to this node.
 
 mod counters;
 mod findings;
@@ -116,6 +118,7 @@ impl State {
         let mut desired = self.groups.parts(used);
         for attached in self.attached.values() {
             let names: Vec<String> = attached.groups.iter().map(|id| groups::name_of(id)).collect();
+            // A port without groups gets `None`, which allows all traffic.
             let names = Some(names.as_slice()).filter(|names| !names.is_empty());
             let text = table::guest_text(
                 self.table.name(),
@@ -518,6 +521,7 @@ impl Routed {
     }
 
     /// Packets dropped so far, by tap and reason.
+    /// Runs a periodic repair pass first.
     #[cfg(test)]
     pub(super) async fn count_now(&self) -> Drops {
         let mut state = self.state.lock().await;

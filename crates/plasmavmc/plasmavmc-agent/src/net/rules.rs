@@ -357,14 +357,16 @@ impl GuestRules {
             Direction::Ingress => ("iifname", "saddr"),
             Direction::Egress => ("oifname", "daddr"),
         };
-        let side = direction.as_str();
-        let drop = format!("counter name {}_{side} drop\n", self.tap);
+        let direction_name = direction.as_str();
+        let drop = format!("counter name {}_{direction_name} drop\n", self.tap);
         let jumps = |suffix: &str| -> String {
             groups
                 .iter()
-                .map(|group| format!("jump {group}_{side}{suffix}\n"))
+                .map(|group| format!("jump {group}_{direction_name}{suffix}\n"))
                 .collect()
         };
+        // Try the ordinary rules. Then drop traffic with other guests (`hv*` matches their taps), so that
+        // only outside peers reach the `outside` rules.
         let mut text = format!("{}{device} \"hv*\" {drop}", jumps(""));
         for Family {
             ip, ranges, gateway, ..

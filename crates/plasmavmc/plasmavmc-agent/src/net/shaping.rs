@@ -80,6 +80,7 @@ pub(super) async fn clear(tap: &str) {
 pub(super) async fn apply(tap: &str, rates: Rates) -> Result<(), NetError> {
     let mut script = String::new();
     if rates.to_guest > 0 {
+        // This class is practically unlimited. It only gives the token bucket a parent.
         script += &format!(
             "class replace dev {tap} parent 1: classid 1:1 htb rate 200gbit burst 256m cburst 256m quantum 65536\n"
         );

@@ -484,6 +484,7 @@ fn parts_in(listing: &[u8]) -> BTreeSet<Part> {
             "egress" => Some(Part::Egress(owner.to_owned())),
             "ingress_outside" => Some(Part::Outside(format!("{owner}_ingress"))),
             "egress_outside" => Some(Part::Outside(format!("{owner}_egress"))),
+            // `at_receives` is a base chain, not a guest's.
             "receives" if owner != "at" => Some(Part::Guest(owner.to_owned())),
             "answers" if owner.starts_with(layout::TUNNEL_PREFIX) => Some(Part::Tunnel(owner.to_owned())),
             _ => None,

@@ -129,6 +129,7 @@ impl Tunnels {
     ) -> Result<(), NetError> {
         for (network, subnet) in desired {
             if existing.get(network) != Some(&Some(*subnet)) {
+                // Record the tunnel first, so that one that is left half configured can still be deleted.
                 existing.insert(*network, None);
                 self.create(*network, *subnet).await?;
                 existing.insert(*network, Some(*subnet));

@@ -24,6 +24,7 @@ use crate::volumes::{INCOMING_MARKER_FILE, ReadyVolume, VolumeError};
 /// Name of the temporary RBD snapshot from which an image is exported.
 const SNAPSHOT: &str = "move";
 
+/// Describes a copy as a volume, so that it can be claimed and retired like one.
 pub(super) fn volume(copy: &VolumeCopy) -> Volume {
     Volume {
         volume_id: copy.volume_id.clone(),
@@ -112,6 +113,7 @@ pub(super) fn write_marker(disk: &VolumeDisk, task: &str) -> Result<(), VolumeEr
 }
 
 /// Runs `work`, but aborts it if the free space in any new copy's pool falls to the reserve.
+/// The reserve is the space that must stay free for running guests.
 pub(crate) async fn within_reserve<T>(
     node: &Node,
     copies: &[VolumeCopy],
@@ -169,8 +171,10 @@ impl SourceDisk {
                 }
                 return Ok(copied);
             }
+            // Only a copy from file to file works while a guest has the disk open.
             _ if self.is_open => return Err(MigrationError::NotStopped.into()),
             (Some(image), _) => {
+                // From Ceph to a file. An interrupted attempt may have left its snapshot.
                 let part = to.path.with_extension("part");
                 image.remove_snapshot(SNAPSHOT).await?;
                 image.create_snapshot(SNAPSHOT).await?;
@@ -179,6 +183,7 @@ impl SourceDisk {
                 volume_file::rename_into_place(&part, &to.path)?;
             }
             (None, Some(image)) => {
+                // From files to Ceph.
                 let base = self
                     .image
                     .as_ref()

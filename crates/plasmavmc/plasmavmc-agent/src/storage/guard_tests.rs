@@ -53,6 +53,7 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let item = uuid::Uuid::now_v7().to_string();
+    // The copy has epoch 5, so an order in epoch 4 is stale. An order without a trash item destroys the copy.
     for (epoch, trash_item, survives, entries) in [(4, "", true, 0), (6, "", false, 0), (6, &*item, false, 1)]
     {
         let file = create(&node, 5).await;

@@ -51,10 +51,11 @@ impl Storage {
     /// Waits until no other caller holds the lock for `id`, and takes it.
     pub(crate) async fn lock<'a>(&'a self, id: &'a str) -> Lock<'a> {
         let mut changes = self.locked.subscribe();
-        while !self
-            .locked
-            .send_if_modified(|locked| locked.insert(id.to_owned()))
-        {
+        let try_lock = || {
+            self.locked
+                .send_if_modified(|locked| locked.insert(id.to_owned()))
+        };
+        while !try_lock() {
             // This cannot fail, because `self` holds the sender.
             let _ = changes.changed().await;
         }

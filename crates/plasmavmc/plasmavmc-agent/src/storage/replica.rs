@@ -128,6 +128,7 @@ impl<'a> Replica<'a> {
         self.root_dir.join(RECORD_FILE).exists()
     }
 
+    /// Returns the files of a disk. `name` is a volume's id or [`ROOT_FILE`]; an empty `pool` is the default.
     pub(super) fn disk(&self, name: &str, pool: &str) -> Result<LayeredDisk, VolumeError> {
         let directory = match name {
             ROOT_FILE => self.root_dir.clone(),
@@ -199,7 +200,8 @@ impl<'a> Replica<'a> {
                 }
                 recorded_directories.push(files.dir().to_owned());
             }
-            if record.staged.take().is_some() {
+            if record.staged.is_some() {
+                record.staged = None;
                 self.write(record)?;
             }
         }

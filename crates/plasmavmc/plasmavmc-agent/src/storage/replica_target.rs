@@ -48,6 +48,7 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
             let _ = replica.merge(last).await;
         }
         let (mut stream, _) = listener.accept::<Greeting>().await?;
+        // Check again: files may have been lost while this task was waiting.
         let last = last.filter(|last| replica.is_intact(last));
         let reply = match Box::pin(receive(node, &replica, last, &mut stream)).await {
             Ok(()) => Message::Commit,
@@ -55,7 +56,8 @@ pub(super) async fn serve(node: &Node, source: &str, reporter: &Reporter) -> Res
         };
         // The source reports the outcome. After a failure, drain the stream, because closing it with unread
         // data would discard the reply.
-        if reply.send(&mut stream, &[]).await.is_ok() && matches!(reply, Message::Failed(_)) {
+        let is_sent = reply.send(&mut stream, &[]).await.is_ok();
+        if is_sent && matches!(reply, Message::Failed(_)) {
             let _ = timeout(
                 HANDSHAKE_TIMEOUT,
                 tokio::io::copy(&mut stream, &mut tokio::io::sink()),
@@ -324,8 +326,11 @@ mod tests {
         let node = crate::vm_tests::node_with_disks(dir.path()).await;
         let replica = Replica::new(&node, "vm-1").unwrap();
         for (messages, is_recorded) in [
+            // The stream ends without a commit.
             (vec![Message::End], false),
+            // A second disk's end instead of the commit.
             (vec![Message::End, Message::End], false),
+            // A commit before the disk's end.
             (vec![Message::Commit, Message::Commit], false),
             (
                 vec![Message::End, Message::Failed("read error".to_owned())],

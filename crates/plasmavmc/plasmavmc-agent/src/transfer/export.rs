@@ -49,7 +49,8 @@ pub(super) async fn serve(
             };
             return contents.send(node, sender).await;
         }
-        let lease = Lease::acquire(node, request, false).await?;
+        let importing = false;
+        let lease = Lease::acquire(node, request, importing).await?;
         lease
             .run(Box::pin(export_vm(node, request, &lease, sender)))
             .await
@@ -67,6 +68,7 @@ async fn export_vm(
     sender: &Sender,
 ) -> Result<(), TransferError> {
     let grant = &lease.grant;
+    // Only an export of the whole VM, which lists no items, includes the UEFI and TPM state files.
     let read_state = || match request.items.as_slice() {
         [] => state_files::read(grant.root.dir()),
         _ => Ok(Vec::new()),

@@ -1,4 +1,7 @@
 //! Receives new contents for the disks and state files of a stopped VM, or for a detached volume.
+//!
+//! State files hold UEFI variables and TPM state. A *grant* is the lease on a VM's disks; a detached volume
+//! has none.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -33,7 +36,8 @@ pub(super) async fn serve(
         let staging = Staging::create(node, &volume.volume_id, None, &disks)?;
         return import(node, staging, &disks, None, &request.items, sender, inbound).await;
     }
-    let lease = Lease::acquire(node, request, true).await?;
+    let importing = true;
+    let lease = Lease::acquire(node, request, importing).await?;
     let grant = &lease.grant;
     let work = async {
         let mut disks = Vec::new();
@@ -156,6 +160,8 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 impl Target {
+    /// Creates the staged file for `size_bytes` of data. A volume keeps its size. A root disk has at least
+    /// the VM's configured size, `root_bytes`, and may be larger.
     fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {
         let (min_bytes, max_bytes) = match disk {
             Disk::Root(_) => (root_bytes, MAX_VOLUME_BYTES),

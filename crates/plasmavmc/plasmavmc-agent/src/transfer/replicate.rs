@@ -1,5 +1,8 @@
 //! Source side of replication: exports a VM's local disks on a schedule, as a backup does, and sends them to
 //! the replica's node.
+//!
+//! A *run* is one transfer of the disks as of one point in time, which its *checkpoint* names. During a run,
+//! this task holds a *lease* on the disks, which the VM's task can revoke.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
@@ -103,7 +106,9 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
         let assignment = desired.borrow_and_update().clone();
         let job = Job::from_assignment(&assignment);
         let started = Instant::now();
+        // Withdraw the report of a plan that was removed or replaced.
         reporter.take_if(|reporter| job.as_ref().is_none_or(|job| job.plan.id != reporter.id()));
+        // Without a job, only a new assignment ends the wait.
         let mut delay = Duration::MAX;
         if let Some(job) = &job {
             let reporter =
@@ -116,7 +121,8 @@ pub(crate) async fn replicate(node: &Node, mut desired: watch::Receiver<Assignme
                 })
             };
             let interval = Duration::from_secs(job.plan.interval_s.into());
-            delay = match Box::pin(run(node, &assignment, job, cancelled_time < MAX_CANCELLED_TIME)).await {
+            let background = cancelled_time < MAX_CANCELLED_TIME;
+            delay = match Box::pin(run(node, &assignment, job, background)).await {
                 Ok(()) => {
                     failures = 0;
                     cancelled_time = Duration::ZERO;
@@ -194,7 +200,8 @@ async fn run(node: &Node, assignment: &Assignment, job: &Job, background: bool) 
         background,
         ..Default::default()
     };
-    let lease = Lease::acquire(node, &request, false).await?;
+    let importing = false;
+    let lease = Lease::acquire(node, &request, importing).await?;
     // The job was derived from `assignment`. Start over if the VM has received a newer one in the meantime.
     if node
         .vms
@@ -418,6 +425,7 @@ async fn next_digest(stream: &mut PeerStream) -> Result<Option<ChunkDigest>, Mig
                 }));
             }
             Message::End => return Ok(None),
+            // Echo the keep-alive, so that the target does not time out either.
             Message::Skip => Message::Skip.send(stream, &[]).await?,
             _ => return Err(unexpected_message()),
         }

@@ -118,6 +118,7 @@ impl Staging {
         };
         create_private_dir(&staging.directory)?;
         staging.save()?;
+        // Remove any staged files that an earlier attempt left at these paths.
         staging.remove_disks()?;
         Ok(staging)
     }
@@ -131,6 +132,7 @@ impl Staging {
         let path = directory.join(RECORD_FILE);
         let read = || -> io::Result<Record> {
             let bytes = match fs::read(&path) {
+                // A directory without a record counts as an uncommitted import, which is removed on drop.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
                 bytes => bytes?,
             };
@@ -226,6 +228,7 @@ impl Staging {
         // recovery would repeat the import and undo the guest's writes.
         self.remove_disks()?;
         remove(&self.directory.join(RECORD_FILE))?;
+        // Let `Drop` remove the rest of the directory.
         self.record.committed = false;
         Ok(())
     }

@@ -44,7 +44,8 @@ pub(crate) async fn export_to_file(
         }],
         ..TransferRequest::default()
     };
-    let lease = Lease::acquire(node, &request, false).await?;
+    let importing = false;
+    let lease = Lease::acquire(node, &request, importing).await?;
     if !lease.grant.running {
         return Err(TransferError::Refused("the VM is not running".to_owned()));
     }

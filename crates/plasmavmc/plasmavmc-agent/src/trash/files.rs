@@ -1,4 +1,8 @@
 //! File operations for trash entries that are stored as directories (all but RBD images).
+//!
+//! A disk is a stack of qcow2 layers: the guest writes to the *active* layer, and snapshots keep the *frozen*
+//! ones below it. A *pin* is a snapshot's record in the disk's directory. *State files* hold UEFI variables
+//! and TPM state. An *entry* is one disk in the trash, and the entries of one deletion share an *item* id.
 
 use std::fs;
 use std::io;
@@ -60,16 +64,18 @@ fn layered_disk(directory: &Path) -> LayeredDisk {
     }
 }
 
+/// Whether the directory has any disk file or state file, even a blank one.
 pub(super) fn has_data(directory: &Path) -> io::Result<bool> {
     Ok(!disk_files(directory)?.is_empty() || !state_files::list(directory).is_empty())
 }
 
+/// Whether the disk is as new: nothing was written to it, and it has no base image and no state files.
 pub(super) fn is_blank(directory: &Path) -> io::Result<bool> {
-    let is_blank = |file: &PathBuf| {
+    let is_blank_file = |file: &PathBuf| {
         file.metadata().is_ok_and(|file| file.len() <= BLANK_QCOW2_BYTES)
             && Chain::read(file).is_ok_and(|chain| chain.image.is_none())
     };
-    Ok(disk_files(directory)?.iter().all(is_blank) && state_files::list(directory).is_empty())
+    Ok(disk_files(directory)?.iter().all(is_blank_file) && state_files::list(directory).is_empty())
 }
 
 pub(super) fn used_bytes(entry: &Path) -> u64 {
@@ -81,6 +87,7 @@ pub(super) fn used_bytes(entry: &Path) -> u64 {
         .sum()
 }
 
+/// Returns the digests of the cached images on which the entry's layers are based.
 pub(super) fn base_images(entry: &Path) -> Vec<String> {
     let image = |file: &PathBuf| Some(file_name(&Chain::read(file).ok()?.image?));
     disk_files(entry).iter().flatten().filter_map(image).collect()
@@ -107,7 +114,8 @@ fn new_entry(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<Pa
 }
 
 pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -> io::Result<()> {
-    match new_entry(directory, item, reason).and_then(|entry| durable::rename(directory, &entry)) {
+    let moved = new_entry(directory, item, reason).and_then(|entry| durable::rename(directory, &entry));
+    match moved {
         // Deleting a disk must work on a full file system. The entry would be purged for space immediately
         // anyway, so remove the disk instead.
         Err(error)
@@ -127,20 +135,23 @@ pub(super) fn move_to_trash(directory: &Path, item: Uuid, reason: TrashReason) -
 /// immutable, and the caller replaces the active layer by a rename. The disk keeps its snapshots.
 pub(super) fn link_into_trash(directory: &Path, item: Uuid) -> io::Result<()> {
     let disk = layered_disk(directory);
-    let part = directory.join(PARTIAL_ENTRY_DIR);
-    remove(&part)?;
-    create_parent(&part.join(DISK_FILE))?;
+    let partial_entry = directory.join(PARTIAL_ENTRY_DIR);
+    remove(&partial_entry)?;
+    create_parent(&partial_entry.join(DISK_FILE))?;
     let mut files = disk.frozen_files().map_err(io::Error::other)?;
     if disk.active.try_exists()? {
         files.push(DISK_FILE.into());
     }
     for file in files {
-        let link = part.join(&file);
+        let link = partial_entry.join(&file);
         create_parent(&link)?;
         durable::hard_link(&directory.join(&file), &link)?;
     }
-    copy_state(directory, &part)?;
-    durable::rename(&part, &new_entry(directory, item, TrashReason::Replaced)?)
+    copy_state(directory, &partial_entry)?;
+    durable::rename(
+        &partial_entry,
+        &new_entry(directory, item, TrashReason::Replaced)?,
+    )
 }
 
 fn copy_state(from: &Path, to: &Path) -> io::Result<()> {
@@ -156,20 +167,20 @@ pub(super) fn prepare_restore(entry: &Path, vm: Option<&MachineId>) -> io::Resul
     // After an interrupted overwrite, the entry still shares its active layer with the original disk. Break
     // the hard link.
     if disk.active.metadata().is_ok_and(|file| file.nlink() > 1) {
-        let part = disk.active.with_extension("part");
-        fs::copy(&disk.active, &part)?;
-        volume_file::rename_into_place(&part, &disk.active).map_err(io::Error::other)?;
+        let copy = disk.active.with_extension("part");
+        fs::copy(&disk.active, &copy)?;
+        volume_file::rename_into_place(&copy, &disk.active).map_err(io::Error::other)?;
     }
-    // The hypervisor's record of the last start contains the old id, so remove it. The state files are owned
-    // by the old VM's user, so rewrite them.
+    // The hypervisor's record of the last start contains the old id, so remove it.
     durable::remove_file(&entry.join("intent.json"))?;
+    // The state files belong to the old VM's Unix user. Copying them onto themselves makes them the agent's.
     copy_state(entry, entry)?;
     let Some(vm) = vm else { return Ok(()) };
+    // Hand the snapshots over to the VM that gets the disk.
     for snapshot in disk.snapshots().map_err(io::Error::other)? {
-        if let Some(mut pin) = disk
-            .read_pin(&snapshot)
-            .map_err(io::Error::other)?
-            .filter(|pin| pin.vm != *vm)
+        let pin = disk.read_pin(&snapshot).map_err(io::Error::other)?;
+        if let Some(mut pin) = pin
+            && pin.vm != *vm
         {
             pin.vm = vm.clone();
             disk.pin(&snapshot, &pin).map_err(io::Error::other)?;
@@ -211,16 +222,17 @@ pub(super) fn remove_layers(directory: &Path) -> io::Result<()> {
 /// Destroys an entry's data and returns the path of its tombstone, an empty directory. The entry is renamed
 /// first, so that a concurrent restore gets either all of it or nothing.
 pub(super) fn purge(name: &EntryName, entry: &Path) -> io::Result<PathBuf> {
-    let tombstone = entry.with_file_name(
-        EntryName {
-            reason: None,
-            ..name.clone()
-        }
-        .to_string(),
-    );
+    // A name without a reason marks a purged entry.
+    let tombstone_name = EntryName {
+        reason: None,
+        ..name.clone()
+    };
+    let tombstone = entry.with_file_name(tombstone_name.to_string());
     match durable::rename(entry, &tombstone) {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => {
-            remove(entry).and_then(|()| durable::create_dir_all(&tombstone, durable::DEFAULT_DIR_MODE))?
+            // Even a rename can need space. Purging is what frees space, so give up atomicity here.
+            remove(entry)?;
+            durable::create_dir_all(&tombstone, durable::DEFAULT_DIR_MODE)?;
         }
         result => ignore_not_found(result)?,
     }

@@ -103,10 +103,12 @@ pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<()
                 ceph.pool
                     .trash_image(&EntryName { item, disk, reason }.to_string())
             };
+            // The size is `None` if the image does not exist.
             match (disposal, image.size().await?) {
                 (Disposal::Trash(item, reason), Some(_)) => image.rename(&entry(item, reason)).await?,
                 (Disposal::Destroy | Disposal::Trash(..), _) => image.remove(volume.epoch).await?,
                 (Disposal::Overwrite(item), Some(_)) => {
+                    // The entry is a clone of a temporary snapshot. An interrupted attempt may have left one.
                     const SNAPSHOT: &str = "replaced";
                     image.remove_snapshot(SNAPSHOT).await?;
                     image.create_snapshot(SNAPSHOT).await?;

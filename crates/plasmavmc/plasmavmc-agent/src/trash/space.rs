@@ -1,5 +1,7 @@
 //! Purges the trash, oldest first, when space is short. Superseded disks (those of a VM that was
 //! restarted on another node without them) are never purged here.
+//!
+//! Purging leaves a tombstone: an entry whose name has no `reason`.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -141,7 +143,8 @@ pub(super) async fn purge_oldest_if_pool_is_full(ceph: &Ceph) -> Result<bool, Hy
     let Some(oldest) = oldest_purgeable(&names) else {
         return Ok(false);
     };
-    if oldest.reason.is_some() {
+    let is_marked = oldest.reason.is_none();
+    if !is_marked {
         if ceph.pool.fullness().await? < MAX_POOL_FULLNESS {
             return Ok(false);
         }

@@ -73,6 +73,7 @@ async fn sync_loop(node: &Node, hub: &CurrentHub, class: &str) {
 
 /// Purges entries when space is short, and requests a sync when the set of entries changes.
 async fn watch_space(node: &Node, class: &str) {
+    // For the class `rbd`, this loop never ends. The file-based classes skip it.
     while let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
         sleep(POOL_CHECK_INTERVAL).await;
         match space::purge_oldest_if_pool_is_full(ceph).await {
@@ -124,6 +125,7 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
                 .trash_entries()
                 .await?
                 .into_iter()
+                // The usage of RBD images is not measured.
                 .map(|name| (name, 0))
                 .collect(),
         ));
@@ -151,6 +153,7 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
 }
 
 /// Reports the entries of a storage class, and returns those that are to be purged.
+/// `purged` names the entries whose purge has just been carried out.
 pub(crate) async fn sync(
     node: &Node,
     channel: Channel,
@@ -169,6 +172,7 @@ pub(crate) async fn sync(
         purged,
     };
     match timeout(HUB_TIMEOUT, NodeDisksClient::new(channel).sync_trash(report)).await? {
+        // An older control plane has no trash.
         Err(status) if status.code() == tonic::Code::Unimplemented => Ok(Vec::new()),
         orders => Ok(orders?.into_inner().purges),
     }
@@ -190,6 +194,7 @@ async fn sync_and_purge(node: &Node, channel: Channel, class: &str) -> Result<()
 }
 
 async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeError> {
+    // Anything but a valid entry name is ignored, so an order cannot reach outside the trash.
     let Some(name) = EntryName::parse(&order.entry) else {
         return Ok(());
     };
@@ -201,7 +206,8 @@ async fn purge(node: &Node, class: &str, order: &Purge) -> Result<(), VolumeErro
                 ..name.clone()
             }
             .to_string();
-            ceph.pool.trash_image(&image_name).remove(u64::MAX).await?;
+            let any_epoch = u64::MAX;
+            ceph.pool.trash_image(&image_name).remove(any_epoch).await?;
         }
     }
     let trash_dirs = directories(node, class);

@@ -1,4 +1,7 @@
 //! Handles the requests that other tasks of this agent send to a VM's task.
+//!
+//! While a disk move is *held*, its two copies must stay identical, so commands that use the disks are put
+//! off. `Command::Hold` is unrelated: it stops the guest for a shutdown of the node.
 
 use hearth_service::tasks::chain;
 
@@ -32,6 +35,7 @@ impl VmTask {
             Command::Copy { source, to, done } => {
                 self.yield_disks().await;
                 let result = match self.machine.as_mut() {
+                    // No guest has the volume open, so the requester can copy the file itself.
                     None if self.is_adopted => Ok(false),
                     None => Err("the agent is still inspecting the VM; try again".to_owned()),
                     Some(machine) => self.hotplug.begin_copy(&mut **machine, &source, &to).await,

@@ -1,5 +1,7 @@
 //! Leases the VM's disks to an export or import, and revokes the lease when the VM needs them. There is at
 //! most one lease at a time.
+//!
+//! Replication takes a *background* lease, which yields to any other work on the VM.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::transfer_item::Kind;
@@ -95,8 +97,9 @@ impl VmTask {
             && let Some(machine) = &mut self.machine
             && let Some(export) = machine.export()
         {
+            let is_complete = false;
             // An error is only logged, because it must still be possible to stop the guest.
-            match export.finish(false).await {
+            match export.finish(is_complete).await {
                 Ok(()) => self.disk_lease.is_export_cleaned_up = true,
                 Err(error) => {
                     tracing::warn!(vm = %self.id, error = %chain(&error), "cannot clean up after an export")
@@ -115,6 +118,7 @@ impl VmTask {
                 }
                 Ok(())
             }
+            // An unreadable import record must not make the VM undeletable.
             (Err(_), _) if assignment.delete => Ok(()),
             (Err(error), _) => Err(error),
         };
@@ -156,8 +160,11 @@ impl VmTask {
                 drop(done.send(readers.map_err(Into::into)));
             }
             (LeaseCommand::Complete { done }, Some((export, _))) if !done.is_closed() => {
-                drop(done.send(export.finish(true).await.map_err(Into::into)));
+                let is_complete = true;
+                let result = export.finish(is_complete).await;
+                drop(done.send(result.map_err(Into::into)));
             }
+            // The guest, the lease or the transfer is gone. Dropping the reply channel cancels the transfer.
             _ => {}
         }
     }

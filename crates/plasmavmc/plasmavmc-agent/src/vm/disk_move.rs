@@ -40,11 +40,13 @@ impl VmTask {
 
     /// Waits for the control plane's decision on a held move and applies it, or rolls back an interrupted
     /// move. Runs before every other step that touches the disks.
+    /// Returns `Some` while the decision is pending, which keeps those steps from running.
     pub(super) async fn resolve_disk_move(
         &mut self,
         assignment: &Assignment,
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
+        // Withdraw the report of a move that is no longer assigned.
         self.disk_move
             .take_if(|reporter| !has_move(assignment, reporter.id()));
         let Some(held) = self.progress.held_move.clone() else {
@@ -150,6 +152,7 @@ impl VmTask {
     }
 
     /// Copies the disk that the assignment moves, unless this move has already been attempted.
+    /// Returns `None` if there was nothing to do.
     pub(super) async fn advance_move(
         &mut self,
         assignment: &Assignment,

@@ -27,15 +27,19 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
         }),
         ..Assignment::default()
     };
+    // A deletion without the VM's name removes a VM that now belongs to another node.
     let evicted = deletion("", "", false);
     let migrated = deletion("", "", true);
     let arriving = Assignment {
         delete: false,
         ..deletion("web", "", false)
     };
+    // Journaled progress in its stored form. `handed` is an outgoing migration and `came` an incoming one,
+    // whose `stood_ms` is set once the guest has resumed here.
     let handed_over = json!({"handed": [5, {"sent_bytes": 0, "stood_ms": 0}]});
     let ran_in = |epoch: u64| json!({"came": {"epoch": epoch, "at_ms": 1, "stood_ms": 1}});
     let superseded = Some(TrashReason::Superseded);
+    // Without an expected trash reason, the directory is destroyed.
     for (case, assignment, progress, expected_reason) in [
         ("purged", &deletion("web", "", false), json!({}), None),
         (

@@ -70,6 +70,7 @@ impl VmTask {
             BootProgress::Failed(reason) => Some(reason),
             _ => None,
         };
+        // A changed boot failure is reported by the next step, so run that at once.
         if link.boot_failure != previous_failure {
             Instant::now()
         } else if probe.boot == BootProgress::Firmware && probe.running {

@@ -247,6 +247,8 @@ impl Hotplug {
             && self.observed.iter().zip(&volumes).all(is_attached)
     }
 
+    /// Asks the guest to release a disk, or closes a disk that it has released. The first call starts the
+    /// timeout.
     async fn request_unplug(
         &mut self,
         node: &Node,
@@ -276,6 +278,7 @@ impl Hotplug {
         Ok(())
     }
 
+    /// Describes the assigned `volumes`, followed by the disks that are still attached although unassigned.
     fn observe(
         &self,
         node: &Node,
@@ -336,6 +339,8 @@ fn volume_observation(volume: &Volume, size_bytes: u64, error: Option<String>) -
     }
 }
 
+/// Claims a volume and attaches it. `half_open` means that QEMU has its file open but the guest lacks the
+/// disk.
 async fn plug(
     node: &Node,
     machine: &mut dyn Machine,
@@ -355,6 +360,7 @@ async fn plug(
     // `ready` holds the volume's lock until the guest has opened the volume.
     let ready = disks::prepare_volume(node, volume).await?;
     if let Some(ceph) = node.volumes.ceph_for(&volume.class)? {
+        // Check that this node still owns the image after QEMU has opened it, and before the guest can write.
         machine.open_volume(&ready.disk).await?;
         ceph.confirm(volume).await.map_err(VolumeError::from)?;
     }

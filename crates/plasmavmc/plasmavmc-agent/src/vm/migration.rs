@@ -14,6 +14,9 @@
 //! `spent_epoch` has reached the migration's epoch.
 //!
 //! A stopped VM goes through the same states, but only its files are sent.
+//!
+//! Each migration has its own *epoch*, the fencing token under which the VM will run on the target. `Passage`
+//! is the agent protocol's report of a migration.
 
 use hearth_service::tasks::chain;
 use plasmavmc_client::agent::{Assignment, MigrateIn, MigrateOut, Observed, Passage, Power, VmState};
@@ -86,6 +89,7 @@ fn is_migrating_in(assignment: &Assignment, epoch: u64) -> bool {
 }
 
 impl VmTask {
+    /// The name of the guest's network port.
     pub(super) fn port(&self) -> MachineId {
         self.progress.port(&self.id)
     }
@@ -147,6 +151,7 @@ impl VmTask {
                 .await
                 .map(Some);
         }
+        // `at_ms` is set when the guest has arrived, and `paused_ms` when it has resumed.
         let awaits_resume = |incoming: &Incoming| {
             incoming.epoch == assignment.epoch && incoming.at_ms.is_some() && incoming.paused_ms.is_none()
         };
@@ -190,6 +195,7 @@ impl VmTask {
     /// same epoch.
     pub(super) fn pending_migration(&self, assignment: &Assignment) -> Option<MigrateOut> {
         let out = assignment.migrate_out.as_ref()?;
+        // The address is empty until the target listens.
         if out.address.is_empty() || self.has_migration_failed(out.epoch) {
             return None;
         }

@@ -116,10 +116,12 @@ impl MigrationReceiver<'_> {
 
         // The source opens one more connection for each disk that QEMU mirrors.
         let mirrored = handshake.mirrored_disks(self.overlay.is_some());
+        // An inlet is a local connection to QEMU, which accepts the mirror's writes.
         let inlets = match machine.mirrors() {
             Some(mirrors) if !mirrored.is_empty() => mirrors.open_incoming(&mirrored).await?,
             _ => Vec::new(),
         };
+        // A response without an error tells the source to go on.
         source.respond(None).await?;
         let mut relays = Vec::new();
         for inlet in inlets {

@@ -124,6 +124,7 @@ impl VmTask {
         if missing != self.presence.report.missing {
             self.snapshots.recheck();
         }
+        // The assignment is current if the control plane has sent it to this process, and no newer one waits.
         let is_current =
             self.node.vms.assigned_ms(&self.id).is_some() && *self.desired.borrow() == *assignment;
         self.presence = DiskPresence {
@@ -156,6 +157,8 @@ impl VmTask {
             .collect();
         files.extend(present);
         let marker = directory.join(STATE_RESET_MARKER);
+        // The state was reset on purpose, so stop expecting the absent files. The marker stays until the
+        // control plane's list has caught up.
         if marker.exists() {
             files.retain(|file| !absent.contains(file));
             if absent.is_empty() && !self.disk_lease.is_active() {

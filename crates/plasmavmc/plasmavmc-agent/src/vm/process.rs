@@ -109,6 +109,7 @@ impl VmTask {
         // Apply the restart policy. Returning an error restarts the guest after a backoff.
         let should_run = assignment.power() == Power::On && self.shutdown_hold.is_none();
         match (ended, restart_policy(assignment)) {
+            // The assignment has replaced this guest anyway, so the policy does not apply.
             _ if stale || outdated => Ok(()),
             (ExitReason::PoweredOff, _) if was_button_pressed => Ok(()),
             (ExitReason::PoweredOff, Restart::OnFailure | Restart::Never)

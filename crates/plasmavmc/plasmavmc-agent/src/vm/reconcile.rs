@@ -1,4 +1,7 @@
 //! The main loop of a VM's task: takes one step towards the assignment, then waits for the next event.
+//!
+//! The *assignment* is the control plane's desired state of the VM. To *adopt* is to take over a guest that
+//! an earlier agent process started. A sub-step that returns `Some(next)` ends the current step.
 
 use std::time::Duration;
 
@@ -30,9 +33,11 @@ impl VmTask {
                     self.remove_guest_records();
                     self.node.blocked_merges.retain(&self.id, &[]);
                     self.report(&assignment, VmState::Gone, String::new());
-                    if self.node.vms.retire(&self.id, &mut self.desired) {
+                    let is_unregistered = self.node.vms.retire(&self.id, &mut self.desired);
+                    if is_unregistered {
                         return;
                     }
+                    // The VM was assigned again in the meantime, so this task starts over.
                     self.is_adopted = false;
                     continue;
                 }
@@ -65,6 +70,7 @@ impl VmTask {
         let hypervisor = self.hypervisor(assignment)?;
         if !self.is_adopted {
             match self.adopt(assignment, &*hypervisor).await {
+                // A deletion must work on a full disk, because it frees space.
                 Err(VmError::Hypervisor(error)) if assignment.delete && error.is_disk_full() => {}
                 result => result?,
             }
@@ -176,7 +182,8 @@ impl VmTask {
         let reason = self.presence.missing().cloned().unwrap_or(reason);
         // Slow storage must not delay the report of a stop.
         self.report_cause(assignment, VmState::Stopped, cause, reason.clone());
-        if Box::pin(self.grow_stopped_volumes(assignment)).await {
+        let has_volume_results = Box::pin(self.grow_stopped_volumes(assignment)).await;
+        if has_volume_results {
             self.report_cause(assignment, VmState::Stopped, cause, reason);
         }
         self.idle()

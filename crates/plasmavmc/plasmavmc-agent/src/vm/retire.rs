@@ -22,6 +22,8 @@ pub(super) fn disposal(assignment: &Assignment, progress: &Progress) -> Disposal
     if assignment.delete && assignment.spec.as_ref().is_some_and(|spec| !spec.name.is_empty()) {
         return Disposal::of_deletion(&plan.trash_item);
     }
+    // The guest came by migration, and either never resumed here (no `paused_ms`) or that migration was
+    // aborted.
     let never_ran = progress.incoming.is_some_and(|incoming| {
         incoming.paused_ms.is_none() || (plan.migrated && incoming.epoch == assignment.epoch)
     });
@@ -47,6 +49,8 @@ impl VmTask {
                 Ok(AdoptOutcome::Running(mut machine)) => {
                     machine.end().await?;
                 }
+                // A guest may still be running, so its disk must not go to the trash. Destroying it, or
+                // freeing a full disk, goes ahead regardless.
                 Err(error) if !error.is_disk_full() && disposal != Disposal::Destroy => {
                     return Err(error.into());
                 }

@@ -39,6 +39,7 @@ impl VmTask {
         // Update the CDs and volumes.
         let recheck_after = match machine.status().await? {
             RunState::PoweredOff | RunState::Gone => None,
+            // Do not list RBD disks needlessly: during a Ceph outage, that would freeze the guest.
             _ if self.cdrom_delay.is_none() && self.hotplug.is_settled_on_rbd(assignment) => None,
             RunState::Running | RunState::Paused(_) => {
                 if let Some(spec) = &assignment.spec {
@@ -89,6 +90,8 @@ impl VmTask {
         }
 
         if matches!(self.cdrom_delay, Some(cdrom::MediaDelay::Downloading)) {
+            // Continue the download at once. Unlike `Next::Again`, this lets the task serve commands in
+            // between.
             return Ok(Next::Wait(Instant::now()));
         }
         let idle = self.idle();

@@ -38,7 +38,8 @@ impl VmTask {
             // Use the process's start time, because part of an adopted guest's delay has already passed.
             let started_since_epoch =
                 Duration::from_millis(u64::try_from(machine.info().started_at_unix_ms).unwrap_or(0));
-            match now.checked_sub((UNIX_EPOCH + started_since_epoch).elapsed().unwrap_or_default()) {
+            let uptime = (UNIX_EPOCH + started_since_epoch).elapsed().unwrap_or_default();
+            match now.checked_sub(uptime) {
                 Some(started_at) => queue.mark_started(&self.id, started_at),
                 None => queue.remove(&self.id),
             }

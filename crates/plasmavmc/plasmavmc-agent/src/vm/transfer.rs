@@ -206,6 +206,7 @@ pub(crate) async fn send(
         Some(mirrors) if !mirrored.is_empty() => mirrors,
         _ => return send_guest_state(node, machine, stream, &report_progress).await,
     };
+    // The local socket to which QEMU's mirror jobs connect. Each connection is relayed to the target.
     let outlet = mirrors.listen_for_outgoing()?;
     let mut connections = Vec::new();
     for _ in &mirrored {

@@ -82,7 +82,8 @@ impl VmTask {
         if spec.movable && !running.movable {
             self.node.check_fencing_allows_start(&self.id)?;
         }
-        if machine.set_movable(spec.movable)? {
+        let is_applied = machine.set_movable(spec.movable)?;
+        if is_applied {
             running.movable = spec.movable;
         }
         Ok(())

@@ -29,6 +29,7 @@ impl Volumes {
         }
     }
 
+    /// [`Self::prepare`] for an RBD volume. It also blocklists the volume's earlier clients.
     pub(super) async fn ready_rbd(
         &self,
         ceph: &Ceph,

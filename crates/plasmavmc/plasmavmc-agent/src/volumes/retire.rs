@@ -1,4 +1,6 @@
 //! Deletes volumes, and restores them from the trash.
+//!
+//! To *retire* a volume is to destroy it or to move it to the trash.
 
 use std::path::Path;
 
@@ -25,6 +27,7 @@ impl Volumes {
     /// Retires a deleted volume. Succeeds if the volume has no data on this node.
     pub(crate) async fn remove(&self, volume: &Volume) -> Result<(), VolumeError> {
         self.remove_copy_snapshot(volume).await?;
+        // Finish a pending restore first, so that the deletion applies to the restored data.
         self.restore(volume, None).await?;
         self.retire(volume, Disposal::of_deletion(&volume.trash_item))
             .await

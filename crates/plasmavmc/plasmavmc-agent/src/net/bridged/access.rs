@@ -12,6 +12,13 @@ use plasmavmc_core::bridged_port::{Ipv6Prefix, interface_id};
 use super::networks::Network;
 use super::rules::Port;
 
+/// Bit offset of the source address in an IPv6 header.
+const SOURCE_ADDRESS_BIT: u32 = 64;
+/// Bit offset of the target address in a neighbor advertisement.
+const TARGET_ADDRESS_BIT: u32 = 64;
+/// The upper half of an address in `fe80::/64`.
+const LINK_LOCAL_PREFIX: u128 = 0xfe80 << 48;
+
 #[derive(Debug, Default)]
 pub(super) struct Access {
     pub(super) is_unfiltered: bool,
@@ -91,8 +98,9 @@ impl Ipv6Access {
         // `@header,offset,length` is nftables' raw payload syntax, in bits.
         let field_equals =
             |offset: u32, length: u8, value: u128| format!("@{header},{},{length} {value:#x}", bit + offset);
+        // `nh` is the network header and `th` the transport header.
         let id = field_equals(64, 64, self.interface_id.into());
-        let mut matches = vec![format!("{} {id}", field_equals(0, 64, 0xfe80 << 48))];
+        let mut matches = vec![format!("{} {id}", field_equals(0, 64, LINK_LOCAL_PREFIX))];
         for net in self.prefixes.iter().map(|prefix| prefix.net()) {
             let mask = net.netmask().to_bits() >> 64;
             let prefix = net.network().to_bits() >> 64;
@@ -107,16 +115,19 @@ impl Ipv6Access {
 
     /// Returns the chain `TAP_from6`, which sees every IPv6 frame from the guest. Frames may be fragments, so
     /// it checks only the source address.
+    /// ICMPv6 (protocol 58) may also come from `::`, which duplicate address detection uses.
     pub(super) fn frame_chain(&self, tap: &str) -> String {
         format!(
             "chain {tap}_from6 {{\n{}ip6 saddr :: ip6 daddr ff02::/16 meta l4proto 58 accept\ncounter name {tap}_source drop\n}}\n",
-            self.match_port_address("nh", 64, "accept")
+            self.match_port_address("nh", SOURCE_ADDRESS_BIT, "accept")
         )
     }
 
     /// Returns the chain `TAP_sends6` for the guest's reassembled packets. It keeps the guest from acting as
     /// a router and from advertising addresses other than its own.
     pub(super) fn packet_chains(&self, tap: &str) -> String {
+        // ICMPv6 types 133-135 are neighbor discovery; 131, 132 and 143 report multicast membership. DHCPv6
+        // uses port 546 (client) and 547 (server). Only its message type 11, Information-request, is allowed.
         let drop = format!("counter name {tap}_egress drop");
         let [ec2, gce] = plasmavmc_core::trace::FOREIGN_METADATA;
         format!(
@@ -133,7 +144,7 @@ impl Ipv6Access {
              ip6 saddr :: {drop}\n\
              ip6 daddr ff02::1:2 udp dport 547 @th,64,8 11 accept\n\
              udp dport 547 counter name {tap}_dhcp_client drop\n}}\n",
-            self.match_port_address("th", 64, "ip6 hoplimit 255 accept")
+            self.match_port_address("th", TARGET_ADDRESS_BIT, "ip6 hoplimit 255 accept")
         )
     }
 }

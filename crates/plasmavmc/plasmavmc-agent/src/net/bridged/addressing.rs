@@ -43,6 +43,7 @@ fn options(object: &Value, keys: &[(&str, &str)]) -> String {
 fn address(info: &Value) -> Result<Option<String>, String> {
     let local = argument(&info["local"]);
     let is_v6 = info["family"] == "inet6";
+    // A dynamic /128 comes from DHCPv6. Other dynamic IPv6 addresses come from SLAAC.
     let is_autoconfigured = is_v6 && info["dynamic"] == true && info["prefixlen"] != 128;
     if is_autoconfigured || (is_v6 && info["scope"] == "link") {
         return Ok(None);
@@ -65,6 +66,7 @@ fn address(info: &Value) -> Result<Option<String>, String> {
         text += " noprefixroute";
     }
     if is_v6 {
+        // Skip duplicate address detection, so that the address is usable at once.
         text += " nodad";
     }
     Ok(Some(text))
@@ -112,6 +114,7 @@ impl Addressing {
     pub(super) async fn of(device: &str) -> Result<(Self, Option<String>), NetError> {
         let mut addressing = Self::default();
         let mut obstacle = None;
+        // Passes a movable item through, and records any other as the obstacle.
         let mut movable = |item: Result<Option<String>, String>| {
             item.unwrap_or_else(|reason| {
                 obstacle = Some(reason);

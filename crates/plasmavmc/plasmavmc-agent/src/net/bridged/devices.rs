@@ -25,6 +25,7 @@ pub(super) struct Devices {
     pub(super) filter: String,
     pub(super) inner: String,
     outer: String,
+    /// The VLAN device.
     tagged: String,
 }
 
@@ -103,12 +104,12 @@ impl Devices {
         if settings["vlan_filtering"] == 1 {
             // The bridge's default VLAN stays untagged. VLANs that the port no longer has are not removed
             // here; its rules drop their frames.
-            let tagged = vlan.iter().chain(
+            let vlan_ids = vlan.iter().chain(
                 trunk
                     .iter()
                     .filter(|vlan| settings["vlan_default_pvid"] != **vlan),
             );
-            let lines = Vec::from_iter(tagged.map(|vlan| format!("vlan add dev {outer} vid {vlan}\n")));
+            let lines = Vec::from_iter(vlan_ids.map(|vlan| format!("vlan add dev {outer} vid {vlan}\n")));
             ip::run("bridge -batch -", &lines.concat()).await?;
         }
         Ok(mtu)
@@ -177,6 +178,7 @@ pub(super) async fn require_br_netfilter() -> Result<(), NetError> {
 }
 
 /// Checks that the kernel has 802.1Q devices.
+/// It creates and deletes one, under a name derived from the node's.
 pub(super) async fn require_vlans(node: &str) -> Result<(), NetError> {
     let Devices {
         inner, outer, tagged, ..

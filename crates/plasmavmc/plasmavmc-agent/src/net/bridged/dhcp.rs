@@ -99,7 +99,9 @@ async fn receive(socket: &AsyncFd<Socket>, mac: [u8; 6]) -> (Message, [u8; 6]) {
     }
 }
 
+/// Returns the DHCP message in an Ethernet frame, and the frame's destination MAC address.
 fn decode(frame: &[u8]) -> Option<(Message, [u8; 6])> {
+    // The low four bits of the first byte give the IP header's length, in 32-bit words.
     let ip_header = usize::from(frame.get(ETHERNET_HEADER)? & 15) * 4;
     let payload = frame.get(ETHERNET_HEADER + ip_header + UDP_HEADER..)?;
     let message = decode_message(payload)?;
@@ -144,6 +146,7 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
         let Some(mut response) = crate::net::dhcp::reply_to(&request, &guest, mtu) else {
             continue;
         };
+        // The reply was built for a routed port. Replace its routes and DNS servers with the LAN's.
         let options = response.opts_mut();
         options.remove(OptionCode::ClasslessStaticRoute);
         if settings.gateway.is_none() {
@@ -152,6 +155,7 @@ pub(super) async fn serve(socket: AsyncFd<Socket>, mut guest: Guest, settings: S
         if options.remove(OptionCode::DomainNameServer).is_some() && !settings.dns_servers.is_empty() {
             options.insert(DhcpOption::DomainNameServer(settings.dns_servers.clone()));
         }
+        // Answer a unicast renewal from the MAC address to which it was sent.
         let from = if destination == BROADCAST {
             SERVER_MAC
         } else {
@@ -193,6 +197,7 @@ pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload:
         .concat()
     };
     let ip = header(super::probe::checksum(&header([0, 0])));
+    // The UDP checksum is 0, which means "none" in IPv4.
     let udp = [SERVER_PORT, CLIENT_PORT, udp_length, 0]
         .map(u16::to_be_bytes)
         .concat();
@@ -203,6 +208,7 @@ pub(super) fn frame(from: ([u8; 6], Ipv4Addr), to: ([u8; 6], Ipv4Addr), payload:
 pub(super) fn announce(device: &str, mac: [u8; 6]) -> io::Result<()> {
     // EtherType RARP; then Ethernet, IPv4, their address lengths, and the opcode of a reverse request.
     let header = [0x80, 0x35, 0, 1, 8, 0, 6, 4, 0, 3];
+    // Both IP addresses are zero. The remaining zeros pad the frame to Ethernet's minimum of 60 bytes.
     let frame = [&BROADCAST[..], &mac, &header, &mac, &[0; 4], &mac, &[0; 22]].concat();
     packet_socket(device, None)?.send(&frame).map(drop)
 }

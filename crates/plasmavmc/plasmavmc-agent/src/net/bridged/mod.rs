@@ -109,6 +109,7 @@ impl Bridged {
         let bridged = Self {
             node: node.to_owned(),
             path,
+            // Without ports there is no table, just as if the removal script had run.
             applied_script: record
                 .ports
                 .is_empty()
@@ -251,9 +252,11 @@ impl Bridged {
             groups: group_ids.to_vec(),
             options: Some(guest.options.bridged.clone()),
         };
+        // A port without options was created by an older agent, which did not filter IPv6.
         if previous.is_some_and(|port| port.options.is_none()) {
             Devices::of(tap).filter_ipv6().await?;
         }
+        // The port is new, or its network or MAC address has changed, so any existing devices are stale.
         if previous.is_none() {
             self.connected.remove(tap);
             Devices::of(tap).delete().await?;
@@ -285,8 +288,10 @@ impl Bridged {
             )
             .await?;
 
-        let socket = dhcp::socket(tap, network.dhcp.is_none())
-            .map_err(NetError::io("listen for DHCP on a bridged port"))?;
+        // Without DHCP settings, the LAN has its own server. The agent then reads that server's replies.
+        let to_guest = network.dhcp.is_none();
+        let socket =
+            dhcp::socket(tap, to_guest).map_err(NetError::io("listen for DHCP on a bridged port"))?;
         let mtu = guest.options.mtu.unwrap_or(bridge_mtu).min(bridge_mtu);
         let settings = network.dhcp.clone();
         let dhcp_guest = guest.clone();
@@ -427,6 +432,7 @@ impl Bridged {
             .filter_map(|port| port.lease.as_mut());
         let mut has_expired = false;
         for lease in leases.filter(|lease| lease.expires_s < now_s() && !lease.address.is_unspecified()) {
+            // Keep the lease, without an address. A port with no lease could use its assigned address again.
             lease.address = Ipv4Addr::UNSPECIFIED;
             has_expired = true;
         }

@@ -107,6 +107,7 @@ pub(in crate::net) struct Setup {
     /// Setup errors by network number and generation. Setup is not retried until the network is updated,
     /// because each attempt may interrupt the host's traffic.
     failures: BTreeMap<(u16, u64), String>,
+    /// Whether the kernel is known to support VLAN devices.
     has_vlans: bool,
     /// Remaining retries, by network number, for the repair of an uplink that has worked before.
     retries: BTreeMap<u16, u8>,
@@ -173,6 +174,8 @@ impl Setup {
         (states, addresses_moved)
     }
 
+    /// Prepares the host for one network. Sets `addresses_moved` if it touches an uplink, even if it then
+    /// fails.
     async fn prepare(
         &mut self,
         number: u16,
@@ -202,6 +205,7 @@ impl Setup {
         };
         if let Err(error) = prepared.await {
             tracing::warn!(error = %chain(&error), network = network.name, "cannot set up a bridged network");
+            // A repair is retried a few times. Any other failure stands until the network is updated.
             match self.retries.get_mut(&number) {
                 Some(remaining @ 1..) => *remaining -= 1,
                 _ => {

@@ -41,13 +41,15 @@ impl Connectivity {
         gateways: &BTreeSet<IpAddr>,
         peers: &[IpAddr],
     ) -> Result<Self, NetError> {
-        let neighbors = &neighbors(interface, false).await?;
+        let reachable_only = false;
+        let neighbors = &neighbors(interface, reachable_only).await?;
         let measure_family = |ipv4: bool| async move {
             let in_family = |host: &&IpAddr| host.is_ipv4() == ipv4;
             let mut hosts: BTreeSet<IpAddr> = gateways.iter().filter(in_family).copied().collect();
             hosts.extend(peers.iter().filter(in_family).take(MAX_PROBED));
             hosts.extend(neighbors.iter().filter(in_family).take(MAX_PROBED));
             let mut reachability = probe(interface, &hosts).await?;
+            // Try once more, so that one lost packet does not lower the baseline.
             if reachability < Reachability::Ip {
                 reachability = reachability.max(probe(interface, &hosts).await?);
             }
@@ -92,6 +94,7 @@ pub(super) fn checksum(bytes: &[u8]) -> [u8; 2] {
 
 /// Sends one echo request, and waits without a timeout for the reply.
 async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
+    // The numbers are the ICMP types of an echo request and its reply.
     let (domain, protocol, request, reply) = match host {
         IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, 8, 0),
         IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6, 128, 129),
@@ -100,6 +103,7 @@ async fn ping(device: &str, host: IpAddr) -> io::Result<()> {
     socket.set_nonblocking(true)?;
     socket.bind_device(Some(device.as_bytes()))?;
     let socket = UdpSocket::from_std(socket.into())?;
+    // Type and code, checksum, identifier, sequence number.
     let echo = |checksum: [u8; 2]| [[request, 0], checksum, ECHO_ID, [0, 1]].concat();
     socket
         .send_to(&echo(checksum(&echo([0, 0]))), SocketAddr::new(host, 0))
@@ -141,7 +145,10 @@ async fn probe(device: &str, hosts: &BTreeSet<IpAddr>) -> Result<Reachability, N
         return Ok(Reachability::Ip);
     }
     tokio::time::sleep_until(deadline).await;
-    Ok(if neighbors(device, true).await?.is_disjoint(hosts) {
+    // A host that ignores pings may still have answered ARP or neighbor discovery.
+    let reachable_only = true;
+    let reachable = neighbors(device, reachable_only).await?;
+    Ok(if reachable.is_disjoint(hosts) {
         Reachability::None
     } else {
         Reachability::Link

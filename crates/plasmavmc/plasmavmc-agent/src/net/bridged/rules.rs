@@ -130,6 +130,8 @@ impl Port {
          chain {tap}_to {{\n{trunk}ether type 0x8100 drop\nether type 0x88a8 drop\n}}\n{local}"
             );
         }
+        // The IPv6 pieces: an extra chain, the verdict for frames from the guest, and a condition that
+        // exempts frames to the guest from being dropped.
         let (chain6, from6, to6) = match &access.ipv6 {
             Some(ipv6) => (
                 ipv6.frame_chain(tap),
@@ -181,6 +183,7 @@ impl Port {
         };
         let network = self.network;
         let macs = self.macs();
+        // The rules for the guest's DHCP requests, and the verdict for replies from the LAN.
         let (to_server, from_server) = if self.lan_dhcp {
             // Accept only requests for the port's own hardware address (`chaddr`) that have no relay address
             // (`giaddr`).
@@ -209,18 +212,19 @@ impl Port {
             .map(|condition| format!("{condition} counter name {tap}_egress drop\n"))
             .collect();
 
-        let security_group_rules = |side: &str, peer: &str| {
+        // Accept replies, then try each group. What no group accepts is marked as refused, and dropped.
+        let security_group_rules = |direction: &str, peer_field: &str| {
             if self.groups.is_empty() {
                 return String::new();
             }
             let jumps = self.groups.iter().map(|id| {
-                let chain = format!("{}_{side}", groups::name_of(id));
-                format!("jump {chain}\nether {peer} != @vms_{network} jump {chain}_outside\n")
+                let chain = format!("{}_{direction}", groups::name_of(id));
+                format!("jump {chain}\nether {peer_field} != @vms_{network} jump {chain}_outside\n")
             });
             format!(
                 "ct mark != {REFUSED_MARK} ct direction reply accept\nct mark != {REFUSED_MARK} ct state related accept\n\
                  ct state new,established ct direction original ct mark set 0\n{}\
-                 ct state new,established ct direction original ct mark set {REFUSED_MARK}\ncounter name {tap}_{side} drop\n",
+                 ct state new,established ct direction original ct mark set {REFUSED_MARK}\ncounter name {tap}_{direction} drop\n",
                 jumps.collect::<String>()
             )
         };
@@ -313,6 +317,8 @@ pub(super) fn script(
     let forward_elements =
         map_elements(|tap, devices, _| format!("\"{}\" : jump {tap}_passes", devices.filter));
     let filters = map_elements(|_, devices, _| format!("\"{}\"", devices.filter));
+    // Copying this device group into a packet's priority proves that these tables exist. Without that proof,
+    // `gate` drops the packet.
     let group = gate::group_of(table);
     let has_ipv6 = context.access.values().any(|access| access.ipv6.is_some());
     let mut no_dnat6 = String::new();

@@ -269,6 +269,7 @@ impl Uplinks {
             {
                 outcome = input.write_all(b"keep\n").await.map_err(io_error);
             }
+            // Unless it was sent `keep`, the shell now rolls back.
             change.wait().await.map_err(io_error)?;
             outcome
         };
@@ -314,6 +315,7 @@ impl Uplinks {
         };
         let bridge = bridge_of(interface);
         let lock = Lock::acquire().await?;
+        // The users are the agents on this host that share the bridge.
         let mut users = Users::of(&bridge, &lock).await?;
         if let Some(users) = &mut users {
             users.nodes.remove(&self.node);
@@ -333,9 +335,11 @@ impl Uplinks {
         self.roll_back(interface, &uplink, &lock).await
     }
 
+    /// Gives the interface its addresses and routes back, deletes the bridge, and removes the record.
     async fn roll_back(&mut self, interface: &str, uplink: &Uplink, lock: &Lock) -> Result<(), NetError> {
         let bridge = bridge_of(interface);
         if uplink.pending || ip::exists(&bridge) {
+            // The change is empty. Waiting closes the shell's input, so it runs only the rollback.
             let mut change = start_change("", &uplink.rollback_commands(interface), lock)?;
             change.wait().await.map_err(io_error)?;
         }

@@ -3,6 +3,8 @@
 //!
 //! Connections are deleted after the new rules are in place, because otherwise the old rules would track them
 //! again. By then the new rules may already have translated new connections, which must be preserved.
+//!
+//! The *hairpin* is the veth pair through which the node and its guests reach its own external addresses.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -81,6 +83,7 @@ impl Target {
         }
     }
 
+    /// Whether the connection is translated as this target's rule would translate it.
     fn has_translated(&self, connection: &Connection) -> bool {
         let is_target = |socket: SocketAddr| {
             socket.ip() == self.address
@@ -141,6 +144,7 @@ impl Flows {
                 ..
             } => {
                 let filter = Filter::new(*address, Some(*ports));
+                // A range keeps its port numbers. Only a single port is translated.
                 let port = (ports.first == ports.last).then_some(*target_port);
                 self.targets.insert(Target::guest(translation, filter, to, port));
                 filter
@@ -191,6 +195,8 @@ impl Flows {
         Some(move |connection: &Connection| {
             let is_translated_by =
                 |targets: &BTreeSet<Target>| targets.iter().any(|to| to.has_translated(connection));
+            // An affected connection is stale if it leads to a removed target, or to none of the current
+            // ones.
             changed.iter().any(|filter| filter.matches(connection))
                 && (is_translated_by(&removed) || !is_translated_by(&current))
         })

@@ -135,7 +135,10 @@ async fn monitor_backend(id: BackendId, probe: Probe, results: Arc<Results>) {
         let healthy = schedule.end(result.is_ok());
         let mut health = results.lock();
         // Keep the first failure reason, so that a varying reason does not trigger new status reports.
-        if healthy == result.is_ok() && health.get(&id).is_none_or(|known| known.is_ok() != healthy) {
+        let has_changed = health.get(&id).is_none_or(|known| known.is_ok() != healthy);
+        // A single result contradicts `healthy` until the check's threshold is reached.
+        let result_agrees = healthy == result.is_ok();
+        if has_changed && result_agrees {
             tracing::info!(load_balancer = %balancer_address, %vm, ?result, "backend health changed");
             health.insert(id, result);
             results.changed.notify_one();

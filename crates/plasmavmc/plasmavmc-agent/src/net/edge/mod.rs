@@ -51,6 +51,7 @@ use setup::{ActivePort, Inputs, Setup};
 #[derive(Debug, Clone)]
 pub(crate) struct Edge {
     state: Arc<Mutex<State>>,
+    /// The addresses for which the responder answers ARP and NDP.
     claims: watch::Sender<Claims>,
     status: watch::Sender<EdgeStatus>,
 }
@@ -64,6 +65,7 @@ struct State {
     path: PathBuf,
     /// The node's cluster address.
     cluster_address: Option<IpAddr>,
+    /// The control plane's addresses, which must never be used as external addresses.
     hubs: BTreeSet<IpAddr>,
     /// The plan as the control plane sent it; `plan` is its validated form.
     raw_plan: EdgePlan,
@@ -175,9 +177,10 @@ impl Edge {
         state.raw_plan = raw_plan;
         self.reconcile(&mut state).await;
         self.claims
-            .send_if_modified(|claims| !std::mem::replace(&mut claims.is_current, true));
+            .send_if_modified(|claims| replace_and_compare(&mut claims.is_current, true));
     }
 
+    /// Records whether the node holds its liveness lease. Without it, the node stops announcing addresses.
     pub(crate) fn set_lease(&self, is_held: bool) {
         self.claims.send_modify(|claims| claims.has_lease = is_held);
     }
@@ -201,7 +204,8 @@ impl Edge {
             network: guest.network,
         };
         let mut state = self.state.lock().await;
-        if state.ports.insert(tap.to_owned(), port.clone()) != Some(port) {
+        let previous = state.ports.insert(tap.to_owned(), port.clone());
+        if previous != Some(port) {
             self.reconcile(&mut state).await;
         }
     }
@@ -245,12 +249,18 @@ impl Edge {
         });
         let status = state.status(&setup);
         state.uplinks = setup.uplinks;
-        self.claims.send_if_modified(|claims| {
-            std::mem::replace(&mut claims.addresses, setup.announced) != claims.addresses
-        });
+        self.claims
+            .send_if_modified(|claims| replace_and_compare(&mut claims.addresses, setup.announced));
         self.status
-            .send_if_modified(|current| std::mem::replace(current, status) != *current);
+            .send_if_modified(|current| replace_and_compare(current, status));
     }
+}
+
+/// Stores `new` in `slot`, and returns whether that changed the value.
+fn replace_and_compare<T: PartialEq>(slot: &mut T, new: T) -> bool {
+    let has_changed = *slot != new;
+    *slot = new;
+    has_changed
 }
 
 impl State {
@@ -265,6 +275,7 @@ impl State {
         self.in_use = true;
     }
 
+    /// Computes the desired setup, and applies it to nftables, the routes, conntrack and the health checks.
     async fn apply(&mut self) -> Result<Setup, NetError> {
         let mut host = HostNetwork::read(&self.netlink).await?;
         host.last_uplinks.clone_from(&self.uplinks);

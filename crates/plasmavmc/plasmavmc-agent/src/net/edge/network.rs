@@ -176,6 +176,8 @@ impl HostNetwork {
 
     /// Returns the interface that routes `address`, or that would if it were up.
     pub(super) fn interface_for(&self, address: IpAddr) -> Option<&str> {
+        // An uplink without carrier may have lost its subnet. Stay with it rather than follow the default
+        // route.
         if let Some(last) = self
             .last_uplinks
             .get(&address)
@@ -183,6 +185,7 @@ impl HostNetwork {
         {
             return Some(last);
         }
+        // Otherwise the longest prefix wins, among the interfaces' subnets and the best route.
         let subnets = self
             .subnets
             .iter()
@@ -197,6 +200,7 @@ impl HostNetwork {
             .map(|(_, name)| name.as_str())
     }
 
+    /// Whether `address` is reached without a gateway.
     pub(super) fn is_neighbor(&self, address: IpAddr) -> bool {
         self.route_to(address)
             .is_some_and(|route| route.gateway.is_none())

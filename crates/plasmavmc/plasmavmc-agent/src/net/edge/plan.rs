@@ -173,6 +173,7 @@ fn parse_address(raw: &EdgeAddress) -> Option<Address> {
     let address: IpAddr = raw.address.parse().ok()?;
     let role = match (&raw.attached, &raw.balancer) {
         (Some(attached), _) => Role::Attached(parse_nic(attached)?),
+        // Load balancers and port forwards support only IPv4.
         _ if address.is_ipv6() => return None,
         (None, Some(raw)) => Role::Balanced(parse_balancer(raw)?),
 
@@ -197,6 +198,7 @@ fn parse_node_address(raw: &EdgeAddress) -> Option<Address> {
     };
     entry.role = Role::OfNode {
         forwards,
+        // The control plane sets the flag only for the node that has the address.
         is_own: announce,
     };
     Some(entry)

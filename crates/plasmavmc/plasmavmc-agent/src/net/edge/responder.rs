@@ -27,6 +27,8 @@ const IPV6: [u8; 2] = [0x86, 0xdd];
 const ARP_FORMAT: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const ARP_REQUEST: [u8; 2] = [0, 1];
 const ARP_REPLY: [u8; 2] = [0, 2];
+const BROADCAST_MAC: [u8; 6] = [0xff; 6];
+const ALL_NODES_MAC: [u8; 6] = [0x33, 0x33, 0, 0, 0, 1];
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -97,7 +99,8 @@ fn bytes<const N: usize>(frame: &[u8], offset: usize) -> Option<[u8; N]> {
 }
 
 fn parse(frame: &[u8]) -> Option<Message> {
-    match bytes::<2>(frame, 12)? {
+    let ethertype = bytes::<2>(frame, 12)?;
+    match ethertype {
         ARP => parse_arp(frame),
         IPV6 => parse_neighbor_discovery(frame),
         _ => None,
@@ -148,11 +151,11 @@ fn reply(mac: [u8; 6], address: IpAddr, to: Option<Station>) -> Vec<u8> {
         (IpAddr::V4(claimed), Some((to_mac, IpAddr::V4(to)))) => {
             arp_reply((mac, claimed), (to_mac, to), to_mac)
         }
-        (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), [0xff; 6]),
+        (IpAddr::V4(claimed), _) => arp_reply((mac, claimed), (mac, claimed), BROADCAST_MAC),
         (IpAddr::V6(claimed), Some((to_mac, IpAddr::V6(to)))) if !to.is_unspecified() => {
             advertisement(mac, claimed, to_mac, to)
         }
-        (IpAddr::V6(claimed), _) => advertisement(mac, claimed, [0x33, 0x33, 0, 0, 0, 1], ALL_NODES),
+        (IpAddr::V6(claimed), _) => advertisement(mac, claimed, ALL_NODES_MAC, ALL_NODES),
     }
 }
 
@@ -174,6 +177,7 @@ fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr)
     // Set the override flag, and also the solicited flag unless the destination is multicast.
     let flags = if to.is_multicast() { 0x20 } else { 0x60 };
     let addresses = [claimed.octets(), to.octets()].concat();
+    // Flags, the target address, and option 2 (the target's MAC address) with a length of one 8-byte unit.
     let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
     // The checksum covers the IPv6 pseudo-header: both addresses, the length (32) and the protocol.
     let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
@@ -181,6 +185,7 @@ fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr)
         let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
         sum + u16::from(carry)
     });
+    // Ethernet header, then IPv6: version, payload length, next header and hop limit.
     let header = [&to_mac[..], &mac, &IPV6, &[0x60, 0, 0, 0, 0, 32, ICMPV6, 255]].concat();
     [
         &header[..],
@@ -250,6 +255,8 @@ impl Claim {
         }
     }
 
+    /// Announces the address unless another host has recently claimed it, and schedules the next
+    /// announcement.
     fn announce(&mut self, socket: &AsyncFd<Socket>, address: IpAddr) {
         self.last_conflict = self
             .last_conflict
@@ -328,12 +335,16 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
         };
         match message {
             Message::Request { from, .. } if claim.last_conflict.is_none() => {
+                // A packet socket can send any frame, so the ARP socket also sends the IPv6 replies.
                 claim.send(&arp, address, Some(from))
             }
+            // Another host claims the address. A confirmed node ignores that, unless it has already yielded.
             Message::Reply((mac, _))
                 if mac != claim.uplink.mac && (!is_confirmed || claim.last_conflict.is_some()) =>
             {
-                if claim.last_conflict.replace(Instant::now()).is_none() {
+                let is_new_conflict = claim.last_conflict.is_none();
+                claim.last_conflict = Some(Instant::now());
+                if is_new_conflict {
                     tracing::warn!(%address, "another host has taken over an external address");
                 }
             }

@@ -47,14 +47,14 @@ fn set(items: impl IntoIterator<Item = impl Display>) -> String {
 }
 
 impl Ports {
-    /// Returns the nft expression that matches these ports. `side` is `sport` or `dport`.
-    fn matching(self, side: &str) -> String {
+    /// Returns the nft expression that matches these ports. `field` is `sport` or `dport`.
+    fn matching(self, field: &str) -> String {
         let Self { udp, first, last } = self;
         let protocol = if udp { "udp" } else { "tcp" };
         if first == last {
-            format!("{protocol} {side} {first}")
+            format!("{protocol} {field} {first}")
         } else {
-            format!("{protocol} {side} {first}-{last}")
+            format!("{protocol} {field} {first}-{last}")
         }
     }
 
@@ -238,6 +238,7 @@ impl Chains {
         let balanced = format!("ct status dnat ct original ip daddr {address}");
         self.forward
             .insert(format!("{balanced} meta mark set {}", layout::BALANCED_MARK));
+        // A backend on another node must reply through this node, so the source is translated too.
         let to_peers = format!("{balanced} oifname != \"hv*\" ip daddr != {address}");
         if let Some(cluster_address) = cluster_address {
             self.node_sources
@@ -270,6 +271,7 @@ impl Chains {
     }
 }
 
+/// Formats a chain. With an empty `hook`, the chain is reached only by jumps.
 fn chain(name: &str, hook: &str, rules: impl IntoIterator<Item = String>) -> String {
     let header = if hook.is_empty() {
         String::new()
@@ -316,6 +318,7 @@ pub(super) fn script(
     let handoff = handoff
         .chain(std::mem::take(&mut chains.handoff_errors))
         .chain(std::mem::take(&mut chains.handoff));
+    // One table body for each of `FAMILIES`, in that order.
     let bodies = [
         inet_chains(chains, setup, hairpin),
         chain("handoff", "filter hook prerouting priority mangle + 5", handoff),

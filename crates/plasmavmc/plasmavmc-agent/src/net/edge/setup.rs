@@ -102,6 +102,7 @@ pub(super) struct Inputs<'a> {
     pub(super) listeners: &'a [Listener],
     /// This node's cluster address, if the cluster has several hosts.
     pub(super) cluster_address: Option<IpAddr>,
+    /// The control plane's addresses.
     pub(super) hubs: &'a BTreeSet<IpAddr>,
     pub(super) health: Health,
 }
@@ -143,6 +144,7 @@ impl Setup {
         setup
     }
 
+    /// Records the address's interface, and whether the node could announce the address there.
     fn check_uplink(&mut self, address: IpAddr, interface: Option<&str>, host: &HostNetwork) {
         if let Some(name) = interface.or_else(|| host.interface_for(address)) {
             self.uplinks.insert(address, name.to_owned());
@@ -152,6 +154,7 @@ impl Setup {
         }
     }
 
+    /// Adds the port forwards of a node's own address. `is_own` says that the plan assigns it to this node.
     fn add_node_forwards(
         &mut self,
         address: IpAddr,
@@ -256,18 +259,21 @@ impl Setup {
         let mut healthy = Vec::new();
         for backend in &balancer.backends {
             let id = (address, backend.vm);
+            // A relay listens on its node's cluster address or, on this node, on the load balancer's address.
             let host = backend.peer.unwrap_or(address);
             let source = backend.peer.and_then(|peer| inputs.source_for(peer));
             if backend.peer.is_some() && source.is_none() {
                 self.health.insert(id, Err(IPV6_CLUSTER_ERROR.to_owned()));
                 continue;
             }
+            // Port 0 means that no relay port is assigned yet.
             let ports = backend.relay_ports.iter().chain([&backend.check_relay_port]);
             self.relays.extend(
                 ports
                     .filter(|port| **port > 0)
                     .map(|port| SocketAddr::new(host, *port)),
             );
+            // `None` until the first check has a result. Without a check, every backend counts as healthy.
             let health = match balancer.check.clone() {
                 Some(check) => {
                     let relay = SocketAddr::new(host, backend.check_relay_port);
@@ -303,7 +309,8 @@ impl Setup {
             None => Some(relay.balancer.into()),
         };
         let Some(address) = address else { return };
-        if let Some(to) = inputs.destination((relay.vm, 0), address) {
+        let primary_nic = (relay.vm, 0);
+        if let Some(to) = inputs.destination(primary_nic, address) {
             self.translations.insert(Translation::Relay {
                 address,
                 peer: relay.peer,

@@ -1,5 +1,7 @@
 //! The gate's three eBPF programs, and the map from which they read the firewall's generation (`bpf(2)`, RFC
 //! 9669). The gate drops guest traffic that the current firewall has not checked; see the parent module.
+//!
+//! A *stamp* is the generation number that the firewall writes into the priority of a packet it has checked.
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -100,6 +102,7 @@ impl Map {
         format!("hearth-gate-{}", self.id)
     }
 
+    /// Runs a lookup or an update of the only entry. A lookup overwrites `value`.
     fn access(&self, command: u32, mut value: u32) -> io::Result<u32> {
         let key = 0_u32;
         let pointers = [&raw const key as u64, &raw mut value as u64];
@@ -128,6 +131,8 @@ struct Instruction {
     immediate: u32,
 }
 
+/// Encodes an instruction. `destination` and `source` are register numbers. `offset` is a byte offset for a
+/// load or store, and the number of instructions to skip for a jump.
 const fn op(opcode: u8, destination: u8, source: u8, offset: i16, immediate: u32) -> Instruction {
     let registers = if cfg!(target_endian = "little") {
         (source << 4) | destination
@@ -240,6 +245,7 @@ impl Programs {
         ];
         let priority_and_protocol = (1 << 16) | u32::from(ETH_P_ALL.to_be());
         let body = [
+            // `struct tcmsg`: family, device, handle, parent and info.
             [0, index, 1, hook as u32, priority_and_protocol]
                 .map(u32::to_ne_bytes)
                 .concat(),

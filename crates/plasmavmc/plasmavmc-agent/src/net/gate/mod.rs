@@ -180,6 +180,7 @@ impl Gate {
     /// `has_changed`, this moves to the next generation, which invalidates every saved ruleset. Fails if the
     /// kernel's ruleset is not the current one.
     pub(super) async fn advance(&mut self, ports: Ports, has_changed: bool) -> Result<(), NetError> {
+        // Tables that exist although the gate is unused must be deleted.
         let is_left_over = !self.is_used() && !self.families.is_empty();
         if self.ports.as_ref() == Some(&ports) && !has_changed && !is_left_over {
             return Ok(());
@@ -227,6 +228,8 @@ impl Gate {
             ("arp", &ports.routed),
             ("bridge", &ports.bridged),
         ] {
+            // The generation is read from the `inet` table, so that table is needed even with only bridged
+            // ports.
             let holds_generation = family == "inet" && !ports.bridged.is_empty();
             if self.programs.is_ok() && (holds_generation || !taps.is_empty()) {
                 script += &self.table_text(family, taps, generation);
@@ -239,6 +242,7 @@ impl Gate {
         self.generation = generation;
         self.ports = Some(ports);
         self.families = families;
+        // Give up the routing rule only when this call has removed the gate's last table.
         if self.is_used() || script.is_empty() {
             self.ensure_blackhole_rule()
         } else {
@@ -262,6 +266,7 @@ impl Gate {
         } else {
             format!("elements = {{ {names} }}")
         };
+        // Packets of taps in the set `strict` need the proof of presence. `hand_over` empties that set.
         let require_proof = |key: &str| format!("{key} @strict meta priority != {group} return\n");
         // The priority puts this chain after a bridged port's anti-spoofing rules. The port's security groups
         // see only IP, so only IP packets can carry the proof on the way out.

@@ -177,6 +177,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
                 settings.address,
             ));
             for delegation in values_of(IA_PD) {
+                // Prefix delegation is refused: the client's association ID, zero timers, and the status.
                 let refusal = [delegation.get(..4)?, &[0; 8], &status(NO_PREFIXES)].concat();
                 reply.extend(option(IA_PD, &refusal));
             }
@@ -227,10 +228,12 @@ mod tests {
     const OTHER: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0xbad);
 
     fn request(kind: u8, server: Option<&[u8]>, listed: &[Ipv6Addr]) -> Vec<u8> {
+        // An arbitrary ID and timers.
         let mut association = vec![7; 12];
         association.extend(listed.iter().flat_map(|address| lease(*address, 1)));
         let server = server.map(|id| option(SERVER_ID, id)).unwrap_or_default();
         [
+            // The message type and the transaction ID.
             vec![kind, 1, 2, 3],
             option(CLIENT_ID, b"client"),
             server,

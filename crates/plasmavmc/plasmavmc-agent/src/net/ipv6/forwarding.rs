@@ -116,6 +116,7 @@ impl Forwarding {
 
     /// Disables forwarding again once no agent on this host has a dual-stack tap.
     pub(super) async fn release(&mut self, host: &mut Host) -> Result<(), NetError> {
+        // Other agents' dual-stack taps are recognized by the settings that every agent gives them.
         let is_dual_stack = |name: &String| {
             name.starts_with(TAP_PREFIX)
                 && has_setting(name, "disable_ipv6", "0")

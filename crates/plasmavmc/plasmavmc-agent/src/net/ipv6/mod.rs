@@ -2,6 +2,8 @@
 //! services that are bound to it.
 //!
 //! The host's IPv6 configuration is not changed until it runs its first dual-stack guest.
+//!
+//! An *inherited* guest was attached by an earlier agent process, and this one has not adopted it yet.
 
 mod dhcp;
 mod forwarding;
@@ -293,6 +295,7 @@ impl Ipv6 {
             return self.forwarding.release(host).await;
         }
         self.forwarding.enable(host).await?;
+        // Forget the last plan, so that `apply` compares with the kernel again.
         self.applied = None;
         self.apply(host, tunnels, keep_unlisted).await
     }

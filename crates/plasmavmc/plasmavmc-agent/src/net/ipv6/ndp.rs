@@ -97,6 +97,7 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
             };
             let message = buffer.get(..length).unwrap_or_default();
             if message.first() == Some(&ROUTER_SOLICITATION) {
+                // Advertise as soon as the rate limit allows.
                 advertise_at = rate_limited_until;
             } else if let Some(target) = solicited_neighbor(message, &settings)
                 && !from.ip().is_unspecified()
@@ -126,6 +127,7 @@ pub(super) async fn serve(socket: UdpSocket, settings: Settings) -> io::Result<(
 fn solicited_neighbor(message: &[u8], settings: &Settings) -> Option<Ipv6Addr> {
     let target = Ipv6Addr::from(*message.get(8..)?.first_chunk::<16>()?);
     let subnet = settings.subnet();
+    // Only the shared network has no mark.
     let is_shared_gateway = target == subnet.gateway() && settings.mark == 0;
     let is_neighbor = subnet.contains(target) && !is_shared_gateway && target != settings.address;
     (message.first() == Some(&NEIGHBOR_SOLICITATION) && is_neighbor).then_some(target)
@@ -154,6 +156,7 @@ fn router_advertisement(settings: &Settings) -> Vec<u8> {
     let subnet = settings.subnet();
     let lifetime = u32::from(LIFETIME_S).to_be_bytes();
     let router_lifetime = if settings.is_default_router { LIFETIME_S } else { 0 };
+    // Type, code, checksum (two bytes), hop limit and flags.
     let mut message = vec![ROUTER_ADVERTISEMENT, 0, 0, 0, 64, MANAGED_AND_OTHER];
     message.extend(router_lifetime.to_be_bytes());
     // The reachable time and the retransmission timer are unspecified.
@@ -205,8 +208,11 @@ mod tests {
     fn only_neighbors_are_proxied() {
         for (target, expected) in [
             ("fd77::5", true),
+            // The shared network's gateway.
             ("fd77::1", false),
+            // The guest itself.
             ("fd77::a4d:9", false),
+            // Another subnet.
             ("fd78::5", false),
         ] {
             let target: Ipv6Addr = target.parse().unwrap();

@@ -85,7 +85,8 @@ impl Peers {
         };
         let present: Vec<_> = existing.iter().filter(is_ours).map(route_key).collect();
         for key in present {
-            if !missing.remove(&key) && !keep_unlisted {
+            let is_listed = missing.remove(&key);
+            if !is_listed && !keep_unlisted {
                 netlink.route().del(route(key)).execute().await?;
             }
         }

@@ -60,11 +60,14 @@ impl Rules6 {
         let address_bits = address.to_bits();
         let router = ROUTER.to_bits();
         let prefix = address.to_bits() >> 64;
+        // Matches a link-layer address option that has none of the guest's MAC addresses.
         let other_mac: Vec<String> = macs
             .iter()
             .map(|mac| format!("@th,208,48 != 0x{} ", hex::encode(mac)))
             .collect();
         let other_mac = other_mac.concat();
+        // Solicitations for the subnet are redirected to `ff02::1`, where the agent answers them. The shared
+        // network's gateway (`::1` in the subnet) is exempt, because the kernel answers for it.
         let unless_gateway = if network != SHARED_NETWORK {
             ""
         } else {

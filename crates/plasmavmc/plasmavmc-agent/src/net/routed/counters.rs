@@ -14,6 +14,7 @@ use crate::net::table::{self, Drops};
 impl State {
     /// Reads the drop counters. A missing counter means that another program changed the tables, and triggers
     /// a repair.
+    /// `recent` is a listing of the routed ports' counters that the caller has already made.
     pub(super) async fn read_drop_counters(&mut self, recent: Option<Drops>) -> Result<Drops, NetError> {
         let counters = [self.table.drops(recent).await?, self.bridged.drops().await?];
         if counters.contains(&None) {

@@ -136,8 +136,10 @@ impl State {
         self.host_networks.needs_retry |= overlay.is_err();
         self.repairs.sync_error = self.sync().await.err().map(|error| chain(&error));
         self.edge.restore_rules().await;
+        // Clear the record of the writes above, because this advance covers them.
         self.events.take_written();
-        self.gate.advance(self.filtered_ports(), true).await?;
+        let has_changed = true;
+        self.gate.advance(self.filtered_ports(), has_changed).await?;
         self.repairs.is_firewall_lost = false;
         overlay
     }
@@ -180,6 +182,7 @@ impl State {
             let id = &guest.id;
             let tap = tap_name(&guest.id);
             let link = kernel.links.get(&tap);
+            // Another agent on this host has taken over the tap.
             if link.is_some_and(|link| self.gate.is_other_agents_group(link.group)) {
                 continue;
             }
@@ -241,6 +244,7 @@ impl State {
 
     async fn repair_parts(&mut self, is_periodic: bool, uplinks_are_stable: bool) -> Result<(), NetError> {
         let current = self.differences(uplinks_are_stable).await?;
+        // Nothing new has broken. Known failures are retried only in periodic passes.
         if current == self.repairs.unresolved && (current.is_empty() || !is_periodic) {
             self.repairs.last_found = current;
             return Ok(());
@@ -290,6 +294,7 @@ impl State {
         results.push(self.gate.ensure_blackhole_rule());
         results.push(self.host.forward_for_guests().await);
 
+        // `None` while an agent is moving an uplink into or out of its bridge.
         let uplinks = UplinkLock::try_shared();
         results.push(self.repair_parts(is_periodic, uplinks.is_some()).await);
         if uplinks.is_some() {
@@ -302,7 +307,8 @@ impl State {
         }
         drop(uplinks);
 
-        if self.bridged.expire_leases() || (self.is_out_of_sync && is_periodic) {
+        let leases_expired = self.bridged.expire_leases();
+        if leases_expired || (self.is_out_of_sync && is_periodic) {
             self.repairs.sync_error = Box::pin(self.sync()).await.err().map(|error| chain(&error));
         }
         results.push(self.bridged.reconnect_changed().await);
@@ -348,6 +354,7 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
             continue;
         }
         let started = Instant::now();
+        // A stream of events must not postpone the periodic work forever.
         let is_periodic = is_tick || last_periodic.elapsed() > POLL_INTERVAL;
         if is_periodic {
             last_periodic = started;

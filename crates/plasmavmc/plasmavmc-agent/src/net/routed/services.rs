@@ -28,7 +28,7 @@ impl Routed {
     ) -> Result<AttachedPort, NetError> {
         let io = |action| move |source| NetError::Io { action, source };
         let dhcp_socket = dhcp::socket(tap).map_err(io("serve DHCP"))?;
-        let open_dns = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
+        let open_sockets = || -> io::Result<(UdpSocket, TcpListener, TcpListener)> {
             let udp = UdpSocket::from_std(dns::bind(Type::DGRAM, tap, guest.gateway)?.into())?;
             let listen = |socket: socket2::Socket| -> io::Result<TcpListener> {
                 socket.listen(BACKLOG)?;
@@ -38,7 +38,7 @@ impl Routed {
             let metadata_listener = listen(dns::bind(Type::STREAM, tap, guest.gateway)?)?;
             Ok((udp, tcp, metadata_listener))
         };
-        let (udp, tcp, metadata_listener) = open_dns().map_err(io("serve DNS and metadata"))?;
+        let (udp, tcp, metadata_listener) = open_sockets().map_err(io("serve DNS and metadata"))?;
         let port =
             |address: io::Result<SocketAddr>| address.map(|a| a.port()).map_err(io("serve DNS and metadata"));
         let relay = dns::Relay::new(self.resolvers.clone(), guest);

@@ -57,7 +57,8 @@ impl State {
     pub(super) async fn configure_tap(&mut self, tap: &str, guest: &Guest, mtu: u16) -> Result<(), NetError> {
         let index = if_nametoindex(tap).map_err(|_| missing_tap_error(tap))?;
         if guest.network != SHARED_NETWORK {
-            self.routing.set(&[guest.network].into(), true).await?;
+            let keep_others = true;
+            self.routing.set(&[guest.network].into(), keep_others).await?;
             self.host.set(REFLECT_MARKS, "1")?;
         }
         if let Some(mac) = guest.gateway_mac {

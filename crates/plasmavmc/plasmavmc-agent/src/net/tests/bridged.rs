@@ -1,4 +1,7 @@
 //! Runs the isolation tests on bridged ports, and tests their DHCP against dnsmasq and BusyBox's client.
+//!
+//! `assert_dropped` takes the sender, the frame, the guest and the reason of the drop counter that must rise,
+//! and the receiver with the bytes that it must not see.
 
 use dhcproto::v4::{DhcpOption, Message, MessageType, Opcode};
 use dhcproto::{Encodable, Encoder};
@@ -67,6 +70,7 @@ pub(super) fn run_with_kernel_feature(feature: &str, probe: &str, test: &str, in
         "this kernel has no {feature}; its test under Debian's kernel"
     )) {
         let console = test_env::run_in_guest(&format!("net::tests::{test}")).unwrap();
+        // One result for `test`, and one for `inner`.
         assert!(console.matches("ok. 1 passed").count() == 2, "{console}");
     }
 }
@@ -247,6 +251,7 @@ async fn kept_apart_inside() {
     lan.assert_udp_arrives(7, &ann, 9003, "filtered again").await;
 
     node.routed.detach(&ann.guest.id).await.unwrap();
+    // Two ports remain, each with a filter bridge and a veth pair.
     assert_eq!(host_network().matches(": hb").count(), 2 * 3);
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
@@ -297,6 +302,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         )
     };
     let mut tagged = to(ROUTER, (1, 7));
+    // Insert a tag for VLAN 9 after the MAC addresses.
     tagged.splice(12..12, [0x81, 0, 0, 9]);
     let frames = [
         ("source", eve.udp_frame((ROUTER.into(), 6000), lan, 7, "spoofed")),
@@ -365,6 +371,7 @@ async fn no_ipv6_passes(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, lan: 
     };
     let packets = [
         advertisement.clone(),
+        // The same behind a destination options header that holds only padding.
         with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]),
         message(REDIRECT, &[0; 36]),
         udp((eve_address, 547), (all_nodes, 546), mark),

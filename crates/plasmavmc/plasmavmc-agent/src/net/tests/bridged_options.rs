@@ -47,6 +47,7 @@ fn delivered_cases(from: &TapEndpoint, to: &TapEndpoint, cases: &[(&'static str,
     arrived.join(" ")
 }
 
+/// Returns a case with one frame, which has an 802.1Q tag inserted after its MAC addresses.
 fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<Vec<u8>> {
     frame.splice(12..12, [0x81, 0, 0, vlan]);
     vec![frame]
@@ -87,6 +88,7 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         ))
     };
     let advertisement = icmp(ROUTER_ADVERTISEMENT, ip(LINK_LOCAL), ALL_NODES.into(), &[0; 28]);
+    // The advertisement behind a destination options header that holds only padding.
     let hidden = with_header(&advertisement, 60, [1, 4, 0, 0, 0, 0]);
     let tunnel = framed(udp(
         (guest.address, 1),
@@ -94,6 +96,7 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         "hello",
     ));
     let mut other_mac = from("192.0.2.11");
+    // Change the last byte of the source MAC address.
     other_mac[0][11] = 0x77;
     delivered_cases(
         guest,
@@ -200,6 +203,7 @@ async fn inside() {
     // Both taps are ready once one frame has passed in each direction.
     guest.assert_udp_arrives(1, &lan, 7, "first").await;
     lan.assert_udp_arrives(7, &guest, 1, "first").await;
+    // A dummy case, which drains the frames that are still queued.
     delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
 
     // An untrusted port gets its addresses, but no trunk, and stays filtered.

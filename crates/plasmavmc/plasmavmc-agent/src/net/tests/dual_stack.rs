@@ -48,6 +48,8 @@ async fn forgeries_inside() {
     let to = bob.address;
     let mac = ann.guest.mac;
     let offer = udp((from, 547), (to, 546), "forged");
+    // Each row has the drop counter that must rise, and a packet. The packet is recognized by what follows
+    // its IPv6 header of 40 bytes.
     let forgeries = [
         (
             "router_advert",
@@ -257,6 +259,7 @@ fn start_fake_resolver() {
             let (origin, header) = Origin::read(&buffer[..length]).unwrap().unwrap();
             assert_eq!(origin.network, 1);
             assert_eq!(origin.guest.ip().octets(), [10, 0, 0, 5]);
+            // Set the DNS header's "response" bit.
             buffer[header + 2] |= 0x80;
             socket.send_to(&buffer[header..length], from).unwrap();
         }
@@ -340,6 +343,7 @@ async fn host_inside() {
         ROUTER_ADVERTISEMENT,
         address("fe80::99"),
         ALL_NODES.into(),
+        // Hop limit 64, no flags, and a router lifetime of 1800 s.
         &[64, 0, 7, 8, 0, 0, 0, 0, 0, 0, 0, 0],
     );
     let has_default_route = || shell("ip -6 route").contains("default via fe80::99");

@@ -362,6 +362,7 @@ impl Node {
     }
 }
 
+/// Returns a rule that allows traffic with the members of `group`. An empty text, or port 0, means "any".
 pub(super) fn allow(protocol: &str, port: u32, group: &str) -> FirewallRule {
     FirewallRule {
         protocol: protocol.to_owned(),

@@ -43,6 +43,7 @@ pub(in crate::net) fn arp(
     to_mac: [u8; 6],
     to: Ipv4Addr,
 ) -> Vec<u8> {
+    // Ethernet, IPv4, their address lengths, and the opcode.
     let head = [0, 1, 8, 0, 6, 4, 0, kind];
     [&head[..], &mac, &address.octets(), &to_mac, &to.octets()].concat()
 }
@@ -126,6 +127,7 @@ pub(in crate::net) fn udp(from: Socket, to: Socket, data: impl AsRef<[u8]>) -> V
 pub(in crate::net) fn syn(from: Socket, to: Socket, data: &[u8]) -> Vec<u8> {
     let segment = [
         &ports(from, to)[..],
+        // Sequence and acknowledgement numbers, header length, SYN, window, checksum and urgent pointer.
         &[0, 0, 0, 7, 0, 0, 0, 0, 0x50, 2, 0xff, 0, 0, 0, 0, 0],
         data,
     ]
@@ -165,6 +167,7 @@ pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec
         &packet[IPV6_HEADER_BYTES..],
     ]
     .concat();
+    // Update the payload length (without the 40-byte header, plus 8) and the next-header field.
     longer[4..6].copy_from_slice(&length(packet.len() - 32));
     longer[6] = kind;
     longer
@@ -172,6 +175,7 @@ pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec
 
 /// Splits an IPv6 packet after `first` bytes of its payload, a multiple of 8.
 pub(in crate::net) fn fragments(packet: &[u8], first: usize, id: u8) -> [Vec<u8>; 2] {
+    // A fragment header has the offset, whose lowest bit means "more fragments", and then a 32-bit id.
     let [high, low] = length(first);
     let rest = [&packet[..IPV6_HEADER_BYTES], &packet[IPV6_HEADER_BYTES + first..]].concat();
     [

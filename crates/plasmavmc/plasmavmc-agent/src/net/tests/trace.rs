@@ -50,6 +50,7 @@ fn random_rules(rng: &mut StdRng) -> Vec<SecurityRule> {
 
 /// Converts a rule to the form that the control plane sends.
 fn wire_rule(rule: &SecurityRule) -> FirewallRule {
+    // The wire form of "all ports" is (0, 0).
     let (first, last) = rule
         .traffic
         .ports()
@@ -205,6 +206,8 @@ fn probes(topology: &Topology, endpoints: &[TapEndpoint], round: u16) -> BTreeMa
                 traffic,
                 source,
                 destination,
+                // Each round has its own source ports, so that no earlier connection is still tracked for
+                // them.
                 round % 40 * 1000 + serial,
                 &marker,
             ));
@@ -284,7 +287,7 @@ async fn inside() {
         };
         let security_groups = topology.groups.iter().map(|(id, rules)| {
             let members = guests.iter().filter(|(_, groups)| groups.contains(&id.as_str()));
-            let side = |direction| {
+            let wire_rules = |direction| {
                 rules
                     .iter()
                     .filter(|rule| rule.direction == direction)
@@ -293,10 +296,10 @@ async fn inside() {
             };
             let mut security_group = group(
                 id.as_str(),
-                side(Direction::Ingress),
+                wire_rules(Direction::Ingress),
                 &Vec::from_iter(members.map(|(guest, _)| guest)),
             );
-            security_group.egress = side(Direction::Egress);
+            security_group.egress = wire_rules(Direction::Egress);
             security_group
         });
         node.set_groups(security_groups.collect()).await;

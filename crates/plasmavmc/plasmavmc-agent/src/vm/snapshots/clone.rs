@@ -24,6 +24,7 @@ impl VmTask {
         spec: &VmSpec,
         source: &CloneSource,
     ) -> Result<(), VmError> {
+        // Each pair has the id of a volume of the clone, and that of its source.
         let mut pairs: Vec<_> = source.volume_ids.clone().into_iter().collect();
         pairs.sort();
         let (volumes, source_volumes): (Vec<_>, Vec<_>) = pairs.into_iter().unzip();
@@ -91,6 +92,7 @@ impl VmTask {
                     .await?
                     .ok_or_else(|| VmError::Spec(format!("the snapshot is lost: {MISSING_DATA_MESSAGE}")))?,
                 None => {
+                    // Capture the current state temporarily, after removing what an interrupted attempt left.
                     disks.delete(&request.id).await?;
                     let (capture, _is_consistent) = self.capture(&disks, &request.id).await?;
                     capture
@@ -108,6 +110,7 @@ impl VmTask {
     }
 }
 
+/// Bases each of the clone's disks on the captured contents of its source, and copies the firmware state.
 async fn link(source: &DiskSet, capture: &Capture, clone: &CloneRequest) -> Result<(), VmError> {
     for ((from, layer), to) in source.disks.iter().zip(&capture.layers).zip(&clone.disks) {
         match (from, layer, to) {

@@ -124,6 +124,7 @@ impl VmTask {
         let id = snapshot_id(&snapshot.id)?;
         let status = self.snapshots.status(&snapshot.id);
         let deleting = snapshot.goal() == SnapshotGoal::Delete;
+        // Whether the goal needs no more work here. An unpinned snapshot only waits for its merge.
         let done = match status {
             _ if self.snapshots.unpinned.contains(&snapshot.id) => true,
             SnapshotStatus::Pending => false,
@@ -155,6 +156,7 @@ impl VmTask {
         } else if disks.find(&id).await?.is_some() {
             (SnapshotStatus::Ready, false)
         } else if snapshot.goal() == SnapshotGoal::Create {
+            // Remove what an interrupted attempt left.
             disks.delete(&id).await?;
             let (capture, consistent) = self.capture(&disks, &id).await?;
             self.node.fail_points.reach("agent.snapshot.frozen").await;
@@ -163,6 +165,7 @@ impl VmTask {
             tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
             (SnapshotStatus::Ready, consistent)
         } else {
+            // The snapshot is to be kept, but the disks no longer have it.
             self.snapshots.record_lost(&snapshot.id);
             return Ok(());
         };
@@ -178,6 +181,7 @@ impl VmTask {
         disks.flush().await?;
         let freeze = self.freeze_guest().await;
         let Some(machine) = self.machine.as_mut() else {
+            // No guest is writing, so the capture counts as consistent.
             return Ok((disks.capture(id, None).await?, true));
         };
         // A QMP transaction covers only file-backed disks, so the guest must be paused to include RBD images.
@@ -200,6 +204,7 @@ impl VmTask {
 
     /// Rolls the disks back to a snapshot, stopping the guest first. After an error, the guest stays off
     /// until all disks have been rolled back.
+    /// Returns `Some` while the guest is being stopped, and `None` once the rollback is done or refused.
     async fn roll_back(
         &mut self,
         assignment: &Assignment,

@@ -1,6 +1,9 @@
 //! Frees and merges the layers that no snapshot needs, in the background, one step at a time.
 //!
 //! A merge can take hours, so any other operation on the VM cancels it, and it is restarted afterwards.
+//!
+//! A *pin* is a file with which a snapshot keeps a layer. QEMU is *settled* when it is known to have no
+//! unfinished snapshot and no merge that this task does not track.
 
 use std::time::Duration;
 
@@ -94,6 +97,7 @@ impl VmTask {
             let reclaim = &mut self.snapshots.reclaim;
             reclaim.merge = None;
             let disk = reclaim.disk.take();
+            // Save the list of failed disks, because `stop_reclaiming` clears it.
             let mut failed = std::mem::take(&mut reclaim.failed);
             let settled = self.stop_reclaiming(RECLAIM_INTERVAL).await.is_ok();
             if !settled {
@@ -122,8 +126,10 @@ impl VmTask {
             (Some(Merge::InQemu), Some(layers)) => layers.merge_is_done().await?,
             (Some(Merge::Offline { result, .. }), _) => match result.try_recv() {
                 Ok(merge_result) => merge_result.map(|()| true)?,
+                // An empty channel means that the merge still runs; a closed one, that its task has ended.
                 Err(error) => error == oneshot::error::TryRecvError::Closed,
             },
+            // There is no merge, or it ended together with the guest.
             _ => true,
         };
         if !done {
@@ -154,6 +160,7 @@ impl VmTask {
                 return Ok(true);
             }
         }
+        // The round is over. Only the disks that failed in it stay in the health report.
         let reclaim = &mut self.snapshots.reclaim;
         self.node
             .blocked_merges

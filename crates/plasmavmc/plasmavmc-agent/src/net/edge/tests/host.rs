@@ -1,4 +1,9 @@
 //! Tests of a node's own network: repairs, findings, and port forwards on the node's address.
+//!
+//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. `Vm::new`
+//! takes a name, a network (0 is the shared one), the address's last byte and an IPv6 address. A *greeting*
+//! is a server's name and the client address that it sees. A *finding* is a problem that `hearth status`
+//! shows. `count_now` runs one repair pass.
 
 use std::net::TcpListener;
 use std::time::Instant;

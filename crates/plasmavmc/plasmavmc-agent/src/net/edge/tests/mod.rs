@@ -1,4 +1,8 @@
 //! Tests of external addresses against a real kernel.
+//!
+//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. `Vm::new`
+//! takes a name, a network (0 is the shared one), the address's last byte and an IPv6 address. `run` takes a
+//! security group. A *greeting* is a server's name and the client address that it sees.
 
 mod fixture;
 mod host;
@@ -250,6 +254,8 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     let far = Vm::new("far", 1, 5, None);
     node1.run(&near, "outside");
     node2.run(&far, "outside");
+    // Each backend has three consecutive relay ports: for TCP 80, UDP 53 and the health check. An empty
+    // `peer` means the same node.
     let relays = |vm: &Vm, base: u32, peer: &str| {
         [(false, 0, 80), (true, 1, 53), (false, 2, 8080)].map(|(udp, offset, target_port)| EdgeRelay {
             balancer: ADDRESS.to_owned(),
@@ -293,6 +299,7 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     // Every client reaches both backends.
     node2.set_plan(&[], &relays(&far, 61_010, "198.51.100.1"));
     plan("192.0.2.0/24");
+    // `expected` has the failure reasons of `near` and `far`. A healthy backend has an empty reason.
     let wait_for_health = |expected: [&str; 2]| {
         eventually(&format!("the backends are {expected:?}"), || {
             let status = node1.routed.edge.status().borrow().clone();
