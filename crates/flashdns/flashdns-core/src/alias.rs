@@ -3,6 +3,9 @@
 //!
 //! Targets in zones of this server are resolved here. An external target is reported to the caller, which
 //! resolves it and repeats the query with the addresses.
+//!
+//! A guest is a tenant's VM, which sees only some names of the main tree (the cluster's built-in zones). Each
+//! primary zone has a tree of its own.
 
 use std::{cell::OnceCell, net::IpAddr};
 
@@ -63,7 +66,10 @@ impl Addresses {
     /// type.
     pub(crate) fn resolved(set: Option<RrSet>) -> Self {
         let mut row = Vec::new();
-        node::write(&mut row, &[0], 0, set.as_slice());
+        // Only the row's records are ever read, so its name is a placeholder.
+        let root_name = [0];
+        let child_count = 0;
+        node::write(&mut row, &root_name, child_count, set.as_slice());
         Self {
             row,
             is_resolved: true,
@@ -71,7 +77,8 @@ impl Addresses {
     }
 }
 
-/// Returns the address types that an ALIAS at `node` adds to its type bitmap, except `denied`.
+/// Returns the address types that an ALIAS at `node` adds to its NSEC type bitmap. `denied` is the type whose
+/// absence the NSEC record proves, so it is left out.
 pub(crate) fn implied_types(node: Node<'_>, denied: Rtype) -> impl Iterator<Item = u16> {
     let address_types = [Rtype::A, Rtype::AAAA];
     let has_alias = node.set(Rtype::ALIAS).is_some();
@@ -116,16 +123,20 @@ impl<'a> Responder<'_, 'a> {
         Some(StepOutcome::End(rcode::NOERROR, result))
     }
 
-    /// Switches to the tree that has the target of an ALIAS. Outside the zone `home`, the target is resolved as for a client
-    /// that uses this server as its resolver, so that no tenant can capture it by creating a zone.
-    fn switch_to_target_tree(&mut self, target: &[u8], home: &'a Snapshot, guest: Option<&'a Guest>) {
+    /// Switches to the tree that has the target of an ALIAS. `alias_tree` is the tree of the ALIAS itself.
+    ///
+    /// A target in another tree is looked up as for a recursive client, which sees only approved zones.
+    /// Otherwise any tenant could capture the target by creating a zone of that name.
+    fn switch_to_target_tree(&mut self, target: &[u8], alias_tree: &'a Snapshot, guest: Option<&'a Guest>) {
         let mut viewer = self.viewer;
-        let visible_zone = self.main.primary_for(target, false, viewer);
+        let is_ds_query = false;
+        let visible_zone = self.main.primary_for(target, is_ds_query, viewer);
         viewer.audience = viewer.audience.max(Audience::Recursive);
         let primary = visible_zone
-            .filter(|zone| std::ptr::eq(&zone.tree, home))
-            .or_else(|| self.main.primary_for(target, false, viewer));
+            .filter(|zone| std::ptr::eq(&zone.tree, alias_tree))
+            .or_else(|| self.main.primary_for(target, is_ds_query, viewer));
         self.snapshot = primary.map_or(self.main, |zone| &zone.tree);
+        // Only the main tree hides single names from a guest.
         self.guest = if primary.is_some() { None } else { guest };
     }
 
@@ -136,7 +147,7 @@ impl<'a> Responder<'_, 'a> {
         alias: Set<'a>,
         guest: Option<&'a Guest>,
     ) -> Result<Option<Set<'a>>, AnswerError> {
-        let home = self.snapshot;
+        let alias_tree = self.snapshot;
         let qtype = self.question.rtype;
         let mut current = alias;
         let mut ttl_s = alias.ttl_s;
@@ -144,7 +155,8 @@ impl<'a> Responder<'_, 'a> {
             let Some(name) = current.rdatas().next() else {
                 break;
             };
-            self.switch_to_target_tree(name, home, guest);
+            self.switch_to_target_tree(name, alias_tree, guest);
+            // A delegated name is external, like a name outside every zone. DNAMEs are not followed.
             let step = self.lookup(name).filter(|step| step.walk.cut.is_none());
             let node = match &step {
                 Some(step) if step.walk.dname.is_some() => None,

@@ -104,7 +104,8 @@ pub fn answer_with_context(
     let reply = |rcode, rtype| Outcome::Reply { rcode, rtype };
     // A response without records fits every transport.
     let plain_limit = PLAIN_UDP_REPLY;
-    if flags.opcode() != 0 {
+    let is_standard_query = flags.opcode() == 0;
+    if !is_standard_query {
         Writer::new(out, plain_limit, id, flags, None, None).finish(rcode::NOTIMP);
         return (reply(rcode::NOTIMP, None), false);
     }
@@ -274,6 +275,8 @@ impl<'a> Responder<'_, 'a> {
 
     /// Follows CNAMEs and DNAMEs from the query name to the end of the chain. It stays within one zone; the
     /// client must query a target in another zone itself.
+    ///
+    /// `compact_ok` is the query's CO bit: the client accepts NXDOMAIN with a compact denial.
     fn follow_chain(&mut self, compact_ok: bool) -> (u16, Result<(), AnswerError>) {
         let mut name = self.question.name;
         let mut zone: Option<Node<'a>> = None;
@@ -310,7 +313,8 @@ impl<'a> Responder<'_, 'a> {
                     }
                 }
             }
-            if seen.iter().any(|earlier| earlier.eq_ignore_ascii_case(name)) {
+            let is_loop = seen.iter().any(|earlier| earlier.eq_ignore_ascii_case(name));
+            if is_loop {
                 break;
             }
         }
@@ -319,7 +323,8 @@ impl<'a> Responder<'_, 'a> {
 
     /// Whether the target of a CNAME is answered from another tree, such as that of a primary zone below this zone.
     fn leaves_tree(&self, name: &[u8]) -> bool {
-        let primary = self.main.primary_for(name, false, self.viewer);
+        let is_ds_query = false;
+        let primary = self.main.primary_for(name, is_ds_query, self.viewer);
         !std::ptr::eq(primary.map_or(self.main, |zone| &zone.tree), self.snapshot)
     }
 
@@ -335,7 +340,7 @@ impl<'a> Responder<'_, 'a> {
             .and_then(|guest| self.snapshot.private_node(guest.network, filled));
         if let Some(node) = private_node {
             // Records of the guest's private network take precedence. They may be outside every zone, as the
-            // network's reverse names are.
+            // network's reverse names are. The name then acts as its own apex, at offset 0.
             walk = Walk {
                 zone: walk.zone.or(Some((node, 0))),
                 exact: Some(node),
@@ -367,6 +372,7 @@ impl<'a> Responder<'_, 'a> {
     /// Writes the records for one name of the chain.
     fn answer_step(&mut self, step: &ChainStep<'a>) -> StepOutcome<'a> {
         // At or below a zone cut, the response is a referral. Only the DS of the cut itself is answered here.
+        // `start` is the byte offset of the cut within the name, so 0 means that the name is the cut.
         let is_ds_query = self.question.rtype == Rtype::DS;
         if let Some((cut, start)) = step.walk.cut
             && !(is_ds_query && start == 0)
@@ -437,6 +443,7 @@ impl<'a> Responder<'_, 'a> {
         }
         match cname.rdatas().next() {
             Some(target) => StepOutcome::Follow(target),
+            // Cannot happen, because a set is never empty.
             None => StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated)),
         }
     }
@@ -451,6 +458,7 @@ impl<'a> Responder<'_, 'a> {
     }
 
     /// Answers for a name below a DNAME: writes the DNAME and the synthesized CNAME (RFC 6672, 3.2 and 3.3).
+    /// `start` is the byte offset of the DNAME's owner within the name.
     fn answer_dname(&mut self, step: &ChainStep<'a>, owner: Node<'a>, start: usize) -> StepOutcome<'a> {
         let truncated = StepOutcome::End(rcode::NOERROR, Err(AnswerError::Truncated));
         let Some(set) = owner.set(Rtype::DNAME) else {
@@ -467,6 +475,7 @@ impl<'a> Responder<'_, 'a> {
             return StepOutcome::End(rcode::YXDOMAIN, Ok(()));
         }
 
+        // The writer borrows names for compression, so the new name needs storage that outlives this call.
         let free_cell = self.synthesized_names.iter().find(|cell| cell.get().is_none());
         let Some(name) = free_cell.map(|cell| cell.get_or_init(|| [prefix, target].concat().into())) else {
             return StepOutcome::End(rcode::NOERROR, Ok(()));
@@ -551,6 +560,7 @@ impl<'a> Responder<'_, 'a> {
         set: Set<'a>,
         cut: Option<usize>,
     ) -> Result<(), AnswerError> {
+        // Proofs go into the authority section, which must be complete before the additional section starts.
         self.prove_expansions()?;
         let mut signed_sets = 0;
         let targets = set

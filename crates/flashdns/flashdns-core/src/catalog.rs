@@ -123,7 +123,7 @@ pub struct Catalog {
     tree: Snapshot,
     /// The previously served records of each changed name. `None` while change tracking is off.
     previous_records: Option<BTreeMap<DnsName, Vec<RrSet>>>,
-    /// The inputs from before the tracked changes, if they were replaced.
+    /// The signing time and ALIAS addresses from before the tracked changes, if they were replaced.
     previous_inputs: Option<Arc<RenderInputs>>,
 }
 
@@ -173,6 +173,7 @@ impl Catalog {
     ///
     /// Visibility is reference-counted, so each call with `false` must match an earlier call with `true`.
     pub fn set_common(&mut self, name: &DnsName, tenant_parent: &DnsName, is_common: bool) {
+        // A lookup walks down from the root, so the name's ancestors must be visible too.
         let common = Arc::make_mut(&mut self.tree.shared_names);
         let ancestors = std::iter::successors(Some(name.wire()), |name| parent(name));
         for ancestor in ancestors.take_while(|ancestor| ancestor.len() > tenant_parent.wire().len()) {
@@ -218,6 +219,7 @@ impl Catalog {
             Some(zone) => signing.insert(apex.wire().into(), zone),
             None => signing.remove(apex.wire()),
         };
+        // Only a tree with a signed zone has a cache of precomputed signatures.
         if signing.is_empty() {
             self.tree.rendered = None;
         } else {
@@ -230,6 +232,7 @@ impl Catalog {
     pub fn set_inputs(&mut self, inputs: RenderInputs) {
         if self.tree.inputs.as_deref() != Some(&inputs) {
             let old = self.tree.inputs.replace(Arc::new(inputs));
+            // After several replacements, the journal needs the value from before the first.
             self.previous_inputs = self.previous_inputs.take().or(old);
         }
     }
@@ -356,6 +359,7 @@ impl Catalog {
             };
         }
 
+        // Keep the entry only if it cannot be rebuilt from the tree.
         if !sources.has_only_stored() || sets != sources.stored {
             self.sources.insert(name.clone(), sources);
         }
@@ -404,6 +408,7 @@ impl Catalog {
     /// Equivalent to calling [`Catalog::set_records`] for each name, but several times faster.
     pub fn store_all(&mut self, names: &NameRows) {
         for row in node::rows(names.bytes()) {
+            // Deletions, and names with an SOA or a CNAME, need the special cases of `set_records`.
             let can_copy_row =
                 row.sets().next().is_some() && !row.is_apex() && row.set(Rtype::CNAME).is_none();
             if can_copy_row && self.previous_records.is_none() && !self.sources.contains_key(row.name()) {

@@ -297,17 +297,20 @@ impl InboundTransfer {
         Ok(self.stage == Stage::Done)
     }
 
+    /// The primary's serial, from the SOA that opens the transfer.
     fn serial(&self) -> Option<u32> {
         self.soa
             .as_ref()
             .and_then(|soa| soa_field(&soa.rdata, SoaField::Serial))
     }
 
+    /// Whether an IXFR was requested and the primary's serial is not newer than the local one.
     fn is_current(&self) -> bool {
         let serials = self.local_serial.zip(self.serial());
         serials.is_some_and(|(local, serial)| serial::compare(local, serial) != Some(Ordering::Less))
     }
 
+    /// Advances the [`Stage`] by one record. Only the zone's SOA has a serial here; all other records are data.
     fn push_record(&mut self, rr: Rr) -> Result<(), IncomingError> {
         let is_soa = rr.rtype == Rtype::SOA && rr.owner == self.zone;
         let serial = if is_soa {
@@ -321,6 +324,7 @@ impl InboundTransfer {
                 self.soa = Some(rr);
                 Stage::AfterFirstSoa
             }
+            // A second SOA with the local serial shows that the transfer is incremental.
             (Stage::AfterFirstSoa, Some(_)) if serial == self.local_serial => Stage::Removing,
             (Stage::AfterFirstSoa | Stage::Full, Some(_)) if serial == final_serial => {
                 self.is_full_transfer = true;
@@ -336,6 +340,7 @@ impl InboundTransfer {
                 self.push_edit(EditKind::Remove, rr)?;
                 Stage::Removing
             }
+            // After the additions, that version's SOA either ends the transfer or starts the next version.
             (Stage::Adding(to), Some(_)) if serial == Some(to) && serial == final_serial => Stage::Done,
             (Stage::Adding(to), Some(_)) if serial == Some(to) => Stage::Removing,
             (Stage::Adding(to), None) => {
@@ -572,6 +577,7 @@ mod tests {
             };
             apply_edits(&name, before, &[edit], rdata)
         };
+        // `F` and `f` are bytes of two different preferences. `M` and `m` are the same host name.
         let remaining = remove(&mx(&[b"\0F\x01M\0", b"\0f\x01M\0"]), b"\0F\x01m\0").unwrap();
         assert_eq!(remaining, mx(&[b"\0f\x01M\0"]));
         assert_eq!(remove(&remaining, b"\0F\x01M\0"), Err(IncomingError::Diverged));

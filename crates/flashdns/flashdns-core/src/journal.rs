@@ -31,7 +31,8 @@ pub struct JournalStep {
     pub revision: i64,
     pub removed: Vec<Rr>,
     pub added: Vec<Rr>,
-    /// The previous inputs, if this step replaced them.
+    /// The previous signing time and ALIAS addresses, if this step replaced them. An IXFR needs them to
+    /// reproduce the records that it deletes.
     pub inputs: Option<Arc<RenderInputs>>,
 }
 

@@ -38,7 +38,8 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
         return Err(index);
     }
     let [size, horizontal, vertical] = extents;
-    let mut wire = vec![0, size, horizontal, vertical];
+    let version = 0;
+    let mut wire = vec![version, size, horizontal, vertical];
     for field in [latitude, longitude, altitude] {
         wire.extend(field.to_be_bytes());
     }
@@ -46,6 +47,7 @@ pub(crate) fn parse(tokens: &[Token<'_>]) -> Result<Vec<u8>, usize> {
 }
 
 /// Parses `degrees [minutes [seconds]] {N|S}` (or `{E|W}`) and advances the token index past it.
+/// `signs` are the letters of the positive and the negative hemisphere.
 fn parse_angle(
     tokens: &[Token<'_>],
     index: &mut usize,
@@ -55,6 +57,7 @@ fn parse_angle(
     let mut total = 0;
     for (position, unit) in [DEGREE, MINUTE, SECOND].into_iter().enumerate() {
         let token = tokens.get(*index).ok_or(*index)?;
+        // Minutes and seconds are optional, so a letter here is already the hemisphere.
         if position > 0 && token.raw.starts_with(|first: char| first.is_ascii_alphabetic()) {
             break;
         }

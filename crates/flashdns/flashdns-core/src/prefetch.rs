@@ -1,6 +1,6 @@
 //! Overlaps the CPU cache misses of a batch of queries.
 //!
-//! In a large zone, each lookup misses the cache twice: for its hash table slot, and for its row. Issuing
+//! In a large zone, each lookup misses the cache twice: for its hash table slot, and for its records. Issuing
 //! these loads for the whole batch first lets the CPU wait for them in parallel.
 
 use std::hint::black_box;
@@ -28,6 +28,13 @@ impl Snapshot {
             return;
         }
 
+        // The clients are not known here, so assume ones that are neither a tenant's VM nor recursive. A wrong
+        // guess only wastes a prefetch.
+        let guest = None;
+        let is_recursive = false;
+        let viewer = Viewer::new(guest, is_recursive);
+
+        // Find the hash table (shard) and the hash (tag) of each query's name.
         let mut locations = [None; PREFETCH_BATCH_SIZE];
         let mut buffer = [0; MAX_NAME];
         for (location, query) in locations.iter_mut().zip(std::iter::once(first).chain(queries)) {
@@ -42,7 +49,7 @@ impl Snapshot {
             let zone = self
                 .primaries
                 .as_ref()
-                .and_then(|zones| zones.closest(name, Viewer::new(None, false)));
+                .and_then(|zones| zones.closest(name, viewer));
             let tree = zone.map_or(self, |zone| &zone.tree);
             if tree.names() >= MIN_NAMES {
                 *location = Some(tree.shard_of(name));

@@ -48,6 +48,7 @@ type ByApex = imbl::GenericHashMap<
 #[derive(Clone, Debug)]
 pub struct Primaries {
     by_apex: ByApex,
+    /// The lengths that apex names have had. A lookup skips suffixes of other lengths without hashing them.
     lengths: NameLengthSet,
 }
 
@@ -124,7 +125,9 @@ impl Snapshot {
     /// Whether a client that uses this server as its resolver gets `name` from a primary zone.
     #[must_use]
     pub fn resolves_in_primary(&self, name: &DnsName, guest: Option<&Guest>) -> bool {
-        self.primary_for(name.wire(), false, Viewer::new(guest, true))
+        let is_ds = false;
+        let is_recursive = true;
+        self.primary_for(name.wire(), is_ds, Viewer::new(guest, is_recursive))
             .is_some()
     }
 
@@ -137,6 +140,8 @@ impl Snapshot {
         lower.copy_from_slice(name);
         lower.make_ascii_lowercase();
         let lower = &*lower;
+
+        // Whether a zone of the main tree contains `name`. Of two such zones, the longer apex is the closer one.
         let has_main_apex = |name: &[u8], min_apex_len: usize| {
             suffixes(name)
                 .take_while(|apex| apex.len() >= min_apex_len)

@@ -1,4 +1,7 @@
 //! The DNSSEC parts of a response: signatures and proofs of nonexistence.
+//!
+//! A step is the lookup of one name in a CNAME chain. A denial chain is a zone's complete list of NSEC or NSEC3
+//! records. Where none is available, the proof is generated and signed for each query.
 
 use super::answer::{AnswerError, ChainStep, Responder};
 use crate::{
@@ -12,6 +15,9 @@ use crate::{
     node::{Node, Set},
     rr::{Rtype, SOA_NUMBERS_LEN},
 };
+
+/// The `owner_offset` that selects a step's name itself, rather than one of its ancestors.
+const WHOLE_NAME: usize = 0;
 
 impl From<Unsignable> for AnswerError {
     fn from(_: Unsignable) -> Self {
@@ -55,7 +61,8 @@ fn nsec_types_for_step(step: &ChainStep<'_>, node: Node<'_>, denied: Rtype) -> V
     nsec_types(node, position, denied)
 }
 
-/// Returns the types for a name's NSEC record. `denied` is excluded from the types that an ALIAS implies.
+/// Returns the types for a name's NSEC record. An ALIAS counts as A and AAAA, except for `denied`, the type
+/// whose absence is being proved.
 pub(crate) fn nsec_types(node: Node<'_>, position: ZonePosition, denied: Rtype) -> Vec<u16> {
     let is_cut = position == ZonePosition::Cut;
     let is_apex = position == ZonePosition::Apex;
@@ -202,17 +209,18 @@ impl<'a> Responder<'_, 'a> {
         self.put_signatures(section, owner, ttl_s, &signatures)
     }
 
-    /// Writes the NSEC or NSEC3 of a name, with its signatures.
+    /// Generates and signs the NSEC or NSEC3 record of the name that starts at byte `owner_offset` of the
+    /// step's name.
     fn put_nsec(
         &mut self,
         section: Section,
         step: &ChainStep<'a>,
-        start: usize,
+        owner_offset: usize,
         mut types: Vec<u16>,
         zone: &Zone,
     ) -> Result<(), AnswerError> {
-        let owner = step.suffix(start);
-        let lower = step.lower().get(start..).unwrap_or(&[0]);
+        let owner = step.suffix(owner_offset);
+        let lower = step.lower().get(owner_offset..).unwrap_or(&[0]);
         if let Denial::Nsec3(params) = zone.denial() {
             return self.put_matching_nsec3(step, lower, types, params, zone);
         }
@@ -251,9 +259,10 @@ impl<'a> Responder<'_, 'a> {
         let types = match node {
             Some(node) => nsec_types_for_step(step, node, self.question.rtype),
             None if *zone.denial() != Denial::Compact => return self.put_covering_proof(step, zone),
+            // A compact denial marks a missing name with the pseudo-type NXNAME (RFC 9824).
             None => vec![Rtype::RRSIG.0, Rtype::NSEC.0, Rtype::NXNAME.0],
         };
-        self.put_nsec(Section::Authority, step, 0, types, zone)
+        self.put_nsec(Section::Authority, step, WHOLE_NAME, types, zone)
     }
 
     /// Writes the DS set of a zone cut, or the proof that there is none, which makes the delegation insecure.
@@ -261,23 +270,24 @@ impl<'a> Responder<'_, 'a> {
         &mut self,
         step: &ChainStep<'a>,
         cut: Node<'a>,
-        start: usize,
+        owner_offset: usize,
     ) -> Result<(), AnswerError> {
         let Some(signing) = self.signature_source(step) else {
             return Ok(());
         };
         if let Some(set) = cut.set(Rtype::DS) {
-            return self.put_set(Section::Authority, step.suffix(start), set, Some(signing));
+            return self.put_set(Section::Authority, step.suffix(owner_offset), set, Some(signing));
         }
         if let Some(chain) = self.denial_chain(signing) {
             self.prove_name(chain, step, cut.name())?;
             return Ok(());
         }
         match signing {
+            // Not reached: a zone with stored signatures always has a denial chain.
             Signing::Stored(_) => Ok(()),
             Signing::Online(zone) => {
                 let types = vec![Rtype::NS.0, Rtype::RRSIG.0, Rtype::NSEC.0];
-                self.put_nsec(Section::Authority, step, start, types, zone)
+                self.put_nsec(Section::Authority, step, owner_offset, types, zone)
             }
         }
     }
@@ -293,9 +303,10 @@ impl<'a> Responder<'_, 'a> {
         match self.question.rtype {
             Rtype::NSEC if !matches!(zone.denial(), Denial::Nsec3(_)) => {
                 let types = nsec_types_for_step(step, node, Rtype::NSEC);
-                Some(self.put_nsec(Section::Answer, step, 0, types, zone))
+                Some(self.put_nsec(Section::Answer, step, WHOLE_NAME, types, zone))
             }
             // As with ANY, return the signatures of only one set (RFC 8482, 4.1).
+            // The SOA is skipped, because its stored serial is not the one that is served.
             Rtype::RRSIG => {
                 let set = node
                     .sets()

@@ -10,7 +10,8 @@ use crate::{
 pub fn rotate_addresses(response: &mut [u8], offset: impl FnOnce() -> usize) {
     if let Some(run) = find_addresses(response) {
         let records = &mut response[run.start..][..run.record_len * run.count];
-        records.rotate_left(offset() % run.count * run.record_len);
+        let moved_records = offset() % run.count;
+        records.rotate_left(moved_records * run.record_len);
     }
 }
 
@@ -28,6 +29,7 @@ fn find_addresses(response: &[u8]) -> Option<AddressRun> {
         return None;
     }
     let (_, mut start) = message::question(response)?;
+    // Skip leading records, such as CNAMEs, while at least two records remain.
     for remaining in (2..=answers).rev() {
         let fields_offset = message::skip_name(response, start)?;
         let header = response.get(start..fields_offset + RECORD_FIELDS_LEN)?;

@@ -301,15 +301,23 @@ mod tests {
     /// Where a pair differs in a numeric field, the two bytes are an ASCII letter in upper and lower case.
     #[test]
     fn only_names_compare_without_case() {
+        // Each row has a type, two RDATA values, and whether they are the same record.
         let table: [(u16, &[u8], &[u8], bool); 16] = [
+            // A: the address differs.
             (1, b"\xc0\0\x02A", b"\xc0\0\x02a", false),
+            // NS: the name.
             (2, b"\x01A\0", b"\x01a\0", true),
+            // MX: the preference, then the name.
             (15, b"\0F\x01a\0", b"\0f\x01a\0", false),
             (15, b"\0F\x01A\0", b"\0F\x01a\0", true),
+            // TXT: the text.
             (16, b"\x01A", b"\x01a", false),
+            // RP: both names.
             (17, b"\x01A\0\x01B\0", b"\x01a\0\x01b\0", true),
+            // SRV: the port, then the name.
             (33, b"\0\0\0\0\x1fA\x01a\0", b"\0\0\0\0\x1fa\x01a\0", false),
             (33, b"\0\0\0\0\x1fA\x01A\0", b"\0\0\0\0\x1fA\x01a\0", true),
+            // NAPTR: the regular expression, then the name.
             (
                 35,
                 b"\0\0\0\0\0\0\x01X\x01a\0",
@@ -317,7 +325,9 @@ mod tests {
                 false,
             ),
             (35, b"\0\0\0\0\0\0\x01X\x01A\0", b"\0\0\0\0\0\0\x01X\x01a\0", true),
+            // KX: the name.
             (36, b"\0F\x01A\0", b"\0F\x01a\0", true),
+            // HTTPS: the name, then the port.
             (
                 65,
                 b"\0\x01\x01A\0\0\x03\0\x02\x1fA",
@@ -330,8 +340,11 @@ mod tests {
                 b"\0\x01\x01a\0\0\x03\0\x02\x1fa",
                 false,
             ),
+            // CAA: the value.
             (257, b"\0\x05issueA", b"\0\x05issuea", false),
+            // An unknown type is opaque, even if it looks like a name.
             (65_280, b"\x01A\0", b"\x01a\0", false),
+            // ALIAS: the name.
             (65_401, b"\x01A\0", b"\x01a\0", true),
         ];
         for (rtype, a, b, is_same) in table {

@@ -69,6 +69,7 @@ impl SecondaryTree {
         tree.serial = soa.as_ref().and_then(serial::of_soa).unwrap_or(0);
         let chain = chain.map(|chain| (apex.wire().into(), Arc::new(chain)));
         tree.presigned = Arc::new(chain.into_iter().collect());
+        // Queries find every zone that has its own tree as a `Primary`. The root as owner means no tenant.
         let served = Primary {
             apex: apex.clone(),
             owner: DnsName::root(),
@@ -87,6 +88,7 @@ impl SecondaryTree {
     pub fn apply(&self, transfer: &ZoneDelta) -> Self {
         let apex = &self.served.apex;
         let mut tree = self.tree().clone();
+        // `merge_records` drops a stored SOA and records that conflict with a CNAME. The apex gets the new SOA.
         for (name, sets) in transfer.names.iter() {
             tree.put(&name, &merge_records(Vec::new(), &sets));
         }
@@ -106,6 +108,7 @@ impl SecondaryTree {
             }
         }
 
+        // If the primary signs the zone, keep the index of its NSEC or NSEC3 records up to date.
         let chain = match tree.presigned.get(apex.wire()) {
             Some(chain) => chain.updated(
                 &tree,

@@ -4,6 +4,9 @@
 //!   slots: [low half of hash | row offset] ...   power of two, linear probing, at most 3/4 full
 //!   arena: row row (dead row) row ...            see `node`; compacted once a third of it is dead
 //! ```
+//! A row is one name with its records. A name's tag is the low half of its hash, and selects its home slot, where
+//! probing starts.
+//!
 //! The overhead is about 15 bytes per name. Cloning a shard takes two memory copies, about 50 KB in a tree of
 //! a million names, which makes it cheap to edit a published snapshot.
 
@@ -64,7 +67,8 @@ impl Shard {
         self.slots_from(tag).first().map_or(0, |slot| slot.row_ref)
     }
 
-    /// Prefetches the first two cache lines of a tag's row.
+    /// Prefetches the first two cache lines of a tag's row. The result means nothing; the caller uses it only so
+    /// that the compiler keeps the loads.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
         let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.row_ref != 0);
         occupied.find(|slot| slot.tag == tag).map_or(0, |slot| {
@@ -197,6 +201,7 @@ impl Shard {
             let home = to_usize(slot.tag) & mask;
             let probe_distance = slot_index.wrapping_sub(home) & mask;
             let gap = slot_index.wrapping_sub(hole) & mask;
+            // An entry may move into the hole only if that does not put it before its home slot.
             if probe_distance >= gap {
                 self.set_slot(hole, slot);
                 hole = slot_index;
@@ -270,6 +275,7 @@ mod tests {
             let name = [1, number, 0];
             let tag = u32::MAX - u32::from(number % 7);
             if random >> 31 == 0 {
+                // The child count and the TTL carry random values, which the model records.
                 let size = usize::from(number);
                 let sets = [RrSet::new(Rtype(65280), random >> 8, vec![vec![number; size].into()]).unwrap()];
                 let is_new = shard.store(tag, &name, random, &sets).unwrap();

@@ -3,8 +3,11 @@
 //! ```text
 //!   query ──> TransferRequest ── Transfer::start(snapshot, journal steps) ── next, next, ... ──> messages
 //! ```
-//! The caller authorizes the transfer. A zone that this server signs, or that has an ALIAS, is sent as
-//! `render` generates it.
+//! The caller authorizes the transfer. The records come from one of three places:
+//! - A zone that this server signs, or that has an ALIAS, is *rendered*: a `TransferStream` generates its
+//!   signatures and ALIAS addresses, for AXFR and IXFR alike.
+//! - An IXFR of any other zone sends [`Changes`], which are taken from the journal.
+//! - An AXFR of any other zone scans the slots of the tree's hash tables (shards).
 
 use std::{cmp::Ordering, sync::Arc};
 
@@ -273,6 +276,7 @@ impl Transfer {
         self.is_first_message = false;
 
         // Render enough records for this message. If signing fails, the transfer ends with SERVFAIL.
+        // `stream_ended` is `None` if the zone is not rendered.
         let fill_result = self
             .stream
             .as_mut()
@@ -497,6 +501,7 @@ impl Changes {
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
         let current = snapshot.zone_serial(zone);
+        // A step's revision plus this offset is the zone's serial after that step.
         let offset = current.wrapping_sub(snapshot.serial());
         let mut records = Vec::new();
         let mut old = from;

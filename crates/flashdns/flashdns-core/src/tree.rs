@@ -7,6 +7,9 @@
 //! The tree can hold many zones, and contains every ancestor of a stored name. A walk from the root towards a
 //! name therefore finds the zone, the zone cut and the closest encloser, and ends at the first label that
 //! does not exist. The cost of a query for a nonexistent name does not depend on the size of the zone.
+//!
+//! A row is one name with its records in packed form, and a `Node` is a view of a row. A guest is a tenant's VM,
+//! which sees only some of the names.
 
 use std::{collections::HashMap, fmt, hash::BuildHasher, hash::RandomState, sync::Arc};
 
@@ -141,7 +144,7 @@ impl Snapshot {
         }
     }
 
-    /// The inputs that the tree's zones are rendered with.
+    /// The signing time and the addresses of external ALIAS targets, which zone transfers depend on.
     #[must_use]
     pub fn inputs(&self) -> Option<&RenderInputs> {
         self.inputs.as_deref()
@@ -282,6 +285,7 @@ impl Snapshot {
             self.apex_lengths.insert(wire);
         }
         if sets.is_empty() {
+            // A name that still has children stays, as an empty non-terminal.
             match self.node(wire).map(Node::children) {
                 None => return,
                 Some(0) => return self.remove(wire),
@@ -310,7 +314,8 @@ impl Snapshot {
         Some(result)
     }
 
-    /// Writes a name's row, preserving its child count.
+    /// Writes a name's row, preserving its child count. `write` gets the shard, the name's hash tag and that
+    /// count. It returns whether the name is new, or `None` if the shard is full.
     fn store(&mut self, wire: &[u8], write: impl FnOnce(&mut Shard, u32, u32) -> Option<bool>) {
         let is_new = self.edit(wire, |shard, tag| {
             let children = shard.find(tag, wire).map_or(0, Node::children);
@@ -452,6 +457,7 @@ impl Snapshot {
             {
                 match guest.visibility(suffix, node) {
                     NameVisibility::Visible => {}
+                    // The name itself is hidden, but the guest may own an address below it.
                     NameVisibility::EmptyReverseName => continue,
                     NameVisibility::Hidden if self.shared_names.contains_key(suffix) => {}
                     NameVisibility::Hidden => break,
@@ -562,6 +568,7 @@ mod tests {
             tree.put(name, &a_records());
         }
         assert_eq!(tree.shards.len(), 32);
+        // The 1500 hosts, their 7 parents, `z` and the root.
         assert_eq!(tree.names(), 1509);
         assert!(names.iter().all(|name| tree.sets(name) == a_records()));
         for name in &names {

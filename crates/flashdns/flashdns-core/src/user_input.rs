@@ -128,6 +128,7 @@ pub fn parse_owner(text: &str, apex: &DnsName) -> Result<DnsName, String> {
     };
     let pointer = pointer_name(address).map_err(|error| error.to_string())?;
     match address {
+        // A classless zone adds a label: 192.0.2.5 is `5.0/26.2.0.192.in-addr.arpa`.
         IpAddr::V4(v4) if pointer.parent() == apex.parent() && is_classless(apex) => apex
             .child(&v4.octets()[3].to_string())
             .map_err(|error| error.to_string()),
@@ -149,6 +150,7 @@ fn is_classless(apex: &DnsName) -> bool {
 pub fn check_owner(text: &str, apex: &DnsName) -> Result<(), String> {
     let full = parse_owner(text, apex)?.to_string();
     let zone = apex.to_string();
+    // Catch `192.0.2.5.2.0.192.in-addr.arpa`. Outside IPv4 reverse zones, such a prefix can be intended.
     if !zone.contains(IN_ADDR) || text.contains('\\') {
         return Ok(());
     }

@@ -372,6 +372,7 @@ fn axfr_and_meta_types_are_rejected() {
 }
 
 fn reply(snapshot: &Snapshot, query: &[u8], transport: Transport) -> Option<Vec<u8>> {
+    // The buffer starts with junk, which `answer` must discard.
     let mut out = vec![1, 2, 3];
     match answer(snapshot, query, transport, &mut out) {
         Outcome::Reply { .. } => Some(out),
@@ -474,13 +475,14 @@ fn hostile_packets() {
         packet[offset..offset + bytes.len()].copy_from_slice(bytes);
         packet
     };
+    // Builds a query whose name has labels of these lengths.
     let name = |labels: &[usize]| {
         let mut packet = plain[..HEADER_LEN].to_vec();
         for length in labels {
             packet.push(u8::try_from(*length).unwrap());
             packet.extend(vec![b'a'; *length]);
         }
-        packet.extend([0, 0, 1, 0, 1]);
+        packet.extend([0, 0, 1, 0, 1]); // The root label, type A and class IN.
         packet
     };
     let duplicate_opt = [
@@ -670,6 +672,7 @@ fn an_alias_has_the_addresses_of_another_name() {
         Rtype::A,
         Some(&upstream_answer.addresses(Rtype::A, 10)),
     );
+    // The upstream's TTL of 40, less the age of 10, is lower than the ALIAS's own TTL of 50.
     let expected = "NOERROR aa rd\n? to.example A\n= out.example 30 A 198.51.100.7\n= to.example 300 CNAME out.example.\n";
     assert_eq!(reply, expected);
     let (reply, _) = query_alias(

@@ -64,6 +64,7 @@ fn to_generic_text(contents: &ZoneContents) -> String {
     for (name, sets) in soa.iter().chain(&contents.names) {
         for set in sets {
             for rdata in set.rdatas() {
+                // A private type has no text form of its own, which forces the generic one.
                 let data = text::format_rdata(Rtype(PRIVATE_TYPE), rdata);
                 writeln!(text, "{name} {} TYPE{} {data}", set.ttl_s(), set.rtype().0).unwrap();
             }
@@ -88,6 +89,7 @@ fn compile_with_bind(file: &Path) -> BTreeSet<String> {
     );
     let records = text.lines().filter(|line| !line.starts_with(';')).map(|line| {
         let mut words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        // The words are owner, TTL, class, type and data.
         words[0].make_ascii_lowercase();
         // Ignore the TTL of an RRSIG: it is the TTL of the covered RRset, and imports drop signatures anyway.
         if words[3] == "RRSIG" {
@@ -143,8 +145,10 @@ fn encodings_and_line_ends_do_not_matter() {
     let text = "@ 60 SOA ns h 1 2 3 4 5\n; Büro\nt TXT \"é\"\n  A 192.0.2.1\n";
     let utf16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
     let variants: [Vec<u8>; 9] = [
+        // A byte order mark at the start, and in the middle as in concatenated files.
         format!("\u{feff}{text}").into(),
         text.replace("\nt", "\n\u{feff}t").into(),
+        // DOS line ends with an end-of-file marker, bare carriage returns, and no-break spaces.
         (text.replace('\n', "\r\n") + "\x1a").into(),
         text.replace('\n', "\r").into(),
         text.replace(' ', "\u{a0}").into(),
@@ -157,6 +161,7 @@ fn encodings_and_line_ends_do_not_matter() {
     for variant in variants {
         assert_eq!(read(&variant), read(text.as_bytes()), "{variant:?}");
     }
+    // A Latin-1 byte equals its `\DDD` escape, after zero, one or two backslashes.
     assert_eq!(
         read(b"t 1 TXT \xfc \\\xfc \\\\\xfc"),
         read(b"t 1 TXT \\252 \\252 \\\\\\252")

@@ -1,4 +1,7 @@
 //! Tests of split-horizon answers for guest VMs, and of the isolation between tenants.
+//!
+//! The cluster's domain is `h.i.`, and tenant `a` owns the names below `a.h.i.`. Every guest here is a VM of
+//! tenant `a`, whose `spy` records point at other tenants' names. `common` is an ALIAS of `web.b.h.i.`.
 
 use std::sync::Arc;
 
@@ -14,6 +17,11 @@ use flashdns_core::{
     Catalog, DnsName, ExternalTarget, Guest, Host, QueryContext, Snapshot, Transport, answer_with_context,
     dnssec::{self, ZoneKey, keys},
 };
+
+const SHARED_NETWORK: u16 = 0;
+/// The private network of tenant `a`.
+const PRIVATE_NETWORK: u16 = 7;
+const OTHER_PRIVATE_NETWORK: u16 = 8;
 
 const DOMAIN: &str = "\
 $TTL 60
@@ -112,20 +120,21 @@ fn build_snapshot(tenants: Tenants, dnssec: Dnssec) -> Snapshot {
     let others = if has_others { OTHER_TENANT_RECORDS } else { "" };
     load(&mut catalog, "h.i.", &format!("{DOMAIN}{others}"));
     load(&mut catalog, "10.in-addr.arpa.", REVERSE);
-    catalog.set_host(&name("web.a.h.i"), host("10.0.1.5", 0));
-    catalog.set_host(&name("db.a.h.i"), host("10.9.0.5", 7));
-    catalog.set_host(&name("far.a.h.i"), host("172.16.0.5", 7));
+    catalog.set_host(&name("web.a.h.i"), host("10.0.1.5", SHARED_NETWORK));
+    catalog.set_host(&name("db.a.h.i"), host("10.9.0.5", PRIVATE_NETWORK));
+    catalog.set_host(&name("far.a.h.i"), host("172.16.0.5", PRIVATE_NETWORK));
     if has_others {
-        catalog.set_host(&name("web.b.h.i"), host("10.0.1.6", 0));
-        catalog.set_host(&name("api.b.h.i"), host("10.0.2.6", 0));
-        catalog.set_host(&name("db.b.h.i"), host("10.9.0.5", 8));
-        catalog.set_host(&name("gone.b.h.i"), host("10.9.0.9", 7));
+        catalog.set_host(&name("web.b.h.i"), host("10.0.1.6", SHARED_NETWORK));
+        catalog.set_host(&name("api.b.h.i"), host("10.0.2.6", SHARED_NETWORK));
+        catalog.set_host(&name("db.b.h.i"), host("10.9.0.5", OTHER_PRIVATE_NETWORK));
+        catalog.set_host(&name("gone.b.h.i"), host("10.9.0.9", PRIVATE_NETWORK));
         catalog.set_host(&name("gone.b.h.i"), None);
     }
     if dnssec == Dnssec::On {
         sign(&mut catalog, "h.i.");
         sign(&mut catalog, "10.in-addr.arpa.");
     }
+    // The serials differ, so that a reply which leaked the serial would differ too.
     catalog.snapshot(if has_others { 99 } else { 5 })
 }
 
@@ -152,10 +161,10 @@ fn send_query(snapshot: &Snapshot, query: &[u8], guest: Option<&Guest>, transpor
 }
 
 /// Returns the answers that three clients get: a non-guest, a guest in the shared network, and a guest in
-/// private network 7.
+/// tenant `a`'s private network. Each is the data of the answer records, or the response code if there are none.
 fn answers_per_client(snapshot: &Snapshot, qname: &str, rtype: u16) -> [String; 3] {
     let query = common::query(qname, rtype, None);
-    [None, Some(guest(0)), Some(guest(7))].map(|guest| {
+    [None, Some(guest(SHARED_NETWORK)), Some(guest(PRIVATE_NETWORK))].map(|guest| {
         let reply = format_reply(&send_query(snapshot, &query, guest.as_ref(), Transport::Udp));
         let lines = reply.lines().filter(|line| line.starts_with('='));
         let data: Vec<&str> = lines.map(|line| line.rsplit(' ').next().unwrap()).collect();
@@ -173,6 +182,7 @@ fn answers_depend_on_the_clients_tenant_and_network() {
     for (qname, rtype, expected) in [
         ("www.h.i", A, ["192.0.2.1"; 3]),
         ("web.a.h.i", A, ["10.0.1.5"; 3]),
+        // For a guest, another tenant's name does not exist, so the TXT wildcard of the domain applies.
         ("web.b.h.i", A, ["10.0.1.6", "NOERROR", "NOERROR"]),
         ("s.b.h.i", TXT, ["\"secret\"", "\"star\"", "\"star\""]),
         // Inside its private network the name has a different address, but its other records are unchanged.
@@ -271,7 +281,7 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
             build_snapshot(Tenants::OnlyA, dnssec),
         )
     });
-    let guests = [guest(0), guest(7)];
+    let guests = [guest(SHARED_NETWORK), guest(PRIVATE_NETWORK)];
 
     // A xorshift generator with a fixed seed.
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;

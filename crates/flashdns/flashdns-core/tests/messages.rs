@@ -307,6 +307,7 @@ fn update(prerequisites: &[&[u8]], changes: &[&[u8]]) -> Vec<u8> {
     for records in [prerequisites, changes] {
         message.extend(u16::try_from(records.len()).unwrap().to_be_bytes());
     }
+    // An additional count of zero, then the zone section: `example. SOA IN`.
     message.extend(b"\0\0\x07example\0\0\x06\0\x01");
     message.extend(prerequisites.concat());
     message.extend(changes.concat());
@@ -320,7 +321,7 @@ fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u
         record.push(u8::try_from(label.len()).unwrap());
         record.extend(label.as_bytes());
     }
-    record.extend([0xc0, 12]);
+    record.extend([0xc0, 12]); // A compression pointer to the zone's name.
     record.extend(rtype.to_be_bytes());
     record.extend(class.to_be_bytes());
     record.extend(ttl_s.to_be_bytes());
@@ -331,7 +332,8 @@ fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u
 
 #[test]
 fn updates_are_parsed_according_to_rfc_2136() {
-    let address = [192, 0, 2, 1];
+    let address: &[u8] = &[192, 0, 2, 1];
+    let no_data: &[u8] = &[];
     let read = |prerequisite: Option<Vec<u8>>, change: Option<Vec<u8>>| {
         let prerequisites: Vec<&[u8]> = prerequisite.iter().map(Vec::as_slice).collect();
         let changes: Vec<&[u8]> = change.iter().map(Vec::as_slice).collect();
@@ -341,15 +343,15 @@ fn updates_are_parsed_according_to_rfc_2136() {
     };
 
     for (rtype, class, ttl_s, data, code) in [
-        (ANY, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
-        (ANY, CLASS_NONE, 0, &address[..0], rcode::NOERROR),
-        (A, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
-        (A, CLASS_IN, 0, &address[..], rcode::NOERROR),
-        (A, CLASS_IN, 5, &address[..], rcode::FORMERR),
-        (A, CLASS_ANY, 0, &address[..], rcode::FORMERR),
-        (A, CLASS_CH, 0, &address[..0], rcode::FORMERR),
-        (A, CLASS_IN, 0, &address[..3], rcode::FORMERR),
-        (ANY, CLASS_IN, 0, &address[..], rcode::FORMERR),
+        (ANY, CLASS_ANY, 0, no_data, rcode::NOERROR),  // The name exists.
+        (ANY, CLASS_NONE, 0, no_data, rcode::NOERROR), // The name does not exist.
+        (A, CLASS_ANY, 0, no_data, rcode::NOERROR),    // The set exists.
+        (A, CLASS_IN, 0, address, rcode::NOERROR),     // The set has this record.
+        (A, CLASS_IN, 5, address, rcode::FORMERR),     // The TTL must be 0.
+        (A, CLASS_ANY, 0, address, rcode::FORMERR),    // Class ANY takes no data.
+        (A, CLASS_CH, 0, no_data, rcode::FORMERR),     // Unsupported class.
+        (A, CLASS_IN, 0, &address[..3], rcode::FORMERR), // Truncated address.
+        (ANY, CLASS_IN, 0, address, rcode::FORMERR),   // No record has type ANY.
     ] {
         let prerequisite = record("x", rtype, class, ttl_s, data);
         assert_eq!(
@@ -359,23 +361,24 @@ fn updates_are_parsed_according_to_rfc_2136() {
         );
     }
     for (rtype, class, ttl_s, data, code) in [
-        (A, CLASS_IN, 60, &address[..], rcode::NOERROR),
-        (A, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
-        (ANY, CLASS_ANY, 0, &address[..0], rcode::NOERROR),
-        (A, CLASS_NONE, 0, &address[..], rcode::NOERROR),
-        (ANY, CLASS_IN, 60, &address[..], rcode::FORMERR),
-        (AXFR, CLASS_IN, 60, &address[..], rcode::FORMERR),
-        (A, CLASS_ANY, 1, &address[..0], rcode::FORMERR),
-        (A, CLASS_ANY, 0, &address[..], rcode::FORMERR),
-        (ANY, CLASS_NONE, 0, &address[..0], rcode::FORMERR),
-        (A, CLASS_NONE, 1, &address[..], rcode::FORMERR),
-        (A, CLASS_HS, 0, &address[..], rcode::FORMERR),
-        (A, CLASS_IN, 60, &address[..2], rcode::FORMERR),
+        (A, CLASS_IN, 60, address, rcode::NOERROR),       // Add a record.
+        (A, CLASS_ANY, 0, no_data, rcode::NOERROR),       // Delete a set.
+        (ANY, CLASS_ANY, 0, no_data, rcode::NOERROR),     // Delete a name.
+        (A, CLASS_NONE, 0, address, rcode::NOERROR),      // Delete a record.
+        (ANY, CLASS_IN, 60, address, rcode::FORMERR),     // No record has type ANY.
+        (AXFR, CLASS_IN, 60, address, rcode::FORMERR),    // No record has type AXFR.
+        (A, CLASS_ANY, 1, no_data, rcode::FORMERR),       // A deletion's TTL must be 0.
+        (A, CLASS_ANY, 0, address, rcode::FORMERR),       // Class ANY takes no data.
+        (ANY, CLASS_NONE, 0, no_data, rcode::FORMERR),    // Deleting a record needs its type.
+        (A, CLASS_NONE, 1, address, rcode::FORMERR),      // A deletion's TTL must be 0.
+        (A, CLASS_HS, 0, address, rcode::FORMERR),        // Unsupported class.
+        (A, CLASS_IN, 60, &address[..2], rcode::FORMERR), // Truncated address.
     ] {
         let change = record("x", rtype, class, ttl_s, data);
         assert_eq!(read(None, Some(change)), code, "{rtype} {class} {ttl_s} {data:?}");
     }
 
+    // `x.com. 60 IN A 192.0.2.1`, which is outside the zone.
     let outside = b"\x01x\x03com\0\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01".to_vec();
     assert_eq!(read(None, Some(outside)), rcode::NOTZONE);
 
@@ -538,6 +541,8 @@ fn process_untrusted(message: &[u8], snapshot: &Snapshot) {
     }
     let _ = tsig::may_be_signed(message);
     if let Some(Ok(transfer_request)) = transfer::parse_request(message) {
+        // The cheap check must agree with the parser. Long messages are exempt, and so are those whose name
+        // starts with a compression pointer (a byte above 63 after the header).
         assert!(
             transfer::is_transfer_query(message)
                 || message.len() > 300
@@ -668,6 +673,7 @@ fn signed_replies_verify_only_in_order() {
     replies.check(&plain, 1_000).unwrap();
     assert!(!replies.is_covered());
     assert_eq!(replies.check(&second, 1_000), Err(ReplyError::Signature));
+    // The server's TSIG error reaches the client. BADKEY is code 17.
     let mut refused = Vec::new();
     let request = tsig::find(&query).unwrap().unwrap();
     tsig::refuse(&query, &request, None, Refusal::BadKey, 1_000, &mut refused);

@@ -1,5 +1,7 @@
 //! Simulates DNSSEC key rollovers and checks them against the worst-case validator, which caches every record
 //! for as long as it may.
+//!
+//! `Keys::initial(1, 2, 0)` creates KSK 1 and ZSK 2 at time 0. Later keys get the tags 3, 4 and so on.
 use std::collections::BTreeSet;
 
 use flashdns_core::dnssec::{
@@ -240,12 +242,14 @@ fn validation_detects_waits_that_are_too_short() {
 fn invalid_transitions_are_rejected() {
     let timing = Timing::default();
     let mut keys = Keys::initial(1, 2, 0);
+    // Key 2 is the ZSK, and key 9 does not exist.
     assert_eq!(keys.ds_seen(2, 0, &timing), Err(RollError::NoKey(2)));
     assert_eq!(keys.ds_seen(9, 0, &timing), Err(RollError::NoKey(9)));
     assert_eq!(keys.ds_removed(0), Err(RollError::NotUnsigning));
     assert_eq!(keys.may_roll(Role::Ksk), Err(RollError::Running));
     keys.apply(Step::Ready(1), None, 5);
     keys.ds_seen(1, 6, &timing).unwrap();
+    // The KSK is now active, and no longer waits for its DS.
     assert_eq!(keys.ds_seen(1, 7, &timing), Err(RollError::NoKey(1)));
     keys.start_unsigning().unwrap();
     assert_eq!(keys.start_unsigning(), Err(RollError::Unsigning));
@@ -257,6 +261,8 @@ fn invalid_transitions_are_rejected() {
     assert!(!duplicate_tags.is_valid());
 }
 
+/// Simulates an algorithm rollover. With `is_combined_key`, the zone starts without a ZSK, so that its KSK also
+/// signs the data.
 fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
     let mut simulation = Simulation::new(timing);
     assert_eq!(simulation.keys.roll_algorithm(3, 4, 0), Err(RollError::Unsettled));
@@ -335,6 +341,7 @@ fn no_step_is_due_a_second_early() {
     let timing = Timing::default();
     let key_ttl_s = u64::from(KEY_TTL_S);
     let mut combined = with_third_key(Role::Ksk, Phase::Retired);
+    // Without the ZSK, the retired KSK must stay until its signatures of the data have expired.
     combined.keys.remove(1);
     let mut unsigning = Keys::initial(1, 2, 0);
     unsigning.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });

@@ -79,6 +79,7 @@ impl Client {
                 Ok(Some((self.clone().into_guest(domain, &origin), length)))
             }
             Err(error) if !is_proxy => Err(error),
+            // The peer is a trusted proxy, so take only the client's address from its header.
             _ => {
                 let (address, length) = read_proxied(bytes)?;
                 let client = Self {
@@ -219,6 +220,7 @@ mod tests {
         assert_eq!(guest.network, 7);
         assert_eq!(client.address.to_string().as_str(), "100::7:a14:5");
         assert_eq!(question, &b"question"[..]);
+        // The same header from another host is not interpreted.
         let (client, message) = read("10.77.0.5:9", &datagram).unwrap();
         assert!(client.guest.is_none());
         assert!(message.len() == datagram.len());

@@ -68,6 +68,8 @@ const TCP_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ATTEMPTS: usize = 4;
 /// Maximum number of lookups while following a CNAME chain from zone to zone.
 const MAX_CHAIN_LOOKUPS: usize = 8;
+/// The age of an answer whose TTLs need no further reduction.
+const FRESH_AGE_S: u32 = 0;
 /// The host's resolver configuration (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Minimum time between two reads of [`RESOLV_CONF`].
@@ -272,7 +274,9 @@ impl Forwarder {
                 partial_answer: UpstreamResponse::default(),
             });
         }
-        let partial_answer = UpstreamResponse::read(&upstream_query, *query.first_chunk()?, reply).ok()?;
+        // The local reply ends in a CNAME. Keep its records, and continue at the target.
+        let message_id: [u8; 2] = *query.first_chunk()?;
+        let partial_answer = UpstreamResponse::read(&upstream_query, message_id, reply).ok()?;
         let name = partial_answer.unresolved_target(&upstream_query)?;
         Some(PendingQuery {
             upstream_query: upstream_query.with_name(name),
@@ -329,6 +333,7 @@ impl Forwarder {
             partial_answer,
         } = &question;
         let cached = lock(&self.cache).find(upstream_query, now_s());
+        // A cached answer is complete only if no CNAME leads to it, and none leads on from it.
         if let Some((answer, age_s)) = cached
             && answer.unresolved_target(upstream_query).is_none()
             && *partial_answer == UpstreamResponse::default()
@@ -369,7 +374,7 @@ impl Forwarder {
         out: &mut Vec<u8>,
     ) {
         let answer = self.answer(question, client.guest.as_ref()).await;
-        self.write(&answer, 0, query, client, out);
+        self.write(&answer, FRESH_AGE_S, query, client, out);
     }
 
     fn address_query(name: &DnsName, rtype: Rtype, client: &Client) -> ForwardQuery {
@@ -399,7 +404,7 @@ impl Forwarder {
             partial_answer: UpstreamResponse::default(),
         };
         let answer = self.answer(question, client.guest.as_ref()).await;
-        answer.addresses(rtype, 0)
+        answer.addresses(rtype, FRESH_AGE_S)
     }
 
     /// Resolves an ALIAS target for a zone's secondaries. Returns `None` if the lookup failed.
@@ -414,7 +419,10 @@ impl Forwarder {
             upstream_query: ForwardQuery::new(name, rtype).for_tenant(guest.map(|guest| &guest.zone)),
             partial_answer: UpstreamResponse::default(),
         };
-        self.answer(question, guest).await.addresses(rtype, 0).to_vec()
+        self.answer(question, guest)
+            .await
+            .addresses(rtype, FRESH_AGE_S)
+            .to_vec()
     }
 
     /// Resolves a query completely, following CNAMEs across local and external zones.
@@ -425,7 +433,10 @@ impl Forwarder {
         } = question;
         for _ in 0..MAX_CHAIN_LOOKUPS {
             let (step_answer, age_s) = if self.resolves_locally(upstream_query.name(), guest) {
-                (Arc::new(self.resolve_locally(&upstream_query, guest).await), 0)
+                (
+                    Arc::new(self.resolve_locally(&upstream_query, guest).await),
+                    FRESH_AGE_S,
+                )
             } else {
                 self.resolve_upstream(&upstream_query).await
             };
@@ -524,7 +535,7 @@ impl Forwarder {
             let answer = subscription.recv().await;
             return (
                 answer.unwrap_or_else(|_| Arc::new(UpstreamResponse::failure())),
-                0,
+                FRESH_AGE_S,
             );
         }
 
@@ -537,7 +548,7 @@ impl Forwarder {
         self.count(if answer.is_failure() { "failed" } else { "answered" });
         lock(&self.cache).store(upstream_query.clone(), answer.clone(), now_s());
         guard.finish(Some(&answer));
-        (answer, 0)
+        (answer, FRESH_AGE_S)
     }
 
     /// Queries the upstreams of the name's route in turn, starting with the one that last succeeded.
@@ -653,6 +664,7 @@ async fn query_over_udp(upstream: SocketAddr, upstream_query: &ForwardQuery) -> 
         let length = received.map_err(|_| io::ErrorKind::TimedOut)??;
         match UpstreamResponse::read(upstream_query, id, reply.get(..length).unwrap_or(&[])) {
             Ok(answer) => return Ok(answer),
+            // The datagram may be spoofed, so keep waiting for the real reply.
             Err(UpstreamResponseError::Mismatched) => {}
             Err(UpstreamResponseError::Truncated) => {
                 let answer = timeout(TCP_TIMEOUT, query_over_tcp(upstream, upstream_query)).await;

@@ -48,16 +48,21 @@ mod guard_tests {
         let client: IpAddr = "192.0.2.1".parse().unwrap();
         assert!(allows_source(&ZoneOptions::default(), client));
         for (values, expected) in [
+            // An empty list or an invalid value admits nobody, but does not hide a valid value.
             (vec![], false),
             (vec!["the office"], false),
             (vec!["the office", "192.0.2.1"], true),
             (vec!["192.0.2.2"], false),
             (vec!["::/0"], false),
+            // Spaces and host bits are ignored.
             (vec![" 192.0.2.9/24 "], true),
+            // Denying one network does not allow the others.
             (vec!["!198.51.100.0/24"], false),
+            // The longest prefix wins, in any order.
             (vec!["192.0.2.0/24", "!192.0.2.1"], false),
             (vec!["!192.0.2.1", "192.0.2.0/24"], false),
             (vec!["192.0.2.1", "!192.0.2.0/24"], true),
+            // A denial wins a tie.
             (vec!["192.0.2.1", "!192.0.2.1"], false),
             (vec!["!192.0.2.1", "192.0.2.1"], false),
         ] {

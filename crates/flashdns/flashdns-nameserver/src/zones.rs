@@ -84,11 +84,13 @@ impl Zones {
         Ok(vec![settings.soa(0)?, settings.ns()?])
     }
 
-    /// Adds the domain and the reverse zones with their SOA and NS to an empty catalog.
+    /// Adds the domain and the reverse zones with their SOA and NS to an empty [`Catalog`], which is the
+    /// editable name tree. `self.catalog` is something else: the name of the catalog zone (RFC 9432).
     pub(crate) fn add_to(&self, catalog: &mut Catalog) -> Result<(), ZoneError> {
         for apex in std::iter::once(&self.domain).chain(&self.reverse) {
             catalog.add_zone(&self.settings(apex)?)?;
         }
+        // Transfers expand ALIAS records only if the tree has render inputs, even empty ones.
         catalog.set_inputs(Default::default());
         catalog.set_defaults(&self.nameserver()?, self.server_addresses()?);
         match &self.catalog {
@@ -149,7 +151,7 @@ impl Zones {
         if zone.parent()? != self.domain {
             return None;
         }
-        first_label(zone)
+        first_label_as_project(zone)
     }
 
     /// Name of a project's zone.
@@ -187,7 +189,7 @@ impl Zones {
         let mut ancestors = std::iter::successors(name.parent(), DnsName::parent);
         if depth >= 2
             && let Some(project_zone) = ancestors.nth(depth - 2)
-            && first_label(&project_zone).is_some()
+            && first_label_as_project(&project_zone).is_some()
         {
             return Some(project_zone);
         }
@@ -195,7 +197,8 @@ impl Zones {
     }
 }
 
-fn first_label(name: &DnsName) -> Option<Name> {
+/// Returns the first label of `name`, if it is a valid project name.
+fn first_label_as_project(name: &DnsName) -> Option<Name> {
     std::str::from_utf8(name.labels().next()?).ok()?.parse().ok()
 }
 

@@ -146,6 +146,7 @@ mod tests {
         let check = |rtype: u16, data: &[u8], expected: &[u8]| {
             assert_eq!(rdata(Rtype(rtype), data), expected, "type {rtype}");
         };
+        // NS, SOA, MX, SRV and NAPTR. The letters that stay in upper case are numbers or strings.
         check(2, b"\x01A\x02bC\0", b"\x01a\x02bc\0");
         check(
             6,
@@ -155,8 +156,10 @@ mod tests {
         check(15, b"AB\x01A\0", b"AB\x01a\0");
         check(33, b"ABCDEF\x01A\0", b"ABCDEF\x01a\0");
         check(35, b"ABCD\x01U\x03SIP\x00\x01A\0", b"ABCD\x01U\x03SIP\x00\x01a\0");
+        // TXT and SVCB are not listed.
         check(16, b"\x01A", b"\x01A");
         check(64, b"AB\x01A\0", b"AB\x01A\0");
+        // A truncated NAPTR is left as it is.
         check(35, b"ABCD\xff", b"ABCD\xff");
     }
 

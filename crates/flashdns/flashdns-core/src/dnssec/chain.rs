@@ -1,4 +1,6 @@
 //! An ordered index of a zone's NSEC or NSEC3 records. Clones share unchanged parts.
+//!
+//! Each record names the next, so they form a circular chain. A link is the index entry for one record.
 
 use std::sync::Arc;
 
@@ -46,6 +48,7 @@ impl Position {
 pub(crate) struct Chain {
     /// The NSEC3 parameters, or `None` if the zone uses NSEC.
     pub(crate) nsec3: Option<nsec3::Params>,
+    /// Length of the apex's sort key, which is a prefix of every name's key and is left out of positions.
     apex_key_length: usize,
     links: OrdMap<Position, Arc<[u8]>>,
 }
@@ -76,7 +79,8 @@ impl Chain {
 
     /// Indexes the tree of a secondary zone. Returns `None` if the zone is not signed.
     pub(crate) fn from_tree(tree: &Snapshot, apex: &[u8]) -> Option<Self> {
-        Some(Self::empty_for(tree, apex)?.index(tree, apex, tree.nodes().map(Node::name)))
+        let empty = Self::empty_for(tree, apex)?;
+        Some(empty.index(tree, apex, tree.nodes().map(Node::name)))
     }
 
     /// Like [`Self::from_tree`], but incremental: `tree` differs from the previously indexed tree only at the
@@ -87,6 +91,7 @@ impl Chain {
         apex: &[u8],
         changed: impl IntoIterator<Item = &'n [u8]>,
     ) -> Option<Self> {
+        // New NSEC3 parameters move every link.
         if Self::empty_for(tree, apex)?.nsec3 != self.nsec3 {
             return Self::from_tree(tree, apex);
         }
@@ -101,6 +106,7 @@ impl Chain {
             if self.nsec3.is_none() {
                 self.set(self.position(name), set.is_some().then_some(name));
             } else if name.first() == Some(&nsec3::LABEL_LEN) && parent(name) == Some(apex) {
+                // The name is a hash directly below the apex, as the owner of an NSEC3 record is.
                 // While a primary changes its parameters, the zone has two chains.
                 let is_in_this_chain =
                     set.is_some_and(|set| set.rdatas().any(|rdata| nsec3::Params::read(rdata) == self.nsec3));
@@ -127,7 +133,10 @@ impl Chain {
                     .get(self.apex_key_length..)
                     .unwrap_or(&[]),
             ),
-            Some(params) => Position::new(&nsec3::label(&params.hash(name))[1..]),
+            Some(params) => {
+                let [_length_byte, hashed_label @ ..] = nsec3::label(&params.hash(name));
+                Position::new(&hashed_label)
+            }
         }
     }
 

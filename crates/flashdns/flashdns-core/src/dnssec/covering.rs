@@ -16,6 +16,7 @@ use crate::{
 fn previous_label(label: &[u8], max_len: usize) -> Vec<u8> {
     let mut previous = label.to_vec();
     match previous.pop() {
+        // A label that ends in a zero byte directly follows the same label without that byte.
         None | Some(0) => {}
         Some(last) => {
             // Skip the upper-case letters, which sort as their lower-case forms.
@@ -42,6 +43,7 @@ impl<'a> Responder<'_, 'a> {
         zone: &Zone,
     ) -> Result<(), AnswerError> {
         let encloser = step.lower().get(step.walk.encloser..).unwrap_or(&[0]);
+        // The closest encloser is the longest ancestor that exists. The next closer name is one label longer.
         let closer = next_closer(step.lower(), step.walk.encloser);
         let wildcard = [b"\x01*", encloser].concat();
         let missing_names: &[&[u8]] = if wildcard == closer {
@@ -94,6 +96,7 @@ impl<'a> Responder<'_, 'a> {
             (false, true) => ZonePosition::Cut,
             (false, false) => ZonePosition::Inside,
         };
+        // Passing NSEC as the denied type keeps both address types of an ALIAS.
         nsec_types(node, position, Rtype::NSEC)
     }
 
@@ -111,9 +114,10 @@ impl<'a> Responder<'_, 'a> {
         // If the preceding sibling has descendants, the record must start after them, or it would deny their
         // existence.
         let sibling = self.snapshot.walk_as(self.guest, &owner).exact;
-        if !prefix.is_empty()
-            && sibling.is_some_and(|node| node.children() > 0 && !node.has_ns() && !node.has_dname())
-        {
+        let has_descendants_in_zone =
+            sibling.is_some_and(|node| node.children() > 0 && !node.has_ns() && !node.has_dname());
+        if !prefix.is_empty() && has_descendants_in_zone {
+            // Start at the sibling's last possible child, whose label is all 0xff.
             let max_len = (MAX_NAME - owner.len()).saturating_sub(1);
             prefix = [with_length(&vec![u8::MAX; max_len.min(MAX_LABEL)]), prefix].concat();
             owner = [&prefix[..], encloser].concat();

@@ -167,6 +167,7 @@ mod tests {
         }
         last.extend(apex);
         assert_eq!(name::wire_len(&last), Some(MAX_NAME - 1));
+        // Grow the fourth label, whose length byte is at offset 192, from 57 to 58 bytes.
         last.splice(192..193, [58, 255]);
         assert_eq!(name::wire_len(&last), Some(MAX_NAME));
         let next = successor(&last, apex);
@@ -179,7 +180,9 @@ mod tests {
         let mut types = vec![1234, 47, 1, 15, 46];
         let data = nsec_rdata(b"\x04host\x07example\x03com\0", &mut types);
         let mut expected = b"\x04host\x07example\x03com\0".to_vec();
+        // Window 0 has 6 bytes, with the bits of the first four types.
         expected.extend([0, 6, 0x40, 0x01, 0, 0, 0, 0x03]);
+        // Window 4 has 27 bytes, and only the bit of TYPE1234 is set.
         expected.extend([4, 27]);
         expected.extend([0; 26]);
         expected.push(0x20);

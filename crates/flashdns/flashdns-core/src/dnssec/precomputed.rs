@@ -19,6 +19,7 @@ use crate::{
 };
 
 impl<'a> Responder<'_, 'a> {
+    /// Returns the zone's precomputed signatures, if they were made with its current keys.
     fn rendered(&self, zone: &Zone) -> Option<&'a RenderedZone> {
         self.rendered.iter().find(|rendered| rendered.has_keys_of(zone))
     }
@@ -27,6 +28,7 @@ impl<'a> Responder<'_, 'a> {
     pub(crate) fn denial_chain(&self, signing: Signing<'a>) -> Option<ChainWithTree<'a>> {
         match signing {
             Signing::Stored(chain) => Some((chain, self.snapshot)),
+            // The chain lists every name, including those that a tenant's VM (a guest) must not see.
             Signing::Online(zone) if zone.serves_chain && self.guest.is_none() => {
                 self.rendered(zone)?.links(self.snapshot, self.now_s)
             }
@@ -49,6 +51,7 @@ impl<'a> Responder<'_, 'a> {
         let inception = u32_at(signature, RRSIG_INCEPTION_OFFSET)?;
 
         // Signature times are 32 bits wide and compare like serial numbers (RFC 4034, 3.1.5).
+        // `from_revision` only truncates a number to that width.
         let min_expiration = serial::from_revision(self.now_s + MIN_REMAINING_VALIDITY_S);
         let max_inception = serial::from_revision(self.now_s.saturating_sub(INCEPTION_OFFSET_S / 2));
         let is_valid =
@@ -81,9 +84,9 @@ impl<'a> Responder<'_, 'a> {
             return None;
         }
         let step = self.lookup(owner).filter(|step| step.walk.exact.is_none())?;
-        let node = self.find_precomputed(zone, self.wildcard(&step)?.name(), set.rtype, |signed| {
-            signed == set
-        })?;
+        let wildcard = self.wildcard(&step)?;
+        let node = self.find_precomputed(zone, wildcard.name(), set.rtype, |signed| signed == set)?;
+        // `prove_expansions` writes that proof later.
         self.expanded.push(owner);
         Some(node)
     }

@@ -42,6 +42,7 @@ impl<'a> Responder<'_, 'a> {
             return Ok(());
         };
         if step.walk.exact.is_none() && matches!(section, Section::Answer) {
+            // The answer came from a wildcard, so `prove_expansions` must add a proof.
             self.expanded.push(owner);
         }
         self.put_signatures_of(section, owner, node, rtype, ttl_s)
@@ -143,6 +144,7 @@ impl<'a> Responder<'_, 'a> {
         if step.walk.exact.is_some() {
             return Ok(());
         }
+        // For a missing name, also prove that no wildcard has the queried records.
         let encloser = encloser.unwrap_or_else(|| step.lower().get(step.walk.encloser..).unwrap_or(&[0]));
         self.put_chain_record(chain_with_tree, step, &[b"\x01*", encloser].concat())
     }

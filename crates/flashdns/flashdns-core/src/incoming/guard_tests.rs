@@ -1,4 +1,8 @@
 //! Tests of the checks that stop an invalid zone transfer from modifying a secondary's copy of the zone.
+//!
+//! A transfer is written as a list in which a number is an SOA with that serial. It starts and ends with the
+//! new serial, so `[7, DATA, 7]` is an AXFR. In between, each step of an IXFR has the old SOA, the removed
+//! records, the next SOA and the added records: `[6, 5, 6, DATA, 6]` adds one record to version 5.
 
 use super::{InboundTransfer, IncomingError, Query, encode_query, parse_soa_reply};
 use crate::{journal::Rr, name::DnsName, rr::Rtype, secondary::SecondaryTree};
@@ -11,6 +15,7 @@ fn zone() -> DnsName {
     "example.".parse().unwrap()
 }
 
+/// Returns an SOA with this serial, or an A record for `DATA`.
 fn record(serial: u32) -> Rr {
     let (rtype, rdata) = match serial {
         DATA => (Rtype::A, vec![192, 0, 2, 1]),
@@ -74,11 +79,9 @@ fn reply_to_another_query_is_rejected() {
     let receive = |message: &[u8]| InboundTransfer::new(zone(), ID, Query::Axfr).push_message(message);
     assert_eq!(receive(&reply(&zone(), ID)), Ok(false));
     let other_zone = reply(&"other.".parse().unwrap(), ID);
-    for message in [
-        reply(&zone(), [4, 3]),
-        other_zone,
-        encode_query(&zone(), ID, Query::Axfr),
-    ] {
+    let other_id = reply(&zone(), [4, 3]);
+    let not_a_response = encode_query(&zone(), ID, Query::Axfr);
+    for message in [other_id, other_zone, not_a_response] {
         assert_eq!(receive(&message), Err(IncomingError::Mismatched));
     }
 }

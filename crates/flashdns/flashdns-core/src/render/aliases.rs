@@ -1,4 +1,10 @@
 //! Expands ALIAS records to addresses for zone transfers, and lists the targets that the caller must resolve.
+//!
+//! An ALIAS gives a name the addresses of another name, its target. A secondary may not know this record type,
+//! so the zone that it receives (the rendered zone) has those addresses as A and AAAA records.
+//!
+//! This crate cannot resolve a target outside the tree. The caller does, and stores the addresses in the tree's
+//! [`RenderInputs`](super::RenderInputs), which this file calls the inputs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,19 +17,26 @@ use crate::{
     tree::Snapshot,
 };
 
+/// The end of a chain of ALIAS and CNAME records.
 enum AliasTarget<'a> {
+    /// A name in this tree that has records of the requested type.
     Local(Node<'a>),
+    /// A name outside this tree's zones, or in a subzone that they delegate.
     External(DnsName),
 }
 
 impl Snapshot {
     /// Follows the ALIAS of a name that has no `rtype` records of its own. Returns the target and the lowest
-    /// TTL along the chain.
+    /// TTL along the chain, or `None` if there is nothing to expand or the chain leads nowhere.
     fn follow_alias<'a>(&'a self, node: Node<'a>, rtype: Rtype) -> Option<(AliasTarget<'a>, u32)> {
         let mut link = node.set(Rtype::ALIAS)?;
-        if node.set(rtype).is_some() || self.inputs.is_none() {
+        if node.set(rtype).is_some() {
             return None;
         }
+        // A tree without inputs, such as a secondary zone, is transferred as it is stored.
+        self.inputs.as_ref()?;
+
+        // Each `link` is the ALIAS or CNAME set that points to the next name.
         let mut ttl_s = link.ttl_s;
         for _ in 0..MAX_CNAME_CHAIN {
             let name = link.rdatas().next()?.to_ascii_lowercase();
@@ -31,15 +44,19 @@ impl Snapshot {
             if walk.zone.is_none() || walk.cut.is_some() {
                 return Some((AliasTarget::External(DnsName::from_wire(&name).ok()?), ttl_s));
             }
+            // Queries do not follow an ALIAS through a DNAME either.
             if walk.dname.is_some() {
                 return None;
             }
-            let wildcard = || self.node(&[b"\x01*", name.get(walk.encloser..)?].concat());
-            let node = walk.exact.or_else(wildcard)?;
-            if node.set(rtype).is_some() {
-                return Some((AliasTarget::Local(node), ttl_s));
+            let matching_wildcard = || {
+                let closest_encloser = name.get(walk.encloser..)?;
+                self.node(&[b"\x01*", closest_encloser].concat())
+            };
+            let target = walk.exact.or_else(matching_wildcard)?;
+            if target.set(rtype).is_some() {
+                return Some((AliasTarget::Local(target), ttl_s));
             }
-            link = node.set(Rtype::CNAME).or_else(|| node.set(Rtype::ALIAS))?;
+            link = target.set(Rtype::CNAME).or_else(|| target.set(Rtype::ALIAS))?;
             ttl_s = ttl_s.min(link.ttl_s);
         }
         None
@@ -72,12 +89,7 @@ impl Snapshot {
         for node in self.aliases.iter().filter_map(|name| self.node(name.wire())) {
             for rtype in [Rtype::A, Rtype::AAAA] {
                 if let Some((AliasTarget::External(target), _)) = self.follow_alias(node, rtype) {
-                    let apex = self.walk(node.name()).zone.map_or(0, |(_, start)| start);
-                    let subtree = if apex == 0 {
-                        &[]
-                    } else {
-                        next_closer(node.name(), apex)
-                    };
+                    let subtree = self.subtree_below_apex(node.name());
                     by_subtree.entry(subtree).or_default().insert(target);
                 }
             }
@@ -90,6 +102,7 @@ impl Snapshot {
                 .flat_map(|targets| targets.into_iter().enumerate()),
         );
         ranked.sort_by_key(|(rank, _)| *rank);
+        // A target that several subtrees share keeps its earliest place.
         let mut seen = BTreeSet::new();
         ranked
             .into_iter()
@@ -98,13 +111,22 @@ impl Snapshot {
             .collect()
     }
 
+    /// Returns the child of the zone's apex that contains `name`: `b.example.` for `a.b.example.`. Returns an
+    /// empty slice for the apex itself, and for a name outside every zone.
+    fn subtree_below_apex<'n>(&self, name: &'n [u8]) -> &'n [u8] {
+        match self.walk(name).zone {
+            Some((_, apex_offset)) if apex_offset > 0 => next_closer(name, apex_offset),
+            _ => &[],
+        }
+    }
+
     /// The names that have an ALIAS.
     pub fn aliases(&self) -> impl Iterator<Item = &DnsName> {
         self.aliases.iter()
     }
 
-    /// Returns whether rendering depends on the inputs, or the inputs still hold addresses of former ALIAS
-    /// targets.
+    /// Returns whether the caller must keep this tree's inputs up to date. A signed zone needs their signing
+    /// time, and an ALIAS needs their addresses. Addresses left over from a deleted ALIAS must be removed.
     #[must_use]
     pub fn uses_inputs(&self) -> bool {
         self.has_signing_keys()

@@ -5,6 +5,8 @@
 //!   records, keys, inputs ── move_to_version ───> chain, pending names ── Snapshot::sign_ahead ──> row cache ──> queries
 //!                                                          └────────────── stream ────────────────────┴──> AXFR, IXFR
 //! ```
+//! The inputs are the signing time and the addresses of external ALIAS targets ([`RenderInputs`]).
+//!
 //! The rendered zone, including the bytes of its signatures, is a pure function of one version of the zone.
 //! It is therefore never persisted: any server can render the version that a secondary received from another
 //! server, and send the difference. The row cache, in which a row holds the records of one name, only avoids
@@ -56,6 +58,7 @@ pub(crate) type RenderCache = Arc<ArcSwap<Vec<RenderedZone>>>;
 #[derive(Clone, Debug)]
 pub(crate) struct RenderedZone {
     apex: DnsName,
+    /// The version of the tree that is rendered.
     source: Snapshot,
     /// `None` if the zone is not signed.
     policy: Option<SigningPolicy>,
@@ -102,6 +105,7 @@ impl RenderedZone {
     fn empty(tree: &Snapshot, apex: &DnsName, policy: Option<SigningPolicy>) -> Self {
         Self {
             apex: apex.clone(),
+            // A signed zone starts from an empty tree, so that `move_to_version` adds every name to the chain.
             // An unsigned zone has no chain to build.
             source: if policy.is_some() {
                 Snapshot::small()
@@ -175,6 +179,7 @@ impl RenderedZone {
         names
     }
 
+    /// Signs pending names into the row cache, until none is left or `should_pause` returns true.
     fn sign_pending(&mut self, should_pause: &dyn Fn() -> bool) {
         // Sign the apex first, because every negative response needs the SOA's signature.
         let mut apex = self.pending.remove(&self.apex);
@@ -257,6 +262,7 @@ impl Snapshot {
         };
         let pending: usize = slot.load().iter().map(|zone| zone.pending.len()).sum();
         let index_bytes = 3 * self.bytes() + INDEX_BYTES_PER_NAME * self.names().max(pending);
+        // If even the index is too large, drop the cache. Queries and transfers then sign on demand.
         if index_bytes > max_bytes {
             slot.store(Arc::default());
             return SigningProgress {
@@ -266,6 +272,7 @@ impl Snapshot {
             };
         }
 
+        // Asking at the keys' creation time checks only that there are keys, and leaves out the clock.
         let usable = self
             .signing
             .values()

@@ -25,6 +25,7 @@ enum NameRole {
 }
 
 impl RenderedZone {
+    /// Returns a name's node and role, or `None` if the name does not exist in this zone.
     fn classify(&self, name: &DnsName) -> Option<(Node<'_>, NameRole)> {
         let walk = self.source.walk(name.wire());
         let node = walk.exact?;
@@ -34,6 +35,7 @@ impl RenderedZone {
         let role = match (is_zone(walk.zone), walk.cut) {
             (true, _) if walk.dname.is_some() => NameRole::Occluded,
             (true, None) => NameRole::Authoritative,
+            // The cut starts at byte 0 of the name, so the name is the cut itself.
             (true, Some((_, 0))) => NameRole::Cut,
             (true, Some(_)) => NameRole::Glue,
             (false, _) if is_zone(walk.parent) && node.is_apex() => NameRole::Cut,
@@ -59,6 +61,7 @@ impl RenderedZone {
         let mut sets = node.to_sets();
         let is_signed = self.policy.is_some();
         sets.retain(|set| match (role, set.rtype()) {
+            // This node is also the apex of a child zone, which owns its other records.
             (NameRole::Cut, rtype) if node.is_apex() => {
                 rtype == Rtype::NS || (is_signed && rtype == Rtype::DS)
             }
@@ -125,6 +128,7 @@ impl RenderedZone {
                 .ok()?;
             signatures.extend(new_signatures.into_iter().map(Vec::into_boxed_slice));
         }
+        // This set's TTL is a placeholder: `records` gives each signature the TTL of the set that it covers.
         sets.push(RrSet::new(Rtype::RRSIG, 0, signatures).ok()?);
         Some(())
     }
@@ -141,6 +145,7 @@ impl RenderedZone {
     /// A name's records for a transfer, without the SOA.
     pub(super) fn records(&self, name: &DnsName) -> Result<Vec<Rr>, Unsignable> {
         let mut sets = self.cached_rows.sets(name);
+        // Render a row that is missing from the cache or stale.
         if sets.is_empty() || self.pending.contains(name) {
             sets = self.render_row(name)?;
         }

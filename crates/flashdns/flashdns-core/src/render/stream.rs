@@ -1,5 +1,8 @@
 //! Produces the records of a rendered zone's transfer one name at a time, so that the first message does not
 //! wait for the whole zone to be signed.
+//!
+//! A rendered zone is the zone as secondaries receive it: signed, and with ALIAS records expanded to addresses.
+//! Besides the records, it depends on the tree's `inputs`, which are the signing time and those addresses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,8 +34,10 @@ pub(crate) struct TransferStream {
 #[derive(Debug)]
 struct Difference {
     old: RenderedZone,
+    /// The names that may differ and have not been compared yet.
     names: BTreeSet<DnsName>,
     /// The new SOA and the records added to existing names. They are sent after all removed records.
+    /// `None` once they have been sent.
     added: Option<Vec<Rr>>,
     /// Names that do not exist in the old version. They are signed last, while earlier messages are being
     /// sent.
@@ -52,6 +57,7 @@ pub(crate) fn needs_rendering(tree: &Snapshot, apex: &DnsName, steps: &[Arc<Jour
 
 /// Returns the tree as it was before `steps`.
 fn undo(tree: &Snapshot, steps: &[Arc<JournalStep>]) -> Snapshot {
+    // One name's RDATA, by type and TTL.
     type Sets = BTreeMap<(Rtype, u32), BTreeSet<Box<[u8]>>>;
     let load = |name: &DnsName| -> Sets {
         let sets = tree.sets(name).into_iter();
@@ -99,6 +105,7 @@ impl TransferStream {
     /// that serial to this version and must change neither the keys nor the SOA.
     pub(crate) fn ixfr(zone: &RenderedZone, soa: &Rr, from: u32, steps: &[Arc<JournalStep>]) -> Option<Self> {
         let mut before = undo(&zone.source, steps);
+        // A zone's serial is the tree's serial plus an offset. Move the tree's back until the zone's is `from`.
         let serial_distance = before.zone_serial(&zone.apex).wrapping_sub(from);
         before.serial = before.serial.wrapping_sub(serial_distance);
         let mut old = zone.clone();
@@ -141,6 +148,7 @@ impl Iterator for TransferStream {
     type Item = Result<Vec<Rr>, Unsignable>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        // IXFR: the removals, then the new SOA with the additions, then the new names.
         if let Some(difference) = &mut self.difference {
             if let Some(name) = difference.names.pop_first() {
                 return Some(difference.compare(&self.zone, &name));
@@ -152,6 +160,7 @@ impl Iterator for TransferStream {
             return Some(self.zone.records(&new_name));
         }
 
+        // AXFR: scan the slots of the tree's hash tables (shards) for the next name.
         loop {
             let contents = self.zone.source.row_slot(self.next_shard, self.next_slot);
             self.next_slot += 1;

@@ -1,4 +1,7 @@
 //! Tests of zone rendering: reproducible transfers, the signature cache and signature renewal.
+//!
+//! Rendering signs a zone and expands its ALIAS records. `sign_ahead` takes a memory limit and a pause
+//! callback: with `|| false` it signs every name, and with `|| true` it stops after one besides the apex.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -65,6 +68,7 @@ fn sets(text: &str) -> Vec<RrSet> {
     text.split_terminator(',').map(set).collect()
 }
 
+/// Creates the zone `z.`, which is unsigned if `denial` is `None`.
 fn zone(denial: Option<Denial>, signer: Arc<CountingSigner>) -> Catalog {
     let mut catalog = Catalog::small();
     let soa = sets(&format!("60 SOA ns. h. 0 1 1 {EXPIRE_S} 30"));
@@ -122,6 +126,7 @@ const NAMES: &[&str] = &[
     "a-rather-long-label-1.z",
     "a-rather-long-label-2.z",
 ];
+/// The records that a random edit gives to a name. An empty text deletes the name.
 const DATA: &[&str] = &[
     "",
     "",
@@ -178,6 +183,7 @@ proptest! {
     }
 }
 
+/// Sends a DNSSEC query for A records, and checks that the reply has at least two records.
 fn query(tree: &Snapshot, owner: &str, now_s: u64) {
     let opt_with_do_bit = [0, 0, 41, 16, 0, 0, 0, 0x80, 0, 0, 0];
     let header_with_question_and_opt = [0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 1];
@@ -228,6 +234,7 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
         axfr_records(&catalog.snapshot(1));
         assert_eq!(signer.take_counts(), [0, 0]);
 
+        // A change makes that name's signature and the denial chain stale. Other signatures last until expiry.
         catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
         let expired_s = KEYS_CREATED_S + 2 * EXPIRE_S;
         for (owner, now_s, is_online) in [
@@ -277,6 +284,7 @@ fn zone_over_the_memory_limit_is_signed_on_demand() {
         catalog.set_records(&name(&format!("h{n}.z")), sets("60 A 192.0.2.1"));
     }
     let tree = catalog.snapshot(1);
+    // Leave room for only a few more names, then sign one at a time until the cache is full.
     let max_bytes = tree.sign_ahead(usize::MAX, &|| true).bytes + 5000;
     let full = (0..300)
         .map(|_| tree.sign_ahead(max_bytes, &|| true))

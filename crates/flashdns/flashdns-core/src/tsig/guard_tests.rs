@@ -94,6 +94,8 @@ fn a_request_needs_the_algorithm_and_secret_of_its_key() {
 
 #[test]
 fn only_a_mac_of_full_length_is_accepted() {
+    // A MAC is malformed if it is too long, or shorter than 10 bytes or half its full length. Any other
+    // truncation is well-formed, but refused. The full length is 32 bytes for SHA-256 and 16 for MD5.
     for (algorithm, length, expected) in [
         (Algorithm::Sha256, 0, Err(Malformed)),
         (Algorithm::Sha256, 15, Err(Malformed)),
@@ -154,6 +156,7 @@ fn a_reply_needs_an_unbroken_chain_of_signatures() {
     assert_eq!(replies.check(&second, NOW_S), Ok(()));
     assert!(replies.is_covered());
 
+    // Up to 99 replies in a row may be unsigned (RFC 8945, 5.3.1).
     for _ in 0..99 {
         assert_eq!(replies.check(&unsigned(), NOW_S), Ok(()));
         assert!(!replies.is_covered());
@@ -162,6 +165,7 @@ fn a_reply_needs_an_unbroken_chain_of_signatures() {
     // The server's signature does not cover the injected unsigned messages.
     assert_eq!(replies.check(&third, NOW_S), Err(ReplyError::Signature));
 
+    // Leaving out the second reply breaks the chain too.
     let (_, mut replies) = exchange();
     assert_eq!(replies.check(&first, NOW_S), Ok(()));
     assert_eq!(replies.check(&third, NOW_S), Err(ReplyError::Signature));
@@ -178,6 +182,10 @@ fn reply_with_another_key_name_or_an_error_is_rejected() {
 
     let (mut server, mut replies) = exchange();
     let mut refused = unsigned();
-    server.sign_with(&mut refused, NOW_S, 18, &[]);
-    assert_eq!(replies.check(&refused, NOW_S), Err(ReplyError::Refused(18)));
+    let badtime_code = 18;
+    server.sign_with(&mut refused, NOW_S, badtime_code, &[]);
+    assert_eq!(
+        replies.check(&refused, NOW_S),
+        Err(ReplyError::Refused(badtime_code))
+    );
 }

@@ -6,6 +6,9 @@ use hearth_text::{EncodingError, decode_with};
 
 use super::ZoneFileError;
 
+/// The first bytes of a zone that BIND saved in its binary format.
+const BIND_RAW_MAGIC: &[u8] = &[0, 0, 0, 2];
+
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. A byte that is not UTF-8 becomes its `\DDD` escape, so that
 /// a Latin-1 comment is harmless and a Latin-1 string keeps its bytes, as in BIND.
 ///
@@ -18,14 +21,16 @@ pub fn decode(bytes: &[u8]) -> Result<String, ZoneFileError> {
         column: 1,
         reason: reason.to_owned(),
     };
-    if bytes.starts_with(&[0, 0, 0, 2]) {
+    if bytes.starts_with(BIND_RAW_MAGIC) {
         return Err(error_at(
             1,
             "the file is in BIND's raw format; convert it with `named-compilezone -f raw -F text`",
         ));
     }
     let text = decode_with(bytes, |text, byte| {
-        let is_escaped = text.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
+        // `byte` is not UTF-8. After an odd number of backslashes, its escape already has the backslash.
+        let backslashes = text.bytes().rev().take_while(|byte| *byte == b'\\').count();
+        let is_escaped = backslashes % 2 == 1;
         // Writing to a String cannot fail.
         let _ = write!(text, "{}{byte}", if is_escaped { "" } else { "\\" });
         Ok(())

@@ -47,7 +47,9 @@ impl<'t> Notes<'t> {
             .groups
             .entry((kind, file, reason))
             .or_insert_with(|| (new_note(), 0));
-        if std::mem::replace(last_line, line) != line {
+        // Line numbers start at 1, so a new note's 0 matches no line.
+        if *last_line != line {
+            *last_line = line;
             note.count += 1;
             if note.lines.len() < MAX_LINES {
                 note.lines.push(line);

@@ -84,6 +84,7 @@ impl<'t> Collector<'t> {
         (set.ttl_s, ttl_differs)
     }
 
+    /// Validates the RRsets and groups them by name. Names below a DNAME are skipped with a note.
     pub(super) fn finish(self, apex: &DnsName, mut notes: Notes<'t>) -> Result<ZoneContents, ZoneFileError> {
         let dnames = self.sets.keys().filter(|(_, rtype)| *rtype == Rtype::DNAME);
         let dnames: Vec<DnsName> = dnames.map(|(owner, _)| owner.clone()).collect();
@@ -92,10 +93,10 @@ impl<'t> Collector<'t> {
         let mut previous: Option<(DnsName, Position<'t>)> = None;
         for ((owner, rtype), partial) in self.sets {
             let first = partial.first_position;
-            if !dnames.is_empty()
+            let is_below_dname = !dnames.is_empty()
                 && std::iter::successors(owner.parent(), DnsName::parent)
-                    .any(|ancestor| dnames.binary_search(&ancestor).is_ok())
-            {
+                    .any(|ancestor| dnames.binary_search(&ancestor).is_ok());
+            if is_below_dname {
                 let reason = "the name is below a DNAME, which hides it (RFC 6672, 2.4)";
                 notes.add(NoteKind::Skipped, first.source.name, first.line, reason);
                 continue;
@@ -119,6 +120,7 @@ impl<'t> Collector<'t> {
                 }
             };
             let sets = names.entry(owner.clone()).or_default();
+            // Most names have one set, and `push` alone would allocate room for four.
             sets.reserve_exact(1);
             sets.push(set);
             if let Some(reason) = find_conflict(apex, &owner, sets) {

@@ -19,6 +19,7 @@ pub fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
     socket.set_reuse_port(true)?;
     socket.set_recv_buffer_size(RECEIVE_BUFFER_BYTES)?;
+    // A wildcard socket needs each datagram's destination address, so that it can reply from that address.
     let is_wildcard = address.ip().is_unspecified();
     if address.is_ipv6() {
         socket.set_only_v6(true)?;
@@ -43,7 +44,8 @@ pub fn tcp(address: SocketAddr, others: &[SocketAddr]) -> io::Result<TcpListener
     {
         socket.set_only_v6(true)?;
     }
-    if !bind(&socket, address)? {
+    let host_has_address = bind(&socket, address)?;
+    if !host_has_address {
         tracing::warn!(%address, "this host does not have the address; it will be served once it appears");
     }
     socket.listen(BACKLOG)?;

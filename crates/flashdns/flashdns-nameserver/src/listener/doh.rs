@@ -99,10 +99,10 @@ pub async fn run(
             (Some(listener), ServerTls::Cluster(_)) => break listener,
             (None, _) => {}
         }
-        if tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping())
+        let is_stopping = tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping())
             .await
-            .is_ok()
-        {
+            .is_ok();
+        if is_stopping {
             return Ok(());
         }
         listener = match DohListener::bind(address).await {

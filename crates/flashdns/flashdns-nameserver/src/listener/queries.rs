@@ -19,6 +19,9 @@ use crate::{
     tsig::{TsigCheck, check},
 };
 
+/// An unsigned response reserves no space for a TSIG record.
+const NO_TSIG_BYTES: usize = 0;
+
 /// Returns whether a datagram may be signed or may request a zone transfer. This is a cheap check that keeps
 /// plain queries on the fast path.
 pub(crate) fn is_signed_or_transfer(query: &[u8]) -> bool {
@@ -73,8 +76,10 @@ pub(crate) fn answer_with_alias_addresses(
 pub(crate) struct Answerer<'a> {
     shared: &'a ServerContext,
     snapshot: Guard<Arc<Snapshot>>,
+    /// The secret that issues cookies, and the others that are still accepted.
     secrets: (Secret, Vec<Secret>),
     now_s: u64,
+    /// `now_s` on the clock for DNSSEC signatures.
     signing_time_s: u64,
 }
 
@@ -106,8 +111,13 @@ impl<'a> Answerer<'a> {
     /// Answers a query that is known to be unsigned.
     pub(crate) fn answer_unsigned(&self, query: &[u8], client: &Client, out: &mut Vec<u8>) -> QueryResult {
         let alias_target = OnceCell::new();
-        let (outcome, is_verified) =
-            self.respond(query, client, ExternalTarget::Pending(&alias_target), 0, out);
+        let (outcome, is_verified) = self.respond(
+            query,
+            client,
+            ExternalTarget::Pending(&alias_target),
+            NO_TSIG_BYTES,
+            out,
+        );
         QueryResult::new(outcome, is_verified, alias_target)
     }
 
@@ -125,7 +135,8 @@ impl<'a> Answerer<'a> {
             TsigCheck::Unsigned
         };
         match tsig_check {
-            TsigCheck::Unsigned => self.respond(query, client, external, 0, out),
+            TsigCheck::Unsigned => self.respond(query, client, external, NO_TSIG_BYTES, out),
+            // `check` has already written the error reply.
             TsigCheck::Refused => (outcome_of_reply(out, None), false),
             TsigCheck::Valid(known_key, mut signer) => {
                 let (outcome, _) =
@@ -156,11 +167,13 @@ impl<'a> Answerer<'a> {
             cookies: Some(Cookies {
                 current,
                 others,
+                // A cookie holds the low 32 bits of the time, which is all that `from_revision` computes.
                 now_s: serial::from_revision(self.now_s),
                 client: client.address,
             }),
             now_s: self.signing_time_s,
             guest: client.guest.as_ref(),
+            // This only decides which primary zones the client sees, so skip the check if there are none.
             may_recurse: self.snapshot.has_primaries() && self.shared.forwarder.allows_client(client),
             external_target: external,
         };

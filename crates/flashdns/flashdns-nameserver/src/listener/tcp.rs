@@ -76,6 +76,7 @@ pub async fn run(
             }
         };
         let Some(permit) = client_limiter.try_acquire(remote.ip()) else {
+            // The client is at its limit. Dropping the stream closes the connection.
             continue;
         };
         let shared = shared.clone();
@@ -137,6 +138,7 @@ async fn read_proxy_header(
                 input.drain(..length);
                 return Ok(Some(client));
             }
+            // The header may be incomplete, so read more.
             Err(HeaderError::Short) => {}
             Err(error @ HeaderError::Foreign) => return Err(io::Error::other(error)),
         }
@@ -146,6 +148,7 @@ async fn read_proxy_header(
     }
 }
 
+/// Appends received bytes to `input` and returns their number, which is 0 once the client has closed.
 async fn read(
     stream: &mut (impl AsyncRead + Unpin),
     input: &mut Vec<u8>,

@@ -11,7 +11,9 @@
 //! The two sources (records and VM names) are watched separately. A change waits briefly until the other
 //! source has reached its revision. Arrays of two values are indexed by [`Source`].
 //!
-//! This file also has the tasks that write the keys which keep the servers' serials equal (see `state`).
+//! This file also has the tasks that write the keys which keep the servers' serials equal (see `state`). The serial is
+//! a Chainfire revision. The *serial marker* preserves the revision of a deletion, which leaves no entry. The
+//! *settle key* is written only to get a new revision, after changes have arrived out of order.
 
 use std::time::{Duration, Instant};
 
@@ -329,6 +331,7 @@ async fn follow(
             outgoing.push(Event::Live(now_live));
             live = now_live;
         }
+        // `catch_up` has already buffered the history, so the first pass reaches the present.
         if !is_caught_up {
             is_caught_up = true;
             outgoing.push(Event::CaughtUp);
@@ -420,6 +423,7 @@ pub async fn settle(
 pub async fn record_configured_zones(client: Client, zones: Zones, tasks: Tasks) -> Result<(), TaskError> {
     let mut names: Vec<String> = zones.all().iter().map(ToString::to_string).collect();
     if zones.includes_primaries {
+        // This is not a zone name. It makes a change of the setting change the stored value.
         names.push("primary zones".to_owned());
     }
     let value = serde_json::to_vec(&names)?;

@@ -1,4 +1,8 @@
 //! Tests of the checks that decide what a stored TSIG key or transfer option grants.
+//!
+//! A key's *source* records the credential that created it. If that was another TSIG key, it is the *parent*. A
+//! key whose source is unreadable or whose parent is gone is *orphaned*, and grants nothing. The *seal key*
+//! encrypts the stored secrets.
 
 use std::sync::Arc;
 
@@ -35,6 +39,7 @@ fn sealer() -> Sealer {
 }
 
 fn stored_key(key: &str, owner: &str) -> Vec<u8> {
+    let may_transfer = false;
     keys::value(
         &sealer(),
         &name(key),
@@ -44,7 +49,7 @@ fn stored_key(key: &str, owner: &str) -> Vec<u8> {
             subject: &subject(owner),
             name: owner,
         },
-        false,
+        may_transfer,
         KeyScope::default(),
     )
     .unwrap()
@@ -96,6 +101,7 @@ fn only_the_canonical_key_name_is_accepted() {
 fn key_is_orphaned_without_a_readable_source_or_its_original_parent() {
     let child = known_key("child.", "ada");
     let parent = known_key("parent.", "ada");
+    // Each call creates a key with a new ID, so these stand for deleted keys of the same names.
     let earlier_child = known_key("child.", "ada");
     let earlier_parent = known_key("parent.", "ada");
     let keyring = Keyring::from([(name("child."), child.clone()), (name("parent."), parent.clone())]);
@@ -118,6 +124,7 @@ fn key_is_orphaned_without_a_readable_source_or_its_original_parent() {
     assert!(attach(source(&child, Some(&earlier_parent))).is_orphaned);
     assert!(attach(Bytes::from_static(b"{")).is_orphaned);
 
+    // A source that was left behind by an earlier key of the same name is ignored.
     assert!(attach(source(&child, None)).delegation.is_some());
     assert!(attach(source(&earlier_child, None)).delegation.is_none());
 }
@@ -137,6 +144,7 @@ fn each_scope_limit_is_enforced_independently() {
     assert!(!scope.allows_owner(Some(other_project)));
     assert!(!scope.allows_owner(None));
     assert!(scope.allows_zone("a.example."));
+    // Project `p`'s private zone of the same name is another zone.
     assert!(!scope.allows_zone("a.example.@p"));
     assert!(!scope.allows_zone("sub.a.example."));
     assert!(scope.allows_type(Rtype::TXT));
@@ -197,7 +205,9 @@ fn keyring_disables_a_key_whose_record_or_source_becomes_unreadable() {
         includes_primaries: false,
     };
     let mut state = State::new(Arc::new(zones), Metrics::default(), Some(Arc::new(sealer()))).unwrap();
-    let initial_state = state.rebuild_at(0, 10, Entries::default());
+    let cluster_id = 0;
+    let revision = 10;
+    let initial_state = state.rebuild_at(cluster_id, revision, Entries::default());
     state.replace(initial_state);
     let key = name("a.");
     let mut put = |storage_key: String, value: Vec<u8>, mod_revision: i64| {

@@ -1,8 +1,13 @@
-//! Storage of the [`RenderInputs`] for rendering transfers: the signing time and the addresses of external ALIAS
-//! targets.
+//! Stores the [`RenderInputs`] of a zone: its signing time and the addresses of its external ALIAS targets.
 //!
-//! A primary zone stores them in its head (its metadata record), where earlier releases preserve but ignore
-//! them. The built-in zones share [`KEY`].
+//! To *render* a zone is to produce what secondaries receive: the stored records, plus signatures, plus the
+//! addresses of each ALIAS. Every server must render the same bytes for one serial, so none may use its own clock
+//! or resolver for that. All read these two inputs from Chainfire instead.
+//!
+//! - The cluster's built-in zones share one name tree, whose inputs are stored at [`KEY`].
+//! - A project's primary zone has its own tree, whose inputs come from its [`Head`], the record with the zone's
+//!   serial and options. The values defined here go into the head's free-form metadata map, because earlier
+//!   releases preserve unknown keys there but would reject a new field.
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -15,31 +20,36 @@ use serde::{Deserialize, Serialize};
 use super::primary::{Head, PrimaryZone, PrimaryZones};
 use crate::context::ServerContext;
 
+/// The Chainfire key of the built-in zones' inputs.
 pub const KEY: &str = "/flashdns/v1/transfer-inputs";
-/// The zone metadata kind that holds one line `NAME ADDRESS...` per target. The API neither returns nor
+/// The metadata key that holds one line `NAME ADDRESS...` per target. The API neither returns nor
 /// accepts it.
 pub const ALIAS_TARGETS: &str = "alias-targets";
-/// The zone metadata kind that enables answering queries with the NSEC or NSEC3 chain.
+/// The metadata key that enables answering queries with the NSEC or NSEC3 chain.
 const NSEC_CHAIN: &str = "nsec-chain";
 
-/// The zone metadata kind that holds the last serial written by a release with deterministic signatures.
+/// The metadata key that holds the last serial written by a release with deterministic signatures.
 const RENDERED_SERIAL: &str = "rendered-serial";
 
+/// The addresses of each external ALIAS target.
 pub type Targets = BTreeMap<DnsName, Vec<IpAddr>>;
 
 /// Identifies a tree that has its own inputs: the built-in zones, or one primary zone.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum TreeId {
     BuiltIn,
+    /// The primary zone with this ID.
     Primary(String),
 }
 
 impl TreeId {
+    /// Returns the primary zone, or `None` for the built-in zones and for a zone that is no longer served.
     pub fn zone(&self, shared: &ServerContext) -> Option<Arc<PrimaryZone>> {
         let Self::Primary(id) = self else { return None };
         shared.primaries.load().by_id.get(id).cloned()
     }
 
+    /// Returns the tree's current version, or `None` if its zone is no longer served.
     pub fn load(&self, shared: &ServerContext) -> Option<Snapshot> {
         Some(match self {
             Self::BuiltIn => Snapshot::clone(&shared.published.load()),
@@ -54,14 +64,16 @@ impl TreeId {
         last_seen: &mut Arc<PrimaryZones>,
         is_relevant: fn(&Snapshot) -> bool,
     ) -> Vec<Self> {
-        let previous = std::mem::replace(last_seen, shared.primaries.load_full());
+        let current = shared.primaries.load_full();
+        let previous = std::mem::replace(last_seen, Arc::clone(&current));
         let mut trees = Vec::new();
-        for (old, new) in last_seen.changes_since(&previous) {
+        for (old, new) in current.changes_since(&previous) {
             let mut versions = old.into_iter().chain(new);
             if let Some(zone) = versions.find(|zone| is_relevant(zone.tree())) {
                 trees.push(Self::Primary(zone.id.clone()));
             }
         }
+        // `last_seen` does not cover the built-in zones, so they always count as changed.
         if is_relevant(&shared.published.load()) {
             trees.push(Self::BuiltIn);
         }
@@ -69,24 +81,26 @@ impl TreeId {
     }
 }
 
-/// Runs [`Snapshot::has_new_targets`] on a blocking thread, because it follows every ALIAS.
+/// Returns whether the tree has an ALIAS target that no server has tried to resolve yet. The check follows every
+/// ALIAS, so it runs on a blocking thread.
 #[hearth_service::boxed]
 pub async fn has_new_targets(tree: Snapshot) -> bool {
-    let has_aliases = tree.aliases().next().is_some();
-    has_aliases
-        && tokio::task::spawn_blocking(move || tree.has_new_targets())
-            .await
-            .unwrap_or(false)
+    if tree.aliases().next().is_none() {
+        return false;
+    }
+    let check = tokio::task::spawn_blocking(move || tree.has_new_targets());
+    check.await.unwrap_or(false)
 }
 
 #[derive(Serialize, Deserialize)]
 struct StoredInputs {
     time_s: u64,
+    /// One line `NAME ADDRESS...` per target.
     targets: Vec<String>,
 }
 
 /// Parses target lines. An unreadable line is skipped, so its target is resolved again.
-fn read_targets(lines: &[String]) -> Targets {
+fn parse_target_lines(lines: &[String]) -> Targets {
     let parse_line = |line: &String| {
         let mut words = line.split(' ');
         let name = words.next()?.parse().ok()?;
@@ -96,7 +110,7 @@ fn read_targets(lines: &[String]) -> Targets {
     lines.iter().filter_map(parse_line).collect()
 }
 
-fn target_lines(targets: &Targets) -> Vec<String> {
+fn format_target_lines(targets: &Targets) -> Vec<String> {
     let line = |(name, addresses): (&DnsName, &Vec<IpAddr>)| {
         addresses
             .iter()
@@ -105,44 +119,49 @@ fn target_lines(targets: &Targets) -> Vec<String> {
     targets.iter().map(line).collect()
 }
 
-/// Parses the stored inputs. An unreadable value is treated as absent, so it is written again.
+/// Decodes the value of [`KEY`]. An unreadable value is treated as absent, so it is written again.
 pub fn parse(value: &[u8]) -> RenderInputs {
-    let inputs = |stored: StoredInputs| RenderInputs {
-        time_s: stored.time_s,
-        targets: read_targets(&stored.targets),
+    let Ok(stored) = serde_json::from_slice::<StoredInputs>(value) else {
+        return RenderInputs::default();
     };
-    serde_json::from_slice(value).map(inputs).unwrap_or_default()
+    RenderInputs {
+        time_s: stored.time_s,
+        targets: parse_target_lines(&stored.targets),
+    }
 }
 
+/// Encodes the inputs as the value of [`KEY`]. This is the inverse of [`parse`].
 pub fn value(inputs: &RenderInputs) -> Result<Vec<u8>, serde_json::Error> {
     serde_json::to_vec(&StoredInputs {
         time_s: inputs.time_s,
-        targets: target_lines(&inputs.targets),
+        targets: format_target_lines(&inputs.targets),
     })
 }
 
 impl Head {
+    /// Returns the zone's inputs. The signing time is the start of the one-day signing period in which the
+    /// serial last changed.
     pub fn inputs(&self) -> RenderInputs {
-        RenderInputs {
-            time_s: self
-                .dnssec
-                .as_ref()
-                .map_or(0, |keys| period_start_s(keys.signed_since_s(), self.changed_s)),
-            targets: self
-                .options
-                .metadata
-                .get(ALIAS_TARGETS)
-                .map(|lines| read_targets(lines))
-                .unwrap_or_default(),
-        }
+        let time_s = match &self.dnssec {
+            Some(keys) => period_start_s(keys.signed_since_s(), self.changed_s),
+            // An unsigned zone does not use the time.
+            None => 0,
+        };
+        let targets = match self.options.metadata.get(ALIAS_TARGETS) {
+            Some(lines) => parse_target_lines(lines),
+            None => Targets::new(),
+        };
+        RenderInputs { time_s, targets }
     }
 
     pub fn set_targets(&mut self, targets: &Targets) {
-        self.set_metadata(ALIAS_TARGETS, target_lines(targets));
+        self.set_metadata(ALIAS_TARGETS, format_target_lines(targets));
     }
 
-    /// Returns `false` if an earlier release wrote this version of the zone. Secondaries that received it
-    /// from that release have different signatures and no ALIAS addresses.
+    /// Returns whether the current serial was written by a release that renders zones from these inputs.
+    ///
+    /// An earlier release raises the serial without updating [`RENDERED_SERIAL`]. Its secondaries have other
+    /// signatures and no ALIAS addresses, so an incremental transfer cannot start from that serial.
     pub(crate) fn is_rendered(&self) -> bool {
         self.options
             .metadata
@@ -150,15 +169,19 @@ impl Head {
             .is_some_and(|values| *values == [self.serial.to_string()])
     }
 
+    /// Makes [`Self::is_rendered`] true for the current serial.
     pub(crate) fn mark_rendered(&mut self) {
         self.set_metadata(RENDERED_SERIAL, vec![self.serial.to_string()]);
     }
 
+    /// Whether negative answers use the zone's precomputed NSEC or NSEC3 chain, rather than a proof that is
+    /// signed for each query.
     pub fn serves_chain(&self) -> bool {
         self.options.metadata.contains_key(NSEC_CHAIN)
     }
 
     pub fn set_chain(&mut self, is_served: bool) {
+        // Only the presence of the key matters, not its value.
         let values = if is_served {
             vec!["1".to_owned()]
         } else {
@@ -167,11 +190,12 @@ impl Head {
         self.set_metadata(NSEC_CHAIN, values);
     }
 
-    fn set_metadata(&mut self, kind: &str, values: Vec<String>) {
+    /// Sets a metadata key, or removes it if `values` is empty.
+    fn set_metadata(&mut self, key: &str, values: Vec<String>) {
         if values.is_empty() {
-            self.options.metadata.remove(kind);
+            self.options.metadata.remove(key);
         } else {
-            self.options.metadata.insert(kind.to_owned(), values);
+            self.options.metadata.insert(key.to_owned(), values);
         }
     }
 }

@@ -54,6 +54,7 @@ impl KeyScope {
 
     /// Returns whether the key's name patterns may match any name in `zone`.
     pub fn may_match_in_zone(&self, zone: &DnsName) -> bool {
+        // Either the pattern lies in the zone, or its `*` can expand to reach the zone, as `*.org` reaches `a.org`.
         let overlaps_zone = |pattern: &DnsName| {
             let wildcard_ancestor =
                 std::iter::successors(Some(pattern.clone()), DnsName::parent).find(DnsName::is_wildcard);
@@ -84,7 +85,8 @@ fn matches(pattern: &DnsName, name: &DnsName) -> bool {
     };
     let before = &pattern[..star];
     let after = &pattern[star + 1..];
-    name.len() >= before.len().max(1) + after.len() && name.starts_with(before) && name.ends_with(after)
+    let min_labels = before.len().max(1) + after.len();
+    name.len() >= min_labels && name.starts_with(before) && name.ends_with(after)
 }
 
 #[cfg(test)]

@@ -21,18 +21,20 @@ pub struct KeySource {
     /// The [`KnownKey::id`] of the key that this source belongs to. It differs from the current ID if an
     /// earlier release replaced the key.
     pub key: String,
+    /// The limits that the key inherits from the credential.
     pub delegation: Delegation,
     /// The ID of the TSIG key that created this key through the PowerDNS API.
     pub parent: Option<String>,
 }
 
+/// Returns the Chainfire key under which the source of the TSIG key `name` is stored.
 pub fn key(name: &DnsName) -> String {
     format!("{PREFIX}{name}")
 }
 
 /// Returns a copy of the keyring with each key's source applied. `lookup` looks up a Chainfire key.
 ///
-/// A key whose source is unreadable, or whose parent key no longer exists, is marked as orphaned.
+/// A key whose source is unreadable, or whose parent key no longer exists, is marked as orphaned and grants nothing.
 pub(crate) fn attach(keyring: &Keyring, lookup: impl Fn(&str) -> Option<bytes::Bytes>) -> Keyring {
     let mut attached = keyring.clone();
     for (name, known_key) in &mut attached {
@@ -47,6 +49,7 @@ pub(crate) fn attach(keyring: &Keyring, lookup: impl Fn(&str) -> Option<bytes::B
                 tracing::error!(%name, %error, "cannot read the source of the TSIG key; the key grants nothing");
                 known_key.is_orphaned = true;
             }
+            // An earlier release created or replaced the key and recorded no source, so nothing is inherited.
             Some(Ok(_)) | None => {}
         }
     }

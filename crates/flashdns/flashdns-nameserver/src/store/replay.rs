@@ -81,6 +81,7 @@ pub(crate) fn rewind(
             }
             WatchEvent::Delete { prev, .. } => (None, Some(prev.as_ref()?)),
         };
+        // The entry being undone must be the one that this event left, or an event is missing.
         let replaced = entries.replace(event.key(), previous.cloned().map(Entry::from));
         if replaced.map(|entry| entry.mod_revision) != revision_after {
             return None;
@@ -183,13 +184,18 @@ mod tests {
         ];
         let current = entries([unchanged.clone(), new, created]);
         let expected = entries([unchanged, old, deleted]);
-        assert_eq!(rewind(current.clone(), [16; 2], 10, &events), Some(expected));
-        // A missing put is detected. A missing deletion (index 1) leaves no trace in the listing, so it is
-        // not.
+        let list_revisions = [16; 2];
+        let base = 10;
+        assert_eq!(
+            rewind(current.clone(), list_revisions, base, &events),
+            Some(expected)
+        );
+        // A missing put (index 0 or 4) is detected. A missing deletion (index 1) cannot be detected, because
+        // it leaves no trace in the listing.
         for missing in [0, 1, 4] {
             let mut partial = events.to_vec();
             partial.remove(missing);
-            let rewound = rewind(current.clone(), [16; 2], 10, &partial);
+            let rewound = rewind(current.clone(), list_revisions, base, &partial);
             assert!(missing == 1 || rewound.is_none(), "{missing}");
         }
     }

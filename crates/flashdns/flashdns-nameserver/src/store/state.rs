@@ -1,6 +1,9 @@
 //! The DNS entries in Chainfire and the catalog built from them. No I/O: the feed pushes entries in, and
 //! snapshots come out.
 //!
+//! The catalog is the editable name tree of the cluster's built-in zones, not a catalog zone. The entries have two
+//! [sources](Source), which are watched separately. A listing is a full read of both.
+//!
 //! # Serials
 //!
 //! The SOA serial is a Chainfire revision, and all servers must compute the same one. At startup a server
@@ -107,6 +110,7 @@ pub struct State {
     catalog: Catalog,
     primaries: PrimaryZones,
     primaries_changed: bool,
+    /// The secondary zones, and the index that tells queries which zone serves a name.
     table: ZoneTable,
     /// Names stored in the domain's zone that are at or below a label which could be a project's zone.
     common_names: BTreeSet<DnsName>,
@@ -257,6 +261,7 @@ impl State {
         &self.table.secondaries
     }
 
+    /// Serves the newly transferred records of a secondary zone.
     pub(crate) fn install(&mut self, refreshed: RefreshedZone) {
         self.table.install(refreshed);
     }
@@ -464,6 +469,7 @@ impl State {
                 .next_if(|old| old.key == entry.key)
                 .is_some_and(|old| old == entry);
             is_equal &= is_unchanged || is_marker(&entry);
+            // The cloned catalog already has an unchanged name. Everything else must be loaded again.
             if is_unchanged && is_name_key(&entry.key) {
                 self.raise_serial(entry.mod_revision);
             } else {
@@ -518,6 +524,7 @@ impl State {
         let mut previous_serial = self.serial_revision;
         let mut step_revision = None;
         for change in changes {
+            // All changes of one revision form one journal step.
             let change_revision = change.revision();
             if step_revision.is_some_and(|step_revision| step_revision != change_revision) {
                 self.finish_journal_step(previous_serial);
@@ -533,7 +540,8 @@ impl State {
                 Change::Put(entry) => {
                     self.put(&entry);
                     self.entries.insert(entry.clone());
-                    self.load_primary(&entry, true);
+                    let is_in_order = true;
+                    self.load_primary(&entry, is_in_order);
                 }
                 Change::Delete { key, mod_revision } => {
                     self.entries.replace(&key, None);
@@ -599,6 +607,7 @@ impl State {
         Ok(())
     }
 
+    /// Reports an unreadable entry. During a replay, only remembers the key's latest error.
     fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
         match (outcome, &mut self.deferred_errors) {
             (Ok(()), None) => {}
@@ -732,6 +741,7 @@ impl State {
                     let host = Host {
                         addresses: vec![published_address(value).map_err(EntryError::Address)?],
                         ttl_s: names::DEFAULT_TTL_S,
+                        // Network 0 is the shared network, not a private one.
                         network: 0,
                     };
                     return Ok(EntryContent::Host(self.address_name(&name)?, vec![host]));
@@ -806,6 +816,7 @@ impl State {
         }
     }
 
+    /// Returns the DNS name in a record's key, after checking that the key's zone may hold that name.
     fn record_name(&self, key: &[u8]) -> Result<DnsName, EntryError> {
         let (zone, name) = record::parse_key(key)?;
         if self.zones.zone_of(&name).as_ref() != Some(&zone)

@@ -99,9 +99,11 @@ pub struct StateTask {
     pub health: Health,
     /// Directory in which the state is saved.
     pub dir: PathBuf,
-    /// Requests a write of the serial marker with this revision.
+    /// Requests a write of the serial marker with this revision. The marker keeps a deletion's revision in
+    /// Chainfire, so that a server which starts later computes the same serial.
     pub serial_marker: watch::Sender<i64>,
-    /// Incremented to request a write of the settle key.
+    /// Incremented to request a write of the settle key. That write gives all servers a new common serial
+    /// after changes have arrived out of order.
     pub settle: watch::Sender<u64>,
     pub serial: watch::Sender<u32>,
     pub keys: Arc<ArcSwap<Keyring>>,
@@ -110,7 +112,9 @@ pub struct StateTask {
     pub secondaries: Arc<ArcSwap<SecondaryZones>>,
     /// Signalled whenever a snapshot is published.
     pub snapshots: watch::Sender<()>,
+    /// Whether the watch of each `Source` is live.
     pub live: [bool; 2],
+    /// The callers that wait until a revision is served.
     pub waiters: Vec<(i64, oneshot::Sender<()>)>,
 }
 
@@ -120,7 +124,8 @@ impl StateTask {
     pub async fn run(mut self, mut events: mpsc::Receiver<Event>, tasks: Tasks) -> Result<(), TaskError> {
         let stopped_file = self.dir.join(STOPPED_FILE);
         // After a crash, the saved state is withheld until Chainfire has caught up or the grace period ends.
-        let mut is_withheld = std::fs::remove_file(&stopped_file).is_err();
+        let was_stopped_cleanly = std::fs::remove_file(&stopped_file).is_ok();
+        let mut is_withheld = !was_stopped_cleanly;
         if !is_withheld {
             self.publish();
         }
@@ -164,8 +169,10 @@ impl StateTask {
             }
         }
 
-        if saving.is_some() && !wait_for_save(&mut saving).await {
-            dirty = true;
+        // Let a running save finish. If it fails, the state is saved again below.
+        if saving.is_some() {
+            let is_saved = wait_for_save(&mut saving).await;
+            dirty |= !is_saved;
         }
         // A state that is still withheld has not recovered from the crash, so the stop is not marked as
         // clean.
@@ -236,6 +243,7 @@ impl StateTask {
                 return false;
             }
             Event::Refreshed { zone, reply } => {
+                // A secondary zone is saved in its own file, so the saved state does not change.
                 self.state.install(zone);
                 self.publish();
                 let _ = reply.send(());

@@ -3,6 +3,10 @@
 //! ```text
 //!   primary zones, settings of secondary zones, catalogs' members ── the names that changed ──> resolve ──> index for queries
 //! ```
+//! A catalog is a secondary zone that lists further zones to transfer, its members (RFC 9432). To resolve a name
+//! here is to recompute its entries in this table. The `onward` settings say who may transfer a zone from this
+//! server.
+//!
 //! Transferred records are not stored in Chainfire, so the table is retained when Chainfire is listed again.
 
 use std::{
@@ -83,22 +87,22 @@ impl ZoneTable {
     /// Serves a zone's new records, unless it has been deleted meanwhile.
     pub(crate) fn install(&mut self, refreshed: RefreshedZone) {
         let name = refreshed.records.served().apex.clone();
-        if !self
+        // A zone that was deleted and created again has a new refresh handle.
+        let is_same_zone = self
             .secondaries
             .get(&name)
-            .is_some_and(|zone| Arc::ptr_eq(&zone.refresh, &refreshed.refresh))
-        {
+            .is_some_and(|zone| Arc::ptr_eq(&zone.refresh, &refreshed.refresh));
+        if !is_same_zone {
             return;
         }
         self.resolve(&name, Some(refreshed.records));
         if let (Some(members), Some(current_members)) = (refreshed.members, self.catalogs.get_mut(&name)) {
             let old = current_members.replace(members.clone()).unwrap_or_default();
-            self.resolve_all(
-                &maps::changes(&old, &members)
-                    .into_iter()
-                    .map(|(name, ..)| name.clone())
-                    .collect(),
-            );
+            let changed_members: BTreeSet<DnsName> = maps::changes(&old, &members)
+                .into_iter()
+                .map(|(name, ..)| name.clone())
+                .collect();
+            self.resolve_all(&changed_members);
         }
     }
 
@@ -121,7 +125,7 @@ impl ZoneTable {
     /// Recomputes the secondary zone, the exclusions and the query index for one name. `records`, if given,
     /// replaces the zone's records.
     fn resolve(&mut self, name: &DnsName, records: Option<Arc<SecondaryTree>>) {
-        let (definition, excluded) = self.choose_config(name);
+        let (config, excluded) = self.choose_config(name);
         if excluded.is_empty() {
             self.secondaries.excluded.remove(name);
         } else if self.secondaries.excluded.get(name) != Some(&excluded) {
@@ -130,7 +134,7 @@ impl ZoneTable {
             }
             self.secondaries.excluded.insert(name.clone(), excluded);
         }
-        self.set_secondary(name, definition, records);
+        self.set_secondary(name, config, records);
         // A project's guests see its private zone first. A secondary zone takes precedence over any tenant's
         // public zone.
         let private = self
@@ -211,15 +215,17 @@ impl ZoneTable {
         None
     }
 
+    /// Creates or updates a secondary zone, or deletes it if `config` is `None`, and tells its refresh task.
+    /// Without `records`, the zone keeps those that it has.
     fn set_secondary(
         &mut self,
         name: &DnsName,
-        definition: Option<SecondaryConfig>,
+        config: Option<SecondaryConfig>,
         records: Option<Arc<SecondaryTree>>,
     ) {
         let old = self.secondaries.get(name).cloned();
         self.secondaries.names -= old.as_ref().map_or(0, |old| old.records.tree().names());
-        let Some(definition) = definition else {
+        let Some(config) = config else {
             if let Some(old) = old {
                 self.secondaries.by_name.remove(&name.sort_key());
                 old.refresh.config.send_replace(None);
@@ -229,9 +235,9 @@ impl ZoneTable {
         let refresh = old
             .as_ref()
             .map_or_else(|| Arc::new(RefreshHandle::new()), |old| old.refresh.clone());
-        if old.as_ref().is_none_or(|old| old.definition != definition) {
+        if old.as_ref().is_none_or(|old| old.definition != config) {
             refresh.update_status(|status| status.problem = None);
-            refresh.config.send_replace(Some(definition.clone()));
+            refresh.config.send_replace(Some(config.clone()));
         }
         let records = match (records, old) {
             (Some(records), _) => records,
@@ -243,10 +249,10 @@ impl ZoneTable {
             onward: self
                 .settings
                 .onward
-                .get(definition.catalog.as_ref().unwrap_or(name))
+                .get(config.catalog.as_ref().unwrap_or(name))
                 .cloned()
                 .unwrap_or_default(),
-            definition,
+            definition: config,
             records,
             refresh,
             sorted: OnceLock::new(),
@@ -308,6 +314,7 @@ mod tests {
                 .unwrap();
         }
         table.update(&PrimaryZones::default(), &settings);
+        // The three configured zones leave room for three members: `a`, `b.a` and `i`.
         assert_eq!(
             set_members(&mut table, "one", &["a", "b.a", "i", "own.a", "h.i", "z"]),
             [
@@ -327,6 +334,7 @@ mod tests {
             ["a. it is transferred as a member of `one.`"]
         );
 
+        // When `one` drops `a`, the zone moves to `two` with its records, and then stays there.
         let before = table.secondaries.get(&name("a")).unwrap().clone();
         assert!(set_members(&mut table, "one", &[]).is_empty());
         let moved = table.secondaries.get(&name("a")).unwrap();

@@ -6,6 +6,7 @@
 //! DATA/copies/HASH.latest   a link to the zone's newest file, which is served until a transfer with changed settings
 //!                           succeeds. HASH covers the name alone
 //! ```
+//! The code calls that revision the zone's `generation`.
 
 use std::{
     collections::HashSet,

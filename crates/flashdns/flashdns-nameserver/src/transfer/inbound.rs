@@ -1,6 +1,7 @@
 //! Inbound zone transfers: queries a zone's primaries over TCP for the SOA, then for the changes.
 //!
-//! A route is a primary together with the local address from which it is contacted.
+//! A route is a primary together with the local address from which it is contacted. A probe asks a primary for
+//! its serial. A primary *confirms* the local copy if it has nothing newer.
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -104,6 +105,7 @@ impl RefreshCheck<'_> {
         };
         while !progress.candidates.is_empty() {
             let Some((attempt, session)) = self.find_newer(&mut progress, key.as_ref()).await else {
+                // Failed probes may have added fallback routes to the candidates.
                 continue;
             };
             let _slot = self.shared.remotes.transfers.acquire().await;
@@ -217,6 +219,7 @@ impl RefreshCheck<'_> {
         let primary = route.primary;
         let remote = remotes.get(route);
         let slot = remote.slots.clone().acquire_owned().await.ok();
+        // A route that timed out recently is not tried again yet.
         if remotes.is_held_down(route) {
             return Err(TransferError::NoResponse(primary));
         }
@@ -407,13 +410,14 @@ impl Attempt<'_> {
         let mut incoming = InboundTransfer::new(self.zone.clone(), session.id, query);
         loop {
             let message = session.receive(self).await?;
-            if incoming
+            let is_complete = incoming
                 .push_message(&message)
-                .map_err(|error| self.reply_error(error))?
-            {
+                .map_err(|error| self.reply_error(error))?;
+            if is_complete {
                 break;
             }
         }
+        // Messages in the middle of a transfer may be unsigned, but the last one must be signed.
         if session
             .verifier
             .as_ref()

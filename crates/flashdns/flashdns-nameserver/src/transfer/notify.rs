@@ -101,6 +101,7 @@ pub async fn run(
         secondaries: Arc::default(),
         sent: HashMap::new(),
     };
+    // The zones whose name servers wait to be resolved. `queued` holds the same zones, to avoid duplicates.
     let mut unresolved = VecDeque::new();
     let mut queued = HashSet::new();
     let mut lookups = FuturesUnordered::new();
@@ -121,6 +122,7 @@ pub async fn run(
             }
         };
         for id in changed {
+            // Thousands of zones may change at once, so let other tasks run.
             tokio::task::consume_budget().await;
             let needs_lookup = notifier.announce(&id, None);
             if needs_lookup && queued.insert(id.clone()) {
@@ -227,6 +229,8 @@ impl Notifier {
         }
     }
 
+    /// Adds the targets from a zone's options. Their messages are unsigned if the named key is missing or has
+    /// an unexpected owner.
     fn add_targets(&self, plan: &mut NotifyPlan, policy: TransferPolicy<'_>) {
         let keyring = self.shared.keys.load();
         let stored_key = policy
@@ -265,7 +269,8 @@ impl Notifier {
         let has_targets = !plan.targets.is_empty() || plan.nameservers.is_some();
         // The message ID stays zero until the message is sent.
         let mut message = Vec::new();
-        if !has_targets || !transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message) {
+        let is_written = has_targets && transfer::notify(&plan.tree, &plan.name, [0; 2], &mut message);
+        if !is_written {
             self.reset_zone(id);
             return false;
         }
@@ -292,7 +297,8 @@ impl Notifier {
                 serial: plan.tree.zone_serial(&plan.name),
                 key_name: key.as_ref().map(|key| key.name().clone()),
             };
-            if previous.remove(&target).as_ref() != Some(&version) {
+            let last_sent = previous.remove(&target);
+            if last_sent.as_ref() != Some(&version) {
                 let notice = notices.entry(version.key_name.clone()).or_insert_with(|| {
                     Arc::new(NotifyMessage {
                         project,

@@ -151,6 +151,7 @@ impl NotifyQueues {
 
     fn owner_quota(&self, owner: Option<ProjectId>) -> Arc<Semaphore> {
         let quotas = &mut self.lock().owner_quotas;
+        // Drop the quotas that no batch is using.
         quotas.retain(|_, quota| Arc::strong_count(quota) > 1);
         quotas
             .entry(owner)
@@ -237,10 +238,11 @@ impl NotifyQueues {
                     rcode,
                 };
                 let is_final = !notice.is_member && !had_packet_loss;
-                if (is_final || pending.rejections > MAX_ATTEMPTS)
-                    && rejections.insert(key, rejection).is_none()
-                {
-                    tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
+                if is_final || pending.rejections > MAX_ATTEMPTS {
+                    let is_first_report = rejections.insert(key, rejection).is_none();
+                    if is_first_report {
+                        tracing::warn!(%zone, secondary = %target, rcode, "a secondary rejected NOTIFY");
+                    }
                 }
                 // A final rejection ends the retries (RFC 1996, 3.6).
                 if is_final { 0 } else { MAX_MEMBER_ATTEMPTS }
@@ -309,6 +311,7 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
         let _socket_permit = shared.notifies.sockets.acquire().await;
         let sent_at = Instant::now();
         let mut had_packet_loss = false;
+        // The secondary may accept only one of this server's addresses, so try each.
         for source in shared.local_addresses.sources_for(target) {
             let result = timeout(RESPONSE_TIMEOUT, exchange(shared, source, target, &mut batch)).await;
             had_packet_loss |= !matches!(result, Ok(Ok(())));
@@ -317,10 +320,10 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
             }
         }
         for (notice, rcode) in batch {
-            if shared
+            let is_abandoned = shared
                 .notifies
-                .finish(target, &notice, rcode, sent_at, had_packet_loss)
-            {
+                .finish(target, &notice, rcode, sent_at, had_packet_loss);
+            if is_abandoned {
                 shared.metrics.notify_unanswered.inc();
             }
         }
@@ -345,6 +348,7 @@ async fn exchange(
         if *rcode == Some(NOERROR) {
             continue;
         }
+        // Each message gets the next ID, which replaces its first two bytes.
         id = u16::from_be_bytes(id).wrapping_add(1).to_be_bytes();
         let mut message = [&id, &notice.message[2..]].concat();
         if let Some(key) = &notice.key {

@@ -63,11 +63,8 @@ async fn find_current(
         let is_unresolved = inputs::has_new_targets(tree.clone()).await;
         // Fail the IXFR, so that the secondary keeps its old addresses until the lookup completes. Built-in
         // zones are exempt, because one tenant's ALIAS would block the transfer for all tenants.
-        if is_timed_out
-            && is_unresolved
-            && request.client_serial.is_some()
-            && !shared.zones.has_apex(&request.zone)
-        {
+        let is_ixfr = request.client_serial.is_some();
+        if is_timed_out && is_unresolved && is_ixfr && !shared.zones.has_apex(&request.zone) {
             return Err(SERVFAIL);
         }
         if is_timed_out || !(is_unresolved || tree.is_resigning_due(shared.clock.now_s())) {
@@ -109,6 +106,7 @@ async fn start_transfer(
     let now_s = shared.clock.now_s();
     let started =
         spawn_blocking(move || Transfer::start(snapshot, &owned_request, steps, &query_bytes, now_s)).await;
+    // If the blocking task itself fails, the client gets the same SERVFAIL as for a signing error.
     let transfer_state = match started.unwrap_or(Err(transfer::CannotSign)) {
         Ok(transfer_state) => transfer_state,
         Err(error) => {
@@ -120,6 +118,7 @@ async fn start_transfer(
     };
 
     match &transfer_state {
+        // The snapshot has no such zone.
         None => {
             count_transfer(shared, key, "refused");
             transfer::refuse(query, NOTAUTH, out);
@@ -156,6 +155,7 @@ pub(crate) async fn serve(
     };
 
     let request = transfer::parse_request(query).unwrap_or(Err(FORMERR));
+    // Projects' zones have their own limit, so that their clients cannot block the built-in zones.
     let is_primary =
         |request: &TransferRequest| shared.primaries.load().named(&request.zone).next().is_some();
     let slots = if request.as_ref().is_ok_and(is_primary) {

@@ -160,6 +160,7 @@ enum Unsaved {
 
 /// What a refresher does next.
 enum Action {
+    /// Process the result of a check. `Ok(None)` means that the copy is current.
     Apply(Result<Option<TransferredZone>, TransferError>),
     Save(Option<OwnedSemaphorePermit>),
     Check,
@@ -276,6 +277,8 @@ impl Refresher {
     fn reconfigure(&mut self, config: SecondaryConfig) {
         let old = std::mem::replace(&mut self.config, config);
         if old != self.config {
+            // A catalog that lists a member under a new label resets that zone, so any serial is accepted
+            // (RFC 9432, 5.4). `max` keeps a more permissive policy until a transfer succeeds.
             let is_relabeled = old.catalog.is_some()
                 && old.catalog == self.config.catalog
                 && old.generation != self.config.generation;
@@ -446,6 +449,7 @@ impl Refresher {
         };
         self.records = Arc::new(saved.records);
         self.refreshed_s = saved.refreshed_s;
+        // The copy was transferred with earlier settings, so even an equal serial must be transferred again.
         if saved.is_inherited {
             self.serial_policy = SerialPolicy::SameOrNewer;
         }
@@ -477,10 +481,12 @@ impl Refresher {
         if let Err(error) = write.await {
             tracing::error!(zone = %self.zone, %error, "cannot save the secondary zone; will retry");
             self.unsaved = Some(match unsaved {
+                // The file may be missing, so write all of it next time.
                 Unsaved::Time => Unsaved::Records(self.config.generation),
                 records @ Unsaved::Records(_) => records,
             });
         } else if matches!(unsaved, Unsaved::Time) {
+            // Setting the file's time is cheap, so it does not postpone the next save.
             return;
         }
         self.next_save = Instant::now() + SAVE_INTERVAL;
@@ -522,6 +528,7 @@ pub(crate) fn handle_notify(shared: &ServerContext, message: &[u8], client: IpAd
             }
         }
     };
+    // `refuse` writes an empty reply with any response code, so it also writes the acknowledgement.
     transfer::refuse(message, rcode, out);
     if let Some(mut signer) = signer {
         signer.sign(out, now_s());

@@ -24,7 +24,7 @@ use crate::{
 pub(super) type TransferSource = (Snapshot, Option<Vec<Arc<JournalStep>>>);
 
 /// Returns whether the key may be used for transfers and its scope includes the zone. `project` is `None` for
-/// a zone of the cluster.
+/// a zone of the cluster. `reference` is the zone's name, or `NAME@PROJECT` for a private zone.
 fn key_covers(key: &KnownKey, project: Option<ProjectId>, reference: &str) -> bool {
     key.may_transfer && key.scope.allows_owner(project) && key.scope.allows_zone(reference)
 }
@@ -173,10 +173,9 @@ pub(super) fn find(
         return Err(rcode::SERVFAIL);
     }
     if project.is_some() {
-        return Ok((
-            project_zone(shared, &built_in, &request.zone).ok_or(rcode::NOTAUTH)?,
-            None,
-        ));
+        // This zone is built on demand and has no journal.
+        let tree = project_zone(shared, &built_in, &request.zone).ok_or(rcode::NOTAUTH)?;
+        return Ok((tree, None));
     }
 
     // The journal uses the shared serial, from which a stored SOA may offset the zone's serial.

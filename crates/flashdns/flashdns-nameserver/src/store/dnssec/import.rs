@@ -122,6 +122,7 @@ impl StoredZone {
     fn phase_for(&self, key: &ForeignKey, role: Role) -> StoredPhase {
         let is_signing =
             |existing: &StoredKey| existing.role() == Role::Zsk && existing.phase() == Phase::Active;
+        // Only one ZSK may be active, so any further ones are retired.
         match role {
             _ if key.pair.is_none() => StoredPhase::Retired,
             Role::Ksk => StoredPhase::Active,

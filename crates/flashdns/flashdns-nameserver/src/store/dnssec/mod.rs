@@ -226,6 +226,7 @@ impl StoredKey {
                 Role::Zsk => StoredRole::Zsk,
             },
             phase: StoredPhase::Published,
+            // A placeholder until `set_keys` or `import` sets the phase and its time.
             since_s: 0,
             public: record::hex(public),
             private: record::hex(&sealed),
@@ -428,6 +429,7 @@ impl StoredZone {
             if state.is_published(key) {
                 published.push(stored.dnskey()?);
             }
+            // A key that was imported without its private part is published, but cannot sign.
             if stored.private.is_empty() {
                 continue;
             }

@@ -247,6 +247,7 @@ impl KeyFile {
         let is_retired = time("inactive").is_some_and(|at_s| at_s <= now_s);
         let is_not_active_yet = match time("activate") {
             Some(at_s) => at_s > now_s,
+            // A key that is published without an activation time is a standby key.
             None => time("publish").is_some(),
         };
         Ok(Self {
@@ -310,7 +311,17 @@ fn from_fields(algorithm: u8, fields: &BTreeMap<String, &str>) -> Result<Inner, 
                 .checked_sub(scalar.len())
                 .ok_or(KeyFileError::Invalid)?;
             // An ECPrivateKey (RFC 5915) with only the version and the scalar; the library derives the public key.
-            let der = [vec![0x30, length + 5, 2, 1, 1, 4, length], vec![0; zeros], scalar].concat();
+            let sequence_header = vec![0x30, length + 5];
+            let version_1 = vec![2, 1, 1];
+            let octet_string_header = vec![4, length];
+            let der = [
+                sequence_header,
+                version_1,
+                octet_string_header,
+                vec![0; zeros],
+                scalar,
+            ]
+            .concat();
             EcdsaKeyPair::from_private_key_der(curve(algorithm), &der).map(Inner::Ecdsa)
         }
         ED25519 => Ed25519KeyPair::from_seed_unchecked(&field("PrivateKey")?).map(Inner::Ed25519),

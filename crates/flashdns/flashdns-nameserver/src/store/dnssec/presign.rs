@@ -54,6 +54,7 @@ impl SignatureMemory {
     /// Signs a tree for one time slice. Returns the number of names that remain to be signed, or 0 if the
     /// memory limit is reached.
     async fn sign(&mut self, shared: &ServerContext, id: &TreeId) -> Result<usize, TaskError> {
+        // Take the tree out of the accounting, so that it may use its own memory again. It is added back below.
         let before = self.release(id).unwrap_or_default();
         let Some(tree) = id.load(shared).filter(Snapshot::has_signing_keys) else {
             return Ok(0);
@@ -132,9 +133,11 @@ async fn sign_loop(shared: &ServerContext, mut changes: watch::Receiver<u32>) ->
     let mut queue = SigningQueue::default();
     let mut seen = Arc::new(PrimaryZones::default());
     let mut memory = SignatureMemory::default();
+    // The first pass must pick up the zones that already exist.
     changes.mark_changed();
     loop {
         let was_idle = queue.order.is_empty();
+        // Wait for a change only if there is nothing to sign. A closed channel ends the loop.
         if was_idle || changes.has_changed().unwrap_or(true) {
             if changes.changed().await.is_err() {
                 return Ok(());

@@ -1,6 +1,8 @@
 //! Tests the checks that protect a primary zone's stored records from loss.
 //!
 //! Records are stored in runs (immutable batches of one or more parts), which the zone's head record lists.
+//! A commit writes (stages) the parts first and then swaps the head. It returns its revision, or `None` if it was
+//! refused. A run that no head lists is an orphan, which is deleted after an hour.
 
 use chainfire_client::{Client, Compare, Op, Txn};
 
@@ -8,6 +10,8 @@ use super::write::{Commit, remove_orphans};
 use super::*;
 
 const ZONE: &str = "zone";
+/// The key suffix of a run's first part.
+const FIRST_PART: &str = "000000";
 const HOUR_MS: u64 = 3_600_000;
 
 /// Returns the zone's head and its revision, or a new head and 0 if the zone does not exist.
@@ -28,11 +32,11 @@ async fn load_head(client: &Client) -> (Head, i64) {
 
 /// Returns a commit that adds one row on top of the zone's current head.
 async fn commit_adding(client: &Client, name: &'static str) -> Commit {
-    let (head, base) = load_head(client).await;
+    let (head, base_revision) = load_head(client).await;
     let rows = [(name.into(), "data".into())].into();
     Commit {
         id: ZONE.to_owned(),
-        base_revision: base,
+        base_revision,
         head,
         rows,
         cached_runs: Vec::new(),
@@ -55,6 +59,7 @@ async fn stored_names(client: &Client) -> Vec<bytes::Bytes> {
 async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
+    // This commit is based on the head from before `a` is added.
     let stale = commit_adding(client, "late").await;
     assert!(
         commit_adding(client, "a")
@@ -70,6 +75,7 @@ async fn commit_fails_on_a_stale_head_a_failed_condition_or_a_missing_part() {
     conditional.when.push(Compare::exists("/absent"));
     assert_eq!(conditional.run(client).await.unwrap(), None);
 
+    // The head claims a part that does not exist, in a run that this commit must merge.
     let mut incomplete = commit_adding(client, "incomplete").await;
     incomplete.head.runs[0].parts += 1;
     assert_eq!(incomplete.run(client).await.unwrap(), None);
@@ -95,6 +101,7 @@ async fn check_staged_parts(client: &Client) {
         commit.rows.insert("large".into(), vec![1_u8; 256 << 10].into());
         commit
     };
+    // A refused commit deletes the part that it has staged.
     let mut stale = two_part_commit().await;
     stale.base_revision -= 1;
     assert_eq!(stale.run(client).await.unwrap(), None);
@@ -117,8 +124,8 @@ async fn only_old_unreferenced_runs_are_removed() {
     let chainfire = access_test::Chainfire::start().await;
     let client = &chainfire.client("operator/root");
     commit_adding(client, "a").await.run(client).await.unwrap();
-    let orphan = run_prefix(ZONE, &new_id().unwrap()) + "000000";
-    let newer_format_part = run_prefix("newer", &new_id().unwrap()) + "000000";
+    let orphan = run_prefix(ZONE, &new_id().unwrap()) + FIRST_PART;
+    let newer_format_part = run_prefix("newer", &new_id().unwrap()) + FIRST_PART;
     let writes = [
         Op::put(&orphan, ""),
         Op::put(&newer_format_part, ""),
@@ -136,8 +143,8 @@ async fn only_old_unreferenced_runs_are_removed() {
     let mut with_unknown_field = serde_json::to_value(load_head(client).await.0).unwrap();
     with_unknown_field["unknown"] = true.into();
     let with_unknown_field = with_unknown_field.to_string();
-    let part = run_prefix("damaged", &new_id().unwrap()) + "000000";
-    let unknown_age_part = run_prefix("damaged", "not-a-time-at-all") + "000000";
+    let part = run_prefix("damaged", &new_id().unwrap()) + FIRST_PART;
+    let unknown_age_part = run_prefix("damaged", "not-a-time-at-all") + FIRST_PART;
     let writes = [Op::put(&part, ""), Op::put(&unknown_age_part, "")];
     client.txn(Txn::new().then(writes)).await.unwrap();
     for unreadable in ["", "{", r#"{"version":2}"#, with_unknown_field.as_str()] {

@@ -17,6 +17,7 @@ pub struct Usage {
     pub zones: usize,
     pub names: usize,
     pub stored_bytes: usize,
+    /// Number of zones whose DNSSEC keys are unusable.
     pub(crate) unsignable: usize,
 }
 
@@ -65,6 +66,7 @@ impl PrimaryZones {
     pub(crate) fn insert(&mut self, zone: Arc<PrimaryZone>) {
         let id = &zone.id;
         let head = &zone.head;
+        // The indexes by name and project need no update if the previous version has the same place in them.
         let is_indexed = self.by_id.get(id).is_some_and(|old| {
             old.head.name == head.name
                 && old.head.project == head.project

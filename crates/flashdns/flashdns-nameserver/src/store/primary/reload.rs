@@ -35,6 +35,7 @@ impl PrimaryZones {
         };
         let head = Head::parse(&stored.value)?;
         let old = self.by_id.get(id).cloned();
+        // Fetch only the runs that the builder will apply on top of the old version.
         let mut entries = Entries::default();
         for run in &head.runs {
             let is_already_applied =
@@ -52,12 +53,8 @@ impl PrimaryZones {
             signatures: &Cache::new(Default::default()),
             is_in_order,
         };
-        self.insert(Arc::new(builder.build(
-            id,
-            head,
-            stored.mod_revision,
-            old.as_deref(),
-        )?));
+        let zone = builder.build(id, head, stored.mod_revision, old.as_deref())?;
+        self.insert(Arc::new(zone));
         Ok(())
     }
 }

@@ -1,5 +1,6 @@
 //! Commits a change of a primary zone, and removes the runs of changes that never committed. A run is an
 //! immutable batch of records, stored in parts. The head is the zone's metadata record, which lists its runs.
+//! To keep that list short, a new run *absorbs* the small runs before it: it takes over their rows.
 //!
 //! The compare-and-swap of the head is the commit point. The same transaction writes the new run's last part
 //! and deletes the absorbed runs, so a head never refers to an incomplete run. A crash before that point
@@ -57,7 +58,8 @@ impl Commit {
         let mut staged = None;
         self.head.version = super::VERSION;
         if self.compact || !self.rows.is_empty() {
-            if !self.absorb(client).await? {
+            let is_absorbed = self.absorb(client).await?;
+            if !is_absorbed {
                 return Ok(None);
             }
             staged = self.stage(client).await?;
@@ -68,12 +70,14 @@ impl Commit {
         // The head is written last, so that a watcher already has the run when it sees the head.
         self.then.push(Op::put(&key, serde_json::to_vec(&self.head)?));
         let txn = Txn::new().when(self.when).then(self.then);
+        // If a condition fails, the same transaction deletes the parts that were already written.
         let response = client.txn(txn.otherwise(staged.map(Op::delete_prefix))).await?;
         Ok(response.succeeded.then_some(response.revision))
     }
 
     /// Merges older runs into the rows. Returns `false` if a concurrent change has removed one of those runs.
     async fn absorb(&mut self, client: &Client) -> Result<bool, PrimaryError> {
+        // A run that counts as large as the whole zone absorbs all others.
         let new_run_bytes = if self.compact {
             self.head.stored_bytes()
         } else {
@@ -96,12 +100,13 @@ impl Commit {
             }
             for part in parts {
                 for (name, data) in run::read_part(part)? {
+                    // The runs are visited newest first, so a row that is already present wins.
                     self.rows.entry(name).or_insert(data);
                 }
             }
             self.then.push(Op::delete_prefix(prefix));
         }
-        // The oldest run needs no tombstones, because there is nothing for it to override.
+        // The oldest run needs no tombstones (rows with empty data), because it overrides nothing.
         if self.head.runs.is_empty() {
             self.rows.retain(|_, data| !data.is_empty());
         }

@@ -1,7 +1,7 @@
 //! Primary zones in memory, built from Chainfire's entries. No I/O.
 //!
 //! A zone is stored as a head (its metadata) and the runs that the head lists. A run is an immutable batch of
-//! names, which overrides the runs before it.
+//! names, which overrides the runs before it. A new run may absorb (merge and replace) the latest runs.
 
 use std::{
     collections::HashSet,
@@ -33,8 +33,9 @@ const MAX_SMALL_RUN_BYTES: usize = 16 << 10;
 /// A zone's records.
 #[derive(Clone, Debug)]
 struct Contents {
+    /// The editable name tree. It is unrelated to catalog zones.
     catalog: Catalog,
-    /// Annotations and follow targets, for the names that have any.
+    /// The data that is not served: comments, disabled records, and the VM or floating IP that a name follows.
     extras: imbl::OrdMap<DnsName, Arc<NameData>>,
     /// The names whose addresses follow a VM or floating IP.
     followers: imbl::OrdMap<DnsName, Follow>,
@@ -157,10 +158,10 @@ impl ZoneBuilder<'_> {
         // secondary may have a serial in the gap from another primary, and needs a full transfer. All
         // secondaries need one when the SOA or the keys change, because steps contain neither.
         let previous = old.filter(|old| {
-            self.is_in_order
-                && matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1))
-                && (old.head.is_rendered() || !old.tree().uses_inputs())
-                && old.head.dnssec == head.dnssec
+            let has_no_serial_gap = matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1));
+            // The signatures and ALIAS addresses that an earlier release sent cannot be reproduced.
+            let is_reproducible = old.head.is_rendered() || !old.tree().uses_inputs();
+            self.is_in_order && has_no_serial_gap && is_reproducible && old.head.dnssec == head.dnssec
         });
         contents.catalog.track_changes(previous.is_some());
         let changed_names = self.apply(id, &head, old, &mut contents)?;
@@ -259,6 +260,8 @@ impl ZoneBuilder<'_> {
             .zip(old_runs)
             .take_while(|(new, old)| new == old)
             .count();
+        // Skip the leading runs that both versions share. If versions were missed and runs were replaced
+        // meanwhile, apply all runs again.
         let applied_runs = if self.is_in_order || common == old_runs.len() {
             common
         } else {
@@ -277,6 +280,7 @@ impl ZoneBuilder<'_> {
                 changed += 1;
             }
             if changed > MAX_IXFR_RECORDS {
+                // The change is too large for an IXFR, so stop saving the old records.
                 contents.catalog.track_changes(false);
             }
             Ok::<(), PrimaryError>(())

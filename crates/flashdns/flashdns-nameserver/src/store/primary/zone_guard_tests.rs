@@ -91,6 +91,7 @@ fn a_zone_is_loaded_only_with_all_its_parts() {
     without_soa.runs.remove(0);
     assert!(matches!(build(&entries, without_soa), Err(PrimaryError::NoSoa)));
 
+    // Overwrite the second run's only part with invalid protobuf.
     entries.insert(Entry {
         key: (run_prefix(ZONE, "1") + "000000").into(),
         value: vec![0xff_u8].into(),
@@ -104,6 +105,7 @@ fn a_catalog_lists_only_public_zones_of_its_project_that_are_not_assigned_elsewh
     let mut catalog = head(1);
     catalog.name = name("catalog.");
     let plain = zone_with(|_| {});
+    // The zone becomes a catalog only through `set_producer`.
     assert!(!catalog.lists(&plain));
     catalog.options.set_producer(CatalogScope::Assigned);
     assert!(!catalog.lists(&plain));
@@ -208,6 +210,7 @@ fn an_unreadable_list_of_members_removes_no_zone() {
     table.install(unreadable);
     assert!(!table.secondaries.is_complete);
 
+    // `a.` is added, survives an unreadable list, and is removed by a readable list without it.
     for (member, is_kept) in [(Some("a."), true), (None, true), (Some("b."), false)] {
         let refreshed = transfer(&table, member);
         table.install(refreshed);
@@ -225,6 +228,7 @@ fn a_transfer_for_a_deleted_zone_is_not_applied_to_a_recreated_one() {
     let primaries = PrimaryZones::default();
     let mut table = table_with_catalog(&primaries);
     let stale = transfer(&table, Some("a."));
+    // Delete the catalog zone and create it again.
     table.update(&primaries, &Settings::default());
     table.update(&primaries, &catalog_settings());
     table.install(stale);

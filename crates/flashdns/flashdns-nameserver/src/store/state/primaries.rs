@@ -51,6 +51,7 @@ impl State {
         let Ok((node, member)) = catalog_zone::member(catalog_apex, name) else {
             return;
         };
+        // A built-in zone of the same name has the same catalog entry, which must stay.
         let is_listed = self.zones.has_apex(name)
             || self
                 .primaries
@@ -68,8 +69,10 @@ impl State {
             .entries
             .with_prefix(primary::HEADS_PREFIX.as_bytes())
             .collect();
+        // These heads come from a full read, so versions in between may have been missed.
+        let is_in_order = false;
         for head in &heads {
-            self.load_primary(head, false);
+            self.load_primary(head, is_in_order);
         }
     }
 
@@ -101,6 +104,7 @@ impl State {
                 Ok(())
             }
             Err(error) => {
+                // Stop serving the zone, but leave it in the catalog zone, so that secondaries keep their copies.
                 let name = self.unload_primary(id);
                 self.primaries.unreadable.insert(id.to_owned(), name);
                 Err(error.into())
