@@ -110,6 +110,7 @@ fn tcg_accelerator() -> Accelerator {
 #[tokio::test]
 async fn microvm_satisfies_contract() {
     run_qemu_suite("contract-microvm", |image, dir| {
+        // Copy the kernel and initrd out of the image's FAT partition, which starts at 1 MiB.
         let unpack = "qemu-img convert \"$0\" raw && mcopy -i raw@@1M ::kernel ::initrd .";
         let unpack_status = Command::new("sh")
             .args(["-c", unpack])
@@ -126,6 +127,8 @@ async fn microvm_satisfies_contract() {
     .await;
 }
 
+/// Runs the suite with a small Linux guest. `boot` gets the image and a scratch directory, and returns the
+/// kernel for a microvm, or `None` to boot the image through the firmware.
 async fn run_qemu_suite(name: &str, boot: fn(&Path, &Path) -> Option<DirectBoot>) {
     let image = match tiny::image() {
         Ok(image) => image,
@@ -236,6 +239,7 @@ async fn run_mock_firecracker_suite(name: &str, jailer: Option<PathBuf>) {
         tick_marker: Some("tick "),
         disable_power_button: Box::new(|| {}), // the mock's shutdown takes longer than the grace period
         crash: Box::new(move |pid| {
+            // Only this hook sees the PID, so it also checks that a jailed process runs as another user.
             let uid = std::fs::metadata(format!("/proc/{pid}")).unwrap().uid();
             assert_eq!(uid != nix::unistd::geteuid().as_raw(), jailed);
             kill_process(pid);

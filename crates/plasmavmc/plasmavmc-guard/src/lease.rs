@@ -1,6 +1,8 @@
 //! Acquires and renews the guard's lease, and writes the guard's record to Chainfire. The control plane
 //! *fences* a node by marking that record, and may then restart the node's highly available guests elsewhere.
 //!
+//! The record is permanent. The *lease key* is a copy of it that disappears when the lease expires.
+//!
 //! When Chainfire is out of space, it still renews leases, but it grants no new ones and accepts no writes. A
 //! restarted guard therefore resumes its predecessor's lease. This is safe even before the guard has written
 //! its own record, because no fence can be written while the lease key exists.
@@ -97,8 +99,9 @@ impl LeaseHolder {
 
     /// Returns a client whose requests time out after `limit`, plus a share of the grace period.
     ///
-    /// A longer fence timeout allows slower responses. One attempt gets only a third of the remaining grace,
-    /// which leaves time to try the other members.
+    /// The grace period is the extra time that a longer fence timeout allows for slow responses. One attempt
+    /// gets only a third of what remains of it, which leaves time to try the other members. A node without HA
+    /// guests has nothing to pause, so it never uses up its grace.
     fn client_with_timeout(&self, limit: Duration) -> Client {
         let grace_used_ms = if self.shared.has_guests() {
             self.shared.without_renewal_ms().unwrap_or(u64::MAX)
@@ -163,12 +166,14 @@ impl LeaseHolder {
                         "no highly available guest is left; clearing the fence"
                     );
                 }
-                if self.lease.replace(lease) != Some(lease) {
+                let previous = self.lease.replace(lease);
+                if previous != Some(lease) {
                     tracing::info!(node = self.node, ?lease, "the guard holds its lease");
                 }
                 self.shared.handle_input(GuardInput::Held { sent_ms });
                 Duration::from_millis(DEFAULT_TIMINGS.renew_ms)
             }
+            // The record had changed. The next attempt uses its new revision.
             Ok(None) => {
                 if self.fenced {
                     tracing::warn!(
@@ -227,6 +232,7 @@ impl LeaseHolder {
             ])
             .otherwise([Op::get(&record_key)]);
         let outcome = match client.txn(txn).await {
+            // Chainfire is out of space. The resumed lease is enough; see the module's header.
             Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
                 return Ok(Some(Lease::Unrecorded));
             }

@@ -68,6 +68,7 @@ pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
                 let answers = chainfire.ask_leaders(ROUND_TIMEOUT).await;
                 let mut responses: Vec<MemberResponse> =
                     answers.into_iter().map(to_member_response).collect();
+                // Members that were not polled count as silent.
                 responses.resize(connected_members.count, MemberResponse::Nothing);
                 tracing::debug!(said = ?responses, "asked the members for their leaders");
                 shared.record_round(began_ms, &responses);
@@ -89,6 +90,7 @@ pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
 fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
     match without_renewal_ms {
         Some(ms) => ms > POLL_AFTER_MS && (has_guests || ms <= DEFAULT_TIMINGS.pause_ms),
+        // The guard holds no lease.
         None => has_guests,
     }
 }
@@ -109,11 +111,11 @@ mod tests {
     #[test]
     fn a_node_without_guests_stops_polling_once_none_can_start() {
         for (without_renewal_ms, with_guests, without_guests) in [
-            (Some(DEFAULT_TIMINGS.renew_ms), false, false),
-            (Some(POLL_AFTER_MS + 1), true, true),
-            (Some(DEFAULT_TIMINGS.start_ms + 1_000), true, true),
-            (Some(DEFAULT_TIMINGS.pause_ms + 1), true, false),
-            (None, true, false),
+            (Some(DEFAULT_TIMINGS.renew_ms), false, false), // the lease is healthy
+            (Some(POLL_AFTER_MS + 1), true, true),          // the renewal is overdue
+            (Some(DEFAULT_TIMINGS.start_ms + 1_000), true, true), // a guest may have just started
+            (Some(DEFAULT_TIMINGS.pause_ms + 1), true, false), // any guest has been found by now
+            (None, true, false),                            // there is no lease
         ] {
             let due = [true, false].map(|has_guests| is_round_due(without_renewal_ms, has_guests));
             assert_eq!(due, [with_guests, without_guests], "{without_renewal_ms:?}");
@@ -129,6 +131,7 @@ mod tests {
             client_urls: url.split_whitespace().map(str::to_owned).collect(),
             is_learner,
         };
+        // Two voters with the same address, a voter without an address, and a learner.
         let selection = members_to_poll(&[
             member("https://10.0.0.1:2379", false),
             member("https://10.0.0.1:2379", false),

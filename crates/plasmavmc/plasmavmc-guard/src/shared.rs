@@ -2,7 +2,9 @@
 //! The agent reads that file before it starts an HA guest, and a restarted guard resumes from it.
 //!
 //! A *proof* is evidence that HA guests may keep running: a lease renewal, or a poll of Chainfire's members
-//! (a *round*) which shows that they have no quorum.
+//! (a *round*) which shows that they have no quorum. The time since the last proof (`basis_ms` in the file)
+//! sets the fencing *level*: run, pause or kill. The *enforcer* thread applies it to the HA guests, which are
+//! also called *movable*.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -82,6 +84,7 @@ impl Shared {
             guard: Guard::new(times, previous.basis_ms, previous.held_since_ms),
             paused: paused.collect(),
             movable_guests: 0,
+            // This field is only reported in the status. The enforcer's first tick replaces it.
             level: Level::Kill,
             guests_killed: 0,
             lease_error: "Chainfire has not been queried yet".to_owned(),
@@ -239,6 +242,7 @@ pub(crate) async fn persist_state(shared: Arc<Shared>, data_dir: PathBuf) {
                     failing = true;
                     tracing::error!(%error, "cannot write the guard's state; highly available guests cannot start");
                 }
+                // The failure is already logged.
                 Err(_) => {}
             }
         }
@@ -288,6 +292,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut state = GuardState::default();
         write_state_file(directory.path(), &state).unwrap();
+        // Writing the temporary file now fails with ENOSPC. The state first grows, then shrinks.
         std::os::unix::fs::symlink("/dev/full", directory.path().join("guard.json.part")).unwrap();
         for basis_ms in [Some(123_456_789), None] {
             state.basis_ms = basis_ms;

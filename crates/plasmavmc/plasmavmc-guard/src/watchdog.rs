@@ -98,7 +98,9 @@ impl Watchdog {
     /// Arms and feeds the device while it is `needed`, and disarms it otherwise.
     pub(crate) fn tick(&self, needed: bool) {
         let mut state = self.lock();
-        *state = match std::mem::replace(&mut *state, State::Disabled(String::new())) {
+        let placeholder = State::Disabled(String::new());
+        let previous = std::mem::replace(&mut *state, placeholder);
+        *state = match previous {
             State::Idle(path) if needed => match arm(&path) {
                 Ok(device) => State::Armed(path, device),
                 Err(error) => disabled_state(&path, &error),
@@ -181,6 +183,7 @@ mod tests {
             }
             assert_eq!(watchdog.status(), status);
         }
+        // After an orderly stop, a late tick must not arm the device again.
         watchdog.tick(true);
         watchdog.close();
         watchdog.tick(true);

@@ -139,6 +139,7 @@ impl Hardware {
             order => order,
         };
         let position = order.iter().position(|listed| *listed == device)?;
+        // Leave room after each kind for the indexes of further CD-ROM drives.
         Some(position * MAX_CDROMS)
     }
 }

@@ -125,6 +125,7 @@ impl MachineDirs {
         let ended = match (&intent.ended, &intent.run) {
             (Some(ended), _) => ended.clone(),
             _ if intent.boot_id != host_boot_id() => ExitReason::HostRebooted,
+            // A process was recorded, but its exit was not.
             (None, Some(_)) => ExitReason::Crashed,
             (None, None) => ExitReason::NeverRan,
         };
@@ -266,6 +267,7 @@ where
     // does.
     match connected {
         Ok(machine) => Ok(machine),
+        // The process is alive and has given its reason.
         Err(error @ HypervisorError::Refused { .. }) => Err(error),
         Err(error) => match timeout(FAILED_START_EXIT_TIMEOUT, child.wait()).await {
             Ok(Ok(status)) => Err(program_error(exit_message(stderr_log, status))),

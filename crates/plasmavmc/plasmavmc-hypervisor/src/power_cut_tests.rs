@@ -1,4 +1,7 @@
 //! Checks that disks, their layers and a VM's other files survive a power cut. These tests run no guest.
+//!
+//! `scenario.acknowledge` is the assertion: all changes up to that point must be durable. `assume_durable`
+//! exempts the test's own setup.
 
 use std::fs;
 use std::path::Path;

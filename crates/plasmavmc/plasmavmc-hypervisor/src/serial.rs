@@ -63,6 +63,7 @@ pub(crate) fn listen(machine_dir: &Path, name: &str) -> io::Result<UnixListener>
         _ => {}
     }
     let listener = UnixListener::bind(&path)?;
+    // A confined QEMU runs as the directory's owner, and must be able to connect.
     lchown(&path, Some(directory.metadata()?.uid()), None)?;
     Ok(listener)
 }

@@ -86,6 +86,7 @@ async fn read_until(console: &mut Box<dyn ConsoleStream>, marker: &str) -> Strin
     text
 }
 
+/// Sends a line to the guest's echo service (port 7, forwarded from 10007), and returns the reply.
 async fn echo(address: Ipv4Addr) -> std::io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect((address, 10_007)).await?;
     stream.write_all(b"hello guest\n").await?;
@@ -140,6 +141,7 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     // The backend must work in a directory whose path exceeds the limit for Unix sockets.
     let root = dir.path().join("a".repeat(60)).join("b".repeat(60));
     let _sweep = sweep::ProcessCleanup(root.clone());
+    // Derive a loopback address from the pid, so that concurrent runs do not share forwarded ports.
     let pid_bytes = std::process::id().to_be_bytes();
     let address = Ipv4Addr::new(127, 78, pid_bytes[2], pid_bytes[3] | 1);
     let image_hash = sha256_of(&image);

@@ -54,7 +54,8 @@ async fn write(backend: &KvmBackend, machine: Box<dyn Machine>, letters: &[(u64,
     adopt(backend, &id).await
 }
 
-/// Exports the root disk and the volume, and returns the volume's reader.
+/// Exports the root disk and the volume, and returns the volume's reader. The export creates the checkpoint
+/// `name`. It is incremental if the checkpoint `since` exists, and full otherwise.
 async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &str) -> DiskReader {
     let disks = [None, Some(volume.clone())];
     let checkpoint = Checkpoint {
@@ -68,6 +69,7 @@ async fn export(machine: &mut dyn Machine, volume: &DiskId, name: &str, since: &
     export.start(&disks, Some(&checkpoint)).await.unwrap().remove(1)
 }
 
+/// Ends the export. Its checkpoint is kept only if it is `complete`.
 async fn finish(machine: &mut dyn Machine, complete: bool) {
     machine.export().unwrap().finish(complete).await.unwrap();
 }
@@ -132,6 +134,7 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     machine = write(&backend, machine, &[(4, b'e')]).await;
     crate::qemu_merges::merge_all(&mut *machine, &layered[0]).await;
     let mut reader = export(&mut *machine, &id, "second", "first").await;
+    // Of the chunks with data, only chunk 3 has not changed since `first`.
     assert_eq!(chunks(&mut reader).await, "0c0=e0d");
     finish(&mut *machine, true).await;
 

@@ -25,6 +25,7 @@ const STRIDE: u64 = 256 << 10;
 const STALL: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
 
+/// Returns `qemu-io` commands that `write` a distinct byte pattern at each offset, or `read` and verify it.
 fn requests(verb: &str) -> impl Iterator<Item = String> {
     (0..WRITES).map(move |n| format!("{verb} -q -P {} {} 4096", n + 1, n * STRIDE))
 }
@@ -93,6 +94,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         .await
         .unwrap();
     let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
+    // In a list of disks, `None` is the root disk.
     let mut disk_in = target
         .mirrors()
         .unwrap()
@@ -112,6 +114,7 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
                 .send(source.start_migration().await.unwrap())
                 .is_ok()
         );
+        // The monitor accepts one client, and the test now queries it directly.
         drop(source);
         wait_for_switch_over(source_disk.dir()).await;
     };

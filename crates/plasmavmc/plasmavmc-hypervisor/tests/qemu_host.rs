@@ -40,6 +40,7 @@ impl Node {
         let probe_backend = node.backend("trial", Settings::default());
         probe_backend.refresh().await;
         match probe_backend.host_info().unwrap().missing_reason("confinement") {
+            // Missing privileges skip the test. Any other reason is a failure.
             Some(reason) if reason.starts_with("the agent") || reason.contains("not permitted") => {
                 test_env::unsupported(format!("guests cannot be confined: {reason}"));
                 None
@@ -208,6 +209,7 @@ async fn the_machine_type_is_pinned_and_unknown_models_are_refused() {
     let Some(node) = Node::new().await else { return };
     let backend = node.backend("vms", Settings::default());
     let mut spec = node.spec("pinned");
+    // The second start requests no type, and must keep that of the first.
     for requested in [Some("pc-q35-6.2"), None] {
         spec.platform.machine_type = requested.map(str::to_owned);
         let mut machine = backend.start(&spec).await.unwrap();
@@ -331,6 +333,7 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     let mut shell = migrate(shell, second, &spec).await;
     assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
     assert_eq!(shell.run("ls /sys/class/net/eth0/queues | grep -c rx").await, "2");
+    // x86-64-v3 has AVX2. RDRAND would show that the guest got the default model instead.
     let flags = shell.run("grep -m1 ^flags /proc/cpuinfo").await;
     assert!(flags.contains(" avx2 ") && !flags.contains(" rdrand "), "{flags}");
     // Bit 5 is VIRTIO_BALLOON_F_REPORTING.

@@ -53,6 +53,7 @@ async fn a_guest_is_fitted_to_36_address_bits() {
     let dir = tempfile::tempdir().unwrap();
     let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
     let (backend, mut spec) = limited_host(dir.path()).await;
+    // None of these hot-plug limits fits. At 2816 MiB, QEMU starts to place memory above 4 GiB.
     for (memory_mib, max_mib) in [(4096, None), (2815, Some(1 << 19)), (2816, Some(1 << 19))] {
         spec.memory_mib = memory_mib;
         spec.hotplug = HotplugLimits::new(1, memory_mib, None, max_mib);
@@ -64,6 +65,7 @@ async fn a_guest_is_fitted_to_36_address_bits() {
         assert_eq!(machine.size().await.unwrap(), Some(size));
         machine.end().await.unwrap();
     }
+    // With 31 GiB, even the boot memory does not fit beside the PCI window.
     spec.memory_mib = 31 << 10;
     let error = backend.start(&spec).await.unwrap_err().to_string();
     assert!(error.contains("only 36 address bits"), "{error}");
@@ -93,6 +95,7 @@ async fn windows_starts_without_hyper_v_and_only_an_inconclusive_probe_is_repeat
             machine.end().await.unwrap();
             reported
         };
+        // While this file exists, the wrapper refuses Hyper-V with the file's text.
         let refusal = dir.path().join("qemu.refusal");
         fs::write(&refusal, message).unwrap();
         assert!(!starts_with_hyper_v().await);

@@ -1,6 +1,9 @@
 //! Tests merges in both directions with a real QEMU, interrupts them at every stage, and compares the disk
 //! with a model of its contents.
 //!
+//! A snapshot *freezes* the disk's top (*active*) qcow2 layer and *pins* it. Removing the pin deletes the
+//! snapshot, after which the layer can be merged with its child.
+//!
 //! No guest OS runs. The tests write to the disk's device through the monitor.
 
 use std::fs;
@@ -43,7 +46,7 @@ struct Snapshot {
     contents: Contents,
 }
 
-/// How far an active commit gets before the crash.
+/// How far the commit of the active layer into its parent gets before the crash.
 #[derive(Debug, Clone, Copy, PartialEq, PartialOrd)]
 enum Stage {
     Ready,
@@ -87,6 +90,7 @@ impl Fixture {
         }
     }
 
+    /// Starts a machine whose disk is backed by an image filled with ones, or else is empty.
     async fn start(on_image: bool) -> Self {
         let mut fixture = Self::new();
         fixture.replace_machine(on_image).await;
@@ -240,7 +244,9 @@ async fn the_larger_layer_is_never_copied() {
     for (large_parent, frozen_child) in [(true, false), (true, true), (false, false), (false, true)] {
         for mode in ["live", "restarted", "offline"] {
             println!("{mode}, large parent: {large_parent}, frozen child: {frozen_child}");
-            vm.replace_machine(frozen_child).await;
+            // Half of the cases also get a base image.
+            let on_image = frozen_child;
+            vm.replace_machine(on_image).await;
             vm.write(0, if large_parent { 60 } else { 2 }, 2);
             let parent = inode(&vm.disk.active);
             vm.snapshot(1).await;
@@ -276,7 +282,9 @@ async fn the_larger_layer_is_never_copied() {
 
 #[tokio::test]
 async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
-    let mut vm = Fixture::start(true).await;
+    let on_image = true;
+    let mut vm = Fixture::start(on_image).await;
+    // A large parent makes every merge a commit, because the smaller layer is the one that is copied.
     vm.write(0, 40, 2);
     let mut byte = 2;
     for stage in [Stage::Ready, Stage::Pending, Stage::Renamed, Stage::Finalized] {
@@ -289,6 +297,7 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
             vm.unpin(0);
             vm.begin_merge().await;
             vm.wait_for_job_status("ready").await;
+            // Write a new block while the job is mirroring.
             vm.write(40 + usize::from(byte), 1, byte);
             // Perform the agent's steps by hand, up to the stage.
             if stage >= Stage::Pending {
@@ -326,7 +335,8 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
 
 #[tokio::test]
 async fn a_guest_can_be_paused_while_a_commit_ends() {
-    let mut vm = Fixture::start(true).await;
+    let on_image = true;
+    let mut vm = Fixture::start(on_image).await;
     vm.write(0, 60, 2);
     vm.snapshot(0).await;
     for round in 1..6_u8 {
@@ -356,6 +366,7 @@ async fn a_guest_can_be_paused_while_a_commit_ends() {
 #[tokio::test]
 async fn random_merges_keep_every_byte() {
     for seed in 1..=test_env::size(2_u64, 40) {
+        // A linear congruential generator.
         let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut random = |bound: usize| {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -367,11 +378,9 @@ async fn random_merges_keep_every_byte() {
             let count = [1, 1, 4, 40][random(4)];
             let action = random(8);
             println!("seed {seed}, step {step}, action {action}");
-            vm.write(
-                random(BLOCKS - count),
-                count,
-                if random(4) == 0 { 0 } else { step },
-            );
+            let first_block = random(BLOCKS - count);
+            let is_trim = random(4) == 0;
+            vm.write(first_block, count, if is_trim { 0 } else { step });
             match action {
                 0..=2 => vm.snapshot(step.into()).await,
                 // Delete a snapshot, and either abandon or complete the merge.

@@ -26,6 +26,7 @@ async fn hot_plugged_cpus_and_memory_survive_adoption_and_migration() {
     }
     let dir = tempfile::tempdir().unwrap();
     let _sweep = sweep::ProcessCleanup(dir.path().to_owned());
+    // The guest starts with 1 vCPU and 128 MiB, and may grow to 4 vCPUs (the default) and 1024 MiB.
     let first = MachineSpec {
         id: format!("qemu-resize-{}", std::process::id()).try_into().unwrap(),
         hotplug: HotplugLimits::new(1, 128, None, Some(1024)),

@@ -1,5 +1,9 @@
 //! Tests layered disks with a real QEMU and the tiny image. The guest writes marker bytes, which are read
 //! back from every snapshot and clone.
+//!
+//! A snapshot *freezes* a disk's top (*active*) qcow2 layer, and *pins* it so that it is not merged away.
+//! `disks[0]` is the root disk (`vda`), and `disks[1]` is a volume (`vdb`). The `check_*` functions are steps of
+//! one test, and each continues from the state that the previous one left.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -42,6 +46,7 @@ fn read_marker(layer: &Path) -> u8 {
         .output()
         .unwrap();
     let text = String::from_utf8_lossy(&output.stdout);
+    // The output is a hex dump: the offset, then the byte.
     let byte = text
         .split_whitespace()
         .nth(1)
@@ -122,6 +127,7 @@ async fn flatten_at_depth_limit(guest: &mut Shell, disks: &[LayeredDisk], links:
 /// Makes the snapshot fail on the second disk, after the first disk's layer has been renamed. The rename
 /// must be undone.
 async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk]) {
+    // A directory blocks the temporary name of the new layer.
     let obstacle = disks[1].active.with_extension("part");
     fs::create_dir(&obstacle).unwrap();
     guest.machine.layers().unwrap().freeze(disks).await.unwrap_err();
@@ -139,6 +145,7 @@ async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[Layere
         for disk in disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
             for snapshot in remaining {
+                // Snapshot 1 has the marker `a`, snapshot 2 has `b`, and so on.
                 assert_eq!(
                     usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1,
                     *snapshot
@@ -151,6 +158,7 @@ async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[Layere
 
 /// The guest writes numbered blocks throughout commits of its active layer.
 async fn check_commits_keep_concurrent_writes(guest: &mut Shell, disks: &[LayeredDisk]) {
+    // A merge copies the smaller layer, so a large parent makes each merge a commit.
     guest
         .run("dd if=/dev/urandom of=/dev/vdb bs=1M count=8 conv=fsync 2>/dev/null")
         .await;
@@ -186,6 +194,7 @@ async fn check_trim_frees_space(guest: &mut Shell, disks: &[LayeredDisk]) {
     assert_eq!(guest.run(trim).await, "");
     guest.snapshot(disks, 5).await;
     assert!(allocated_bytes(root) < empty + 4 * MIB);
+    // This time snapshot 6 holds the data, so the space is freed only when that snapshot is deleted.
     guest.run(fill).await;
     guest.snapshot(disks, 6).await;
     guest.run(trim).await;

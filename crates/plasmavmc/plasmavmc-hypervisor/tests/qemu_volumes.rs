@@ -63,12 +63,14 @@ impl Shell {
     /// Unplugs the volume, repeating the request until QEMU has closed it.
     pub(crate) async fn unplug_and_wait(&mut self, id: &DiskId) {
         let started = Instant::now();
+        // Backdate this, so that the first request is sent at once.
         let mut last_request = Instant::now() - GUEST_TIMEOUT;
         loop {
             let disks = self.machine.disks().await.unwrap();
             let Some(disk) = disks.iter().find(|disk| disk.id == *id) else {
                 break;
             };
+            // Once the guest has released the device, one more call closes the file.
             if last_request.elapsed() > Duration::from_secs(3) || !disk.in_guest {
                 self.machine.unplug(id).await.unwrap();
                 last_request = Instant::now();
@@ -163,6 +165,7 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     let copy_device = guest_a.wait_for_disk(&copy.id).await;
     let command = format!("dd if=/dev/{copy_device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
     assert_eq!(guest_a.run(&command).await, "written by a");
+    // Restore the first text, which the second guest expects below.
     guest_a
         .run(&format!(
             "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"

@@ -67,7 +67,8 @@ pub(crate) fn zip(job: &Job<'_>, source: BufReader<File>, depth: usize) -> Resul
         let mut output = job.output("zip", depth)?;
         output.append_exact(&mut entry, size)?;
         // The CRC is compared when the reader reaches the end.
-        if output.append(&mut entry)? > 0 {
+        let surplus_bytes = output.append(&mut entry)?;
+        if surplus_bytes > 0 {
             return Err(ImportError::damaged(
                 "zip",
                 "a member is longer than its header says",
@@ -157,7 +158,8 @@ impl PaxSparse {
             output.skip_to(*offset)?;
             output.append_exact(data, *length)?;
         }
-        if output.append(data)? > 0 {
+        let surplus_bytes = output.append(data)?;
+        if surplus_bytes > 0 {
             return Err(bad_tar("a sparse member has more data than its map"));
         }
         output.skip_to(self.size)

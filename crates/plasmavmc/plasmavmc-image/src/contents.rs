@@ -55,7 +55,8 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
         return Some(("XFS file system", block_bytes.checked_mul(blocks)));
     }
     if has_magic(head, 0, b"hsqs") {
-        return Some(("SquashFS file system", le64(head, 40)));
+        let bytes_used = le64(head, 40);
+        return Some(("SquashFS file system", bytes_used));
     }
     let others: [(usize, &[u8], &str); 5] = [
         (0x1_0040, b"_BHRfS_M", "Btrfs file system"),
@@ -72,6 +73,7 @@ pub(crate) fn file_system(head: &[u8]) -> Option<(&'static str, Option<u64>)> {
 
 fn ext_size(head: &[u8]) -> Option<u64> {
     let blocks = le32(head, EXT_SUPERBLOCK_OFFSET + 4)?;
+    // The block size is 1 KiB shifted left by this field, and at most 64 KiB.
     let shift = le32(head, EXT_SUPERBLOCK_OFFSET + 0x18).filter(|shift| *shift <= 6)?;
     Some(blocks * (1024 << shift))
 }
@@ -87,7 +89,8 @@ fn mbr_partitions(head: &[u8]) -> Option<Vec<Partition>> {
     for index in 0..4 {
         let entry: [u8; 16] = array(head, MBR_ENTRIES_OFFSET + 16 * index)?;
         let [status, _, _, _, kind, ..] = entry;
-        // This is not a partition table. The boot sector of a file system has code or text at this offset.
+        // A partition is inactive (0) or bootable (0x80). Any other value means that this is the boot sector of
+        // a file system, which has code or text here.
         if !matches!(status, 0 | 0x80) {
             return None;
         }
@@ -113,6 +116,7 @@ fn gpt_partitions(head: &[u8]) -> Option<Vec<Partition>> {
         .get(usize::try_from(table_offset).ok()?..)
         .unwrap_or_default();
     let entries = table.chunks_exact(usize::try_from(entry_bytes).ok()?);
+    // An entry starts with its type GUID, which is zero if the entry is unused.
     let used = entries
         .take(usize::try_from(count).ok()?)
         .filter(|entry| !has_magic(entry, 0, &[0; 16]));

@@ -28,6 +28,7 @@ struct Extent {
     offset: Option<u64>,
 }
 
+/// Returns the file name by which the sandboxed `qemu-img` opens its input, without any backing file.
 pub(crate) fn source(format: DiskFormat) -> String {
     let file = serde_json::json!({ "driver": "file", "filename": INPUT, "locking": "off" });
     let options = serde_json::json!({ "driver": format.driver(), "backing": null, "file": file });
@@ -56,6 +57,7 @@ pub(crate) fn check(job: &Job<'_>, image: &Path, format: DiskFormat) -> Result<u
     let size = fs::metadata(image)?.len();
     for line in report("map")?.lines() {
         let line = line?;
+        // The map is a JSON array with one element per line. Parsing it by line bounds the memory used.
         let extent: Extent = serde_json::from_str(line.trim_matches(['[', ']', ','])).map_err(unreadable)?;
         if extent
             .offset

@@ -18,6 +18,7 @@ const MAX_DESCRIPTOR_BYTES: u64 = 1 << 20;
 /// says.
 const VMDK_DEFAULT_DESCRIPTOR_OFFSET: u64 = SECTOR;
 const VMDK_DEFAULT_DESCRIPTOR_BYTES: u64 = 20 * SECTOR;
+const VHD_DISK_TYPE_OFFSET: usize = 60;
 const VHD_DIFFERENCING: u64 = 4;
 const VDI_DYNAMIC: u64 = 1;
 const VDI_STATIC: u64 = 2;
@@ -44,6 +45,7 @@ pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> 
             let image_type = le32(&head, 0x4c);
             match image_type {
                 Some(VDI_DYNAMIC | VDI_STATIC) => None,
+                // The other types are undo and differencing images.
                 _ => Some(HAS_PARENT),
             }
         }
@@ -66,6 +68,7 @@ pub(crate) fn check(file: &File, format: DiskFormat) -> Result<(), ImportError> 
 /// Format 5.0", section "Hosted Sparse Extent Header".
 fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, ImportError> {
     if !has_magic(head, 0, b"KDMV") {
+        // The other vmdk variants that get here are ESXi's snapshot deltas.
         return Ok(Some(HAS_PARENT));
     }
     let field = |offset| le64(head, offset).unwrap_or(0);
@@ -90,16 +93,17 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
     if names_parent(&descriptor) || names_parent(&String::from_utf8_lossy(&default_descriptor)) {
         return Ok(Some(HAS_PARENT));
     }
-    let value = |key: &str| {
+    let descriptor_setting = |key: &str| {
         let mut pairs = descriptor.lines().filter_map(|line| line.split_once('='));
         let (_, value) = pairs.find(|(name, _)| name.trim().eq_ignore_ascii_case(key))?;
         Some(value.trim().trim_matches('"').to_ascii_lowercase())
     };
-    if value("parentCID").is_some_and(|parent| parent != "ffffffff") {
+    let no_parent_cid = "ffffffff";
+    if descriptor_setting("parentCID").is_some_and(|parent| parent != no_parent_cid) {
         return Ok(Some(HAS_PARENT));
     }
     let is_single_file = matches!(
-        value("createType").as_deref(),
+        descriptor_setting("createType").as_deref(),
         Some("monolithicsparse" | "streamoptimized")
     );
     Ok((!is_single_file).then_some(IS_EXTENT))
@@ -108,8 +112,9 @@ fn vmdk_reference(file: &File, head: &[u8]) -> Result<Option<&'static str>, Impo
 /// Checks both copies of the footer. A dynamic VHD begins with a copy, and QEMU reads only that one.
 fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
     let footer = vhd_footer(file)?.ok_or_else(|| ImportError::damaged("vhd", "its footer is missing"))?;
-    let is_differencing =
-        |footer: &[u8]| has_magic(footer, 0, VHD_COOKIE) && be32(footer, 60) == Some(VHD_DIFFERENCING);
+    let is_differencing = |footer: &[u8]| {
+        has_magic(footer, 0, VHD_COOKIE) && be32(footer, VHD_DISK_TYPE_OFFSET) == Some(VHD_DIFFERENCING)
+    };
     Ok(is_differencing(&footer) || is_differencing(head))
 }
 
@@ -117,7 +122,7 @@ fn vhd_has_parent(file: &File, head: &[u8]) -> Result<bool, ImportError> {
 /// error.
 fn vhdx_has_parent(file: &File) -> Result<bool, ImportError> {
     // The region table and the metadata table each consist of a header and 32-byte entries that begin with a
-    // GUID.
+    // GUID, followed at byte 16 by the offset of their data. A missing entry is left for QEMU to report.
     let entry = |table_offset, header_bytes, guid| -> std::io::Result<Option<Vec<u8>>> {
         let table = read_at(file, table_offset, VHDX_TABLE_BYTES)?;
         let mut entries = table.get(header_bytes..).unwrap_or_default().chunks(32);

@@ -50,6 +50,8 @@ fn prepare_disk(
         mut warnings,
         ..
     } = disk;
+    // `layers` lists the compression and archive formats that were removed from around the disk.
+    let was_packed = !layers.is_empty();
     let format = disk_format(content, declared, &layers)?;
     let mut kind = Kind::Disk;
     let mut uefi = false;
@@ -78,19 +80,17 @@ fn prepare_disk(
     }
 
     let (path, stored_format) = match format {
-        // An unpacked qcow2 file above the size limit is converted instead. A preallocated file is longer
-        // than its data, and images are copied with their holes.
-        DiskFormat::Qcow2
-            if layers.is_empty() || file.metadata()?.len() <= job.options.limits.max_file_bytes =>
-        {
+        // A qcow2 file is kept, unless unpacking made it longer than the size limit. That happens with a
+        // preallocated file, whose holes would be copied along with its data. Conversion removes them.
+        DiskFormat::Qcow2 if !was_packed || file.metadata()?.len() <= job.options.limits.max_file_bytes => {
             (path, StoredFormat::Qcow2)
         }
-        DiskFormat::Raw if layers.is_empty() => (path, StoredFormat::Raw),
+        DiskFormat::Raw if !was_packed => (path, StoredFormat::Raw),
         // An unpacked raw disk is mostly zeros, which would otherwise be copied to every server and node.
         _ => (convert::to_qcow2(job, &path, format)?, StoredFormat::Qcow2),
     };
 
-    // Those of any other disk are read through `qemu-img`, from the qcow2 file.
+    // The boot sectors of a disk that was not raw are read through `qemu-img`, from the qcow2 file.
     if format != DiskFormat::Raw {
         match convert::qcow2_head(job, &path) {
             Ok(head) => {

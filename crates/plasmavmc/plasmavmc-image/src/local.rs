@@ -2,6 +2,9 @@
 //!
 //! Raw disks, flat vmdk extents and uncompressed qcow2 chains are read in place. Other disks are converted in
 //! the work directory.
+//!
+//! A *layer* is one image of a backing chain. A vmdk layer may be a text *descriptor* that lists *extent* files,
+//! which are either *flat* (raw data) or sparse (allocated in units called *grains*).
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -43,6 +46,7 @@ pub(crate) struct LocalDisk {
     is_mappable: bool,
 }
 
+/// An entry of `qemu-img map`. `depth` is the index of the layer that has the data.
 #[derive(Deserialize)]
 struct MapEntry {
     start: u64,
@@ -80,6 +84,7 @@ fn is_large_and_sparse(path: &Path, file: &File, format: DiskFormat) -> Option<b
     }
     let path = path.canonicalize().ok()?;
     let sizes: Value = qemu_img_json(&["measure", "-O", "qcow2"], format, &path).ok()?;
+    // Compacting pays off if it brings the file below the upload limit, or halves it.
     Some(sizes["required"].as_u64()? < LARGE_FILE_BYTES.max(length / 2))
 }
 
@@ -126,6 +131,7 @@ impl LocalDisk {
         let content = if path.is_file() {
             detect(&file)?
         } else {
+            // A block device is raw unless its format is declared.
             Content::Disk(DiskFormat::Raw)
         };
         let format = layer_format(path, declared, content)?;
@@ -154,6 +160,7 @@ impl LocalDisk {
                 self.is_mappable = false;
             }
             DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
+            // A qcow2 block device and a sparse vmdk are left to `qemu-img` below.
             DiskFormat::Qcow2 | DiskFormat::Vmdk => {}
             _ => foreign::check(&file, format)?,
         }
@@ -175,10 +182,10 @@ impl LocalDisk {
             extents
                 .iter()
                 .try_for_each(|extent| check_vmdk_extent(extent, allowed_dirs))?;
-            self.is_mappable &= backing.is_none()
-                && extents
-                    .iter()
-                    .all(|extent| extent["filename"].as_str() == path.to_str());
+            let is_single_file = extents
+                .iter()
+                .all(|extent| extent["filename"].as_str() == path.to_str());
+            self.is_mappable &= backing.is_none() && is_single_file;
             check_vmdk_tables(path)?;
         }
 
@@ -207,6 +214,7 @@ impl LocalDisk {
         self.layers.first().map_or(Path::new(""), |(path, _)| path)
     }
 
+    /// Returns where the disk's data is, after converting the disk if it cannot be read in place.
     pub(crate) fn extents(&self, job: &Job<'_>) -> Result<Vec<Extent>, ImportError> {
         if let Some(extents) = &self.flat_extents {
             return Ok(extents.clone());
@@ -233,6 +241,7 @@ impl LocalDisk {
         let has_data =
             |entry: &MapEntry| !entry.zero || (entry.offset.is_some() && self.format != DiskFormat::Qcow2);
         for entry in entries.into_iter().filter(has_data) {
+            // Compressed data has no offset.
             let Some((offset, (file, end))) = entry.offset.zip(self.layers.get(entry.depth)) else {
                 return Ok(None);
             };
@@ -397,6 +406,7 @@ fn vmdk_extents(
         }
         let (length, kind) = match Vec::from_iter(head.split_whitespace())[..] {
             ["RW" | "RDONLY", sectors, kind] => (sectors_to_bytes(sectors)?, kind),
+            // A `key=value` setting.
             _ if head.contains('=') => continue,
             _ => return Err(invalid()),
         };
@@ -443,6 +453,8 @@ fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<()
     let capacity = field(12);
     let grain = field(20);
     let overhead = field(64);
+    // Uncompressed grains all have the same size. They are aligned either to the start of the file or to the end
+    // of its metadata (`overhead`).
     let has_whole_grains = extent["cluster-size"].is_u64()
         && head.starts_with(b"KDMV")
         && extent["compressed"] != true

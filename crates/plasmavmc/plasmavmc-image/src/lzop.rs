@@ -60,7 +60,9 @@ fn read_header(source: &mut dyn BufRead) -> io::Result<usize> {
     let mut header = read_bytes(source, 25)?;
     let method = header[6];
     let flags = big_endian(&header[8..12]);
-    if magic != MAGIC || !(1..=3).contains(&method) || flags & UNSUPPORTED_FLAGS != 0 {
+    // Methods 1 to 3 are compression levels of LZO1X, which share one decoder.
+    let is_lzo1x = (1..=3).contains(&method);
+    if magic != MAGIC || !is_lzo1x || flags & UNSUPPORTED_FLAGS != 0 {
         return Err(io::Error::other("its header has an unknown method or option"));
     }
     let name_length = header[24];
@@ -96,6 +98,7 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
         )?;
         decompress_lzo1x(&read_bytes(source, stored_size)?, size)
     } else {
+        // A block that did not shrink is stored uncompressed.
         Some(read_bytes(source, size)?)
     };
     let is_intact = |data: &[u8]| {
@@ -119,6 +122,7 @@ fn decode_length(input: &mut &[u8], instruction: usize, mask: usize) -> Option<u
     if instruction & mask != 0 {
         return Some(instruction & mask);
     }
+    // Each zero byte adds 255, and the first other byte ends the length.
     let zeros = input.iter().position(|byte| *byte != 0)?;
     input.split_off(..zeros)?;
     zeros.checked_mul(255)?.checked_add(mask + next_byte(input)?)

@@ -205,7 +205,9 @@ fn check_complete(file: &File, header: &Header) -> Result<(), ImportError> {
         for (l2_index, entry) in (0..).zip(l2_table.chunks(words_per_entry as usize)) {
             let guest_offset = (l1_index * entries_per_table + l2_index) * cluster;
             let (offset, length) = stored_range(entry, header.cluster_bits);
-            require_in_file(offset, length.min(header.size.saturating_sub(guest_offset)))?;
+            // The disk may end inside its last cluster.
+            let bytes_left_in_disk = header.size.saturating_sub(guest_offset);
+            require_in_file(offset, length.min(bytes_left_in_disk))?;
         }
     }
     Ok(())
@@ -216,6 +218,7 @@ fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
     let cluster = 1 << cluster_bits;
     match *entry {
         [descriptor, ..] if descriptor & COMPRESSED != 0 => {
+            // The low 62 bits hold a byte offset and, above it, a sector count of `cluster_bits - 8` bits.
             let offset_bits = 62 - (cluster_bits - 8);
             let offset = descriptor & ((1 << offset_bits) - 1);
             let extra_sectors = (descriptor & (COMPRESSED - 1)) >> offset_bits;
@@ -227,9 +230,11 @@ fn stored_range(entry: &[u64], cluster_bits: u64) -> (u64, u64) {
         }
         // An extended entry. The low half of its bitmap marks the allocated subclusters.
         [descriptor, bitmap] => {
+            // The file must reach the end of the last allocated subcluster.
             let allocated = SUBCLUSTERS - u64::from((bitmap as u32).leading_zeros());
             (descriptor & OFFSET_MASK, allocated * cluster / SUBCLUSTERS)
         }
+        // An unallocated or zero cluster needs no bytes in the file.
         _ => (0, 0),
     }
 }
@@ -244,6 +249,10 @@ mod tests {
 
     const GIB: u64 = 1 << 30;
 
+    /// Returns a valid header whose extensions start at byte 104.
+    ///
+    /// The tests patch single bytes of big-endian fields. `+ 3` and `+ 7` are the lowest byte of a 32-bit and a
+    /// 64-bit field; `+ 2` and `+ 6` count in units of 256.
     fn header() -> Vec<u8> {
         let mut head = vec![0; 512];
         head[..8].copy_from_slice(b"QFI\xfb\0\0\0\x03");
@@ -311,8 +320,8 @@ mod tests {
         bytes[L1_OFFSET_AT + 6] = 2;
         bytes[REFCOUNT_TABLE_OFFSET_AT + 6] = 6;
         bytes[REFCOUNT_TABLE_CLUSTERS_AT + 3] = 1;
-        bytes[512 + 6] = 4;
-        bytes[1024 + 6] = 8;
+        bytes[512 + 6] = 4; // the L1 entry points to byte 1024
+        bytes[1024 + 6] = 8; // the L2 entry points to byte 2048
         bytes
     }
 
@@ -323,7 +332,7 @@ mod tests {
         check_bytes(&image[..image.len() - 1]).unwrap_err();
         for (case, entry_offset) in [("an L2 table", 512), ("data", 1024), ("a refcount block", 1536)] {
             let mut bytes = small_image();
-            bytes[entry_offset + 6] = 10;
+            bytes[entry_offset + 6] = 10; // byte 2560, the end of the file
             let message = check_bytes(&bytes).unwrap_err().to_string();
             assert!(message.contains("past its end"), "{case}: {message}");
         }
@@ -333,8 +342,8 @@ mod tests {
     fn a_layer_may_name_a_backing_file_but_must_pass_every_other_check() {
         for (offset, byte, is_accepted) in [
             (BACKING_FILE_OFFSET_AT + 6, 1, true),
-            (INCOMPATIBLE_FEATURES_AT + 7, 4, false),
-            (1024 + 6, 10, false),
+            (INCOMPATIBLE_FEATURES_AT + 7, 4, false), // an external data file
+            (1024 + 6, 10, false),                    // data past the end
         ] {
             let mut bytes = small_image();
             bytes[offset] = byte;

@@ -43,6 +43,7 @@ pub struct Qcow2Writer {
     next_offset: u64,
     /// The entries for all L2 tables before the current one.
     l1: Vec<u64>,
+    /// The entries of the current L2 table, up to the last cluster that was written.
     l2: Vec<u64>,
     /// The backing file's name, or empty if there is none.
     backing: String,
@@ -128,6 +129,7 @@ impl Qcow2Writer {
     /// Stores and maps the guest cluster `index`. `None` stands for a cluster of zeros.
     fn write_cluster(&mut self, index: u64, cluster: Option<&[u8]>) -> io::Result<()> {
         if cluster.is_none() && self.backing.is_empty() {
+            // Without a backing file, an unmapped cluster already reads as zeros.
             return Ok(());
         }
         self.close_tables_before(index / ENTRIES_PER_CLUSTER)?;
@@ -135,6 +137,7 @@ impl Qcow2Writer {
             Some(cluster) => self.append(cluster)? | COPIED,
             None => ZERO,
         };
+        // Skipped clusters get the entry 0, which leaves them unmapped.
         let missing = index % ENTRIES_PER_CLUSTER - self.l2.len() as u64;
         self.l2.extend((0..missing).map(|_| 0));
         self.l2.push(entry);

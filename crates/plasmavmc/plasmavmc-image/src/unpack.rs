@@ -34,6 +34,7 @@ pub(crate) struct UnpackedFile {
 }
 
 /// Unpacks the file at `path`, and removes it if it was packed and is in the work directory.
+/// `depth` is the number of layers that have already been removed.
 pub(crate) fn unpack(job: &Job<'_>, path: PathBuf, depth: usize) -> Result<UnpackedFile, ImportError> {
     let content = detect(&File::open(&path)?)?;
     let Content::Packed(packing) = content else {
@@ -78,6 +79,7 @@ pub(crate) fn decompress(
         Packing::Zstd => zstd(source, sink),
         Packing::Bzip2 => bzip2(source, sink),
         Packing::Lzop => lzop::decompress(&mut source, sink),
+        // An archive is not one compressed stream, so it is passed on unchanged.
         Packing::Tar | Packing::Zip => sink(&mut source),
     }
 }
@@ -192,7 +194,8 @@ fn zstd(mut source: BufReader<File>, sink: &mut Sink<'_>) -> Result<(), ImportEr
 /// archive's members.
 fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<UnpackedFile, ImportError> {
     let parsed_descriptor = appliance::find_descriptor(&files)?;
-    let mut disk = match parsed_descriptor.map(|descriptor| appliance::assemble(descriptor?, &mut files)) {
+    let assembled = parsed_descriptor.map(|descriptor| appliance::assemble(descriptor?, &mut files));
+    let mut disk = match assembled {
         Some(Ok(disk)) => disk,
         None => take_only_disk(job, &mut files)?,
         Some(Err(reason)) => {
@@ -204,6 +207,7 @@ fn root_disk(job: &Job<'_>, mut files: Vec<(String, UnpackedFile)>) -> Result<Un
             disk
         }
     };
+    // The members that remain in `files` are not imported.
     let mut notable = Vec::new();
     for (name, file) in files {
         if fs::metadata(&file.path)?.len() >= NOTABLE_MEMBER_BYTES {

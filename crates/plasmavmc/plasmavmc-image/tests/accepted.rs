@@ -38,6 +38,7 @@ fn every_compression_and_archive_format_is_unpacked() {
         ("gzip < disk.raw > out", "gzip raw"),
         ("zstd < disk.qcow2 > out", "zstd qcow2"),
         ("bzip2 < disk.vmdk > out", "bzip2 vmdk"),
+        // Concatenated streams, some with padding. `one` and `two` are the two parts of `disk.qcow2`.
         (
             "xz -c one > out; head -c 8 /dev/zero >> out; xz -c two >> out",
             "xz qcow2",
@@ -49,6 +50,7 @@ fn every_compression_and_archive_format_is_unpacked() {
         ("bzip2 -c one two > out", "bzip2 qcow2"),
         ("zstd -c one two > out", "zstd qcow2"),
         ("pzstd -q -c disk.qcow2 > out", "zstd qcow2"),
+        // A streamed zip file, and an uncompressed Zip64 file.
         ("zip -q - vm.mf disk.qcow2 | cat > out", "zip qcow2"),
         (
             "rm -f a.zip; zip -q -0 -fz a.zip disk.vmdk; mv a.zip out",
@@ -59,6 +61,7 @@ fn every_compression_and_archive_format_is_unpacked() {
             "gzip -k disk.vmdk; tar -cf out vm.ovf disk.vmdk.gz",
             "tar gzip vmdk",
         ),
+        // Each of tar's encodings of a sparse file.
         ("tar --format=oldgnu -Sczf out disk.raw", "gzip tar raw"),
         ("tar --format=posix -ScJf out disk.raw", "xz tar raw"),
         (
@@ -69,6 +72,7 @@ fn every_compression_and_archive_format_is_unpacked() {
             "tar --format=posix -S --sparse-version=0.0 -cf out disk.raw",
             "tar raw",
         ),
+        // A link is ignored, and `../` in a name has no effect.
         (
             "ln -s disk.raw link; tar -cf out --transform 's,^,../,' link disk.qcow2",
             "tar qcow2",
@@ -129,7 +133,9 @@ fn unbootable_disks_import_with_a_warning() {
     fixture.sh("truncate -s 4M uefi");
     fixture.patch("uefi", 450, b"\xee");
     fixture.patch("uefi", 510, b"\x55\xaaEFI PART");
+    // The table is at sector 2, and has 128 entries of 128 bytes.
     fixture.patch("uefi", 512 + 72, b"\x02\0\0\0\0\0\0\0\x80\0\0\0\x80\0\0\0");
+    // The first entry's type GUID and last sector.
     fixture.patch(
         "uefi",
         1024,

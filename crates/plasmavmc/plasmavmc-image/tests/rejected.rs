@@ -1,5 +1,8 @@
 //! Tests that anything other than a complete, self-contained disk is rejected with a message that identifies
 //! the file.
+//!
+//! Each script writes the file `out`, which is then imported. A leading `: TEXT;` does nothing but label the
+//! case in a failure message.
 
 use std::fs;
 use std::sync::atomic::Ordering;
@@ -126,14 +129,17 @@ fn images_that_refer_to_other_files_are_rejected() {
     }
     // QEMU cannot create these variants, so the test patches the header field.
     for (format, offset, bytes, expected) in [
+        // A capacity of zero.
         (
             "vmdk",
             12,
             &[0; 8][..],
             "a descriptor whose data is in other files",
         ),
+        // In both formats, the disk type 4 means "differencing".
         ("vpc", 63, &[4], "needs its parent disk"),
         ("vdi", 0x4c, &[4], "needs its parent disk"),
+        // The `HasParent` flag of the file parameters.
         ("vhdx", (3 << 20) + (64 << 10) + 4, &[2], "needs its parent disk"),
     ] {
         fixture.sh(&format!("rm -f child; qemu-img create -f {format} child 1M"));

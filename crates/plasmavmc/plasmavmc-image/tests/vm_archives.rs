@@ -114,8 +114,10 @@ fn a_proxmox_backup_is_extracted_completely_or_rejected() {
     // An extent is missing or repeated, or a header is damaged.
     let corrupted_at = |offset: usize| [&archive[..offset], b"?", &archive[offset + 1..]].concat();
     for (bytes, expected_message) in [
+        // The header and the first extent, which has 59 of the 64 clusters.
         (pieces[..2].concat(), "5 clusters of `drive-virtio0` are missing"),
         ([&archive[..], &pieces[2]].concat(), "is repeated"),
+        // The archive's header ends at byte 12 800, where the first extent begins.
         (corrupted_at(12_320), "checksum of its header"),
         (corrupted_at(12_900), "header of an extent"),
         (archive[..100].to_vec(), "checksum of its header"),
@@ -130,6 +132,7 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     let fixture = Fixture::new();
     // The second disk has an empty grain table, and ends inside a grain.
     let large = [vec![0; 33 << 20], vec![9; 512]].concat();
+    // The three disks, the UEFI variables and the TPM state.
     let contents = [
         fixture.read("disk.raw"),
         large,

@@ -47,6 +47,8 @@ ethernet0.generatedAddress = "00:0c:29:0c:0d:0e"
 ethernet0.networkName = "VM Network"
 "#;
 
+/// Formats a VM as `NAME VCPUS MIB UUID`, then `NAME BUS SERIAL` for each disk, `MODEL MAC NETWORK` for each NIC,
+/// and the warnings.
 fn summary(vm: &Description) -> String {
     let mut lines = vec![format!(
         "{} {} {} {}",
@@ -94,6 +96,7 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
          not kept: `firewall=1` of net0"
     );
     assert!(vm.uefi && vm.tpm && !vm.secure_boot);
+    // The parts are the two disks, the UEFI variables (converted to the 4 MB layout), and the TPM state.
     assert!(
         parts[..3]
             == ["disk.raw", "vm-100-disk-1", "/usr/share/OVMF/OVMF_VARS_4M.fd"]
@@ -131,6 +134,8 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
 #[test]
 fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
     let fixture = Fixture::new();
+    // `base.vmdk` has each half of `disk.raw` in a sparse extent, and `top.vmdk` is a snapshot of it with one
+    // changed sector. `esx.vmdk` is a flat copy, whose descriptor QEMU rewrites with stale bytes at its end.
     fixture.sh(r#"mkdir vm; cd vm
         for half in 0 1; do dd if=../disk.raw of=half bs=2M count=1 skip=$half; qemu-img convert -f raw -O vmdk -o subformat=twoGbMaxExtentSparse half $half.vmdk; done
         sed '/^RW/{p;s/0-s/1-s/}' 0.vmdk > base.vmdk
@@ -241,6 +246,7 @@ fn an_ambiguous_file_or_format_is_rejected_until_the_user_chooses() {
     };
     assert_rejected(&lookup, "disk vdb has <encryption>");
     lookup.skipped.insert("vdb".to_owned());
+    // `disk.raw` exists both at its configured path and beside the configuration.
     assert_rejected(&lookup, "could be the VM's file");
     lookup.directories.push(fixture.path("copy"));
     let (_, parts) = fixture.read_vm("copy/a.xml", Some(&lookup)).unwrap();

@@ -152,6 +152,8 @@ pub(crate) fn check_pause_or_kill(world: &World, guest_index: usize, action: &st
             "{guest:?} was {action} although its node and the store were healthy and connected"
         ));
     }
+    // A guard must recognise a loss of quorum if it had time to, was connected beforehand, and had a fresh lease
+    // when the loss began.
     if let Some(begin) = checker.quorum_lost_since[node]
         && now - begin >= QUORUM_LOSS_DETECTION_MS
         && checker.connected_since[node].is_some_and(|linked| linked + GUARD_SETTLE_MS <= begin)
@@ -224,6 +226,7 @@ pub(crate) fn check_and_record_start(
     if let Some(other) = world.guests.iter().find(|other| other.vm == vm) {
         return Err(format!("two have one disk open: {other:?} and {guest:?}"));
     }
+    // Each move raises the VM's epoch. So the epochs of a disk never fall, and each belongs to one node.
     if let Some((epoch, last_node)) = world.checker.last_opened[vm]
         && (epoch > guest.epoch || (epoch == guest.epoch && last_node != node))
     {

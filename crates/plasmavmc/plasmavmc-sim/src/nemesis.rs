@@ -1,4 +1,7 @@
 //! Fault injection: chooses which faults occur and when, and heals them again.
+//!
+//! A *member* is a server of Chainfire, the cluster's store. A *guard* is a node's fencing agent, and a guest is
+//! *movable* if its disk is shared. The argument of `chance` is in parts per thousand.
 
 use testkit::sim::SimRng;
 
@@ -47,10 +50,15 @@ pub(crate) struct Scenario {
 /// A repair that ends a fault, by restoring links or restarting a member.
 #[derive(Clone, Copy, Debug)]
 enum Repair {
+    /// Reconnects this node to the members.
     Links(usize),
+    /// Reconnects this node to the control planes.
     NodeControls(usize),
+    /// Reconnects the members to each other.
     MemberLinks,
+    /// Restarts this member.
     Member(usize),
+    /// Reconnects this control plane to the members.
     ControlLinks(usize),
 }
 
@@ -113,7 +121,8 @@ pub(crate) fn step(world: &mut World) {
     let now = world.now;
     apply_due_repairs(world);
     if now >= FAULT_PHASE_MS {
-        if now < FAULT_PHASE_MS + crate::world::STEP_MS {
+        let is_first_recovery_step = now < FAULT_PHASE_MS + crate::world::STEP_MS;
+        if is_first_recovery_step {
             heal(world);
         }
         return;
@@ -124,7 +133,7 @@ pub(crate) fn step(world: &mut World) {
     }
     match world.scenario.kind {
         ScenarioKind::Partition => {
-            world.scenario.next_fault_ms = u64::MAX;
+            world.scenario.next_fault_ms = u64::MAX; // no further fault
             let victim = world.scenario.victim;
             isolate(world, victim, PARTITION_DURATION_MS);
         }
@@ -362,7 +371,7 @@ fn apply_due_repairs(world: &mut World) {
                 world.nodes[node].links = [true; MEMBERS];
                 // Sometimes restore the links to the control planes later, so that the guard reconnects long
                 // before the agent.
-                let later = if world.rng.chance(400) {
+                let delay_ms = if world.rng.chance(400) {
                     world.rng.between(2_000, 15_000)
                 } else {
                     0
@@ -370,7 +379,7 @@ fn apply_due_repairs(world: &mut World) {
                 world
                     .scenario
                     .repairs
-                    .push((now + later, Repair::NodeControls(node)));
+                    .push((now + delay_ms, Repair::NodeControls(node)));
             }
             Repair::NodeControls(node) => world.nodes[node].control_links = [true; CONTROLS],
             Repair::MemberLinks => world.store.links = [[true; MEMBERS]; MEMBERS],

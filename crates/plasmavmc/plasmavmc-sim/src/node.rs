@@ -41,16 +41,20 @@ struct Round {
 #[derive(Debug, Default)]
 struct GuardStateFile {
     last_proof: Option<u64>,
+    /// Until when the agent may start movable guests.
     start_until: Option<u64>,
+    /// Since when the lease has been held without a break.
     held_since: Option<u64>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Node {
+    /// The time from which the node is up. It is in the future during a reboot.
     pub(crate) up_at: Option<u64>,
     pub(crate) frozen_until: u64,
     /// The guard's lease requests are lost, but its leader polls still arrive.
     pub(crate) drops_lease_requests: bool,
+    /// Whether the node can reach each Chainfire member.
     pub(crate) links: [bool; MEMBERS],
     pub(crate) control_links: [bool; CONTROLS],
     /// The clock runs at `(950 + drift) / 1000` of true time.
@@ -71,6 +75,7 @@ pub(crate) struct Node {
     has_lease: bool,
     /// When the request for the current lease was sent.
     lease_sent: u64,
+    /// Whether the guard has learned that a control plane has fenced the node.
     fence_seen: bool,
     /// When the outstanding lease request was sent.
     pending: Option<u64>,
@@ -89,6 +94,7 @@ pub(crate) struct Node {
     /// When a control plane last assigned each VM.
     assigned: BTreeMap<usize, u64>,
     starting: BTreeMap<usize, PendingStart>,
+    /// When the agent last tried to start each VM.
     tried_at: BTreeMap<usize, u64>,
 }
 
@@ -421,6 +427,7 @@ fn deliver_to_guard(world: &mut World, index: usize, input: GuardInput) {
     if let GuardInput::Held { sent_ms } = input
         && world.has_bug(Bug::StopsCounting)
     {
+        // The bug's renewal is dated in the future, so advance the guard's clock to match.
         clock = clock.max(sent_ms);
     }
     if let Some(guard) = &mut world.nodes[index].guard {
@@ -656,6 +663,7 @@ fn finish_start(world: &mut World, index: usize, vm: usize, start: PendingStart)
             epoch: start.epoch,
             node: index.to_string(),
         };
+        // On storage without locks, taking the lock always appears to succeed.
         let has_lock = !world.is_disk_open(vm) || !world.has_locks();
         let last_owner = world.disk_owners[vm].clone();
         let last = last_owner.as_ref();

@@ -1,5 +1,8 @@
 //! The state of one simulation run: nodes, guests, messages in flight, and a clock that advances in fixed
 //! steps.
+//!
+//! A *member* is a server of Chainfire, the cluster's store. Its clients are the *guards* (the nodes' fencing
+//! agents) and the control planes.
 
 use plasmavmc_core::fence::Owner;
 use testkit::sim::{Faults, SimRng};
@@ -67,12 +70,16 @@ pub(crate) enum MessageBody {
         vm: usize,
         to: usize,
         revision: i64,
+        /// The revision at which the VM's old node was fenced.
         fence: Option<i64>,
         token: i64,
     },
+    /// Whether the lease still existed.
     Renewed(bool),
+    /// The record's new revision, or the current record if it had changed.
     Acquired(Result<i64, Option<FencingRecord>>),
     Observed(Box<StoreObservation>),
+    /// The election token, or `None` if another control plane leads.
     Elected(Option<i64>),
     /// Response to `Fence` or `Move`. It does not say whether the transaction succeeded.
     Attempted,
@@ -146,7 +153,7 @@ impl World {
             checker: CheckerState::default(),
             faults: Faults::default(),
             counts: Counts::default(),
-            trace: 0xcbf2_9ce4_8422_2325,
+            trace: 0xcbf2_9ce4_8422_2325, // FNV's offset basis
             messages: Vec::new(),
         }
     }
@@ -259,9 +266,11 @@ impl World {
                     if !member.up {
                         self.counts.unanswered += 1;
                     } else if !member.is_running(now) {
+                        // A suspended member reads the request when it resumes.
                         message.deliver_at = member.stopped_until;
                         self.messages.push(message);
                     } else if !self.store.can_serve_through(message.member, now) {
+                        // Without a leader, the member holds the request for a while, and then drops it.
                         if now < message.give_up_at {
                             message.deliver_at = now + HELD_RETRY_INTERVAL_MS;
                             self.messages.push(message);
@@ -358,6 +367,7 @@ impl World {
                 control::apply_move(self, vm, to, revision, fence, token)?;
                 MessageBody::Attempted
             }
+            // A response, which `deliver` never passes here.
             other => other,
         })
     }

@@ -1,7 +1,8 @@
 //! The contract that every hypervisor backend must satisfy, checked over the lifecycle of one machine.
 //!
 //! The suite uses backends only through the `Hypervisor` trait. Opening a new backend instance simulates a
-//! restart of the owning process (the agent).
+//! restart of the owning process (the agent). The new instance *adopts* the machine: it finds the running
+//! process from the record in `intent.json`. Many steps run twice, to check that they are idempotent.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -129,6 +130,7 @@ fn boot_count(fixture: &BackendFixture, machine: &dyn Machine) -> usize {
     console_text(machine).matches(fixture.boot_marker).count()
 }
 
+/// Returns whether the process exists and is not a zombie (state `Z`, after the name in parentheses).
 fn is_alive(pid: u32) -> bool {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rfind(')')
@@ -301,6 +303,7 @@ async fn stops_gracefully_then_rejects_commands(fixture: &BackendFixture) {
     let mut machine = adopt(fixture).await;
     let pid = machine.info().pid;
     wait_for_console(&*machine, fixture.ready_marker, boot_count(fixture, &*machine)).await;
+    // `stop` must resume a paused guest, which could not react to the power button.
     machine.pause().await.unwrap();
     assert_eq!(machine.stop(STOP_TIMEOUT).await.unwrap(), ExitReason::PoweredOff);
     assert_eq!(
@@ -404,6 +407,7 @@ async fn ignores_unrelated_process_with_reused_pid(fixture: &BackendFixture) {
     machine.end().await.unwrap();
     drop(machine);
     let mut unrelated = std::process::Command::new("sleep").arg("300").spawn().unwrap();
+    // Rewrite the record as if the machine still ran, with the unrelated process's PID.
     for boot_id in [run_record["process"]["boot_id"].clone(), json!("an earlier boot")] {
         change_record(fixture, |record| {
             record["ended"] = Value::Null;

@@ -35,12 +35,14 @@ pub(crate) fn kernel() -> Vec<u8> {
     code.extend(POLLS_PER_TICK.to_le_bytes());
     // 1: in al, 0x64; test al, 1; jnz end; dec ecx; jnz 1b
     code.extend([0xe4, 0x64, 0xa8, 0x01, 0x75, 0x00, 0xff, 0xc9, 0x75, 0xf6]);
+    // The operand of `jnz end` is the 0x00 above, which is patched below.
     let exit_jump_operand = code.len() - 5;
     emit_serial_write(
         &mut code,
         strings_address + boot_line.len() as u64,
         tick_line.len(),
     );
+    // The displacement counts from the end of the 5-byte jump.
     let loop_displacement = loop_start as i64 - (code.len() as i64 + 5);
     code.push(0xe9); // jmp loop_start
     code.extend(i32::try_from(loop_displacement).unwrap().to_le_bytes());
@@ -56,21 +58,26 @@ pub(crate) fn kernel() -> Vec<u8> {
 /// Wraps `code` in an ELF64 executable with a single loadable segment.
 fn build_elf(code: &[u8]) -> Vec<u8> {
     let offset = ELF_HEADERS_BYTES as u64;
+    // The ELF header starts with the magic number, then: 64-bit, little-endian, version 1.
     let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     for half in [2u16, 62] {
         file.extend(half.to_le_bytes()); // executable, x86-64
     }
-    file.extend(1u32.to_le_bytes());
+    file.extend(1u32.to_le_bytes()); // version
     for long in [LOAD_ADDRESS, 64, 0] {
         file.extend(long.to_le_bytes()); // entry, program headers, no sections
     }
-    file.extend(0u32.to_le_bytes());
+    file.extend(0u32.to_le_bytes()); // flags
+
+    // The size of this header, the size and number of program headers, and three fields for sections.
     for half in [64u16, 56, 1, 0, 0, 0] {
         file.extend(half.to_le_bytes());
     }
+    // The program header.
     for word in [1u32, 7] {
         file.extend(word.to_le_bytes()); // loadable; readable, writable, executable
     }
+    // File offset, virtual and physical address, size in the file and in memory, and alignment.
     for long in [
         offset,
         LOAD_ADDRESS,

@@ -54,7 +54,7 @@ pub trait LiveExport: Send {
         checkpoint: Option<&'a Checkpoint>,
     ) -> BoxFuture<'a, Result<Vec<DiskReader>, HypervisorError>>;
 
-    /// Cleans up the current export, including one left by an earlier owner. With `complete`, the export's
+    /// Cleans up the current export, including one left by an earlier agent. With `complete`, the export's
     /// checkpoint is kept, and an error means that the data that was read is not valid.
     fn finish(&mut self, complete: bool) -> BoxFuture<'_, Result<(), HypervisorError>>;
 }
@@ -205,7 +205,8 @@ fn fully_covered_chunks(
     test: fn(u32) -> bool,
 ) -> Vec<bool> {
     let mut descriptors = descriptors.into_iter().flatten();
-    // `failing_end` is the end of the last descriptor that did not pass.
+    // `end` is the offset up to which descriptors have been consumed, and `failing_end` is the end of the last
+    // one that did not pass. Both carry over from chunk to chunk, because a descriptor can span several.
     let mut end = 0;
     let mut failing_end = 0;
     let is_covered = |index: u64| {
@@ -270,18 +271,27 @@ mod tests {
     fn a_chunk_is_skipped_only_if_all_of_it_is_known_to_be_zero_or_clean() {
         const C: u32 = CHUNK_BYTES;
         let window = 4 * CHUNK_BYTES_U64 + 512;
-        let allocation = vec![(C + 512, 3), (512, 0), (2 * C - 1024, 2), (C + 512, 0)];
+        // Descriptors are (length, flags). Chunk 1 is zero except for one sector; chunks 3 and 4 hold data.
+        let hole = 1;
+        let allocation = vec![
+            (C + 512, hole | STATE_ZERO),
+            (512, 0),
+            (2 * C - 1024, STATE_ZERO),
+            (C + 512, 0),
+        ];
         let full = [allocation.clone()];
         assert_eq!(
             classify(&full, &full, window, CHUNK_BYTES_U64),
             [Zero, Data, Zero, Data, Data]
         );
-        let incremental = [allocation, vec![(3 * C, 0), (C, 1), (512, 0)]];
+        // Only chunk 3 has changed.
+        let incremental = [allocation, vec![(3 * C, 0), (C, STATE_DIRTY), (512, 0)]];
         assert_eq!(
             classify(&incremental, &incremental, window, CHUNK_BYTES_U64),
             [Zero, Unchanged, Zero, Data, Unchanged]
         );
-        let short = [vec![(C + 512, 3)]];
+        // The second reply ends within chunk 1, so chunk 2 is not known to be zero.
+        let short = [vec![(C + 512, hole | STATE_ZERO)]];
         assert_eq!(
             classify(&full, &short, window, CHUNK_BYTES_U64),
             [Zero, Data, Data, Data, Data]

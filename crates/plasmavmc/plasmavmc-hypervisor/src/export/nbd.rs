@@ -191,18 +191,19 @@ impl Client {
             let (kind, done) = self.read_reply_header().await?;
             // A data chunk is an 8-byte offset followed by the data. A hole is an 8-byte offset and a 4-byte
             // length; the buffer is already zeroed.
-            received_bytes += match (kind, self.stream.read_u32().await? as usize) {
+            let payload_bytes = self.stream.read_u32().await? as usize;
+            received_bytes += match (kind, payload_bytes) {
                 (REPLY_NONE, 0) => 0,
-                (REPLY_DATA, length @ 8..) => {
+                (REPLY_DATA, 8..) => {
                     let relative_offset = self.stream.read_u64().await?.checked_sub(offset);
                     let target = relative_offset.and_then(|relative_offset| {
-                        data.get_mut(usize::try_from(relative_offset).ok()?..)?
-                            .get_mut(..length - 8)
+                        let start = usize::try_from(relative_offset).ok()?;
+                        data.get_mut(start..)?.get_mut(..payload_bytes - 8)
                     });
                     self.stream.read_exact(target.ok_or_else(mismatch_error)?).await?
                 }
                 (REPLY_HOLE, 12) => {
-                    self.stream.read_u64().await?;
+                    let _hole_offset = self.stream.read_u64().await?;
                     self.stream.read_u32().await? as usize
                 }
                 _ => return Err(mismatch_error()),

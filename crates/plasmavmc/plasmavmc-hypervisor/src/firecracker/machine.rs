@@ -107,6 +107,7 @@ impl FirecrackerMachine {
         }
         let response = match call(&self.dir, &Request::get("/")).await {
             Ok(response) => response,
+            // The request may have failed because the process is exiting.
             Err(_) if self.process.wait_for_exit(EXIT_TIMEOUT).await => return Ok(self.state_after_exit()),
             Err(error) => return Err(error),
         };
@@ -184,6 +185,7 @@ impl Machine for FirecrackerMachine {
             while self.process.is_alive() {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
+            // Wait even if the process is already gone, so that a caller's loop does not spin.
             tokio::time::sleep(POLL_INTERVAL).await;
         })
     }

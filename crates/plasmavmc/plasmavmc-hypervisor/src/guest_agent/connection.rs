@@ -79,6 +79,7 @@ impl Connection {
             let count = end.map_or(bytes.len(), |index| index + 1);
             self.0.consume(count);
             let sync_error = || GuestAgentError::InvalidReply("it does not synchronize".to_owned());
+            // Also charge for the line that the caller reads after each delimiter.
             *budget = budget
                 .checked_sub(count + MAX_SYNC_REPLY_BYTES)
                 .ok_or_else(sync_error)?;
@@ -104,6 +105,7 @@ impl Connection {
             if end.is_some() {
                 return Ok(line);
             }
+            // A reply above the usual limit needs a permit, which is held until the line is complete.
             if line.len() > MAX_REPLY_BYTES && permit.is_none() {
                 permit = LARGE_REPLIES.acquire().await.ok();
             }

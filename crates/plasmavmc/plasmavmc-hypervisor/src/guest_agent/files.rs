@@ -30,7 +30,8 @@ impl GuestAgent {
             buf_b64: String,
         }
         let handle = self.open(path, "rb", offset).await?;
-        let max_bytes = length.div_ceil(3) * 4 + ENVELOPE_BYTES;
+        let base64_bytes = length.div_ceil(3) * 4;
+        let max_bytes = base64_bytes + ENVELOPE_BYTES;
         let arguments = json!({ "handle": handle, "count": length });
         let read = self
             .call_with_limits::<Reply>("guest-file-read", arguments, COMMAND_TIMEOUT, max_bytes)
@@ -76,7 +77,8 @@ impl GuestAgent {
             let reply = self.call::<Reply>("guest-file-write", arguments).await;
             reply.map(|reply| reply.count)
         };
-        if self.close(handle, written).await? != data.len() {
+        let written_bytes = self.close(handle, written).await?;
+        if written_bytes != data.len() {
             let reason = "the file was written only in part; the guest's disk may be full";
             return Err(GuestAgentError::Rejected(reason.to_owned()));
         }
@@ -104,6 +106,7 @@ impl GuestAgent {
         result: Result<T, GuestAgentError>,
     ) -> Result<T, GuestAgentError> {
         if matches!(result, Err(GuestAgentError::Timeout)) {
+            // The guest agent is not responding, so closing would only wait for another timeout.
             return result;
         }
         let closed = self

@@ -38,6 +38,7 @@ const HOSTNAME_REPLY: &[u8] = b"{\"return\": {\"host-name\": \"web\"}}\n";
 
 #[tokio::test]
 async fn stale_data_from_an_earlier_connection_is_skipped() {
+    // The end of an old reply, another connection's sync reply (after 0xff), an error, and a cut-off sync reply.
     let stale = b"me\": \"old\"}}\n\xff{\"return\": 1}\n{\"error\": {\"desc\": \"JSON\"}}\n\xff{\"ret";
     with_guest(stale, &[HOSTNAME_REPLY], async |mut agent| {
         assert_eq!(agent.hostname().await.unwrap(), "web");
@@ -48,6 +49,7 @@ async fn stale_data_from_an_earlier_connection_is_skipped() {
 #[tokio::test]
 async fn invalid_replies_fail_one_command_only() {
     let oversized = vec![b'['; 2 * MAX_REPLY_BYTES];
+    // Too long; not JSON; no result; a result of the wrong type, followed by an extra line.
     for reply in [&oversized[..], b"junk\n", b"{}\n", b"{\"return\": 7}\nsurplus\n"] {
         with_guest(b"", &[reply, HOSTNAME_REPLY], async |mut agent| {
             let error = agent.hostname().await.unwrap_err();
@@ -80,10 +82,10 @@ async fn an_unfinished_reply_times_out() {
 async fn reported_values_are_bounded_and_parsed() {
     let address = |ip: &str, prefix: i64| json!({ "ip-address": ip, "prefix": prefix });
     let addresses = [
-        address("127.0.0.1", 8),
-        address("fe80::1%12", -1),
-        address("10.0.0.2", 99),
-        address("nonsense", 8),
+        address("127.0.0.1", 8),   // dropped: loopback
+        address("fe80::1%12", -1), // the zone is removed, and the prefix becomes 128
+        address("10.0.0.2", 99),   // the prefix is capped at 32
+        address("nonsense", 8),    // dropped
     ];
     let interface = json!({ "name": "e".repeat(1000), "ip-addresses": addresses });
     let reply = json!({ "return": vec![interface; 200] }).to_string() + "\n";

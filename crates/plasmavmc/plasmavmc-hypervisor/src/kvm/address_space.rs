@@ -31,8 +31,8 @@ fn needed_without_hotplug(memory: u64) -> u64 {
 /// Lowers the guest's memory hot-plug limit to what fits into `bits` address bits. Fails if even its boot
 /// memory does not fit.
 pub(super) fn fit(spec: &mut MachineSpec, bits: u32) -> Result<(), HypervisorError> {
-    let available = 2_u64.saturating_pow(bits) >> 20;
-    let Some(spare) = available.checked_sub(needed_without_hotplug(spec.memory_mib)) else {
+    let available_mib = 2_u64.saturating_pow(bits) >> 20;
+    let Some(spare) = available_mib.checked_sub(needed_without_hotplug(spec.memory_mib)) else {
         return Err(HypervisorError::Unsupported {
             hypervisor: "this node",
             operation: format!(
@@ -62,15 +62,16 @@ mod tests {
     #[test]
     fn hotplug_limit_is_lowered_to_fit_the_address_bits() {
         for (bits, memory_gib, max_gib, expected) in [
+            // `expected` is the hot-plug limit in GiB after `fit`, and the result of `fewest_bits`.
             (36, 1, 4, Some((4, Some(36)))),
             (36, 1, 64, Some((13, Some(36)))),
             (36, 4, 16, Some((14, Some(36)))),
             (36, 30, 120, Some((30, Some(36)))),
-            (36, 31, 0, None),
+            (36, 31, 0, None), // even the boot memory does not fit
             (39, 4, 16, Some((16, Some(39)))),
             (39, 4, 512, Some((462, Some(39)))),
             (46, 4, 512, Some((512, Some(40)))),
-            (46, 1024, 256, Some((256, None))),
+            (46, 1024, 256, Some((256, None))), // too large for every common width
         ] {
             let spec = serde_json::json!({
                 "id": "a", "epoch": 1, "generation": 1, "name": "a", "vcpus": 1, "memory_mib": memory_gib * GIB,

@@ -10,6 +10,7 @@
 //! A checkpoint is a dirty bitmap on the disk. It is never cleared, so no failure can lose a change, and it
 //! lasts until the QEMU process exits. The scratch node has a frozen bitmap with the new checkpoint's name.
 //! That bitmap holds the changes to export, and also records which checkpoint to remove after a failure.
+//! Checkpoints are grouped into *series*, so that independent chains of backups do not disturb each other.
 
 use futures::future::BoxFuture;
 use serde_json::{Value, json};
@@ -95,8 +96,11 @@ impl KvmMachine {
         self.active_node(disk).await?.ok_or_else(not_attached)
     }
 
+    /// Opens an empty scratch file for each disk. `None` stands for a root disk that is not a volume.
     async fn add_scratch_nodes(&mut self, disks: &[Option<DiskId>]) -> Result<(), HypervisorError> {
-        self.clear_export(false).await?;
+        // Discard whatever an interrupted export has left.
+        let complete = false;
+        self.clear_export(complete).await?;
         self.cancel_merges().await?;
         let jobs = self.qmp_command("query-jobs", json!({})).await?;
         if jobs
@@ -188,12 +192,13 @@ impl KvmMachine {
             .since
             .as_ref()
             .map(|since| checkpoint.bitmap_name(since, disk));
+        // The earlier checkpoint is gone if QEMU has restarted or the disk was resized.
         let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
 
         let prefix = checkpoint.series_prefix();
         let (same_series, other_series): (Vec<_>, Vec<_>) =
             checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
-        // QEMU lists the newest bitmap first, so this removes the oldest checkpoints of other series.
+        // Of this series, keep only `since`. Of other series, keep the newest, which QEMU lists first.
         for name in same_series
             .into_iter()
             .chain(other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS))

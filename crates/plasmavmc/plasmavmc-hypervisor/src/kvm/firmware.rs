@@ -144,6 +144,7 @@ mod tests {
     #[test]
     fn secure_boot_needs_enrolled_keys_and_smm() {
         let file = tempfile::NamedTempFile::new().unwrap();
+        // Returns whether such a descriptor is used for [plain UEFI, Secure Boot].
         let matched_kinds = |features: &[&str], format: &str| {
             let part = json!({ "filename": file.path(), "format": format });
             let descriptor = json!({
@@ -156,7 +157,8 @@ mod tests {
         let secure = ["secure-boot", "requires-smm", "enrolled-keys"];
         assert_eq!(matched_kinds(&[], "raw"), [true, false]);
         assert_eq!(matched_kinds(&secure, "raw"), [false, true]);
-        assert_eq!(matched_kinds(&secure[..2], "raw"), [false, false]);
+        let without_keys = &secure[..2];
+        assert_eq!(matched_kinds(without_keys, "raw"), [false, false]);
         assert_eq!(matched_kinds(&secure, "qcow2"), [false, false]);
         assert_eq!(flash_of(&json!([]), Firmware::Uefi), None);
     }

@@ -33,6 +33,7 @@ pub(super) struct ProbeState {
     pub(super) resumes: u64,
     boot: BootProgress,
     booting_since: Option<Instant>,
+    /// Set once SeaBIOS has logged. The console is then no longer searched for UEFI messages.
     is_bios: bool,
     /// The incomplete last line of the BIOS log.
     partial_line: String,
@@ -115,6 +116,7 @@ impl KvmMachine {
             Some(true) => AgentChannel::Open(self.dir().to_owned()),
         };
 
+        // The BIOS log device exists under UEFI too. A microvm, which has no firmware, lacks it.
         let has_firmware = is_open(&chardevs, BIOS_CHARDEV).is_some();
         if has_firmware {
             self.read_bios_log().await?;
@@ -134,6 +136,7 @@ impl KvmMachine {
         } else {
             self.probe_state.booting_since = None;
         }
+        // A running guest agent proves that the guest has booted, whatever the logs say.
         if matches!(channel, AgentChannel::Open(_)) {
             self.probe_state.boot = BootProgress::Started;
         }
@@ -151,7 +154,8 @@ impl KvmMachine {
         let output = self.qmp_command("ringbuf-read", read).await?;
         let mut log =
             std::mem::take(&mut self.probe_state.partial_line) + output.as_str().unwrap_or_default();
-        let partial_line = log.split_off(log.rfind('\n').map_or(0, |index| index + 1));
+        let last_line_start = log.rfind('\n').map_or(0, |newline| newline + 1);
+        let partial_line = log.split_off(last_line_start);
         self.probe_state.partial_line = hearth_text::format::truncate(&partial_line, MAX_PARTIAL_LINE_CHARS);
 
         let mut progress = boot_log::parse_seabios(&log);
@@ -190,6 +194,7 @@ impl KvmMachine {
         boot_log::is_uefi_only_boot_sector(dump.as_str().unwrap_or_default())
     }
 
+    /// Updates the boot progress from the serial console's log, where OVMF writes its messages.
     fn read_uefi_log(&mut self) {
         let path = self.dir().join(CONSOLE_LOG);
         let state = &mut self.probe_state;

@@ -1,4 +1,6 @@
 //! Manages QEMU's block jobs. Each job writes to its own target node.
+//!
+//! A job's *reserve* is the space that must stay free on the file system that it writes to.
 
 use std::path::Path;
 use std::time::Duration;
@@ -60,7 +62,11 @@ impl KvmMachine {
 
     /// Fails if the free space has fallen below the job's reserve.
     pub(super) fn check_reserve(&self, job: &str) -> Result<(), HypervisorError> {
-        self.reserves.get(job).map_or(Ok(()), |reserve| reserve.check(0))
+        let Some(reserve) = self.reserves.get(job) else {
+            return Ok(());
+        };
+        let additional_bytes = 0;
+        reserve.check(additional_bytes)
     }
 
     /// Cancels and dismisses a job, if it exists. The caller must apply a timeout.
@@ -95,6 +101,7 @@ impl KvmMachine {
     pub(super) async fn job_is_done(&mut self, job: &str, target: &str) -> Result<bool, HypervisorError> {
         let job_missing = || HypervisorError::Monitor("the copy job no longer exists".to_owned());
         let job_info = self.query_job(job).await?.ok_or_else(job_missing)?;
+        // The reserve has the path of the copy, which is still needed after `clear_job` has forgotten it.
         let reserve = self.reserves.get(job).cloned();
         let outcome = match job_info["error"].as_str() {
             Some(reason) => Err(HypervisorError::Monitor(format!("the copy failed: {reason}"))),

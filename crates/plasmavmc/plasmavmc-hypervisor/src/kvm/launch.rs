@@ -22,8 +22,8 @@ use crate::{
 /// The file that keeps QEMU's stderr from its last crash.
 const CRASH_LOG: &str = "qemu-crash.log";
 
-/// How much more memory a disk's caches can use if each of its 48 frozen layers has a 32 MiB cache. QEMU
-/// cannot shrink the caches of layers that it opened at startup.
+/// Multiplies the memory allowed per disk if QEMU was started without small caches for its snapshot layers.
+/// Each of up to 48 layers can then have a 32 MiB cache, which QEMU cannot shrink while it runs.
 const UNBOUNDED_CACHES_FACTOR: usize = 11;
 
 /// Saves the stderr of a crashed process, which the next process would overwrite.
@@ -50,6 +50,7 @@ impl KvmBackend {
     ) -> Result<Profile, HypervisorError> {
         let host = self.host.for_start(self.accelerator()).await?;
         let guest = match board {
+            // An incoming migration must reproduce the source's hardware.
             Board::Q35(Some(source)) => GuestProfile {
                 machine_type: Some(source.board.clone()),
                 ..source.profile.clone()
@@ -58,6 +59,7 @@ impl KvmBackend {
                 if let Some(bits) = host.address_bits {
                     address_space::fit(spec, bits)?;
                 }
+                // Keep the machine type of the last start, so that a QEMU upgrade does not change the hardware.
                 let pinned_machine_type =
                     Intent::read(dir)?.and_then(|last_intent| last_intent.profile.guest.machine_type);
                 GuestProfile::for_boot(spec, pinned_machine_type, &host)
@@ -67,13 +69,13 @@ impl KvmBackend {
         let mut profile = Profile::new(guest, &host)?;
         if host.has_feature(features::CGROUP) {
             let cgroups = Cgroups::new(&self.host.settings);
-            profile.cgroup =
-                Some(cgroups.create(dir, spec.vcpus, spec.memory_mib, 1 + spec.volumes.len())?);
+            let disks_including_root = 1 + spec.volumes.len();
+            profile.cgroup = Some(cgroups.create(dir, spec.vcpus, spec.memory_mib, disks_including_root)?);
         }
         Ok(profile)
     }
 
-    /// Removes the cgroup of a VM whose process never started, or exited while no owner was watching.
+    /// Removes the cgroup of a VM whose process never started, or exited while no agent was watching.
     pub(super) async fn remove_cgroup(&self, dir: &Path) {
         Cgroups::new(&self.host.settings).for_vm(dir).remove().await;
     }

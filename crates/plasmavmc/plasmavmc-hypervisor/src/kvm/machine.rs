@@ -63,7 +63,7 @@ pub(super) struct KvmMachine {
     firmware_init: Option<FirmwareInit>,
     /// Set once this handle has ended the machine.
     exit_reason: Option<ExitReason>,
-    /// The free-space reserve of each block job that this owner started, by job ID.
+    /// The free-space reserve of each block job that this handle started, by job ID.
     pub(super) reserves: BTreeMap<String, Reserve>,
     /// Whether the disks are known to be active. A migration can leave them inactive.
     pub(super) disks_active: bool,
@@ -101,6 +101,7 @@ impl KvmMachine {
             reserves: BTreeMap::new(),
             disks_active: false,
         };
+        // A process that started only moments ago may still be in its firmware.
         machine.begin_firmware_init(FIRMWARE_INIT_TIMEOUT.saturating_sub(age));
         if let Some(FirmwareInit { console_length, .. }) = machine.firmware_init {
             machine.probe_state.begin_boot(console_length);
@@ -146,6 +147,7 @@ impl KvmMachine {
         fs::metadata(self.dir.join(CONSOLE_LOG)).map_or(0, |m| m.len())
     }
 
+    /// Notes that a reset is unsafe for up to `limit`. A zero `limit` means that the firmware has finished.
     fn begin_firmware_init(&mut self, limit: Duration) {
         self.firmware_init = if limit.is_zero() {
             None
@@ -306,7 +308,9 @@ impl Machine for KvmMachine {
 
     fn changed(&mut self) -> BoxFuture<'_, ()> {
         Box::pin(async {
-            if self.qmp.next_event().await.is_none() {
+            let event = self.qmp.next_event().await;
+            if event.is_none() {
+                // The monitor has disconnected and sends no more events, so the caller must poll.
                 tokio::time::sleep(DISCONNECTED_POLL_INTERVAL).await;
             }
         })
@@ -484,6 +488,7 @@ impl Machine for KvmMachine {
 
     fn trim_logs(&self) -> io::Result<()> {
         serial::trim(&self.dir)?;
+        // This periodic call also frees deleted files that are still mounted in QEMU's sandbox.
         if self.profile().confined {
             super::sandbox::release_deleted(self.pid())?;
         }

@@ -137,6 +137,7 @@ impl MachineAbi {
         let mut adapted = spec.clone();
         match &self.topology {
             Some(topology) => topology.apply_to(&mut adapted),
+            // The source runs an earlier version, which reserves no room for hot-plug.
             None => adapted.hotplug = crate::HotplugLimits::default(),
         }
         if spec.has_seed_cdrom() && !self.seed_cdrom {
@@ -162,6 +163,7 @@ impl KvmMachine {
             .await?;
         let board = board.as_str().unwrap_or_default();
         let volumes = self.query_volumes().await?;
+        // A volume has a block node but no device only in the middle of a hot-plug or unplug.
         if volumes.nodes.len() != volumes.devices.len() {
             return Err(HypervisorError::Monitor(
                 "a disk is being attached or detached".to_owned(),
@@ -198,7 +200,9 @@ impl KvmMachine {
         &mut self,
     ) -> Result<Box<dyn ConsoleStream>, HypervisorError> {
         self.require_guest("be migrated").await?;
+        // QEMU closes the disks for writing when the migration completes.
         self.disks_active = false;
+        // Disk mirrors must copy their last writes after the guest is paused; see `poll_migration`.
         let has_mirrors = !self.mirror_jobs().await?.is_empty();
         self.set_capability("pause-before-switchover", has_mirrors)
             .await?;

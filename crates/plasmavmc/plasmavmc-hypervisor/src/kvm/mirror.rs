@@ -86,6 +86,7 @@ impl Mirrors for KvmMachine {
         Box::pin(async {
             let mut jobs = self.mirror_jobs().await?;
             jobs.extend(self.query_job(RELOCATE).await?);
+            // A mirror runs until it is told to stop, so one that has concluded has failed.
             if let Some(job) = jobs.iter().find(|job| job["status"] == "concluded") {
                 let reason = job["error"].as_str().unwrap_or("it ended early");
                 return Err(HypervisorError::Monitor(format!("the copy failed: {reason}")));
@@ -113,6 +114,7 @@ impl Mirrors for KvmMachine {
 }
 
 impl KvmMachine {
+    /// Whether the root disk is a file in the VM's directory, rather than a volume.
     pub(super) const fn has_root_overlay(&self) -> bool {
         self.spec().boot_volume.is_none()
     }
@@ -179,6 +181,7 @@ impl KvmMachine {
                 sleep(JOB_POLL_INTERVAL).await;
             }
             for name in &names {
+                // This clears the job and its target node, which share a name, and fails if the job did.
                 self.job_is_done(name, name).await?;
             }
             Ok::<_, HypervisorError>(())

@@ -137,6 +137,7 @@ impl KvmBackend {
     }
 
     async fn probe_host(&self) {
+        // The probe caches its result for `host_info`.
         self.host.current(self.accelerator()).await;
         let devices = passthrough::discover(self.host_devices()).await;
         *self.devices.lock().unwrap_or_else(PoisonError::into_inner) = devices;
@@ -172,6 +173,7 @@ impl KvmBackend {
             None => Board::Q35(None),
         };
         let dir = self.machine_dirs.create_for_start(&spec.id)?;
+        // RBD volumes put a Ceph key into the directory, which QEMU needs only while it starts.
         let _erase_key_on_drop = crate::rbd::EraseKeyOnDrop(dir.clone());
         Ok(Box::new(self.launch_machine(spec, &dir, board).await?))
     }

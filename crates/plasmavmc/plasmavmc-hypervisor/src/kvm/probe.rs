@@ -120,6 +120,7 @@ pub async fn retry(image: Option<&Path>, cache_dir: &Path) -> Option<Accelerator
         .filter(|accelerator| accelerator.kind == AcceleratorKind::Kvm)
 }
 
+/// Returns the cached result, or probes if there is none or a failure is due for a retry.
 async fn probe_when_due(image: &Path, cache_dir: &Path) -> Result<Accelerator, HypervisorError> {
     let _lock = wait_for_lock(cache_dir).await;
     let modified_at = fs::metadata(cache_dir.join(RESULT_FILE)).and_then(|file| file.modified());
@@ -331,6 +332,7 @@ mod tests {
         // QEMU exits at once without its image, whether or not the host has KVM.
         let missing = dir.path().join("missing.qcow2");
         let mut retries = Vec::new();
+        // The first retry is due when the result is 5 minutes old, and the second at 10 minutes.
         for age_min in [0, 4, 6, 6, 11] {
             if let Ok(file) = File::open(dir.path().join(RESULT_FILE)) {
                 file.set_modified(std::time::SystemTime::now() - Duration::from_secs(age_min * 60))

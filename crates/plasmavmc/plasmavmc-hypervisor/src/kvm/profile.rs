@@ -56,6 +56,7 @@ pub(crate) struct Profile {
     pub(super) guest: GuestProfile,
     pub(super) iothread: bool,
     pub(super) direct_io: bool,
+    /// Whether QEMU runs in a sandbox, as a user of its own.
     pub(super) confined: bool,
     pub(super) cgroup: Option<Cgroup>,
     /// Whether frozen layers were opened with small caches. Older releases did not do that.
@@ -112,6 +113,7 @@ impl GuestProfile {
             watchdog: host.has_feature(features::WATCHDOG),
             pvpanic: host.has_feature(features::PVPANIC),
             net_queues: queues.min(MAX_NET_QUEUES),
+            // `Profile::new` turns this off if the host lacks it.
             vhost_net: true,
             padded_memory: needs_padding(spec, host),
             address_bits: address_bits(spec, host),
@@ -236,9 +238,9 @@ mod tests {
         for (version, kvm, vcpus, memory_mib, expected) in [
             ("7.2.22", false, 2, 2048, true),
             ("8.2.0", false, 1, 96, true),
-            ("7.2.22", false, 4, 2048, false),
-            ("7.2.22", true, 1, 96, false),
-            ("10.0.0", false, 1, 96, false),
+            ("7.2.22", false, 4, 2048, false), // too large
+            ("7.2.22", true, 1, 96, false),    // not emulated
+            ("10.0.0", false, 1, 96, false),   // this QEMU has the fix
         ] {
             let host = HostInfo {
                 qemu_version: version.to_owned(),

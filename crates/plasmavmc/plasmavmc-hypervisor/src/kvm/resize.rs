@@ -22,6 +22,7 @@ pub(super) struct Topology {
     vcpus: u32,
     /// The sizes of the added memory modules, by slot.
     modules_mib: Vec<u64>,
+    /// The size of the root disk; 0 if the guest boots from a volume.
     disk_bytes: u64,
 }
 
@@ -87,6 +88,7 @@ impl KvmMachine {
         if self.has_root_overlay() && desired.disk_bytes > current.disk_bytes {
             outcome = self.grow_root(desired.disk_bytes).await;
         }
+        // A request above the limit adds no vCPU at all.
         let vcpus = if desired.vcpus <= current.limits.max_vcpus {
             desired.vcpus.max(current.vcpus)
         } else {
@@ -94,14 +96,18 @@ impl KvmMachine {
         };
         let module_mib = current.module_for(desired.memory_mib);
         if vcpus > current.vcpus || module_mib.is_some() {
+            // Raise the cgroup's limits before the guest can use more.
             self.set_limits(vcpus, current.size().memory_mib + module_mib.unwrap_or(0))
                 .await?;
         }
         if vcpus > current.vcpus {
-            outcome = outcome.and(self.add_vcpus(vcpus - current.vcpus).await);
+            let added = self.add_vcpus(vcpus - current.vcpus).await;
+            outcome = outcome.and(added);
         }
         if let Some(module_mib) = module_mib {
-            outcome = outcome.and(self.add_memory(current.modules_mib.len(), module_mib).await);
+            let next_slot = current.modules_mib.len();
+            let added = self.add_memory(next_slot, module_mib).await;
+            outcome = outcome.and(added);
         }
         outcome
     }
@@ -128,6 +134,7 @@ impl KvmMachine {
 
     async fn add_vcpus(&mut self, count: u32) -> Result<(), HypervisorError> {
         let sockets = self.qmp_command("query-hotpluggable-cpus", json!({})).await?;
+        // Only a CPU that is plugged in has a `qom-path`.
         let mut free_sockets: Vec<&Value> = items(&sockets)
             .filter(|cpu| cpu.get("qom-path").is_none())
             .collect();
@@ -175,10 +182,10 @@ mod tests {
         };
         for (desired, module) in [
             (1384, Some(256)),
-            (1128, None),
-            (1000, None),
-            (1200, None),
-            (9320, None),
+            (1128, None), // the current size
+            (1000, None), // smaller
+            (1200, None), // not a whole block more
+            (9320, None), // above the limit
         ] {
             assert_eq!(topology.module_for(desired), module, "{desired}");
         }

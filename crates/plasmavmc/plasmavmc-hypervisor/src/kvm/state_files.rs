@@ -88,6 +88,7 @@ pub fn read(vm_directory: &Path) -> Result<Vec<(&'static str, Vec<u8>)>, Hypervi
     list(vm_directory).into_iter().map(read_file).collect()
 }
 
+/// Opens a file that the VM's user may have replaced, without following a link or blocking on a FIFO.
 fn open(path: &Path) -> io::Result<File> {
     use std::os::unix::fs::OpenOptionsExt;
     let flags = nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK;

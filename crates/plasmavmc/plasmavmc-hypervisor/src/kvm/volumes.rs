@@ -85,6 +85,7 @@ impl KvmMachine {
             .await?;
         let nodes = nodes.as_array().into_iter().flatten().filter_map(|node| {
             let name = node.get("node-name")?.as_str()?;
+            // A node's name is the volume's, followed by a counter that grows with each snapshot.
             let disk = name.get(..NAME_CHARS)?;
             let size = node.pointer("/image/virtual-size").and_then(Value::as_u64);
             Some((
@@ -93,7 +94,8 @@ impl KvmMachine {
                 size.unwrap_or(0),
             ))
         });
-        // A volume has a node for each snapshot; the newest is the active one.
+        // A volume has a node for each snapshot; the guest writes to the newest. Sort that one first, and
+        // drop the others.
         let mut nodes: Vec<_> = nodes.collect();
         nodes.sort();
         nodes.dedup_by(|(id, ..), (previous_id, ..)| id == previous_id);
@@ -116,6 +118,7 @@ impl KvmMachine {
         Ok(VolumeInventory { nodes, devices })
     }
 
+    /// Lists the volumes that QEMU has open.
     pub(super) async fn open_disks(&mut self) -> Result<Vec<PluggedDisk>, HypervisorError> {
         let inventory = self.query_volumes().await?;
         let disks = inventory.nodes.into_iter().map(|(id, size_bytes)| PluggedDisk {
@@ -136,6 +139,7 @@ impl KvmMachine {
     }
 
     pub(super) async fn add_node(&mut self, disk: &VolumeDisk) -> Result<(), HypervisorError> {
+        // For an RBD volume, `blockdev` writes a Ceph key, which QEMU needs only to open the node.
         let _key = EraseKeyOnDrop(self.dir().to_owned());
         let node = blockdev(disk, self.dir())?;
         self.qmp_command("blockdev-add", node).await?;

@@ -56,6 +56,7 @@ pub(super) fn is_safe_name(name: &str) -> bool {
     consists_of(name, "._-") && name.len() <= 128 && !name.starts_with('-')
 }
 
+/// Whether `text` is not empty and has only ASCII letters, digits and characters of `punctuation`.
 fn consists_of(text: &str, punctuation: &str) -> bool {
     let allowed = |c: char| c.is_ascii_alphanumeric() || punctuation.contains(c);
     !text.is_empty() && text.chars().all(allowed)
@@ -152,12 +153,14 @@ pub(super) fn write_private(path: &Path, text: &str) -> io::Result<()> {
 /// Extracts one user's key from a keyring, so that the other keys never reach QEMU.
 fn extract_key(keyring: &str, user: &str) -> io::Result<String> {
     let section = format!("[client.{user}]");
-    let lines = keyring.trim_start_matches('\u{feff}').lines();
-    let key = lines
-        .map(|line| line.split(['#', ';']).next().unwrap_or_default().trim())
+    let byte_order_mark = '\u{feff}';
+    let lines = keyring.trim_start_matches(byte_order_mark).lines();
+    let without_comments = lines.map(|line| line.split(['#', ';']).next().unwrap_or_default().trim());
+    let section_body = without_comments
         .skip_while(|line| *line != section)
         .skip(1)
-        .take_while(|line| !line.starts_with('['))
+        .take_while(|line| !line.starts_with('['));
+    let key = section_body
         .filter_map(|line| line.split_once('='))
         .find(|(name, _)| name.trim() == "key")
         .map(|(_, key)| key.trim().trim_matches('"'))
@@ -207,6 +210,7 @@ mod tests {
         ];
         for text in variants {
             assert_eq!(extract_key(&text, "hearth").unwrap(), "AQB+/1==", "{text}");
+            // A user without a key, and a prefix of a user's name. The error must not leak a key (`AQ...`).
             for user in ["empty", "hear"] {
                 let error = extract_key(&text, user).unwrap_err().to_string();
                 assert!(error.contains("has no key") && !error.contains("AQ"), "{error}");

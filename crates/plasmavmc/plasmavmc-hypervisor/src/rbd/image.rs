@@ -1,5 +1,8 @@
 //! One RBD image: its contents, snapshots and clients.
 //!
+//! An *epoch* is a number that grows whenever a volume gets a new holder. It keeps the work of a node that has
+//! lost the volume apart from that of its successor.
+//!
 //! Every operation fails if Ceph is unreachable or rejects the command.
 
 use std::ffi::OsStr;
@@ -125,6 +128,7 @@ impl RbdImage {
         self.rbd(&create, None).await?;
         if let Some((file, format)) = contents {
             let target = part.uri(None)?;
+            // `-n` writes into the existing image, and `-W` allows writes out of order.
             let options = ["convert", "-q", "-n", "--target-is-zero", "-W", "-O", "raw", "-f"];
             let mut args = options.map(OsStr::new).to_vec();
             args.extend([format.as_str(), "--"].map(OsStr::new));

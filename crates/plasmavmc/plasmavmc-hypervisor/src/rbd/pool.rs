@@ -92,6 +92,7 @@ impl RbdPool {
 
     /// Adds an owner record durably.
     pub async fn add_owner_record(&self, record: &str) -> Result<(), HypervisorError> {
+        // The record is the key. The value is never read.
         self.rados(&["setomapval", OWNERS_OBJECT, record, "1"], None)
             .await
             .map(drop)
@@ -245,6 +246,7 @@ fn summary(stderr: &str) -> String {
 fn parse_errno(stderr: &str) -> Option<i32> {
     let last = stderr.trim_end().lines().next_back()?;
     if last.starts_with("failed to fetch mon config") {
+        // This message has no errno. Only an earlier log line tells a wrong key from unreachable monitors.
         let denied = stderr.contains("handle_auth_bad_method");
         return Some(if denied { Errno::EACCES } else { Errno::ETIMEDOUT } as i32);
     }

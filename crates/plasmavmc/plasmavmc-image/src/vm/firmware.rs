@@ -58,9 +58,12 @@ pub(super) fn uefi_variables(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
 
 /// Converts a store from the 2 MB layout to the 4 MB layout.
 fn convert_to_large_layout(small: &[u8]) -> Vec<u8> {
-    let mut large = vec![0xff; LARGE.size];
+    const ERASED_FLASH: u8 = 0xff;
+    const WRITE_HEADER_BYTES: usize = 32;
+    let mut large = vec![ERASED_FLASH; LARGE.size];
     large[..SMALL.variables_end].copy_from_slice(&small[..SMALL.variables_end]);
-    large[LARGE.write_header_offset..][..32].copy_from_slice(&small[SMALL.write_header_offset..][..32]);
+    let write_header = &small[SMALL.write_header_offset..][..WRITE_HEADER_BYTES];
+    large[LARGE.write_header_offset..][..WRITE_HEADER_BYTES].copy_from_slice(write_header);
     // Update the volume's length, its number of 4 KiB blocks, and the size of the variable area.
     for (offset, value) in [
         (0x20, LARGE.size),
@@ -120,6 +123,7 @@ pub(super) fn tpm_state(bytes: &[u8]) -> Result<Vec<u8>, ImportError> {
         let length = le32(bytes, 16)? as usize;
         bytes.get(offset..)?.get(..length)
     };
+    // The magic number is `swtpmlin`, stored little-endian.
     let is_linear_format = has_magic(bytes, 0, b"nilmptws");
     let state = if is_linear_format {
         first_entry()

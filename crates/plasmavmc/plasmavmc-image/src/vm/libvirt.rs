@@ -27,6 +27,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let child_text = |name| child(domain, name).and_then(|node| node.text()).map(str::trim);
     definition.vm.name = child_text("name").unwrap_or_default().to_owned();
     let uuid = child_text("uuid").map(text::normalize_uuid).transpose()?;
+    // The guest sees `hwuuid` if there is one. `uuid` still names the directory of the TPM's state.
     definition.vm.uuid = child_text("hwuuid")
         .map(text::normalize_uuid)
         .transpose()?
@@ -41,6 +42,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
         .or(child(domain, "currentMemory"))
         .map(parse_memory_bytes)
         .transpose()?;
+    // Windows is recognised by its Hyper-V enlightenments, or by libosinfo's metadata.
     definition.vm.windows = elements(domain, "hyperv").next().is_some()
         || elements(domain, "os")
             .any(|os| attribute(os, "id").is_some_and(|id| id.contains("microsoft.com/win")));
@@ -84,6 +86,7 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
                     );
                 }
             }
+            // The empty arms match what a Hearth VM has by default, so they need no warning.
             "cpu" if attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")) => {}
             "clock"
                 if !definition.vm.windows
@@ -177,6 +180,7 @@ fn parse_firmware(definition: &mut Definition, os: Node<'_, '_>) -> Result<(), S
     definition.vm.uefi = attribute(os, "firmware") == Some("efi")
         || child_attribute(os, "loader", "type") == Some("pflash")
         || field(os, "loader").is_some_and(|path| path.contains("OVMF"));
+    // Debian's templates with enrolled keys have `.ms.` in their name, and Fedora's have `.secboot.`.
     definition.vm.secure_boot = child_attribute(os, "nvram", "template")
         .is_some_and(|path| path.contains(".ms.") || path.contains(".secboot."))
         || elements(os, "feature").any(|node| {
@@ -273,6 +277,7 @@ fn add_nic(definition: &mut Definition, nic: Node<'_, '_>) -> Result<(), String>
     let source = ["network", "bridge", "dev"]
         .into_iter()
         .find_map(|kind| child_attribute(nic, "source", kind));
+    // The network is named after its source and its VLAN tags, such as `br0.10`.
     let tags = elements(nic, "tag").filter_map(|tag| attribute(tag, "id"));
     let network = Vec::from_iter(source.or(attribute(nic, "type")).into_iter().chain(tags)).join(".");
     for option in ["bandwidth", "filterref", "mtu", "link"]

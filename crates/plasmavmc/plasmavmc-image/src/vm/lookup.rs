@@ -44,6 +44,7 @@ impl Lookup {
             .map_or(location, |(_, name)| name)
             .replace('\\', "/");
         let name = base_name(&relative);
+        // The user may have copied a whole tree, a Proxmox storage (which has `images/`), or single disks.
         let candidates = [
             location.to_owned(),
             relative.clone(),
@@ -137,6 +138,7 @@ impl Lookup {
                 || path == descriptor.with_extension("mf")
                 || references.iter().any(|(href, _)| matches_reference(file, href))
             {
+                // This fails if the file, perhaps through a link, is outside the search directories.
                 local::open_file(&path, Some(&roots))?;
                 members.entry(name).or_insert(path);
             }

@@ -61,6 +61,7 @@ pub(super) fn descriptor(vm: &Description, sizes: &[u64]) -> String {
     let variables_file = (vm.uefi_variables_bytes > 0).then(|| file_name(vm, vm.disks.len()));
     let system_attributes = hearth_attribute("uuid", vm.uuid.as_deref())
         + &hearth_attribute("uefiVariables", variables_file.as_deref());
+    // The ID is CIM's (1 is "Other", 101 is "Linux 64-Bit"), and the name is VMware's.
     let (os_id, os) = if vm.windows {
         (1, "windows9_64Guest")
     } else {

@@ -1,4 +1,6 @@
 //! Writes a VM stream as an OVA: the descriptor, the disks, the UEFI variables and the manifest (DSP0243, section 5.3).
+//!
+//! The stream is one address space in which each disk and firmware file is a *part*; see `stream.rs`.
 
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
@@ -109,11 +111,13 @@ impl OvaWriter {
     pub fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<()> {
         let contains_chunk =
             |part: &Part| part.start <= offset && offset + data.len() as u64 <= part.start + part.size_bytes;
+        // A finished disk takes no more data, and an OVA has no member for the last part, the TPM state.
+        let writable_parts = self.member_sizes.len()..=self.vm.disks.len();
         let index = self
             .parts
             .iter()
             .position(contains_chunk)
-            .filter(|index| (self.member_sizes.len()..=self.vm.disks.len()).contains(index));
+            .filter(|index| writable_parts.contains(index));
         let index =
             index.ok_or_else(|| io::Error::other(format!("the data at byte {offset} belongs to no disk")))?;
         self.finish_disks_before(index)?;
@@ -165,7 +169,8 @@ impl OvaWriter {
         // Write the descriptor into the space reserved at offset 0, then return to the end for the manifest.
         let mut text = descriptor(&vm, &sizes).into_bytes();
         text.resize(self.descriptor_bytes, b' ');
-        let end = std::mem::take(&mut tar.member_offset);
+        let end = tar.member_offset;
+        tar.member_offset = 0;
         tar.finish_member(&format!("{}.ovf", vm.name), &text)?;
         tar.member_offset = end;
         let manifest = tar.manifest.clone();

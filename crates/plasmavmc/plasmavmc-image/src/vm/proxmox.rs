@@ -47,6 +47,7 @@ fn parse_settings<'a>(
             in_current_config = false;
             match section {
                 "PENDING" => definition.warn_dropped("pending changes"),
+                // Proxmox's own bookkeeping, such as `special:cloudinit`.
                 _ if section.starts_with("special:") => {}
                 _ => definition.warn_dropped(format!("the snapshot `{section}`")),
             }
@@ -84,6 +85,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let vcpus = parse_cpu_count(get("vcpus"))?.unwrap_or(cores.saturating_mul(sockets));
     definition.vm.vcpus = Some(vcpus);
     definition.vm.memory_bytes = Some(DEFAULT_MEMORY_BYTES);
+    // Only the Windows types start with `w`: `wxp`, `w2k8`, `win11` and so on.
     definition.vm.windows = get("ostype").is_some_and(|kind| kind.starts_with('w'));
 
     // Apply the general settings first and the drives last, in their default boot order.
@@ -98,6 +100,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
             .map_err(|reason| format!("`{key}`: {reason}"))?;
     }
 
+    // Newer configurations have `boot: order=scsi0;net0`. Older ones name the disk in `bootdisk`.
     let order = parse_properties(get("boot").unwrap_or_default(), "legacy")
         .get("order")
         .copied();
@@ -146,6 +149,7 @@ fn apply_setting(
             add_volume(definition, TPM_STATE, value)?;
             definition.vm.tpm = true;
         }
+        // These are Hearth's defaults too. Other CPUs, machines and machine options get the warning below.
         ("cpu", _) if value == "host" => {}
         ("machine", _) if value.contains("q35") && !value.contains(',') => {}
         (_, "net") => add_nic(definition, key, value)?,
@@ -198,6 +202,7 @@ fn add_drive(definition: &mut Definition, key: &str, value: &str, controller: &s
         return Ok(());
     }
     add_volume(definition, key, value)?;
+    // Rate limits, the WWN and the read-only flag are lost.
     for option in drive.keys().filter(|option| {
         ["mbps", "iops", "bps", "wwn", "ro"]
             .iter()
@@ -255,6 +260,7 @@ fn add_nic(definition: &mut Definition, key: &str, value: &str) -> Result<(), St
         Some(vlan) => format!("{bridge}.{vlan}"),
         None => bridge.to_owned(),
     };
+    // Warn about the remaining options, unless they are off (`0`). Hearth chooses the queues itself.
     for (option, value) in nic
         .into_iter()
         .filter(|(option, value)| *option != "queues" && *value != "0")

@@ -1,5 +1,8 @@
 //! Detects the format of a VM file from its content, and pairs each disk in its configuration with the disk's
 //! data.
+//!
+//! The CLI passes a [`Lookup`], which lets this module search the user's computer for the disks. A server passes
+//! none, and reads only the uploaded archive: an OVA, or a Proxmox backup (VMA).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -263,6 +266,7 @@ impl<'a> Source<'a> {
             ));
         }
 
+        // Only disks with an entry are read. The location may stay empty, because the user's file replaces it.
         for name in lookup.files.keys() {
             definition.files.entry(name.clone()).or_insert(FileReference {
                 location: String::new(),
@@ -296,7 +300,9 @@ impl<'a> Source<'a> {
             .lookup
             .map(|lookup| lookup.roots(&self.path))
             .unwrap_or_default();
-        let disk = match (self.lookup.and_then(|lookup| lookup.files.get(name)), container) {
+        let replacement = self.lookup.and_then(|lookup| lookup.files.get(name));
+        let disk = match (replacement, container) {
+            // The user chose this file, so it may refer to files in any directory.
             (Some(path), _) => LocalDisk::open(path, replacement_format(path, reference.format)?, None)?,
             (None, DiskContainer::Vma(header)) => {
                 let device = match name {
@@ -312,7 +318,7 @@ impl<'a> Source<'a> {
             (None, DiskContainer::Package(files)) => {
                 let Some(index) = files
                     .iter()
-                    .position(|(name, _)| appliance::matches_reference(name, &reference.location))
+                    .position(|(member, _)| appliance::matches_reference(member, &reference.location))
                 else {
                     return Ok(None);
                 };
@@ -355,6 +361,7 @@ impl<'a> Source<'a> {
         file: UnpackedFile,
         roots: &[PathBuf],
     ) -> Result<(DiskInput, u64), ImportError> {
+        // Unrecognised data with a name such as `disk.vmdk` is a damaged image, not a raw disk.
         if matches!(file.content, Content::Data(_))
             && let Some(format) = local::format_from_extension(Path::new(name))
             && format != DiskFormat::Raw
@@ -449,7 +456,8 @@ impl<'a> Source<'a> {
                 if local.format == DiskFormat::Raw && *size != disk.size_bytes {
                     local::check_raw(path).map_err(|error| error.in_file(&path.display()))?;
                 }
-                if !files.insert(path.canonicalize()?) {
+                let is_first_use = files.insert(path.canonicalize()?);
+                if !is_first_use {
                     return Err(ImportError::unusable(
                         format!("two disks would be read from `{}`", path.display()),
                         "give each its file with --disk NAME=FILE",
@@ -518,6 +526,7 @@ impl<'a> Source<'a> {
                 }
             }),
             Some((DiskInput::Mapped(extents), _)) => Ok(extents.clone()),
+            // A blank disk, or firmware state that the VM lacks.
             None => Ok(Vec::new()),
         };
 
@@ -555,7 +564,9 @@ impl<'a> Source<'a> {
 /// conversion, so its extension takes precedence over the declared format.
 fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
     match (local::format_from_extension(path), declared) {
+        // A block device.
         (None, _) if !path.is_file() => Ok(declared),
+        // An image header here could be a conversion, or data that the guest wrote. The user must say which.
         (None, Some(DiskFormat::Raw)) => match detect(&local::open_file(path, None)?.0)? {
             Content::Disk(format) if format != DiskFormat::Raw => Err(ImportError::unusable(
                 format!(

@@ -176,6 +176,7 @@ impl Stream {
 
         // Everything has been read. The copy is consistent only if no file has changed meanwhile.
         for (path, initial_mtime) in &self.watched {
+            // This fails if a running VM now has the file open for writing.
             crate::local::open_file(path, None).map_err(io::Error::other)?;
             if modification_time(path) != *initial_mtime {
                 return Err(io::Error::other(format!(
@@ -201,6 +202,7 @@ fn modification_time(path: &Path) -> Option<SystemTime> {
 fn hole_bytes(file: &File, offset: u64) -> u64 {
     let end = match nix::unistd::lseek(file, offset.cast_signed(), nix::unistd::Whence::SeekData) {
         Ok(data) => data.cast_unsigned(),
+        // No data follows, so the hole extends to the end of the file.
         Err(nix::Error::ENXIO) => file.metadata().map_or(0, |file| file.len()),
         Err(_) => 0,
     };

@@ -1,5 +1,8 @@
 //! Reads the backups of Proxmox VE's `vzdump` (`vma_spec.txt` in pve-qemu).
 //!
+//! An archive is a header followed by *extents*. An extent holds 64 KiB *clusters* of any of the devices, and
+//! stores only their non-zero 4 KiB *blocks*.
+//!
 //! Clusters can appear in any order, so disks are extracted into sparse files. The format has no end marker,
 //! but it lists every cluster exactly once, including all-zero clusters. A truncated archive is therefore
 //! detected by its missing clusters.
@@ -137,6 +140,7 @@ fn with_contents<T>(
             .join()
             .map_err(|_| io::Error::other("the decoder failed"))?
         {
+            // Here, `Cancelled` only means that the pipe was closed.
             Ok(()) | Err(ImportError::Cancelled) => result,
             Err(error) => Err(error),
         }
@@ -190,6 +194,7 @@ fn read_header(source: &mut dyn Read) -> Result<Option<Header>, ImportError> {
         ))
     };
     let device = |id: u8| {
+        // A device's 32-byte entry has the pointer to its name first, and its size at byte 8.
         let start = DEVICES_OFFSET + 32 * usize::from(id);
         Some((read_blob(start)?, (id, be64(&head, start + 8)?)))
     };
@@ -232,6 +237,7 @@ fn read_extent(
         if mask != 0 {
             read_cluster(source, mask, &mut cluster)?;
         }
+        // The data of a device that is not extracted was read only to skip it.
         let Some(target) = targets.get_mut(&id) else {
             continue;
         };

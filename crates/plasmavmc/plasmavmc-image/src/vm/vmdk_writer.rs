@@ -60,6 +60,7 @@ impl VmdkWriter {
              ddb.geometry.sectors = \"63\"\nddb.virtualHWVersion = \"4\"\n"
         )
         .into_bytes();
+        // The header and the padded descriptor together fill the space of one grain.
         descriptor.resize((GRAIN_BYTES - SECTOR) as usize, 0);
         writer.append(&writer.header(DIRECTORY_AT_END));
         writer.append(&descriptor);
@@ -125,9 +126,8 @@ impl VmdkWriter {
     /// All-zero grains are omitted.
     pub(super) fn write(&mut self, offset: u64, data: &[u8]) -> io::Result<Vec<u8>> {
         let first_grain = (offset / GRAIN_BYTES) as usize;
-        if !offset.is_multiple_of(GRAIN_BYTES)
-            || first_grain < self.directory.len() * TABLE_ENTRIES + self.table.len()
-        {
+        let next_unwritten_grain = self.directory.len() * TABLE_ENTRIES + self.table.len();
+        if !offset.is_multiple_of(GRAIN_BYTES) || first_grain < next_unwritten_grain {
             return Err(io::Error::other(format!(
                 "the data at byte {offset} is misaligned or out of order"
             )));

@@ -89,6 +89,7 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     let vmx = Settings::parse(text)?;
     let mut definition = Definition::default();
     let guest_os = vmx.get("guestos").unwrap_or_default().to_ascii_lowercase();
+    // A key alone is not enough to refuse the VM: its settings may still be readable.
     if vmx.get("encryption.keysafe").is_some() && vmx.get("memsize").is_none() {
         return Err("it is encrypted".to_owned());
     }
@@ -148,6 +149,7 @@ fn add_devices(definition: &mut Definition, vmx: &Settings) -> Result<(), String
     for device in vmx.0.keys().filter_map(|key| key.strip_suffix(".present")) {
         let (parent, unit) = device.split_once(':').unwrap_or((device, ""));
         let (kind, number) = text::split_device_key(parent).unwrap_or((parent, 0));
+        // A device counts if it is present and its controller is not explicitly absent.
         if vmx.flag(&format!("{device}.present"))? == Some(true)
             && vmx.flag(&format!("{parent}.present"))? != Some(false)
         {

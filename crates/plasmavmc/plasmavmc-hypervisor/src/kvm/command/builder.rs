@@ -49,8 +49,10 @@ pub(in crate::kvm) struct Launch<'a> {
     pub(in crate::kvm) board: Board<'a>,
     pub(in crate::kvm) profile: Profile,
     pub(in crate::kvm) args: Vec<String>,
+    /// The host files that QEMU's sandbox must expose.
     pub(in crate::kvm) grants: Vec<Grant>,
     pub(in crate::kvm) inherited: Vec<OwnedFd>,
+    /// How much memory QEMU may lock, if PCI passthrough needs that.
     pub(in crate::kvm) locked_bytes: Option<u64>,
 }
 

@@ -59,7 +59,9 @@ pub(super) fn add_volumes(launch: &mut Launch<'_>) -> Result<(), HypervisorError
     for (index, volume) in launch.spec.volumes.iter().enumerate() {
         launch.blockdev(&volumes::blockdev(volume, launch.vm_dir)?);
         let port = match launch.board {
+            // In an incoming migration, the volume keeps the port that it has on the source.
             Board::Q35(Some(source)) => source.port_of(&volume.id)?.to_owned(),
+            // On SATA and SCSI, disk 0 is the root disk. A virtio disk gets a PCIe port instead.
             board => buses::port(launch.spec.hardware.volume_bus(index), index + 1)
                 .unwrap_or_else(|| board.bus(FIRST_VOLUME_PORT + index)),
         };

@@ -5,6 +5,7 @@ use crate::guest_agent::SOCKET;
 use crate::kvm::guest::{AGENT_CHARDEV, BIOS_CHARDEV, FIRMWARE_LOG_BYTES};
 
 pub(super) fn add(launch: &mut Launch<'_>) {
+    // The target of a migration must not have devices that its source lacks.
     if matches!(launch.board, Board::Q35(Some(source)) if !source.guest_agent) {
         return;
     }

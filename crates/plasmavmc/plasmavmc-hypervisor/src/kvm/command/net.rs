@@ -9,12 +9,14 @@ use crate::kvm::nics::{self, VHOST_NET};
 use crate::kvm::ports::ROOT_PORTS;
 use crate::{Forward, HypervisorError, NetBackend, tap};
 
+/// Adds the primary NIC, and records its actual number of queues for a later migration.
 pub(super) fn add(launch: &mut Launch<'_>) -> Result<(), HypervisorError> {
     let Some(nic) = &launch.spec.nic else {
         return Ok(());
     };
     let emulated = launch.spec.hardware.emulated_nic();
     if emulated.is_some() {
+        // Only virtio-net supports several queues and vhost.
         launch.profile.guest.net_queues = 1;
         launch.profile.guest.vhost_net = false;
     }
@@ -67,7 +69,8 @@ pub(super) fn add_secondary(launch: &mut Launch<'_>) -> Result<(), HypervisorErr
             _ => spare.pop(),
         };
         let port = port.ok_or_else(nics::no_free_port_error)?;
-        let (netdev, _) = tap_backend(launch, &nics::netdev_id(nic.id), &nic.tap, 1)?;
+        let queues = 1;
+        let (netdev, _) = tap_backend(launch, &nics::netdev_id(nic.id), &nic.tap, queues)?;
         launch.add(&["-netdev", &netdev]);
         launch.device(nics::device(nic, &port, emulated));
     }
@@ -84,11 +87,14 @@ fn tap_backend(
     let taps = tap::open_queues(ifname, requested_queues)
         .map_err(HypervisorError::io("open the tap device", ifname))?;
     let queues = u32::try_from(taps.len()).unwrap_or(requested_queues);
-    if queues != requested_queues && matches!(launch.board, Board::Q35(Some(_))) {
+    // A tap device without multiqueue gives one queue. A booting guest can adapt to that; a migrating one cannot.
+    let is_incoming_migration = matches!(launch.board, Board::Q35(Some(_)));
+    if queues != requested_queues && is_incoming_migration {
         let message =
             format!("the guest has {requested_queues} network queues, but its tap device here has one");
         return Err(HypervisorError::Invalid(message));
     }
+    // QEMU takes `fd=` for one descriptor, and `fds=` for several.
     let plural = if queues > 1 { "s" } else { "" };
     let mut option = format!("tap,id={id},fd{plural}={}", launch.inherit(taps));
     if launch.profile.guest.vhost_net {

@@ -1,4 +1,6 @@
 //! Probes which features this host can offer to QEMU guests, mostly by running QEMU.
+//!
+//! *Confinement* means that each QEMU runs in a sandbox, as a user of its own.
 
 pub(super) mod cpu_model;
 pub(super) mod features;
@@ -90,6 +92,7 @@ impl HostProbe {
             return info.clone();
         }
         let info = Arc::new(self.probe(accelerator).await);
+        // Warn only when the result changes, because an inconclusive probe is repeated.
         if previous.is_none_or(|(_, previous)| previous != info) {
             for HostFeature { name, missing } in &info.features {
                 if let Some(reason) = missing {
@@ -159,6 +162,7 @@ impl HostProbe {
             (QEMU, qemu_check.clone()),
             (KVM, require_kvm(&accelerator.reason)),
             (CONFINEMENT, confinement.map_err(|reason| reason.to_string())),
+            // This check changes the host, so it must not even run if the feature is disabled.
             (
                 CGROUP,
                 self.unless_disabled(CGROUP, || Cgroups::new(&self.settings).enable(&self.root)),
@@ -210,6 +214,7 @@ impl HostProbe {
         });
     }
 
+    /// Runs `check`, or fails without running it if the operator has disabled the feature.
     fn unless_disabled(&self, name: &str, check: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
         if self.settings.disable.iter().any(|disabled| disabled == name) {
             return Err("disabled in the agent's configuration".to_owned());

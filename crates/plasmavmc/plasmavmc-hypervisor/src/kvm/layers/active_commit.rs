@@ -1,5 +1,9 @@
 //! Commits the active layer of a running guest into its parent.
 //!
+//! A disk is a chain of qcow2 files (*layers*), of which the guest writes only the top, *active* one. QEMU's
+//! `block-commit` job copies that layer down into its parent. As in QEMU, the block node of the active layer is
+//! called `top` here, and that of the parent `base`. The arrows show the job's states:
+//!
 //! ```text
 //!   copy, and mirror new writes ──ready──> job-complete ──pending──> rename the parent over the active layer ──> job-finalize
 //! ```
@@ -46,9 +50,11 @@ impl ActiveCommit {
 impl KvmMachine {
     /// Prepares the parent's node to become the active node.
     ///
-    /// Of the nodes that are named after a disk, the one with the highest counter is taken to be active (see
-    /// [`graph`]). If the parent has another name, it is reopened with the counter just below that of `top`.
-    /// Returns `None` if the counter of `top` is zero.
+    /// A disk's active node is found by its name: the disk's name plus the highest counter (see [`graph`]). The
+    /// parent's node needs such a name to be found once `top` is gone. If it has a name that QEMU generated,
+    /// it is replaced by a node whose counter is one less than that of `top`.
+    ///
+    /// Returns `None` if no such name is left, because the counter of `top` is zero.
     pub(super) async fn prepare_active_commit(
         &mut self,
         disk: &LayeredDisk,
@@ -62,13 +68,17 @@ impl KvmMachine {
             let Some(name) = graph::previous_name(&top.name, &disk_name) else {
                 return Ok(None);
             };
-            // A node cannot be renamed, so the layer is opened again.
+            // A node cannot be renamed, so the layer is opened again. A node left by an earlier merge may
+            // still have the name.
             self.close_unused_nodes(disk).await?;
-            let mut node =
-                graph::active_node(&name, &alias::ensure(&disk.path(parent))?, json!(base.backing))?;
+            let parent_alias = alias::ensure(&disk.path(parent))?;
+            let mut node = graph::active_node(&name, &parent_alias, json!(base.backing))?;
             self.profile().tune_blockdev(&mut node);
+            // The old node still has the file open. The job makes the new node writable when it starts.
             node["read-only"] = true.into();
             self.qmp_command("blockdev-add", node).await?;
+
+            // Put the new node below `top`, in place of the old one.
             let mut top = top.clone();
             top.backing = Some(name.clone());
             self.reopen(&top, LayerRole::Active).await?;
@@ -83,13 +93,15 @@ impl KvmMachine {
 
     /// Completes a job that is ready, waits until it is pending, and renames the parent over the active
     /// layer.
+    ///
+    /// Also returns `Ok` if the job fails by itself. The caller detects that from the unchanged chain.
     pub(super) async fn complete_active_commit(
         &mut self,
         disk: &LayeredDisk,
         commit: &ActiveCommit,
     ) -> Result<(), HypervisorError> {
-        // Replace the parent's dirty bitmaps with copies of the active layer's. From then on, the mirrored
-        // writes keep them current.
+        // Replace the parent's dirty bitmaps with copies of the active layer's, so that the next backup stays
+        // incremental. From then on, the mirrored writes keep them current.
         let base = self.query_node(&commit.base_node).await?.unwrap_or_default();
         let bitmaps = base["dirty-bitmaps"].as_array().into_iter().flatten();
         for outdated in bitmaps.filter_map(|bitmap| bitmap["name"].as_str()) {
@@ -109,21 +121,26 @@ impl KvmMachine {
         self.qmp_command("job-complete", json!({ "id": JOB })).await?;
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
-            match self.query_job(JOB).await?.unwrap_or_default()["status"].as_str() {
+            let job = self.query_job(JOB).await?.unwrap_or_default();
+            match job["status"].as_str() {
                 Some("pending") => {
                     return rename_into_place(&disk.path(&commit.parent), &disk.active);
                 }
+                // A job that ends without becoming pending has failed. The parent may be incomplete, so it
+                // must not be renamed.
                 Some("concluded") | None => return Ok(()),
                 _ if Instant::now() > deadline => {
                     return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
                 }
+                // The job is still copying. Give up if the host runs low on disk space.
                 _ => self.check_reserve(JOB)?,
             }
             sleep(JOB_POLL_INTERVAL).await;
         }
     }
 
-    /// Switches the guest to the parent's node after the rename. Idempotent.
+    /// Switches the guest to the parent's node after the rename. Each step first checks whether it is still
+    /// needed, so that a restarted agent can repeat the call.
     pub(super) async fn pivot(
         &mut self,
         disk: &LayeredDisk,
@@ -136,6 +153,7 @@ impl KvmMachine {
         {
             // The process that renamed the file may have died before it synced.
             disk.sync()?;
+            // QEMU reopens the file through a symbolic link (its alias), which must point to the new name.
             disk.repair_aliases()?;
             self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
         }
@@ -153,8 +171,11 @@ impl KvmMachine {
             self.qmp_command("blockdev-del", json!({ "node-name": commit.top_node }))
                 .await?;
         }
-        match self.chain_nodes(&commit.base_node).await?.first() {
+        // The parent's node may still have the options of a frozen layer, such as its small cache.
+        let chain = self.chain_nodes(&commit.base_node).await?;
+        match chain.first() {
             Some(active) => self.reopen(active, LayerRole::Active).await,
+            // No device of the guest uses the disk any more.
             None => Ok(()),
         }
     }

@@ -1,6 +1,8 @@
 //! File operations on a layered disk: a chain of qcow2 files, of which the guest writes only the top,
 //! *active* layer. The others are *frozen*, and a *pin* marks one that a snapshot needs.
 //!
+//! QEMU opens each layer through an *alias*: a symbolic link that follows the file through renames.
+//!
 //! The caller must have exclusive use of the disk: it is the VM's task, and it has claimed the volume.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -51,6 +53,7 @@ impl LayeredDisk {
         durable::sync_dir(self.dir()).map_err(HypervisorError::io("sync", self.dir()))
     }
 
+    /// Lists all frozen layers in the directory, including those outside the active layer's chain.
     pub(super) fn layers(&self) -> Result<Vec<LayerName>, HypervisorError> {
         Ok(list_names(self.dir())?
             .iter()
@@ -58,7 +61,7 @@ impl LayeredDisk {
             .collect())
     }
 
-    /// Reads the tree from the headers and pins.
+    /// Reads the tree of layers from the headers and pins. It branches where the disk was rolled back.
     ///
     /// # Errors
     /// Fails if a layer or pin is unreadable. The caller must not free anything in that case.
@@ -97,7 +100,7 @@ impl LayeredDisk {
 
     /// Points each alias at the current name of its inode, and removes the aliases of deleted files.
     pub fn repair_aliases(&self) -> Result<(), HypervisorError> {
-        let mut files = BTreeMap::new();
+        let mut file_by_alias = BTreeMap::new();
         // The active layer comes last, so that its name wins over a second hard link left by an interrupted
         // snapshot.
         for path in self
@@ -109,13 +112,13 @@ impl LayeredDisk {
             let inode = fs::metadata(&path)
                 .map_err(HypervisorError::io("read", &path))?
                 .ino();
-            files.insert(format!("{}{inode}", alias::PREFIX), path);
+            file_by_alias.insert(format!("{}{inode}", alias::PREFIX), path);
         }
         for name in list_names(self.dir())?
             .iter()
             .filter(|name| name.starts_with(alias::PREFIX))
         {
-            match files.get(name) {
+            match file_by_alias.get(name) {
                 Some(file) => drop(alias::ensure(file)?),
                 None => remove_file(&self.dir().join(name))?,
             }
@@ -195,6 +198,7 @@ impl LayeredDisk {
         let part = self.active.with_extension("part");
         let size = size_bytes.to_string();
         remove_file(&part)?;
+        // With `-u`, `qemu-img` does not open the parent, which a running QEMU may have locked.
         let options = [
             "create",
             "-q",
@@ -246,6 +250,7 @@ impl LayeredDisk {
         let chain = Chain::read(&source.path(layer))?;
         self.create_dir()?;
         remove_file(&self.active)?;
+        // An interrupted attempt may have left links.
         for stale in self.layers()? {
             remove_file(&self.path(&stale))?;
         }
@@ -378,6 +383,7 @@ impl LayeredDisk {
         for path in paths {
             let backing = Header::read(&path)?.backing;
             if matches!(backing, Backing::Image { .. }) && backing != local_image {
+                // Both images have the same contents, so `-u` changes only the header.
                 qemu_img(
                     &rebase_args(&path, &local_image, &["-u", "-t", "writeback"]),
                     HEADER_TIMEOUT,

@@ -69,6 +69,7 @@ struct PendingFreeze {
     node: String,
 }
 
+/// Returns the name of a disk's first block node. Each snapshot adds a node with this name plus a counter.
 pub(in crate::kvm) fn disk_name(volume: Option<&DiskId>) -> String {
     volume.map_or_else(|| ROOT.to_owned(), node_name)
 }
@@ -121,6 +122,7 @@ impl KvmMachine {
         max_depth: usize,
     ) -> Result<Vec<LayerName>, HypervisorError> {
         let result = self.freeze_layers(disks, max_depth).await;
+        // This runs after a failure too, to undo the renames.
         self.finish_freeze().await.and(result)
     }
 
@@ -194,6 +196,7 @@ impl KvmMachine {
                 disk.sync()?;
             }
             disk.repair_aliases()?;
+            // A freeze that was interrupted early leaves this name as a second link to the active layer.
             remove_file(&disk.path(&layer))?;
         }
         remove_file(&self.dir().join(RECORD_FILE))
@@ -227,8 +230,8 @@ fn no_such_disk() -> HypervisorError {
     HypervisorError::Invalid("the guest does not have that disk".to_owned())
 }
 
-/// Checks that QEMU opened the node through its alias. A QEMU that used the layer's own name would reopen the
-/// wrong file after a rename.
+/// Checks that QEMU opened the node through its alias, a symbolic link that follows the file through renames.
+/// A QEMU that used the layer's own name would reopen the wrong file after a rename.
 pub(super) fn expect_alias(node: &Value) -> Result<(), HypervisorError> {
     if node["file"]
         .as_str()

@@ -1,5 +1,7 @@
 //! Merges layers that a running QEMU has open, one job at a time.
 //!
+//! A disk is a chain of qcow2 files (*layers*). The guest writes the top, *active* one; the others are *frozen*.
+//!
 //! A *commit* copies a layer down into its parent, and a *stream* copies the parent up into the layer. Neither
 //! changes what the guest reads. `merge.json` is written before the job starts, and removed only when the
 //! files match QEMU's backing chain again, so an agent that restarts in between can clean up.
@@ -32,6 +34,7 @@ struct MergeRecord {
     disk: LayeredDisk,
     /// The parent and child of a commit between frozen layers.
     commit: Option<(LayerName, LayerName)>,
+    /// Set if the active layer is committed into its parent.
     active_commit: Option<ActiveCommit>,
     /// The node that a stream writes to.
     stream_node: Option<String>,
@@ -44,6 +47,7 @@ fn chain_mismatch() -> HypervisorError {
 }
 
 impl KvmMachine {
+    /// Starts the job for `step`. Returns `false` if another block job exists; the caller must then retry later.
     pub(super) async fn start_merge_job(
         &mut self,
         disk: &LayeredDisk,
@@ -53,14 +57,15 @@ impl KvmMachine {
         if jobs.as_array().is_some_and(|jobs| !jobs.is_empty()) {
             return Ok(false);
         }
-        expect_alias(&self.active_node(disk.volume.as_ref()).await?.unwrap_or_default())?;
+        let active_node = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
+        expect_alias(&active_node)?;
 
         let before = Chain::read(&disk.active)?;
         if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
             && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
         {
             // A stream needs a parent with the disk's full size (see `plan`), so freeze the active layer to
-            // create one.
+            // create one. This may exceed the depth limit by one, or a full chain could never be merged.
             self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
                 .await?;
         }
@@ -105,6 +110,7 @@ impl KvmMachine {
             (Direction::Stream(onto), _) => {
                 let base = match onto {
                     Backing::Layer(layer) => node_index(layer)?,
+                    // The index of the image. Without an image it is out of range, and the job gets no base.
                     Backing::None | Backing::Image { .. } => chain.frozen.len() + 1,
                 };
                 if let (Some(node), Some((file, _))) = (nodes.get(base), onto.file_and_format()) {
@@ -123,14 +129,16 @@ impl KvmMachine {
                 job["backing-file"] = child.as_str().into();
                 merge.commit = Some((parent.clone(), child.clone()));
                 // QEMU also rewrites the header of the layer above the child, with the same name.
-                ("block-commit", [Some(parent), chain.frozen[..top - 1].last()])
+                let frozen_above_child = &chain.frozen[..top - 1];
+                ("block-commit", [Some(parent), frozen_above_child.last()])
             }
             (Direction::Commit(parent), None) => {
                 let active = &nodes[0];
                 let base = &nodes[node_index(parent)?];
                 let Some(commit) = self.prepare_active_commit(disk, parent, active, base).await? else {
-                    // The active node has the disk's first name, so no name is left for the parent. Freeze
-                    // the active layer instead: the next step merges that layer, which frees the name.
+                    // The parent's node needs a lower counter in its name than the active node, whose counter
+                    // is zero. Freeze the active layer instead of starting a job: the next step merges that
+                    // layer, which frees its node's name.
                     self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
                         .await?;
                     return Ok(true);
@@ -150,12 +158,14 @@ impl KvmMachine {
         Ok(true)
     }
 
+    /// Advances the merge. Returns `true` once it has finished, or if there is none.
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
         let Some(merge) = self.read_record::<MergeRecord>(RECORD_FILE)? else {
             return Ok(true);
         };
         let outcome = self.advance_merge(&merge).await;
-        if matches!(outcome, Ok(None)) {
+        let is_still_running = matches!(outcome, Ok(None));
+        if is_still_running {
             return Ok(false);
         }
         // Clean up even after an error, because the job may be blocking the guest's I/O.
@@ -191,9 +201,11 @@ impl KvmMachine {
                 }
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
+            // A commit between frozen layers has copied everything.
             (Some("pending"), None, None) => {
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
+            // The job is still copying. Give up if the host runs low on disk space.
             _ => self.check_reserve(JOB)?,
         }
         Ok(None)
@@ -213,6 +225,7 @@ impl KvmMachine {
         remove_file(&self.dir().join(RECORD_FILE))
     }
 
+    /// Cancels the job, or finishes it if it is an active commit that has already replaced the active file.
     async fn end_merge_job(&mut self, merge: &MergeRecord) -> Result<(), HypervisorError> {
         if let Some(commit) = &merge.active_commit
             && commit.is_renamed(&merge.disk)?
@@ -222,7 +235,9 @@ impl KvmMachine {
         self.end_job(JOB).await
     }
 
+    /// Closes a disk's formerly active nodes that are no longer in its backing chain.
     pub(super) async fn close_unused_nodes(&mut self, disk: &LayeredDisk) -> Result<(), HypervisorError> {
+        // The first node is the active one.
         for node in self.nodes_of(disk.volume.as_ref()).await?.iter().skip(1) {
             // QEMU rejects this for nodes that are still in the chain, so errors are ignored.
             let _ = self

@@ -18,6 +18,7 @@ pub(super) struct BlockNode {
 impl KvmMachine {
     /// Returns a disk's active node and its backing nodes, including the image's, from top to bottom.
     pub(super) async fn chain_nodes(&mut self, active: &str) -> Result<Vec<BlockNode>, HypervisorError> {
+        // In this response, `backing` is the next lower layer, and `parent` is the node's own file.
         let devices = self.qmp_command("query-blockstats", json!({})).await?;
         let name = |node: &Value| node["node-name"].as_str().map(str::to_owned);
         let chains = devices.as_array().into_iter().flatten().map(|device| {
@@ -65,11 +66,16 @@ impl KvmMachine {
     /// Reopens the layer below `active` read-only and with a small cache, if it was opened for writing. A
     /// failure only wastes memory, so it is logged and ignored.
     pub(super) async fn freeze_parent(&mut self, active: &str) -> Result<(), HypervisorError> {
+        let chain = self.chain_nodes(active).await?;
+        let Some(node) = chain.get(1) else {
+            return Ok(());
+        };
         // Nodes with generated names were frozen from the start, and QEMU does not reopen them.
-        if let Some(node) = self.chain_nodes(active).await?.get(1)
-            && !node.name.starts_with('#')
-            && let Err(error) = self.reopen(node, LayerRole::Frozen).await
-        {
+        let has_generated_name = node.name.starts_with('#');
+        if has_generated_name {
+            return Ok(());
+        }
+        if let Err(error) = self.reopen(node, LayerRole::Frozen).await {
             tracing::warn!(%error, node = node.name, "cannot shrink the cache of a frozen layer");
         }
         Ok(())

@@ -1,4 +1,7 @@
 //! Chooses the direction of a merge, and checks that there is space for it.
+//!
+//! A merge joins two neighbouring qcow2 files (*layers*) of a disk: a child, and the parent that backs it.
+//! `qemu-img` calls a stream a *rebase*.
 
 use std::path::PathBuf;
 
@@ -39,6 +42,7 @@ pub(super) struct Plan {
     /// The upper layer; `None` for the active one.
     pub(super) child: Option<LayerName>,
     pub(super) direction: Direction,
+    /// Checks during the merge that the file system keeps its minimum of free space.
     pub(super) reserve: Reserve,
 }
 
@@ -62,7 +66,9 @@ impl LayeredDisk {
                     .frozen
                     .iter()
                     .map(|layer| allocated_bytes(&self.path(layer)));
-                reserve.check(sizes.sum::<Result<u64, _>>()?.min(chain.size_bytes))?;
+                let frozen_bytes = sizes.sum::<Result<u64, _>>()?;
+                // All frozen layers are copied into the active one, which holds at most the disk's size.
+                reserve.check(frozen_bytes.min(chain.size_bytes))?;
                 return Ok(Plan {
                     child: None,
                     direction: Direction::Stream(self.base()?),
@@ -85,6 +91,7 @@ impl LayeredDisk {
             (MergeMode::Offline, _) => stream_bytes * REBASE_SLOWDOWN,
         };
         // While QEMU streams, a read beyond the end of a shorter parent succeeds without filling the guest's buffer.
+        // The guest would read garbage, so such a parent is streamed only offline.
         let can_stream = mode == MergeMode::Offline || size_bytes >= Header::read(&child_path)?.size_bytes;
         let mut stream = can_stream && stream_cost < commit_bytes;
 

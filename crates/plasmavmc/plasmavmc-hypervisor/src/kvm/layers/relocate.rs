@@ -23,6 +23,7 @@ use crate::kvm::machine::KvmMachine;
 use crate::live_disks::Mirrors;
 use crate::{DiskId, HypervisorError, Machine, VolumeDisk};
 
+/// The ID of the mirror job.
 pub(in crate::kvm) const RELOCATE: &str = "relocate";
 const RECORD_FILE: &str = "relocate.json";
 /// How long the job may take, after `job-complete`, to catch up with the guest's latest writes.
@@ -39,6 +40,7 @@ struct Relocation {
 }
 
 impl KvmMachine {
+    /// Starts mirroring the active (top) layer of `from`. The file of `to` and its lower layers must exist.
     pub(in crate::kvm) async fn start_relocation(
         &mut self,
         from: &LayeredDisk,
@@ -46,6 +48,8 @@ impl KvmMachine {
     ) -> Result<(), HypervisorError> {
         let source_node = self.active_name(from.volume.as_ref()).await?;
         let name = disk_name(Some(&to.id));
+        // A volume keeps its ID, so its new node needs the next counter in its name. A root disk becomes a new
+        // volume, whose name is unused.
         let target_node = if from.volume.is_some() {
             graph::next_name(&source_node, &name)?
         } else {
@@ -98,6 +102,7 @@ impl KvmMachine {
             .await?
             .is_none_or(|job| job["status"] != "pending")
         {
+            // Called only for its error, which reports a job that has failed.
             self.progress().await?;
             if Instant::now() > deadline {
                 return Err(timed_out("catching up with the guest's writes", CATCH_UP_TIMEOUT));
@@ -121,6 +126,7 @@ impl KvmMachine {
         remove_file(&self.dir().join(RECORD_FILE))
     }
 
+    /// Finalizes the job and closes the old copy. Skips steps that are done, so that it can be repeated.
     async fn switch_to_copy(&mut self, record: Relocation) -> Result<(), HypervisorError> {
         if self
             .query_job(RELOCATE)

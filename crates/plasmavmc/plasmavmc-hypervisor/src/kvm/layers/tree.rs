@@ -1,5 +1,8 @@
 //! The tree of a disk's layers, and the choice of the next step that frees space in it. This module does no
 //! I/O.
+//!
+//! A *layer* is a qcow2 file that is backed by its parent. The guest writes only the *active* layer; all others
+//! are *frozen*. The tree branches where the disk was rolled back to a snapshot.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -90,6 +93,7 @@ impl Tree {
     /// The frozen layers that the active layer reads from, nearest first.
     #[must_use]
     pub fn chain(&self) -> Vec<&LayerName> {
+        // The limit ends the walk if damaged headers form a cycle.
         std::iter::successors(self.head.as_ref(), |name| self.frozen.get(*name)?.parent.as_ref())
             .take(self.frozen.len())
             .collect()
@@ -100,6 +104,7 @@ impl Tree {
     /// Only unpinned layers are removed or merged away, and no step writes to a shared layer.
     #[must_use]
     pub fn next_step(&self) -> Option<Step> {
+        // A removal copies nothing, so it is returned at once. A merge is used only if no removal is found.
         let mut merge = None;
         for (name, layer) in self.frozen.iter().filter(|(_, layer)| !layer.pinned) {
             let children: Vec<_> = self.children(name).collect();

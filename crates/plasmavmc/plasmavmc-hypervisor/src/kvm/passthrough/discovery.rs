@@ -88,6 +88,7 @@ fn passthrough_blocker(
     class: &str,
     host_use: &HostUse,
 ) -> Option<&'static str> {
+    // `vfio-pci` and `pci-stub` only reserve a device.
     let has_driver = !["", VFIO, "pci-stub"].contains(&device.driver.as_str());
     if device.iommu_group.is_none() || read_text(path.join("iommu_group/name")) == "vfio-noiommu" {
         Some("the IOMMU is off (enable VT-d or AMD-Vi, and boot with intel_iommu=on)")
@@ -112,6 +113,7 @@ fn usb_device(root: &Path, port: String, host_use: &HostUse) -> Option<HostDevic
         description: format!("{} {}", field("manufacturer"), field("product"))
             .trim()
             .to_owned(),
+        // USB drivers bind to interfaces. Report that of the first one.
         driver: link_name(path.join(format!("{port}:1.0/driver"))).unwrap_or_default(),
         iommu_group: None,
         controller: usb_controller(root, &path),
@@ -131,6 +133,7 @@ fn usb_controller(root: &Path, device: &Path) -> Option<String> {
 
 /// Looks up the vendor and product names in the text of a `pci.ids` database.
 fn pci_name(database: &str, vendor: &str, product: &str) -> Option<String> {
+    // A vendor's line is `ID  NAME`. Its products follow in the same form, indented by a tab.
     let (_, vendor_section) = database.split_once(&format!("\n{vendor}  "))?;
     let mut lines = vendor_section.lines();
     let vendor = lines.next()?;

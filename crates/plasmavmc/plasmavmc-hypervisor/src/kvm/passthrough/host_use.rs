@@ -28,6 +28,7 @@ impl HostUse {
         let mounted = mounted_devices(root);
         let disks = list_dir(root.join(BLOCK));
         for name in disks.iter().filter(|name| is_disk_used(root, name, &mounted)) {
+            // A multipath NVMe disk reaches its controllers through other block devices, which count too.
             for other in &disks {
                 let is_same_disk = other == name || is_nvme_path(other, name);
                 if is_same_disk && let Some(path) = canonical_path(BLOCK, other) {
@@ -37,9 +38,11 @@ impl HostUse {
         }
 
         for name in list_dir(root.join(NET)) {
+            // Virtual interfaces have no `device`.
             let Some(path) = canonical_path(NET, &name).filter(|path| path.join("device").exists()) else {
                 continue;
             };
+            // To be safe, an interface with unreadable flags counts as up.
             let flags = u32::from_str_radix(read_text(path.join("flags")).trim_start_matches("0x"), 16)
                 .unwrap_or(IFF_UP);
             // An upper device is a bridge, bond or VLAN.
@@ -77,6 +80,7 @@ impl HostUse {
 fn mounted_devices(root: &Path) -> BTreeSet<String> {
     let tables =
         ["proc/self/mountinfo", "proc/1/mountinfo", "proc/swaps"].map(|path| read_text(root.join(path)));
+    // All words of the tables are kept, because the set is only searched for device names and numbers.
     // bcachefs separates its devices with colons.
     let words = tables
         .iter()

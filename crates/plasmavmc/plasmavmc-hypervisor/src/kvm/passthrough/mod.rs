@@ -62,7 +62,7 @@ pub(super) async fn prepare(requested: &[Functions]) -> Result<Vec<PreparedDevic
 }
 
 /// Returns how much memory QEMU must be allowed to lock. VFIO pins all guest memory and accounts it once per
-/// container.
+/// container, of which each PCI device may have its own. Returns `None` if there is no PCI device.
 pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[PreparedDevice]) -> Option<u64> {
     let count = devices
         .iter()
@@ -72,6 +72,8 @@ pub(super) fn locked_bytes(spec: &MachineSpec, devices: &[PreparedDevice]) -> Op
     (count > 0).then_some((count * mib) << 20)
 }
 
+/// Verifies each requested device against the sysfs below `root`. A request is either one USB device or the
+/// functions of one PCI device.
 fn check(root: &Path, requested: &[Functions]) -> Result<Vec<PreparedDevice>, String> {
     let host_devices = discovery::devices(root, &[]);
     let check_device = |functions| {

@@ -3,6 +3,14 @@
 use super::*;
 
 /// Shell script that creates the `/sys`, `/proc` and `/run` files of a host with one device of each kind.
+///
+/// Each of the first four functions leaves the new device's directory in `$d`:
+///
+/// * `pci ADDRESS CLASS IOMMU_GROUP`, where the group `-` means none
+/// * `disk PATH MAJOR:MINOR`
+/// * `nic PATH FLAGS`, where 0x1003 is up and 0x1002 is down
+/// * `usb PATH DEVICE_NUMBER`
+/// * `zfs MAJOR:MINOR POOL` makes a disk a member of a pool; only `rpool` is imported
 const FAKE_HOST_SCRIPT: &str = r#"
 mkdir -p sys/bus/pci/devices sys/bus/usb/devices sys/class/block sys/class/net proc/self proc/spl/kstat/zfs/rpool run/udev/data
 node() { d=$PWD/sys/devices/$2; mkdir -p $d; ln -s $d sys/$1/; }
@@ -47,25 +55,26 @@ fn only_whole_groups_that_the_host_does_not_use_are_passed_through() {
             "0000:01:00.0 0000:01:00.1",
             r#"Ok([Pci([("0000:01:00.0", 1), ("0000:01:00.1", 1)])])"#,
         ),
-        ("0000:01:00.0", "0000:01:00.1, which must be listed"),
-        ("0000:02:00.0", "uses its disk nvme0n1p2"),
-        ("0000:03:00.0", "uses its disk sda1"),
-        ("0000:04:00.0", "uses its disk sdb"),
-        ("0000:05:00.0", "Ok("),
-        ("0000:06:00.0", "uses its interface eno1"),
-        ("0000:06:00.1", "uses its interface eno1"),
-        ("0000:07:00.0", "uses its interface eno3"),
-        ("0000:08:00.0", "uses its disk sdd"),
-        ("0000:09:00.0", "the IOMMU is off"),
-        ("0000:0a:00.0", "uses its disk sde"),
-        ("0000:00:1f.3", "chipset"),
-        ("1-1", "uses its disk sdd"),
+        ("0000:01:00.0", "0000:01:00.1, which must be listed"), // half of an IOMMU group
+        ("0000:02:00.0", "uses its disk nvme0n1p2"),            // the root file system
+        ("0000:03:00.0", "uses its disk sda1"),                 // held by the device mapper
+        ("0000:04:00.0", "uses its disk sdb"),                  // in an imported ZFS pool
+        ("0000:05:00.0", "Ok("),                                // in a pool that is not imported
+        ("0000:06:00.0", "uses its interface eno1"),            // up
+        ("0000:06:00.1", "uses its interface eno1"),            // down, but in the group of eno1
+        ("0000:07:00.0", "uses its interface eno3"),            // down, but in a bond
+        ("0000:08:00.0", "uses its disk sdd"),                  // the swap disk's USB controller
+        ("0000:09:00.0", "the IOMMU is off"),                   // in no group
+        ("0000:0a:00.0", "uses its disk sde"),                  // in a btrfs file system
+        ("0000:00:1f.3", "chipset"),                            // in the group of the ISA bridge
+        ("1-1", "uses its disk sdd"),                           // the swap disk
         ("1-2", r#"Ok([Usb("/dev/bus/usb/001/013")])"#),
         ("../1-2", "there is no device"),
     ] {
         let actual = outcome(addresses, "1234:0001");
         assert!(actual.contains(expected), "{addresses}: {actual}");
     }
+    // The port holds another product than the one that was requested.
     assert!(outcome("1-2", "1234:0002").contains("is now 1234:0001"));
     let usb = discovery::devices(root.path(), &[]).pop().unwrap();
     assert_eq!(usb.controller.as_deref(), Some("0000:08:00.0"));

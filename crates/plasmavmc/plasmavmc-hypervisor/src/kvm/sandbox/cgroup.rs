@@ -218,7 +218,10 @@ mod tests {
             }
             return;
         }
-        let group = cgroups.create(dir.path(), 2, 1024, 2).unwrap();
+        let vcpus = 2;
+        let memory_mib = 1024;
+        let disks = 2;
+        let group = cgroups.create(dir.path(), vcpus, memory_mib, disks).unwrap();
         let mut command = tokio::process::Command::new("sleep");
         command.arg("600").kill_on_drop(true);
         super::super::pre_exec::PreExecHook::new(Some(&group))
@@ -238,6 +241,7 @@ mod tests {
             [
                 pid.to_string(),
                 "300000 100000".into(),
+                // In MiB: 1024 for the guest, 32 + 512 of overhead, and 160 for each disk's caches.
                 (1888_u64 << 20).to_string(),
                 io.unwrap_or_default()
             ]

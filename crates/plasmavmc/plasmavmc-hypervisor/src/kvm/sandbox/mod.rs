@@ -205,6 +205,7 @@ fn check_privileges(user: u32) -> Result<(), String> {
         Ok(map) if !map.lines().any(maps_user) => {
             Err("the agent's user namespace has no user ids for guests".to_owned())
         }
+        // The user is mapped, or the kernel has no user namespaces.
         _ => Ok(()),
     }
 }
@@ -218,7 +219,8 @@ fn confine(
     user: u32,
     accelerator: AcceleratorKind,
 ) -> io::Result<Confined> {
-    // A program outside `/usr` finds its libraries and firmware below its prefix, unless that is where the VMs are.
+    // A program in `PREFIX/bin` needs the libraries and firmware below `PREFIX`, so all of that is mounted. If
+    // that would expose the VMs' directories too, only the program is mounted.
     let prefix = executable
         .parent()
         .filter(|parent| parent.ends_with("bin"))

@@ -47,6 +47,7 @@ const SYSTEM_PATHS: [&str; 22] = [
     "/etc/resolv.conf",
     "/etc/ssl/openssl.cnf",
 ];
+/// An omitted argument of `mount`, whose type could not be inferred from a plain `None`.
 const NONE: Option<&str> = None;
 
 /// A bind mount of a host path, created by `open_tree` and not yet attached to a namespace.
@@ -207,6 +208,7 @@ fn parse_mountinfo_line(line: &str) -> Option<(&str, String)> {
     let mut fields = line.split(' ').skip(3);
     let source = fields.next()?;
     let mount_point = fields.next()?;
+    // The kernel escapes these characters in octal.
     let mount_point = mount_point
         .replace("\\040", " ")
         .replace("\\011", "\t")
@@ -216,7 +218,11 @@ fn parse_mountinfo_line(line: &str) -> Option<(&str, String)> {
 }
 
 fn open_all(paths: &[PathBuf]) -> io::Result<Vec<DetachedMount>> {
-    paths.iter().map(|path| DetachedMount::open(path, true)).collect()
+    let recursive = true;
+    paths
+        .iter()
+        .map(|path| DetachedMount::open(path, recursive))
+        .collect()
 }
 
 /// Switches to an empty root that has only `/proc`.
@@ -251,6 +257,7 @@ fn replace_root() -> io::Result<()> {
             NONE,
         )
     })?;
+    // This stacks the old root on top of the new one, from where it is unmounted; see `pivot_root(2)`.
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     Ok(chdir("/")?)

@@ -22,7 +22,8 @@ const READ: u32 = 0o4;
 const READ_SEARCH: u32 = 0o5;
 const READ_WRITE: u32 = 0o6;
 
-/// Sets the permissions for `grants` and returns the paths to mount, directories first.
+/// Sets the permissions for `grants` and returns the paths to mount, directories first. `user` is the VM's uid,
+/// which is also its gid.
 pub(super) fn apply(
     vm_dir: &Path,
     user: u32,
@@ -78,6 +79,7 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
         Access::Read => {
             let metadata = fs::metadata(path)?;
             if metadata.gid() == user {
+                // The file belongs to this VM alone, like a disk layer that it used to write. Keep it private.
                 grant_to_group(path, user, READ)
             } else if metadata.mode() & OTHERS_READ == 0 {
                 grant_to_group(path, READERS_GID, READ)
@@ -93,11 +95,13 @@ fn allow(grant: &Grant, user: u32) -> io::Result<()> {
 /// Gives `group` the permissions `bits`, and other users none.
 fn grant_to_group(path: &Path, group: u32, bits: u32) -> io::Result<()> {
     let metadata = fs::metadata(path)?;
-    if metadata.gid() == group && metadata.mode() & 0o77 == bits << 3 {
+    let group_bits = bits << 3;
+    let current_non_owner_bits = metadata.mode() & 0o77;
+    if metadata.gid() == group && current_non_owner_bits == group_bits {
         return Ok(());
     }
     let granted = match chown(path, None, Some(group)) {
-        Ok(()) => bits << 3,
+        Ok(()) => group_bits,
         // On NFS with `root_squash`, `chown` fails. Grant the bits to all users instead, and rely on a
         // private ancestor directory to keep them out.
         Err(error)
@@ -121,6 +125,7 @@ fn chown_directory(directory: &Path, user: u32) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
+        // A file with a second hard link may also be one outside this directory.
         if metadata.is_file() && metadata.nlink() == 1 {
             lchown(entry.path(), Some(user), Some(user))?;
         }

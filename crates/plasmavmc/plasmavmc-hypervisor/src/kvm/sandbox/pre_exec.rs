@@ -65,14 +65,19 @@ impl PreExecHook {
         // Start a new session, so that the process outlives the agent and the agent's terminal.
         setsid()?;
         if let Some(mut procs) = self.cgroup_procs.as_ref() {
+            // Join the cgroup. The pid 0 stands for the writing process.
             procs.write_all(b"0")?;
         }
         for descriptor in &self.inherited {
+            // Clear close-on-exec.
             fcntl(descriptor, FcntlArg::F_SETFD(FdFlag::empty()))?;
         }
         let memlock_limit = match self.locked_bytes {
             Some(bytes) => bytes,
-            None => getrlimit(Resource::RLIMIT_MEMLOCK)?.0.min(DEFAULT_LOCKED_BYTES),
+            None => {
+                let (soft_limit, _) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
+                soft_limit.min(DEFAULT_LOCKED_BYTES)
+            }
         };
         setrlimit(Resource::RLIMIT_MEMLOCK, memlock_limit, memlock_limit)?;
         let Some(confined) = &self.confined else {
@@ -98,7 +103,8 @@ impl PreExecHook {
 fn keep_only_net_bind_service() -> io::Result<()> {
     const VERSION_3: u32 = 0x2008_0522;
     const NET_BIND_SERVICE: u32 = 10;
-    let mut header = [VERSION_3, 0];
+    const THIS_PROCESS: u32 = 0;
+    let mut header = [VERSION_3, THIS_PROCESS];
     // Effective, permitted and inheritable: the low halves, then the high halves.
     let mask = 1_u32 << NET_BIND_SERVICE;
     let sets = [mask, mask, mask, 0, 0, 0];
