@@ -145,8 +145,9 @@ proptest! {
         let mut before = catalog.snapshot(1);
         let mut expected = all_answers(&before);
         for edit in edits {
-            prop_assert_eq!(&all_answers(&before), &expected);
             apply(&mut catalog, &edit);
+            // An edit must not change a snapshot that was taken before it.
+            prop_assert_eq!(&all_answers(&before), &expected);
             before = catalog.snapshot(1);
             expected = all_answers(&before);
             let key = match &edit {
