@@ -25,7 +25,9 @@ type Graph<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 
 /// Checks the files of one crate.
 pub(super) fn check(sources: &[SourceFile]) -> Result<Vec<Finding>> {
-    let graph = ModuleTree::load(sources)?.dependencies();
+    // A package with a library and a program has two module trees.
+    let mut graph = ModuleTree::load(sources, "src/lib.rs")?.dependencies();
+    graph.extend(ModuleTree::load(sources, "src/main.rs")?.dependencies());
     let mut findings = vec![];
     for cycle in cycles(&graph) {
         if cycle.len() > MAX_CYCLE_FILES {
@@ -75,11 +77,11 @@ struct ModuleTree<'a> {
 }
 
 impl<'a> ModuleTree<'a> {
-    fn load(sources: &'a [SourceFile]) -> Result<Self> {
+    fn load(sources: &'a [SourceFile], root_file: &str) -> Result<Self> {
         let mut modules = BTreeMap::new();
         let mut pending = vec![ItemPath::new()];
         while let Some(path) = pending.pop() {
-            let Some(source) = find_source(sources, &path) else {
+            let Some(source) = find_source(sources, root_file, &path) else {
                 continue;
             };
             let file = source.path.as_str();
@@ -147,12 +149,12 @@ fn child_path(parent: &[String], name: &str) -> ItemPath {
     [parent, &[name.to_owned()]].concat()
 }
 
-fn find_source<'a>(sources: &'a [SourceFile], module: &[String]) -> Option<&'a SourceFile> {
+fn find_source<'a>(sources: &'a [SourceFile], root_file: &str, module: &[String]) -> Option<&'a SourceFile> {
     let candidates = if module.is_empty() {
-        ["src/lib.rs".to_owned(), "src/main.rs".to_owned()]
+        vec![root_file.to_owned()]
     } else {
         let stem = module.join("/");
-        [format!("src/{stem}.rs"), format!("src/{stem}/mod.rs")]
+        vec![format!("src/{stem}.rs"), format!("src/{stem}/mod.rs")]
     };
     sources
         .iter()

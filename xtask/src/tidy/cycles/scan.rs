@@ -155,11 +155,12 @@ fn skip_visibility(tokens: &[TokenTree]) -> &[TokenTree] {
     }
 }
 
-/// Returns the tokens after the first item, which ends with a semicolon or a block.
+/// Returns the tokens after the first item or field. An item ends with a semicolon or a block.
 fn skip_item(tokens: &[TokenTree]) -> &[TokenTree] {
+    let is_field = matches!(skip_visibility(tokens), [_, colon, ..] if is_punct(colon, ':'));
     let ends_item = |token: &TokenTree| match token {
         TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
-        _ => is_punct(token, ';'),
+        _ => is_punct(token, ';') || (is_field && is_punct(token, ',')),
     };
     match tokens.iter().position(ends_item) {
         Some(end) => &tokens[end + 1..],

@@ -29,7 +29,8 @@ fn check_chain(length: usize, last_code: &str) -> Vec<Finding> {
             format!("pub struct Item{index}; {code}"),
         ));
     }
-    sources.push(source("lib", root));
+    sources.push(source("lib", String::new()));
+    sources.push(source("main", root));
     check(&sources).unwrap()
 }
 
@@ -40,6 +41,7 @@ fn a_cycle_is_reported_only_above_the_limit() {
         "use super::{m1::{self as first},};",
         "use crate::m1::*;",
         "use crate::First;",
+        "struct S { #[cfg(test)] a: u8, b: crate::m1::Item1 }",
         "use crate::Item1;",
         "fn f() { call!(crate::m1::Item1::new()); }",
         "pub use crate::m1::Item1; fn f(_: Item1) {}",
@@ -56,7 +58,7 @@ fn a_cycle_is_reported_only_above_the_limit() {
 #[test]
 fn an_import_from_the_parent_counts() {
     let findings = check_chain(MAX_CYCLE_FILES, "use super::Root;");
-    assert!(findings[0].contains("src/lib.rs"), "{findings:?}");
+    assert!(findings[0].contains("src/main.rs"), "{findings:?}");
 }
 
 #[test]
