@@ -5,6 +5,7 @@
 use std::path::Path;
 
 use plasmavmc_client::agent::Volume;
+use plasmavmc_hypervisor::HypervisorError;
 use plasmavmc_hypervisor::MachineId;
 use plasmavmc_hypervisor::kvm::volume_file;
 
@@ -87,7 +88,7 @@ impl Volumes {
 /// such as a damaged file, are ignored.
 async fn check_not_open(directory: &Path) -> Result<(), VolumeError> {
     match volume_file::size(&directory.join(DISK_FILE)).await {
-        Err(error) if error.to_string().contains("Is another process using the image") => Err(error.into()),
+        Err(error @ HypervisorError::ImageLocked { .. }) => Err(error.into()),
         _ => Ok(()),
     }
 }

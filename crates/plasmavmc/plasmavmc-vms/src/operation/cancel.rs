@@ -1,7 +1,7 @@
 //! Cancels operations: jobs, migrations and disk moves.
 //!
 //! An *operation* is the record through which a user follows a request. A *job* is work that the control
-//! plane runs or has queued. Cancelling needs the same permission as starting the work.
+//! plane runs or has queued. The permission that cancelling needs depends on the kind of work.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef, Role};
