@@ -65,6 +65,7 @@ impl Aegis {
         Ok(())
     }
 
+    /// Returns whether the user has a password, either here or in an LDAP directory.
     async fn signs_in_with_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
         let is_from_directory = refuse_directory_entry(&self.authorizer().snapshot(), user).is_err();
         Ok(is_from_directory || self.has_password(user).await?)
@@ -132,6 +133,7 @@ impl Aegis {
         update: &ProfileUpdate,
     ) -> Result<User, ApiError> {
         let id = require_own_user(context)?;
+        // The address receives password reset links, so changing it counts as creating a credential.
         if update.email.is_some() {
             refuse_ordinary_token(context)?;
         }
@@ -169,6 +171,7 @@ impl Aegis {
         if update.email.is_some() {
             let email = clean_email(update.email.as_deref())?;
             let email = email.ok_or_else(|| invalid("only an administrator can remove an email address"))?;
+            // The address changes only once the user follows the link that this sends.
             self.request_email_change(id, &email, actor).await?;
         }
         if update.display_name.is_none() && update.given_name.is_none() && update.family_name.is_none() {

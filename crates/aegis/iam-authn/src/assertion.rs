@@ -232,7 +232,8 @@ mod tests {
             claims[name] = value;
             claims
         };
-        let check = |text: &str| verify(text, &keys, "wiki", &[URL], 100);
+        let now_s = 100;
+        let check = |text: &str| verify(text, &keys, "wiki", &[URL], now_s);
         let expected = VerifiedAssertion {
             id: "1".to_owned(),
             expires_at_s: 200,
@@ -254,9 +255,11 @@ mod tests {
             ("aud", json!("https://evil.test"), AssertionError::Claims),
             ("aud", json!([]), AssertionError::Claims),
             ("jti", json!(""), AssertionError::Claims),
+            // Expired, valid for too long, and not valid yet even with clock skew.
             ("exp", json!(100), AssertionError::Times),
             ("exp", json!(100_000), AssertionError::Times),
             ("nbf", json!(180), AssertionError::Times),
+            // A claim of the wrong type fails the decoding.
             ("exp", json!("200"), AssertionError::Signature),
         ] {
             assert_eq!(

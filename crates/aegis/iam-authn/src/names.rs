@@ -187,6 +187,7 @@ fn slug(folded: &FoldedName, suffix: u128) -> Result<Name, hearth_types::NameErr
         .collect();
     let words = ascii.split(|c: char| !c.is_ascii_alphanumeric());
     let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
+    // A label must start with a letter.
     if !words
         .first()
         .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
@@ -234,9 +235,11 @@ mod tests {
             "..",
             "a/b",
             "a\nb",
+            // A zero-width space, and a right-to-left override.
             "ad\u{200b}min",
             "\u{202e}nimda",
             "<b>",
+            // A Cyrillic "a" in a Latin word.
             "\u{430}dmin",
         ] {
             assert!(validate(name, NameKind::User).is_err(), "{name:?}");
@@ -264,8 +267,10 @@ mod tests {
     #[test]
     fn confusable_names_are_detected() {
         for (first, second) in [
+            // Cyrillic letters that look like "ace" and "Ace".
             ("\u{430}\u{441}\u{435}", "ace"),
             ("\u{410}\u{441}\u{435}", "ace"),
+            // A capital "i" for the "l".
             ("pauI", "paul"),
         ] {
             assert!(confusable(first, second), "{first}");

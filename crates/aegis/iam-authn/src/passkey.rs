@@ -156,15 +156,18 @@ impl<'a> CoseKey<'a> {
     /// Parses the key at the start of `bytes` and returns it with the remaining bytes. The byte literals are
     /// the fixed CBOR labels, types and lengths around the key's numbers.
     fn parse(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
+        // {kty: EC2, alg: ES256, crv: P-256, x: 32 bytes, y: 32 bytes}
         if let Some(rest) = bytes.strip_prefix(b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20") {
             let (x, rest) = rest.split_at_checked(32)?;
             let (y, rest) = rest.strip_prefix(b"\x22\x58\x20")?.split_at_checked(32)?;
             return Some((Self::Es256 { x, y }, rest));
         }
+        // {kty: OKP, alg: EdDSA, crv: Ed25519, x: 32 bytes}
         if let Some(rest) = bytes.strip_prefix(b"\xa4\x01\x01\x03\x27\x20\x06\x21\x58\x20") {
             let (x, rest) = rest.split_at_checked(32)?;
             return Some((Self::Ed25519(x), rest));
         }
+        // {kty: RSA, alg: RS256, n: bytes with a 16-bit length, e: 3 bytes}
         let rest = bytes.strip_prefix(b"\xa4\x01\x03\x03\x39\x01\x00\x20\x59")?;
         let (length, rest) = rest.split_first_chunk::<2>()?;
         let (n, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
@@ -226,6 +229,7 @@ pub fn register(
         )
         .map_err(|_| PasskeyError::Key)?;
     }
+    // Store only the key, without any extension data that follows it.
     let key = rest.strip_suffix(trailing).unwrap_or(rest);
     Ok(NewPasskey {
         id: URL_SAFE_NO_PAD.encode(id),

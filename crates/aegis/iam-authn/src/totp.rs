@@ -38,6 +38,7 @@ pub fn base32(bytes: &[u8]) -> String {
     out
 }
 
+/// Returns the base32 letter for the lowest five bits.
 fn letter(bits: u32) -> char {
     let index = usize::try_from(bits & 31).unwrap_or_default();
     BASE32.get(index).copied().map_or('A', char::from)
@@ -112,7 +113,9 @@ impl Parameters {
             .fold(0_u32, |value, byte| (value << 8) | u32::from(*byte))
             & 0x7fff_ffff;
         let digits = self.digits.clamp(6, 8);
-        format!("{:01$}", number % 10_u32.pow(digits.into()), usize::from(digits))
+        let code = number % 10_u32.pow(digits.into());
+        let width = usize::from(digits);
+        format!("{code:0width$}")
     }
 
     /// Returns the time step that a submitted code belongs to. The steps next to `now_s` are also accepted,
@@ -203,6 +206,7 @@ mod tests {
         ] {
             assert_eq!(verify(KEY, expected, time, 0), Some(time / 30), "{time}");
         }
+        // The same appendix, at time 59 (step 1). Its keys repeat `KEY` up to the hash's length.
         for (algorithm, length, expected) in [
             (Algorithm::HmacSHA256, 32, "46119246"),
             (Algorithm::HmacSHA512, 64, "90693936"),
@@ -256,6 +260,7 @@ mod tests {
 
     #[test]
     fn step_must_be_in_the_window_and_after_the_last_used_step() {
+        // The current step is 100, so the window is 99 to 101.
         let now_s = 100 * STEP_S;
         for (step, last_used_step, is_accepted) in [
             (98, 0, false),

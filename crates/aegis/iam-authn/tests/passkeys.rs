@@ -91,6 +91,7 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
             )
         };
         assert_eq!(check(&client, &authenticator, &signature), Ok(0));
+        // Flip one bit of each byte of the client data, the authenticator data and the signature.
         for part in 0..3 {
             let parts = [&client, &authenticator, &signature];
             for offset in 0..parts[part].len() {
@@ -131,6 +132,7 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
 
     // Register. The data holds the RP ID hash, flags, counter 7, an AAGUID and a one-byte credential ID.
     let head = [hex(RP_ID_HASH), hex("4500000007"), vec![0; 16], hex("0001aa")].concat();
+    // The COSE key: {kty: RSA, alg: RS256, n: 256 bytes, e: 65537}.
     let key = [hex("a401030339010020590100"), n.to_vec(), hex("2143010001")].concat();
     let passkey = register(
         &expectation_for("AAAA"),
@@ -138,10 +140,11 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
         &[head, key].concat(),
     )
     .unwrap();
+    // The credential ID 0xaa in base64url.
     assert_eq!(passkey.id.as_str(), "qg");
     assert_eq!(passkey.counter, 7);
 
-    // Sign in with counter 8.
+    // Sign in with the flags 0x05 (user present and verified) and counter 8.
     let authenticator = [hex(RP_ID_HASH), hex("0500000008")].concat();
     let message = [authenticator.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
     let mut signature = vec![0; 256];
@@ -247,7 +250,9 @@ fn truncated_registration_or_unsupported_key_is_rejected() {
     }
     assert!(authenticator.starts_with(&hex(RP_ID_HASH)));
     // Change the COSE key's curve identifier from P-256 to P-384.
-    let curve_offset = authenticator.len() - 77 + 6;
+    let cose_key_len = 77;
+    let curve_offset_in_key = 6;
+    let curve_offset = authenticator.len() - cose_key_len + curve_offset_in_key;
     let mut other = authenticator.clone();
     assert_eq!(other[curve_offset], 1);
     other[curve_offset] = 2;

@@ -171,6 +171,8 @@ impl Network {
             IpAddr::V6(_) => {
                 let (high_from, low_from) = ordered_halves(self.first_address());
                 let (high_to, low_to) = ordered_halves(self.last_address());
+                // `ip6h` and `ip6l` are the address's high and low halves. A prefix of up to 64 bits
+                // constrains only the high half; a longer one fixes it and constrains the low half.
                 if self.0.prefix_len() <= 64 {
                     format!(
                         "(context has ip6h && context.ip6h >= {} && context.ip6h <= {})",
@@ -348,20 +350,24 @@ mod tests {
     #[test]
     fn invalid_and_unsafe_conditions_are_rejected() {
         for json in [
+            // Text that is empty, or that could alter the Cedar policy.
             r#"{"name_prefix":"a\"*"}"#,
             r#"{"name_prefix":""}"#,
             r#"{"name_prefix":"*"}"#,
             r#"{"tags":{"a=b":"c"}}"#,
             r#"{"tags":{"a":"c\\"}}"#,
+            // Empty ranges, and numbers that are too large.
             r#"{"hours":{"from":60,"until":60}}"#,
             r#"{"hours":{"from":0,"until":1441}}"#,
             r#"{"not_before_s":5,"not_after_s":5}"#,
             r#"{"mfa_within_s":9223372036854775808}"#,
+            // Host bits, too long a prefix, an IPv4-mapped address, no prefix, and a leading zero.
             r#"{"networks":["10.0.0.1/8"]}"#,
             r#"{"networks":["10.0.0.0/33"]}"#,
             r#"{"networks":["::ffff:10.0.0.0/104"]}"#,
             r#"{"networks":["10.0.0.0"]}"#,
             r#"{"networks":["010.0.0.0/8"]}"#,
+            // An unknown test.
             r#"{"moon":"full"}"#,
         ] {
             assert!(condition(json).is_err(), "{json}");

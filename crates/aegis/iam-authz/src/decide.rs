@@ -1,4 +1,7 @@
 //! Evaluates authorization requests and reports the policies that determined the decision.
+//!
+//! *Permit* and *forbid* are Cedar's two kinds of policy. A *cap* limits a token, or a principal as its
+//! permission boundary, to one role on one scope. A scope's *chain* is the scope and its ancestors.
 
 use std::collections::BTreeSet;
 
@@ -124,6 +127,7 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Deci
         attributes: request.attributes,
     };
     let slice = build_slice(world, &subjects, &target, request.subject, forbids);
+    // Try the fast path first. It returns `None` if the slice needs Cedar.
     let verdict = unconditional::verdict(&caller, &target, &request.context, &slice)
         .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
     let cap = request.context.cap;
@@ -153,6 +157,7 @@ fn build_slice<'a>(
         Forbids::Apply => world.boundary(subject),
         Forbids::Ignore => None,
     };
+    // Cedar must be told which of the custom roles in these policies include the action.
     let cap = subject.id().and_then(|id| world.principal(id)?.boundary);
     let referenced_roles = bindings
         .iter()
@@ -183,6 +188,7 @@ fn apply_token_scope(verdict: Verdict, exceeds_cap: bool) -> Decision {
     if !exceeds_cap {
         return Decision { allowed, determining };
     }
+    // Permits no longer determine the result. Forbids that already denied the request stay.
     if allowed || determining.iter().any(is_permit) {
         determining.clear();
     }
@@ -197,6 +203,7 @@ fn apply_token_scope(verdict: Verdict, exceeds_cap: bool) -> Decision {
 fn is_permit(policy: &PolicyRef) -> bool {
     match policy {
         PolicyRef::Binding(_) => true,
+        // `disabled-principal` is the only forbid among the built-in platform policies.
         PolicyRef::Platform(name) => *name != "disabled-principal",
         PolicyRef::Deny(_) | PolicyRef::Boundary(_) | PolicyRef::TokenScope => false,
     }

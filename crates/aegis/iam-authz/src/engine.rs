@@ -210,6 +210,7 @@ pub(crate) fn compile_deny(deny: &Deny) -> Policy {
 }
 
 fn deny_text(deny: &Deny) -> Option<String> {
+    // `APPLICATION_ACTION` is always listed. The policy joins a slice only if it covers the real permission.
     let actions: Vec<String> = ACTIONS
         .iter()
         .filter(|action| deny.covers(action.name))
@@ -294,6 +295,7 @@ impl Engine {
                 )
             })
             .collect();
+        // Of the built-in roles, only `admin` has the applications' permissions.
         let admin = HashSet::from([action_uid(&format!("role/{}", Role::Admin))]);
         let application_action = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
         actions.insert(APPLICATION_ACTION, application_action);
@@ -307,6 +309,7 @@ impl Engine {
         })
     }
 
+    /// Returns the entity of a built-in permission. Any other name is taken as an application's permission.
     fn action(&self, name: &str) -> Option<&Entity> {
         self.actions
             .get(name)
@@ -531,6 +534,7 @@ fn policy_ref(id: &PolicyId) -> Option<PolicyRef> {
         ("binding", id) => id.parse().ok().map(PolicyRef::Binding),
         ("deny", id) => id.parse().ok().map(PolicyRef::Deny),
         ("boundary", id) => id.parse().ok().map(PolicyRef::Boundary),
+        // Only the tests' reference implementation expresses the token's limit as a Cedar policy.
         ("scope", _) => Some(PolicyRef::TokenScope),
         ("platform", name) => PLATFORM_POLICIES
             .iter()

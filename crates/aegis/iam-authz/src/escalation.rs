@@ -259,9 +259,12 @@ pub fn require_unconditional_permission(
             node,
         });
     }
-    require_permission(world, requester, &[], action, node, None)
+    let no_grantees: &[Grantee] = &[];
+    let no_condition = None;
+    require_permission(world, requester, no_grantees, action, node, no_condition)
 }
 
+/// Returns everyone who would receive a grant to `subject`: the subject itself, or all members of a group.
 fn expand_grantees(world: &World, subject: &Subject) -> Vec<Grantee> {
     let members = world.members_of(subject).into_iter();
     members.filter_map(|member| world.subjects_of(&member)).collect()
@@ -277,6 +280,7 @@ fn check_group_update(
     change: &Change,
 ) -> Result<(), ChangeRefusal> {
     let Some(old) = subject.id().and_then(|id| world.group(id)) else {
+        // A new group has no bindings yet.
         return Ok(());
     };
     if old.members == group.members {
@@ -396,6 +400,7 @@ fn check_move(
     parent: Node,
 ) -> Result<(), ChangeRefusal> {
     let (Some(old_chain), Some(mut new_chain)) = (world.chain(node), world.chain(parent)) else {
+        // The node is being created, or its parent does not exist. Neither is a move.
         return Ok(());
     };
     new_chain.insert(0, node);
@@ -445,6 +450,7 @@ fn require_permission(
     let Some(chain) = world.chain(node) else {
         return Ok(());
     };
+    // A root shell on a cluster node holds every permission, even without a binding.
     let is_root_shell = requester.context.authenticated_by == AuthenticatedBy::Certificate
         && *requester.subject == Subject::Workload(crate::search::ROOT_SHELL.to_owned());
     if is_root_shell {

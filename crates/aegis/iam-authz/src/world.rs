@@ -255,7 +255,9 @@ impl World {
             let chain = self.chain(Node::Folder(*other))?;
             chain.iter().position(|node| *node == Node::Folder(id))
         });
-        if parent_depth + subfolder_depths.max().unwrap_or(0) + 1 > MAX_FOLDER_DEPTH {
+        let folder_depth = parent_depth + 1;
+        let levels_below = subfolder_depths.max().unwrap_or(0);
+        if folder_depth + levels_below > MAX_FOLDER_DEPTH {
             return Err(GraphError::FolderDepth(folder.name.clone()));
         }
         Ok(())
@@ -291,7 +293,12 @@ impl World {
         for _ in 0..MAX_FOLDER_DEPTH + 3 {
             let next = match current {
                 Node::Root => return Some(chain),
-                Node::Organisation(id) => self.organisations.get(&id).map(|_| Node::Root)?,
+                Node::Organisation(id) => {
+                    if !self.organisations.contains_key(&id) {
+                        return None;
+                    }
+                    Node::Root
+                }
                 Node::Folder(id) => self.folders.get(&id)?.parent,
                 Node::Project(id) => {
                     let project = self.projects.get(&id)?;

@@ -20,6 +20,10 @@ use crate::policy::paths::{
 /// Maximum number of changes in one simulation.
 const MAX_SIMULATED_CHANGES: usize = 20;
 
+fn may_list_bindings(context: &OpContext, node: Node) -> bool {
+    context.check("iam.binding.list", &node.as_resource()).is_ok()
+}
+
 /// Converts a proposed change into a [`Change`]. If the caller may not list the bindings of its scope, the
 /// error is the same as for a scope that does not exist.
 fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) -> Result<Change, ApiError> {
@@ -45,7 +49,9 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
         Trial::DeleteBinding { id } => {
             let missing = || no_such("binding", &id.to_string());
             let binding = world.binding(id).ok_or_else(missing)?;
-            check_can_list_bindings(context, binding.node, "").map_err(|_| missing())?;
+            if !may_list_bindings(context, binding.node) {
+                return Err(missing());
+            }
             Ok(Change::RemoveBinding(id))
         }
         Trial::PutGroup { name, members } => {
@@ -65,7 +71,9 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
         Trial::PutRole { name, actions } => {
             let missing = || no_such("role", name.as_str());
             let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
-            check_can_list_bindings(context, old.owner, "").map_err(|_| missing())?;
+            if !may_list_bindings(context, old.owner) {
+                return Err(missing());
+            }
             let role = build_custom_role(world, &old.name, old.owner, &actions)?;
             Ok(Change::PutRole(id, role))
         }
@@ -101,7 +109,9 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
         Trial::DeleteDeny { id } => {
             let missing = || no_such("deny policy", &id.to_string());
             let deny = world.deny(id).ok_or_else(missing)?;
-            check_can_list_bindings(context, deny.node, "").map_err(|_| missing())?;
+            if !may_list_bindings(context, deny.node) {
+                return Err(missing());
+            }
             Ok(Change::RemoveDeny(id))
         }
     }
@@ -117,7 +127,9 @@ fn resolve_project_move(
     let world = snapshot.world();
     let missing = || no_such("project", name.as_str());
     let (id, old) = world.project_by_name(name).ok_or_else(missing)?;
-    check_can_list_bindings(context, Node::Project(id), "").map_err(|_| missing())?;
+    if !may_list_bindings(context, Node::Project(id)) {
+        return Err(missing());
+    }
     let organisation = match organisation {
         None => old.organisation,
         Some(requested) => find_organisation(snapshot, requested.as_str())
@@ -132,8 +144,12 @@ fn resolve_project_move(
         }
     };
     let parent = folder.map_or(Node::Organisation(organisation), Node::Folder);
-    check_can_list_bindings(context, parent, "")
-        .map_err(|_| ApiError::new(ErrorKind::NotFound, "folder or organisation not found"))?;
+    if !may_list_bindings(context, parent) {
+        return Err(ApiError::new(
+            ErrorKind::NotFound,
+            "folder or organisation not found",
+        ));
+    }
     let project = Project {
         name: name.clone(),
         organisation,
@@ -155,6 +171,7 @@ impl Aegis {
             )));
         }
         let snapshot = self.authorizer().snapshot();
+        // Apply the changes to a private copy, so that each proposal sees the effect of the earlier ones.
         let mut after = Snapshot::clone(&snapshot);
         let mut changes = Vec::with_capacity(request.changes.len());
         for proposal in &request.changes {
@@ -173,10 +190,9 @@ impl Aegis {
         let ((differences, complete), after) = tokio::task::spawn_blocking(work)
             .await
             .map_err(|error| ApiError::internal("simulating the changes", error))?;
-        let is_visible = |node: &Node| context.check("iam.binding.list", &node.as_resource()).is_ok();
         let visible_differences = differences
             .iter()
-            .filter(|entry| is_visible(&entry.node))
+            .filter(|entry| may_list_bindings(context, entry.node))
             .map(|entry| Difference {
                 subject: subject_path(&after, &entry.subject),
                 action: entry.action.clone(),

@@ -27,6 +27,7 @@ const MAX_SCANNED_RECORDS: usize = 5000;
 const MAX_CLOCK_SKEW_MS: u64 = 600_000;
 const READ_ACTION: &str = "iam.audit.read";
 
+/// Returns the outcome of the audited request. A failed sign-in is recognised by its action name.
 fn result_of(record: &AuditRecord) -> AuditResult {
     if record.action == "user.sign-in-failed" {
         return AuditResult::Denied;
@@ -38,6 +39,7 @@ fn result_of(record: &AuditRecord) -> AuditResult {
         .unwrap_or_default()
 }
 
+/// Converts a record to its API form: the fields of [`view`], and those that describe the request.
 fn entry(mut record: AuditRecord) -> AuditEntry {
     let result = result_of(&record);
     let project_id = record.project_id();
@@ -128,6 +130,7 @@ impl Aegis {
                     .hint("a project's administrators can read its records: select the project"),
             });
         };
+        // An ID is not looked up, so a cluster administrator can still read a deleted project's records.
         if let Ok(id) = project.parse::<ProjectId>() {
             root_check.or_else(|_| context.check(READ_ACTION, &ResourceRef::Project(id)))?;
             return Ok(Some(id));
@@ -154,9 +157,11 @@ impl Aegis {
         page: Option<&PageToken>,
     ) -> Result<Page<AuditEntry>, ApiError> {
         let project = self.audit_scope(context, query.project.as_deref())?;
+        // The first page must include the events that other services have queued for the log.
         if page.is_none() {
             self.collect_audit_records().await;
         }
+        // A page token is the number of the last record scanned. The scan continues before that record.
         let number = page.map(|page| page.position().parse::<u64>()).transpose();
         let mut before = number.map_err(|_| invalid("invalid page token for the audit log"))?;
         let batch = if *query == AuditFilter::default() {
@@ -187,8 +192,8 @@ impl Aegis {
                 }
             }
 
-            let is_end = stored.len() < batch && items.len() < limit;
-            if is_end {
+            let reached_oldest_record = stored.len() < batch && items.len() < limit;
+            if reached_oldest_record {
                 return Ok(Page {
                     items,
                     next_page: None,
@@ -237,6 +242,7 @@ impl Aegis {
         let archived = self.inner.archive.archive_old_blocks().await?;
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
         let expired = match keep_ms {
+            // A retention period of 0 keeps records forever.
             0 => 0,
             _ => {
                 self.expire_audit_records(now_ms().saturating_sub(keep_ms))

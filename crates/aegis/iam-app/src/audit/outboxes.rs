@@ -72,6 +72,7 @@ impl Aegis {
         false
     }
 
+    /// Makes one pass over all outboxes. Returns false if an outbox or a throttled tenant's entry was skipped.
     async fn collect_once(&self) -> Result<bool, StoreError> {
         let mut pending = Vec::new();
         let mut is_complete = true;
@@ -87,6 +88,7 @@ impl Aegis {
                 Err(error) => return Err(error),
             }
         }
+        // Log the entries of all services in the order in which they were written.
         pending.sort_by_key(|stored| stored.mod_revision);
         let mut commit = Commit::default();
         let mut records = Vec::new();
@@ -95,12 +97,14 @@ impl Aegis {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");
                 continue;
             };
+            // The tenant is the key's last segment but one.
             let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
             if self.inner.audit_log.shares.is_throttled(tenant) {
                 is_complete = false;
                 continue;
             }
-            if commit.deletes.len() + records.len() + events.len() > MAX_BATCH_OPS {
+            let ops_with_entry = commit.deletes.len() + records.len() + events.len();
+            if ops_with_entry > MAX_BATCH_OPS {
                 self.commit(Audited::new(
                     std::mem::take(&mut commit),
                     std::mem::take(&mut records),

@@ -102,7 +102,8 @@ impl Archive {
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
         // Size the batches by the largest record, because a record of a group's members can reach 120 KiB.
         let largest = pairs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
-        for batch in pairs.chunks((MAX_PUT_BYTES / (largest + 1)).max(1)) {
+        let records_per_batch = (MAX_PUT_BYTES / (largest + 1)).max(1);
+        for batch in pairs.chunks(records_per_batch) {
             self.database()?.put_all(batch, ttl_s).await?;
         }
         Ok(())
@@ -115,12 +116,9 @@ impl Archive {
             .store
             .list_from(AUDIT_RECORDS, &key, RECORDS_PER_BLOCK)
             .await?;
-        if let Some(pointer) = self
-            .store
-            .list_from(AUDIT_BLOCKS, &pointer_key(&key), 1)
-            .await?
-            .first()
-        {
+        // Archived blocks are older than all records in Chainfire, so a block at or after `key` comes first.
+        let pointers = self.store.list_from(AUDIT_BLOCKS, &pointer_key(&key), 1).await?;
+        if let Some(pointer) = pointers.first() {
             records = self.fetch_block(pointer).await?;
             records.retain(|record| record.key >= key);
         }
@@ -142,6 +140,7 @@ impl Archive {
 
         // Continue in the archive. The range may begin and end inside a block, which adds two blocks.
         let end = records.last().map_or(end, |oldest| oldest.key.clone());
+        // The bound is exclusive. The `~` makes it include the block that contains `end`.
         let pointers_end = pointer_key(&end) + "~";
         let max_blocks = limit / RECORDS_PER_BLOCK + 2;
         let pointers = self
@@ -160,8 +159,11 @@ impl Archive {
 
     /// Returns the block that starts at record `first`, or `None` if it is incomplete or has a gap.
     pub(crate) async fn block(&self, first: u64) -> Result<Option<Vec<StoredEntry>>, StoreError> {
-        Ok(Some(self.records_from(first).await?)
-            .filter(|block| is_complete_block(block, &audit_record_key(first))))
+        let records = self.records_from(first).await?;
+        if !is_complete_block(&records, &audit_record_key(first)) {
+            return Ok(None);
+        }
+        Ok(Some(records))
     }
 
     /// Returns the Chainfire writes that delete the block that starts at record `first`.
@@ -251,6 +253,7 @@ mod tests {
             &records[..RECORDS_PER_BLOCK - 1],
             &records[0].key
         ));
+        // Enough records, but the last one belongs to the next block.
         assert!(!is_complete_block(&records[1..], &records[1].key));
     }
 }

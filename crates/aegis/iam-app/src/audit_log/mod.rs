@@ -9,6 +9,10 @@
 //! There is therefore no action without a record and no record without its action, even after a crash, and
 //! the signed head always covers every record. The guard on the head serializes appends between servers.
 //! Within a server, a mutex serializes them, so the head can be cached and an append normally needs no read.
+//!
+//! The *head* holds the Merkle tree of all records and its signed checkpoint. The *start* holds the tree of
+//! the expired records. Records expire in *blocks* of 256. A tenant's *share* is its daily allowance of
+//! records.
 
 pub(crate) mod actor;
 pub(crate) mod archive;
@@ -38,6 +42,7 @@ use crate::store::{ABSENT_REVISION, Commit, Store, StoreError, StoredEntry};
 
 pub use self::size_limit::AuditLimits;
 
+/// The purpose under which the signing key is encrypted in the store.
 const KEY_PURPOSE: &str = "audit trail key";
 /// Maximum number of attempts under contention. An attempt fails only because another server's write
 /// succeeded.
@@ -258,17 +263,17 @@ impl AuditLog {
         mut audited: Audited,
         snapshot: &iam_client::Snapshot,
     ) -> Result<i64, StoreError> {
+        // The API request that this task is serving, if any.
         let call = hearth_api::audit::current();
         if let Some(call) = &call {
             let event = call.event(None);
             let access = call.access();
             // A tenant that is throttled can still revoke access, and administrators are never throttled.
             let revokes = call.is_deletion() || event.operation == "change_password";
-            if access
+            let is_throttled = access
                 .tenant()
-                .is_some_and(|tenant| self.shares.is_throttled(&tenant))
-                && !(revokes || access.is_administrator())
-            {
+                .is_some_and(|tenant| self.shares.is_throttled(&tenant));
+            if is_throttled && !revokes && !access.is_administrator() {
                 return Err(StoreError::AuditFull);
             }
             let request = RequestFields {
@@ -330,10 +335,8 @@ impl AuditLog {
                     let next_key = audit_record_key(new_size);
                     *cached_head = Some(current_head);
                     if head_unchanged {
-                        return Err(self
-                            .find_unsigned_record(&next_key, head.revision)
-                            .await?
-                            .unwrap_or(StoreError::Conflict));
+                        let tampering = self.find_unsigned_record(&next_key, head.revision).await?;
+                        return Err(tampering.unwrap_or(StoreError::Conflict));
                     }
                 }
                 Err(other) => return Err(other),
@@ -374,6 +377,7 @@ impl AuditLog {
             // The head and the start must be consistent: the checkpoint must cover the record that reports
             // the latest expiry. They are if the start did not change while the head was read.
             if start_revision == previous_revision {
+                // A log without records has no stored checkpoint.
                 let checkpoint = if head.checkpoint.is_empty() {
                     self.key.sign(&head.tree)
                 } else {
@@ -433,6 +437,7 @@ impl AuditLog {
         if matches!(expiry, Expiry::Age(before_ms) if newest_ms >= before_ms) {
             return Ok(false);
         }
+        // The first record of the next block holds the hash of this block's last record.
         if let Some(stored) = archive.records_from(first + RECORDS_PER_BLOCK).await?.first() {
             prev_hashes.push(stored.read::<AuditRecord>()?.prev);
         }

@@ -39,6 +39,7 @@ struct State {
 }
 
 impl State {
+    /// `pending` counts the tenant's records that are about to be appended and are not in `counts` yet.
     fn is_share_used(&self, tenant: &str, pending: u64) -> bool {
         self.daily_share
             .is_some_and(|share| self.counts.get(tenant).unwrap_or(&0) + pending >= share)
@@ -50,7 +51,8 @@ impl TenantShares {
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let today = now_ms() / DAY_MS;
-        if std::mem::replace(&mut state.day, today) != today {
+        if state.day != today {
+            state.day = today;
             state.counts.clear();
         }
         state
@@ -79,6 +81,7 @@ impl TenantShares {
         let state = self.state();
         let mut added = HashMap::new();
         for record in records {
+            // Records from other services name their tenant. For Aegis's own, it follows from the actor.
             let tenant = record
                 .tenant
                 .take()

@@ -2,7 +2,8 @@
 //!
 //! A Merkle log can be truncated only at its start, so a flood of records from one tenant would push out
 //! those of all others. To prevent that, records within their tenant's share are appended again ("carried
-//! forward") before their block expires.
+//! forward") before their block of 256 expires. A tenant's share is its daily allowance of records; those
+//! beyond it are marked `excess`.
 
 use hearth_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
@@ -24,6 +25,7 @@ const MAX_CARRIED_BYTES: usize = 256 << 10;
 /// Limits on the number of records in the audit log.
 #[derive(Clone, Copy, Debug)]
 pub struct AuditLimits {
+    /// The limit for all records, including those archived in FlareDB.
     pub total: u64,
     /// The limit for records in Chainfire, which are not archived yet.
     pub in_chainfire: u64,
@@ -97,6 +99,7 @@ impl AuditLog {
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
         let mut expired = 0;
+        // `check_size` comes first, so that throttling is also updated after the last block.
         while self.check_size(total, limits.in_chainfire).await?
             && expired < MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK
         {
@@ -144,7 +147,9 @@ impl AuditLog {
                 (false, true) => limit / 4,
                 (false, false) => 0,
             };
-            if !record.excess && !record.action.starts_with("audit.") && progress.debt < max_debt {
+            let is_log_maintenance = record.action.starts_with("audit.");
+            if !record.excess && !is_log_maintenance && progress.debt < max_debt {
+                // The copy gets a new number. It remembers its first one, however often it is carried.
                 record.original_n = record.original_n.or(Some(record.n));
                 record.logged_ms = Some(now);
                 records.push(record);
@@ -153,7 +158,9 @@ impl AuditLog {
             } else {
                 progress.debt = progress.debt.saturating_sub(1);
             }
-            if records.len() == MAX_BATCH_OPS || bytes > MAX_CARRIED_BYTES || index + 1 == block.len() {
+            let is_batch_full = records.len() == MAX_BATCH_OPS || bytes > MAX_CARRIED_BYTES;
+            let is_last_record = index + 1 == block.len();
+            if is_batch_full || is_last_record {
                 let commit = Commit::default()
                     .guard(PROGRESS_KEY, revision)
                     .put(PROGRESS_KEY, &progress);

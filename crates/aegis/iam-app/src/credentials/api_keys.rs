@@ -2,6 +2,9 @@
 //!
 //! A key is stored as a policy record with the digest of its secret. Every service can therefore verify it
 //! locally, and a revocation propagates as quickly as the deletion of a role binding.
+//!
+//! The holder is a user or service account. A *cap* (`limit` in the API) restricts a key or token to one role
+//! on one scope. A key records its holder's *epoch*, a counter that is raised to revoke all credentials.
 
 use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
@@ -54,6 +57,7 @@ fn authorize_key_operation(
             KeyOperation::Create if actor.api_key().is_some() => {
                 deny("an API key cannot create another key for its owner; sign in instead")
             }
+            // This requires the special token that only a recent sign-in yields.
             KeyOperation::Create => refuse_ordinary_token(context),
             KeyOperation::List | KeyOperation::Revoke => Ok(()),
         };
@@ -68,6 +72,7 @@ fn authorize_key_operation(
             };
             context.check(action, &scope).map_err(|_| missing())?;
             if operation == KeyOperation::Create {
+                // The key acts as the account, so the caller must hold all of the account's permissions.
                 refuse_acting_as(context, snapshot, holder)?;
             }
             Ok(())
@@ -233,12 +238,13 @@ impl Aegis {
             let limit_note = view.limit.as_ref().map_or_else(String::new, |limit| {
                 format!(", at most {} on {}", limit.role, limit.on)
             });
+            // Also clean up the holder's expired and revoked keys.
+            let commit =
+                Commit::default()
+                    .put(api_key_key(id), &record)
+                    .delete_api_keys(snapshot, principal, |key| !is_valid(key));
             Ok(Plan {
-                commit: Commit::default().put(api_key_key(id), &record).delete_api_keys(
-                    snapshot,
-                    principal,
-                    |key| !is_valid(key),
-                ),
+                commit,
                 action: "key.create",
                 target: holder.to_string(),
                 detail: format!("key {id} ({}) for {days} days{limit_note}", new.name),

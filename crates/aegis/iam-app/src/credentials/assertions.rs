@@ -70,6 +70,7 @@ impl Aegis {
         context.check("iam.client.update", &ResourceRef::Root)?;
         let keys = validate_public_keys(requested)?;
         let client = self.find_client(name).await?;
+        // Called only for its check that the caller may create credentials for this client.
         self.client_for_credentials(context, name).await?;
         let (stored, mut record) = client.ok_or_else(|| no_such("client", name))?;
         if record.public {
@@ -110,6 +111,8 @@ impl Aegis {
             keys: validate_public_keys(requested)?,
         };
         self.catch_up().await?;
+
+        // Find the keys that are being removed. The tokens obtained with them are revoked below.
         let lookup = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
         let old_keys = self
             .account_keys(lookup.ok_or_else(|| no_such("service account", account))?)
@@ -158,6 +161,7 @@ impl Aegis {
             .iter()
             .filter_map(|key| ClientKey::from_pem(key).ok())
             .collect();
+        // The assertion may be addressed to the issuer itself (the empty path) or to one of these endpoints.
         let paths = ["", "/oauth2/token", "/oauth2/revoke", "/oauth2/introspect"];
         let urls: Vec<String> = self
             .accepted_issuers()

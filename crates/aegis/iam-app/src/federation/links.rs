@@ -79,6 +79,8 @@ impl Aegis {
             )));
         }
 
+        // An identity may be linked to many service accounts but to only one user, so only a service
+        // account's ID is part of the key.
         let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);
         let provider = match link.provider.as_str() {
             VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VM_PROVIDER_ID,
@@ -109,6 +111,7 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             self.authorize_principal(context, snapshot, &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
             refuse_acting_as(context, snapshot, &holder)?;
+            // If this link was deleted earlier, `update_revocations` lifts its revocation.
             Ok(Plan {
                 value: (),
                 commit: Commit::default()
@@ -143,6 +146,7 @@ impl Aegis {
                 .guard(&stored.key, stored.mod_revision)
                 .delete(&stored.key);
             if let (Subject::User(_), Some(mut user)) = (&holder, snapshot.world().principal(id).cloned()) {
+                // Sessions and API keys from an earlier epoch are invalid.
                 user.epoch += 1;
                 commit = commit.change(snapshot.world(), &Change::PutPrincipal(id, user));
             } else {

@@ -110,6 +110,7 @@ fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError>
 /// Returns the `scope` parameter. `email` and `groups` depend on what the provider advertises, because some
 /// providers reject unknown scopes.
 fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
+    // `None` means that the provider does not publish its scopes.
     let offers = |scope: &str| {
         endpoints
             .scopes_supported
@@ -191,6 +192,7 @@ impl Aegis {
         previous_session: Option<&Browser>,
         caller: &Caller,
     ) -> Result<(BrowserSignIn, String), ApiError> {
+        // Takes the place of the username in the limiter, because the user is not known yet.
         const RATE_LIMIT_KEY: &str = "(another provider)";
         let provider = self.provider(provider).await?;
         let login_state = self
@@ -227,6 +229,7 @@ impl Aegis {
         self.sync_user(&provider, principal, &claims, caller).await?;
 
         // Start the session. Aegis applies its own MFA rules unless it trusts the provider's second factor.
+        // `fed` (federated) and `mfa` become the session's `amr` values.
         let audit_detail = format!("by the provider {}", provider.name);
         let signed_in = if provider.trust_mfa && claims.is_mfa(&provider.rules) {
             let user = AuthenticatedUser {
@@ -362,6 +365,7 @@ impl Aegis {
                 && claims.auth_time.is_none_or(is_recent)
                 && is_valid_sub(&claims.sub)
         });
+        // The token was verified above. It is decoded again to obtain the provider's non-standard claims.
         let (claims, id_token) = claims.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
             sign_in_error(format!(
                 "the response from `{}` does not match this sign-in",

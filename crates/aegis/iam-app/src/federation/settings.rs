@@ -16,6 +16,7 @@ use crate::store::trust_records::ProviderRecord;
 
 /// Limited because all of a user's membership changes must fit into one transaction.
 const MAX_MAPPINGS: usize = 50;
+/// Maximum number of `acr` values, and of extra scopes.
 const MAX_VALUES: usize = 20;
 const MAX_TEXT_BYTES: usize = 255;
 
@@ -44,6 +45,7 @@ fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<
     context.check("iam.group.update", &Node::Root.as_resource())?;
     let (id, group) = find_group(snapshot, name).ok_or_else(|| no_such("group", name))?;
     let mut group = group.clone();
+    // Authorize a hypothetical new member. The change is never stored.
     group.members.push(placeholder_subject());
     authorize_change(context, snapshot, &Change::PutGroup(id, group), ApiError::from)?;
     Ok(id)
@@ -80,6 +82,7 @@ impl ProviderRecord {
         rules.link_by_email = settings.link_by_email.unwrap_or(rules.link_by_email);
         rules.trust_email = settings.trust_email.unwrap_or(rules.trust_email);
         if let Some(claim) = &settings.external_id_claim {
+            // An empty name turns linking by external ID off.
             rules.external_id_claim = Some(claim.clone()).filter(|claim| !claim.is_empty());
             if !claim.is_empty() {
                 check_text(claim, "the external ID claim")?;
@@ -119,6 +122,7 @@ impl ProviderRecord {
             };
             rules.group_mappings = mappings.into_iter().map(check).collect::<Result<_, ApiError>>()?;
         }
+        // Older builds would ignore these rules. This version makes them reject the record instead.
         self.v = RESTRICTED_VERSION;
         Ok(())
     }

@@ -34,11 +34,9 @@ fn bearer_error_response(error: GrantError) -> Response {
 /// both (RFC 6750 section 2).
 async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Option<&str>) -> Response {
     let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
-    let token = match (
-        authorization_headers.next(),
-        authorization_headers.next(),
-        form_token,
-    ) {
+    let first_header = authorization_headers.next();
+    let duplicate_header = authorization_headers.next();
+    let token = match (first_header, duplicate_header, form_token) {
         (Some(value), None, None) => {
             let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
             parts

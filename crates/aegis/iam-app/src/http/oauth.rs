@@ -420,7 +420,9 @@ pub(super) async fn token(
                 .refresh_token
                 .as_deref()
                 .ok_or_else(|| missing_field("refresh_token"))?;
-            if Secret::parse(SecretKind::AppRefresh, token).is_ok() {
+            // A session of the cluster itself, such as the CLI's, has no client to authenticate.
+            let is_oauth_client_token = Secret::parse(SecretKind::AppRefresh, token).is_ok();
+            if is_oauth_client_token {
                 let client = credentials.authenticate(&aegis).await?;
                 aegis.refresh_client_tokens(&client, token, &caller).await?
             } else {
@@ -433,6 +435,7 @@ pub(super) async fn token(
                 .client_token(&client, audience.or(form.resource.as_deref()))
                 .await?
         }
+        // Otherwise, the client ID names a service account.
         "client_credentials" => match (&credentials.assertion, &credentials.secret) {
             (Some(assertion), _) => {
                 aegis
@@ -482,6 +485,7 @@ async fn exchange(
         let message = "token exchange does not support actor_token and issues only access tokens";
         return Err(bad_request("invalid_request", message));
     }
+    // The target can be selected only with `audience`.
     if form.resource.is_some() {
         return Err(SessionError::Target.into());
     }
@@ -493,6 +497,7 @@ async fn exchange(
             ));
         }
 
+        // Here `client_id` is the path of the service account that the workload wants to act as.
         let account = form.client_id.as_deref().unwrap_or_default();
         return Ok(aegis.exchange_workload_token(subject_token, account).await?);
     }

@@ -177,6 +177,7 @@ fn build_page(
     refresh_url: Option<&str>,
 ) -> askama::Result<Response> {
     let body = body.render()?;
+    // Templates mark passkey forms with this attribute. Only those pages may load a script.
     let uses_passkeys = body.contains(" data-passkey=");
     let head = Head {
         uses_passkeys,
@@ -197,6 +198,7 @@ fn build_page(
         (header::REFERRER_POLICY, "same-origin"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
+    // The body stays empty until the `branding` middleware renders `content` into it.
     Ok(no_store(
         (status, headers, axum::Extension(content), ()).into_response(),
     ))

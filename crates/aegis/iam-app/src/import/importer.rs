@@ -60,23 +60,20 @@ impl<'a> UserImporter<'a> {
         let is_json = text
             .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
             .starts_with('{');
-        match (is_json, &options.realm, &options.ignore_columns) {
-            (true, _, None) => {
-                RealmImporter::new(self.aegis)
-                    .import(context, text, options, &mut report)
-                    .await?
-            }
-            (false, None, _) => {
-                CsvImporter::new(self.aegis)
-                    .import(context, text, options, &mut report)
-                    .await?
-            }
-            _ => {
-                return Err(invalid(
-                    "only a Keycloak export has realms, and only a CSV file has columns",
-                ));
-            }
+        if is_json && options.ignore_columns.is_none() {
+            RealmImporter::new(self.aegis)
+                .import(context, text, options, &mut report)
+                .await?;
+        } else if !is_json && options.realm.is_none() {
+            CsvImporter::new(self.aegis)
+                .import(context, text, options, &mut report)
+                .await?;
+        } else {
+            return Err(invalid(
+                "only a Keycloak export has realms, and only a CSV file has columns",
+            ));
         }
+
         if options.dry_run != Some(true) && (invitation.send_email || options.invite == Some(true)) {
             self.invite_all(context, &mut report.users, &invitation, &mut report.warnings)
                 .await?;
@@ -121,6 +118,7 @@ impl<'a> UserImporter<'a> {
                         ErrorKind::FailedPrecondition | ErrorKind::PermissionDenied
                     ) =>
                 {
+                    // A failure for a user without an address says nothing about the SMTP server.
                     if user.email.is_some() {
                         failures_in_a_row += 1;
                     }

@@ -146,9 +146,13 @@ impl Connection {
     /// handshake is aborted once the certificate has been seen.
     pub(super) async fn fingerprint(server: &LdapServerRecord) -> Option<String> {
         let pins = PinnedCertVerifier::new(&[]);
-        Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
+        let connected = Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
             .await
-            .err()?;
+            .is_ok();
+        if connected {
+            // Only a plaintext connection can succeed, and it has no certificate.
+            return None;
+        }
         pins.server_fingerprint.get().cloned()
     }
 
@@ -178,6 +182,7 @@ impl Connection {
         Ok(Self { ldap, driver })
     }
 
+    /// Runs `operation` while polling the driver. The driver never completes, so its branch is the timeout.
     async fn run<T>(
         &mut self,
         action: &str,
@@ -236,6 +241,7 @@ impl Connection {
             let mut entries = Vec::new();
             while let Some(entry) = stream.next().await? {
                 if entries.len() == MAX_ENTRIES {
+                    // `None` means too many entries, and becomes an error below.
                     return Ok(None);
                 }
                 entries.push(SearchEntry::construct(entry));
@@ -284,6 +290,7 @@ impl Connection {
         Ok((kind, context))
     }
 
+    /// Returns the users that also match the LDAP filter `condition`, or all users if it is empty.
     async fn users(
         &mut self,
         directory: &DirectoryRecord,

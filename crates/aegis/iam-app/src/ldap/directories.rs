@@ -69,6 +69,7 @@ impl<'a> Ldap<'a> {
             .ok_or_else(|| no_such("directory", name))
     }
 
+    /// Returns the last synchronization's report and its revision. `time_ms` is 0 if there has been none.
     pub(super) async fn last_sync(&self, name: &Name) -> Result<(DirectorySyncRecord, i64), StoreError> {
         match self
             .aegis
@@ -115,6 +116,7 @@ impl<'a> Ldap<'a> {
         }
         // Fail fast if the cluster has no quorum.
         self.aegis.authorizer().can_decide("iam.provider.set")?;
+        // A restore drill is a copy of the cluster, and must not contact the real directories.
         if self.aegis.settings().is_drill() {
             return Ok(Vec::new());
         }

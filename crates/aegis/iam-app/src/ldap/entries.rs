@@ -101,13 +101,12 @@ impl PrimaryGroup {
     }
 
     fn of_user(entry: &SearchEntry) -> Option<Self> {
+        // A user's `gidNumber` already names the group. Its `objectSid` is its own, and must be converted.
         let mut group = Self::of_group(entry)?;
         if let Self::Sid(sid) = &mut group {
             // SIDs in one domain differ only in their last component (the RID).
-            *sid.last_chunk_mut()? = first_value(entry, "primaryGroupID")?
-                .parse::<u32>()
-                .ok()?
-                .to_le_bytes();
+            let group_rid: u32 = first_value(entry, "primaryGroupID")?.parse().ok()?;
+            *sid.last_chunk_mut()? = group_rid.to_le_bytes();
         }
         Some(group)
     }
@@ -138,6 +137,7 @@ pub(super) struct LdapUser {
     pub(super) uid: Option<String>,
     pub(super) primary_group: Option<PrimaryGroup>,
     pub(super) disabled: bool,
+    /// When the password was last set, as the number `YYYYMMDDhhmmss`.
     pub(super) password_stamp: Option<u64>,
     /// The profile. Its name is empty if the entry lacks the username attribute.
     pub(super) user: ExternalUser,

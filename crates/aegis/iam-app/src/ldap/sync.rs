@@ -3,6 +3,7 @@
 //!
 //! An entry is matched by its stable ID, never by its name, so it cannot take over a local user or group.
 //! Nothing is deleted: a user who has left the directory is disabled, and a group that is gone is emptied.
+//! An entry that cannot be stored, for example because its name is taken, is *skipped* and reported.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -235,6 +236,7 @@ impl<'a> SyncRun<'a> {
                     name: former_name(&spec.name, id),
                     ..spec.clone()
                 };
+                // The name is empty if the user was deleted meanwhile. Renaming would then recreate it.
                 if name_holders.contains(&id)
                     && !spec.name.is_empty()
                     && let Ok(commit) = Commit::default().put_user(snapshot, id, &renamed)
@@ -312,6 +314,7 @@ impl<'a> SyncRun<'a> {
             };
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = GroupSpec::current(snapshot, id);
+                // The name is empty if the group was deleted meanwhile. Renaming would then recreate it.
                 if !spec.name.is_empty() {
                     spec.name = former_name(&spec.name, id);
                 }
@@ -377,7 +380,8 @@ impl<'a> SyncRun<'a> {
             // any new members, so that removals from the group always take effect.
             for attempt in 1..=3 {
                 let step: SyncStep<'_> = &|snapshot| plan_members(snapshot, id, &members);
-                if self.apply(label, step).await?.is_some() {
+                let applied = self.apply(label, step).await?;
+                if applied.is_some() {
                     break;
                 }
                 let latest_snapshot = self.aegis.authorizer().snapshot();
@@ -422,7 +426,11 @@ impl<'a> SyncRun<'a> {
             } else {
                 let record = &self.directory.record;
                 let mut connection = Connection::open(&record.server).await?;
-                pending.extend(connection.groups_with(record, &group.dn, "").await?);
+                let no_extra_filters = "";
+                let parents = connection
+                    .groups_with(record, &group.dn, no_extra_filters)
+                    .await?;
+                pending.extend(parents);
             }
         }
 
@@ -596,6 +604,7 @@ impl Ldap<'_> {
                 }
             }
         }
+        // The password counts as wrong only if every directory that might know the user has answered.
         failure.map_or(Ok(None), Err)
     }
 
@@ -612,7 +621,8 @@ impl Ldap<'_> {
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = UserSpec::current(snapshot, id);
                 spec.profile.directory = None;
-                if snapshot.world().principal(id).is_none() {
+                let is_group = snapshot.world().principal(id).is_none();
+                if is_group {
                     return Ok((
                         Subject::Group(id),
                         Commit::default().put_profile(snapshot, id, spec.profile)?,
@@ -622,6 +632,7 @@ impl Ldap<'_> {
                 let commit = Commit::default().put_user(snapshot, id, &spec)?;
                 Ok((Subject::User(id), commit))
             };
+            // The guard stops the detaching if the directory is added again meanwhile.
             self.apply_step(directory, actor, ABSENT_REVISION, step).await?;
         }
         Ok(directory_principals.len())

@@ -1,4 +1,6 @@
 //! Account expiry and password changes, as Active Directory, OpenLDAP, FreeIPA and RFC 2307 record them.
+//!
+//! Times are compared as *stamps*: UTC times written as the number `YYYYMMDDhhmmss`.
 
 use std::time::Duration;
 
@@ -106,13 +108,16 @@ mod tests {
         // 2023-11-14 22:13:20 UTC.
         let now_s = 1_700_000_000;
         for (attribute, value, expired) in [
+            // FILETIME: now, one second later, and the two values for "never".
             ("accountExpires", "133444736000000000", true),
             ("accountExpires", "133444736010000000", false),
             ("accountExpires", "0", false),
             ("accountExpires", "9223372036854775807", false),
+            // Days since 1970: today, tomorrow, and "never".
             ("shadowExpire", "19675", true),
             ("shadowExpire", "19676", false),
             ("shadowExpire", "-1", false),
+            // Generalized time: just past, the next minute, and now.
             ("pwdEndTime", "20231114221319.5Z", true),
             ("pwdEndTime", "202311142214Z", false),
             ("krbPrincipalExpiration", "20231114221320Z", true),

@@ -1,4 +1,5 @@
 //! Raises the cluster's feature level once every process runs a build that supports it.
+//! This *finalizes* an upgrade: older builds refuse to start from then on.
 //!
 //! Each process reports its build's level as an entry in its list of trusted CA names. That list is the only
 //! part of the report that the previous release of Aegis also stores and overwrites. A separate field would
@@ -69,7 +70,8 @@ impl Aegis {
         } else if outdated.is_empty() {
             return self.feature_level_status().await;
         }
-        // A process that still runs reports again, and `hearth status` then names it.
+        // A forced request deletes the reports of the outdated processes. One that is still running will
+        // report again, and `hearth status` then names it.
         for process in outdated.iter().take(MAX_EVICTED_PROCESSES) {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }

@@ -79,7 +79,8 @@ const SIGN_IN_PREFIXES: [&str; 9] = [
     CLIENT_DEVICES,
     USER_CODES,
 ];
-/// The purpose label with which the file is sealed.
+/// The purpose label with which the file is sealed (encrypted). The label, the file's name and the audit log
+/// call the revocation snapshot the "witness".
 const SEAL_PURPOSE: &str = "witness";
 /// Number of records changed per transaction. A group record can take 60 KiB, and a request is limited to 1.5
 /// MiB.
@@ -169,6 +170,7 @@ impl Aegis {
                 });
             }
 
+            // If neither the store nor the file has an ID, this is the first start and nothing needs repair.
             let previous_id = recorded_id
                 .or(saved_snapshot.as_ref().map(|saved| saved.cluster_id))
                 .unwrap_or(cluster_id);
@@ -245,6 +247,7 @@ impl Aegis {
         text.extend(br#","records":{"#);
         for prefix in SNAPSHOT_PREFIXES {
             for stored in self.store().list(prefix).await? {
+                // Validate the value first, because one damaged record would make the whole file unreadable.
                 stored.read::<serde::de::IgnoredAny>()?;
                 if stored.key != POLICY_KEY {
                     text.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
@@ -279,6 +282,7 @@ impl Aegis {
                 records.insert(stored.key.clone(), stored.read()?);
             }
         }
+        // This record holds the policy's generation, which the repair advances itself.
         records.remove(POLICY_KEY);
         Ok(records)
     }
@@ -323,6 +327,7 @@ impl Aegis {
         for batch in changed.chunks(RECORDS_PER_TXN) {
             let mut commit = claim_guard.clone();
             for &key in batch {
+                // This deletes the record if `desired` lacks it.
                 commit = commit.replace(key.clone(), None, desired.get(key));
             }
             self.store().commit(commit).await?;
@@ -363,7 +368,8 @@ impl Aegis {
         mut records: Records,
         authority: Option<&Authority>,
     ) -> Result<Records, SetupError> {
-        let revoked_prefixes = [API_KEYS, ACCOUNT_SECRETS, ACCOUNT_KEYS, &signing_key_key("")];
+        let signing_keys_prefix = signing_key_key("");
+        let revoked_prefixes = [API_KEYS, ACCOUNT_SECRETS, ACCOUNT_KEYS, &signing_keys_prefix];
         records.retain(|key, _| !revoked_prefixes.iter().any(|prefix| key.starts_with(prefix)));
         for stored in self.store().list(CLIENTS).await? {
             let client = ClientRecord {

@@ -119,8 +119,10 @@ impl Aegis {
     }
 }
 
+/// Builds the transaction that stores the keys, the bootstrap token, and the default organisation and project.
 async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, SetupError> {
     let ca_key = secrets.ca_key.as_deref().ok_or(SetupError::Missing("CA key"))?;
+    // Check that the key matches the certificate before it is stored.
     Authority::load(&secrets.ca_cert, ca_key)?;
     let token = secrets
         .bootstrap_token
@@ -139,6 +141,7 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
         signing_key: signing.key,
         next: None,
     };
+    // The name is valid, so this error never occurs.
     let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let project = ProjectId::from_uuid(Uuid::now_v7());

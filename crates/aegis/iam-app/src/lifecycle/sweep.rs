@@ -68,7 +68,8 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
-        // No decision depends on an expired list, so deleting it need not be a policy change.
+        // Revocation lists are part of the authorization policy. An expired one affects no decision, so it can
+        // be deleted without the audited write path of policy changes.
         for (stored, record) in self.readable_records::<RevocationList>(REVOCATIONS).await? {
             if record.is_expired(now / 1000) {
                 queue_deletion(&stored);

@@ -174,6 +174,7 @@ impl ResolvedRequest<'_> {
     /// rotations.
     fn matches_id_token_hint(&self, browser: &Browser) -> bool {
         let hint = self.request.id_token_hint.as_deref();
+        // `claimed_client` returns a JWT's unverified `sub`. In an ID token, that is the user's ID.
         hint.is_none_or(|hint| claimed_client(hint) == Some(browser.principal.to_string()))
     }
 
@@ -301,11 +302,11 @@ impl Aegis {
             .filter(|client| client.id() == request.client_id)
             .ok_or_else(|| invalid_request("the application that sent you here is not registered"))?;
         let uris = &client.record.redirect_uris;
-        if client.callback().as_ref() != Some(&request.redirect_uri)
-            && !uris
-                .iter()
-                .any(|uri| redirect::matches(uri, &request.redirect_uri))
-        {
+        let is_forward_auth_callback = client.callback().as_ref() == Some(&request.redirect_uri);
+        let is_registered = uris
+            .iter()
+            .any(|uri| redirect::matches(uri, &request.redirect_uri));
+        if !is_forward_auth_callback && !is_registered {
             return Err(invalid_request(
                 "the redirect URI is not registered for this application",
             ));
@@ -379,8 +380,10 @@ impl Aegis {
             let reason = "the user is not in a group that may use this application";
             return Ok(resolved.respond_with_error(issuer, &AuthorizationError::new("access_denied", reason)));
         }
+        // The only other access error is a missing second factor.
         if access.is_err() || (resolved.requests_mfa() && !browser.proof.is_mfa()) {
             return Ok(match stage {
+                // The sign-in would have asked for a second factor if the user had one.
                 AuthorizationStage::SignedIn => AuthorizationOutcome::SetUpFactor,
                 _ => sign_in("the application requires two-factor authentication"),
             });

@@ -72,6 +72,7 @@ fn non_empty<T>(items: Vec<T>) -> Option<Vec<T>> {
 }
 
 impl Client {
+    /// Applies the settings that decide which tokens the client gets and what they contain.
     fn apply_token_settings(
         &mut self,
         snapshot: &Snapshot,
@@ -112,6 +113,8 @@ impl Client {
                 .map(|claim| (claim.name.clone(), claim.source.clone()))
                 .collect();
         }
+        // An unchanged URL is validated again, because `allow_http` may have changed. An empty URL turns
+        // forward auth off.
         if let Some(url) = settings
             .forward_auth_url
             .clone()
@@ -172,6 +175,7 @@ impl Client {
             options.default_scopes = Scopes::parse(&scopes.join(" ")).to_string();
         }
         if let Some(uri) = &settings.backchannel_logout_uri {
+            // An empty URI turns back-channel logout off.
             if !uri.is_empty() && origin_of(uri).is_none() {
                 return Err(invalid(
                     "the back-channel logout URI must be an https:// or http:// URL",
@@ -179,6 +183,7 @@ impl Client {
             }
             options.backchannel_logout_uri = Some(uri.clone()).filter(|uri| !uri.is_empty());
         }
+        // Older builds would ignore the access restrictions. This version makes them reject the record.
         record.v = RESTRICTED_VERSION;
 
         check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;

@@ -1,4 +1,7 @@
 //! OAuth clients: storage, management and client authentication.
+//!
+//! A client is stored under its *name*, a valid resource name. Its OAuth *client ID* is usually the same
+//! text. If the ID is not a valid name, such as a URL, the name is derived from it.
 
 use std::collections::HashMap;
 
@@ -131,6 +134,7 @@ impl Client {
         let commit = Commit::default()
             .guard(&key, self.revision)
             .put(&key, &self.record);
+        // The token settings are stored only if they differ from the defaults, apart from the format version.
         let mut tokens = ClientTokensRecord {
             v: 0,
             ..self.tokens.clone()
@@ -253,6 +257,7 @@ impl Aegis {
         detail: &str,
     ) -> Result<WithRevision<OAuthClient>, ApiError> {
         self.refuse_own_host(client)?;
+        // RSA keys are created only once a client needs them.
         if client.options.algorithm == IdTokenAlgorithm::Rs256 {
             self.publish_rsa_keys().await?;
         }
@@ -302,6 +307,7 @@ impl Aegis {
         }
         client.record.redirect_uris.clone_from(&request.redirect_uris);
         client.record.logout_uris.clone_from(&request.logout_uris);
+        // By default, an application behind forward auth does not ask for the user's consent.
         client.options.first_party = request
             .settings
             .forward_auth_url
@@ -368,6 +374,7 @@ impl Aegis {
             record.logout_uris.clone_from(uris);
         }
         if update.revoke_old_secret {
+            // The newest secret is the last one.
             record.secrets.drain(..record.secrets.len().saturating_sub(1));
         }
         self.catch_up().await?;

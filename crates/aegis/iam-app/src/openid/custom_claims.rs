@@ -39,9 +39,13 @@ enum ClaimSource<'a> {
     Roles,
     /// The names of all groups that start with this prefix, with the prefix removed.
     Groups(&'a str),
+    /// The direct groups as Keycloak paths, such as `/staff/dev`.
     GroupPaths,
+    /// The direct groups without their parents' path, such as `dev`.
     GroupNames,
+    /// The first value of a user attribute.
     Attribute(&'a str),
+    /// All values of a user attribute, as a list.
     Attributes(&'a str),
     Constant(Value),
 }
@@ -59,6 +63,7 @@ impl<'a> ClaimSource<'a> {
             ("group-paths", "") => Self::GroupPaths,
             ("group-names", "") => Self::GroupNames,
             ("groups", prefix) => Self::Groups(prefix),
+            // The remaining sources require an argument.
             (_, "") => return None,
             ("attribute", key) => Self::Attribute(key),
             ("attributes", key) => Self::Attributes(key),
@@ -120,6 +125,7 @@ fn insert(claims: &mut Claims, keys: &[String], value: Value) {
         }
         (target, [], value) => *target = value,
         (Value::Object(inner), _, value) => insert(inner, rest, value),
+        // An earlier claim has put something other than an object on this path, and wins.
         _ => {}
     }
 }
@@ -151,6 +157,7 @@ impl ClaimSubject<'_> {
         Some((path, parents.into_iter().find_map(relative_to).unwrap_or(path)))
     }
 
+    /// Evaluates a claim's source for this subject. Returns `null` if it has no value.
     fn value(&self, client: &Client, source: ClaimSource<'_>) -> Value {
         let names = |ids: &BTreeSet<PrincipalId>| {
             ids.iter()

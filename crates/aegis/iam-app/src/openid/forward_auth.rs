@@ -68,6 +68,8 @@ impl Aegis {
                     .to_owned(),
             )
         };
+        // `host` is `None` for plain HTTP, which never receives Aegis's `Secure` cookies. The loopback address
+        // is exempt from the rule.
         match client.tokens.forward_auth_url.as_deref().and_then(host) {
             Some(name) if name != "127.0.0.1" && host(self.issuer()).as_ref() == Some(&name) => Err(invalid(
                 format!("an application on `{name}` would receive Hearth's own cookies"),
@@ -109,6 +111,7 @@ impl ProtectedApplication<'_> {
     /// Starts a sign-in that returns to `path`. Returns the authorization URL and the PKCE verifier that the
     /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
     pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
+        // These verifiers have the same format as a challenge: 32 bytes in base64url.
         let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
             Some(existing) => existing.to_owned(),
             None => URL_SAFE_NO_PAD.encode(random_bytes::<32>()?),
@@ -148,6 +151,7 @@ impl ProtectedApplication<'_> {
         tokens.refresh_token.ok_or(GrantError::Invalid)
     }
 
+    /// Returns the cookie's refresh token and its grant, if its chain (the tokens of one sign-in) is valid.
     async fn session(&self, cookie: &str) -> Result<Option<(Secret, Grant)>, ApiError> {
         let Ok(secret) = Secret::parse(SecretKind::AppRefresh, cookie) else {
             return Ok(None);

@@ -1,6 +1,7 @@
 //! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
 //!
 //! A chain is the family of refresh and access tokens that descend from one sign-in.
+//! A client credentials token has no sign-in, and names the client's placeholder `service_chain` instead.
 
 use std::time::SystemTime;
 
@@ -82,6 +83,7 @@ impl Aegis {
         let now_s = now_s();
         let claims = match verify_access(token, snapshot.keys(), &issuer, now_s) {
             Ok(claims) => Some(claims.into()),
+            // A client with audiences gets tokens in another format, for its own APIs (RFC 9068).
             Err(_) if ResourceClaims::looks_like_resource_token(token) => {
                 let rsa_keys = self.rsa_keys().await;
                 let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
@@ -215,6 +217,7 @@ impl Aegis {
         text: &str,
         caller: &Caller,
     ) -> Result<(), GrantError> {
+        // `Refresh` tokens belong to the cluster's own sessions, and `AppRefresh` tokens to OAuth clients.
         if Secret::parse(SecretKind::Refresh, text).is_ok() {
             if client.is_some() {
                 return Err(GrantError::OtherClient);
@@ -250,6 +253,7 @@ impl Aegis {
     /// their format only, so that the endpoint cannot be used to test whether they are valid.
     async fn is_irrevocable(&self, text: &str) -> bool {
         let kinds = [SecretKind::ApiKey, SecretKind::ServiceAccount, SecretKind::Client];
+        // The three cases are a long-lived secret, a cluster access token and an ID token.
         kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok())
             || self.authorizer().authenticate(text, SystemTime::now()).is_ok()
             || self.verified_hint(text).await.is_some()

@@ -48,6 +48,8 @@ impl Client {
 }
 
 impl Aegis {
+    /// Builds a token's claims, without a scope. `chain` identifies its refresh token family, and `subject`
+    /// holds the profile, roles and custom claims.
     pub(super) fn resource_claims(
         &self,
         client: &Client,
@@ -55,6 +57,7 @@ impl Aegis {
         chain: String,
         mut subject: Claims,
     ) -> ResourceClaims {
+        // `sub` has a field of its own, and must not be serialized twice.
         subject.remove("sub");
         let iat = now_s();
         ResourceClaims {
@@ -83,6 +86,7 @@ impl Aegis {
         client: &Client,
         audience: Option<&str>,
     ) -> Result<TokenResponse, GrantError> {
+        // Fail if this server's copy of the policy is stale, because the token's roles come from it.
         self.authorizer()
             .can_decide("iam.client.get")
             .map_err(ApiError::from)?;

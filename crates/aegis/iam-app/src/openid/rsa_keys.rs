@@ -140,6 +140,7 @@ impl Aegis {
         if client.options.algorithm == IdTokenAlgorithm::Es256 {
             return self.sign_token(|key| sign(Signer::Es256(key)));
         }
+        // This signs nothing. It only obtains the ID of the current signing key.
         let kid = self.sign_token(|key| Ok(key.kid().to_owned()))?;
         let key = self.find_or_create_rsa_key(&kid).await?;
         sign(Signer::Rs256(&key)).map_err(|error| ApiError::internal("signing the token", error))

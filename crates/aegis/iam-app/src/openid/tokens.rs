@@ -2,6 +2,7 @@
 //!
 //! A token chain is the family of refresh and access tokens that descend from one sign-in. It is stored as
 //! one [`ChainRecord`], and deleting that record revokes the chain.
+//! A [`Grant`] records who signed in to which client, how, and with which scopes.
 
 use std::time::Duration;
 
@@ -50,7 +51,7 @@ impl ChainRecord {
 }
 
 /// Checks the PKCE verifier. A verifier for a code that has no challenge is rejected, because it indicates a
-/// PKCE downgrade attack (RFC 9700 section 4.8.2).
+/// PKCE downgrade attack (RFC 9700 section 4.8.2). `challenge` is empty if the code has none.
 fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantError> {
     match (challenge, verifier) {
         ("", None | Some("")) => Ok(()),
@@ -203,6 +204,7 @@ impl Aegis {
             let tokens = self
                 .issue_client_tokens(client, &record.grant, &next, None)
                 .await?;
+            // A retry within the grace period gets the same successor again, which is already stored.
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -313,6 +315,7 @@ impl Aegis {
         };
         let scopes = Scopes::parse(&grant.scope);
         let user = self.user_claims(client, grant.principal, scopes).await?;
+        // Without audiences, the token is only for Aegis's own endpoints, such as userinfo.
         let access_token = if client.tokens.audiences.is_empty() {
             self.sign_token(|key| sign_access(&access, key))?
         } else {
@@ -327,6 +330,7 @@ impl Aegis {
             exp: iat + lifetime,
             iat,
             auth_time: grant.proof.at_s,
+            // The number of factors.
             acr: if grant.proof.is_mfa() { "2" } else { "1" },
             amr: &grant.proof.methods,
             sid: &grant.browser,

@@ -2,6 +2,9 @@
 //!
 //! A [`Change`] must pass two checks of `iam-authz`: the caller has the permissions that the change requires,
 //! and the change grants no permission that the caller lacks.
+//!
+//! A *restricted* token has a `Cap`, which limits it to one role on one scope. An *ordinary* token is one that
+//! every service accepts, unlike a token for the credentials audience.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -122,6 +125,7 @@ pub(crate) fn check_unless_service(context: &OpContext, action: &'static str) ->
 pub(crate) fn require_administrator(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let actor = context.actor();
     let world = snapshot.world();
+    // Check one administrative permission, and then look at which policy allowed it.
     let allowed = context.check("iam.provider.set", &ResourceRef::Root)?;
     let admin = RoleRef::from(Role::Admin);
     let is_admin = |reason: &PolicyRef| match reason {

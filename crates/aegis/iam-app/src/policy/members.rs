@@ -32,7 +32,9 @@ pub(crate) fn is_shard(id: PrincipalId) -> bool {
 /// Returns all possible shard IDs of a group: the 32-bit prefix, 88 bits of the group ID's hash, and an 8-bit
 /// shard number.
 fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
-    let base = (SHARD_ID_PREFIX << 96) | (digest(&group) >> 40 << 8);
+    let group_hash = digest(&group) >> (128 - 88);
+    let base = (SHARD_ID_PREFIX << 96) | (group_hash << 8);
+    // Numbering starts at 1, because the group's own record holds the first members.
     (1..MAX_MEMBERS / MEMBERS_PER_RECORD)
         .map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
 }
@@ -56,6 +58,7 @@ pub(crate) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &S
 
 /// The groups that a subject is a direct member of.
 pub(crate) fn direct_groups(world: &World, subject: &Subject) -> BTreeSet<PrincipalId> {
+    // A shard is a member of exactly one group: the one that it belongs to.
     let owner = |id| {
         if is_shard(id) {
             world.direct_groups(&Subject::Group(id)).next()
@@ -69,6 +72,7 @@ pub(crate) fn direct_groups(world: &World, subject: &Subject) -> BTreeSet<Princi
 /// The groups that a subject is in, directly or through others.
 pub(crate) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
     let subjects = world.subjects_of(subject).unwrap_or_default();
+    // The first entry is the subject itself.
     subjects
         .iter()
         .skip(1)
@@ -82,6 +86,7 @@ pub(crate) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
 pub(crate) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
     let memberships =
         [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
+    // The set includes the subject itself, which leaves room for one shard.
     BTreeSet::from_iter(memberships.iter().flatten()).len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
 }
 
@@ -116,6 +121,7 @@ impl Commit {
             );
             record_members
         };
+        // `head` is the group's own record. It is filled first.
         let mut head = Group {
             name: group.name.clone(),
             members: fill(stored_members(world, id)),

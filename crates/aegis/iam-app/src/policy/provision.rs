@@ -194,6 +194,7 @@ fn claim_name(
         return conflict(format!("{noun} `{other}` already exists"));
     }
 
+    // Names that look alike share a skeleton (Unicode TS 39), by which they are indexed.
     let mut others = names::skeletons(&name)
         .into_iter()
         .flat_map(|skeleton| snapshot.candidates(IndexKey::Skeleton(&skeleton)))
@@ -248,6 +249,7 @@ impl Commit {
         mut profile: ProfileRecord,
     ) -> Result<Self, ApiError> {
         let old = snapshot.profile(id);
+        // Rewriting a newer build's profile would drop the fields that this build does not know.
         if old.is_some_and(|old| old.v > VERSION) {
             return Err(StoreError::Record(profile_key(id)).into());
         }

@@ -117,6 +117,7 @@ impl Aegis {
         // An invalid name is reported like a project that does not exist.
         let name: Name = name.parse().map_err(|_| no_such("project", name))?;
         let (project, allowed) = self.authorizer().check_project(context.actor(), action, &name)?;
+        // The audit record lists the policies that allowed the request.
         context.note(&allowed);
         Ok((project, allowed))
     }
@@ -194,6 +195,8 @@ impl Aegis {
         // Try the plan first, so that only a request that would succeed reaches the other services.
         self.catch_up().await?;
         plan(&self.authorizer().snapshot())?;
+        // Services store data under a project's name. If a deleted project had this one, they must release it
+        // first, and learn of its new owner afterwards.
         let is_reused = self.free_name(&new.name).await?;
         let created = self.mutate(context, plan).await?;
         if is_reused {

@@ -1,7 +1,8 @@
 //! Lists, restores and purges deleted projects, and frees their names.
 //!
 //! A deleted project leaves a tombstone, from which it can be restored. Resources that it still owns in other
-//! services are called stranded.
+//! services are called stranded. Purging destroys the tombstone and the data that was kept for a restore.
+//! A deleted project whose name is unknown gets a placeholder name, which is derived from its ID.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, ProjectId};
@@ -92,6 +93,7 @@ fn not_found(project: &str) -> ApiError {
     no_such("deleted project", project).hint("`hearth project list --deleted` shows them")
 }
 
+/// Returns whether the subject and the role of a saved binding still exist.
 fn has_subject_and_role(world: &World, binding: &BindingRecord) -> bool {
     let has_subject = match binding.subject {
         Subject::User(id) | Subject::ServiceAccount(id) => world.principal(id).is_some(),
@@ -154,6 +156,7 @@ impl Aegis {
     pub(crate) async fn tombstones(&self) -> Result<Vec<Tombstone>, StoreError> {
         let mut tombstones = Vec::new();
         for stored in self.store().list(DELETED_PROJECTS).await? {
+            // The key ends with `NAME/ID`.
             let name = stored.key.rsplit('/').nth(1).and_then(|name| name.parse().ok());
             let name = name.ok_or_else(|| StoreError::Record(stored.key.clone()))?;
             tombstones.push(Tombstone {
@@ -207,11 +210,16 @@ impl Aegis {
                 stranded.remove(&record.id).unwrap_or_default(),
             ));
         }
-        projects.extend(
-            stranded
-                .into_iter()
-                .map(|(id, resources)| DeletedProject::new(id, placeholder_name(id), 0, resources)),
-        );
+        // The remaining resources belong to projects without a tombstone.
+        let unknown_deletion_ms = 0;
+        for (id, resources) in stranded {
+            projects.push(DeletedProject::new(
+                id,
+                placeholder_name(id),
+                unknown_deletion_ms,
+                resources,
+            ));
+        }
         Ok(projects)
     }
 
@@ -235,12 +243,11 @@ impl Aegis {
         }
         // Fail fast if there is no quorum.
         self.authorizer().can_decide("iam.project.delete")?;
-        if self
+        let first_tombstone = self
             .store()
             .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)
-            .await?
-            .is_empty()
-        {
+            .await?;
+        if first_tombstone.is_empty() {
             return Ok(Vec::new());
         }
         let mut projects = self
@@ -393,6 +400,7 @@ impl Aegis {
             .usage(id, &[ResourceKind::Backups])
             .await?
             .require_complete()?;
+        // `used` is `None` if the service could not count the backups.
         if backups.values().flatten().any(|backups| backups.used.is_none()) {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,

@@ -5,7 +5,8 @@
 //!     ^──not empty─┘                           │
 //!     └────────────────undelete────────────────┘
 //! ```
-//! A closed project accepts no new resources. Undelete and purge are in `deleted`.
+//! A closed project accepts no new resources. A deleted one leaves a tombstone: a record from which it can be
+//! restored. Undelete and purge are in `deleted.rs`.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -211,6 +212,7 @@ impl Aegis {
             .hint("delete those first, or pass --force, which keeps them until the project is restored"))
     }
 
+    /// Replaces the project with its tombstone, in one transaction that is conditional on `guards`.
     async fn remove_project(
         &self,
         context: &OpContext,
@@ -221,6 +223,7 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             let world = snapshot.world();
             let current_id = self.authorize_project_deletion(context, snapshot, name)?;
+            // The name may have passed to a new project since the caller resolved it.
             if current_id != id {
                 return Err(no_such("project", name));
             }
@@ -308,6 +311,7 @@ impl Aegis {
                     "the organisation `default` cannot be deleted",
                 ));
             }
+            // The subtree includes the organisation itself.
             if world.subtree(node).len() > 1 || world.roles().any(|(_, role)| role.owner == node) {
                 return Err(in_use("the organisation has folders, projects or custom roles"));
             }

@@ -133,6 +133,7 @@ impl Aegis {
             }
             snapshot.world().check_folder(id, &folder).map_err(graph_error)?;
             let mut view = folder_view(snapshot, id, &folder);
+            // The folder is not in the snapshot yet, so `folder_view` could not resolve its path.
             view.path = format!("folder/{organisation}/{}", new.name);
             Ok(Plan {
                 commit: Commit::default().change(snapshot.world(), &change),
@@ -216,6 +217,7 @@ impl Aegis {
             authorize_change(context, snapshot, &change, ApiError::from)?;
             let world = snapshot.world();
             let node = Node::Folder(id);
+            // The subtree includes the folder itself.
             let is_used = world.subtree(node).len() > 1
                 || world.bindings().any(|binding| binding.node == node)
                 || world.denies().any(|deny| deny.node == node);

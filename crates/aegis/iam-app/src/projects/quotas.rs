@@ -72,12 +72,14 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
         }
         let info = kind.info();
         let limit = update.limits.get(name);
-        if info.default.is_none() {
+        let is_per_user = info.default.is_none();
+        if is_per_user {
             return Err(invalid(format!(
                 "{} are limited per user, not per project",
                 info.noun
             )));
         }
+        // For a kind with a `limit_route`, only the default is stored here.
         if let (Some(_), Some(project), Some(route)) = (limit, project, info.limit_route) {
             return Err(invalid(format!("PlasmaVMC stores a project's limit of `{name}`"))
                 .hint(format!("set it with PUT /v1/projects/{project}/{route}")));
@@ -93,6 +95,7 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
     Ok(kinds)
 }
 
+/// Applies an update to a record. A limit of `None` means unlimited; a missing limit means the default.
 fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
     record.limits.retain(|name, _| !update.reset.contains(name));
     record.floors.retain(|name, _| !update.reset.contains(name));
@@ -229,6 +232,7 @@ impl Aegis {
         self.quotas_view(id).await
     }
 
+    /// Edits a project's quota record, or the default quota for `None`. A record that becomes empty is deleted.
     async fn edit_quota(
         &self,
         actor: &AuditActor,
@@ -287,6 +291,7 @@ impl Aegis {
                 let default = ResourceKind::named(&resource.kind).and_then(|kind| match defaults {
                     Some(defaults) => defaults.get(kind),
                     None if resource.is_default => resource.limit,
+                    // The project has a limit of its own, so it needs no floor.
                     None => None,
                 });
                 match resource.used.map(|used| used.saturating_mul(headroom)) {
@@ -294,6 +299,7 @@ impl Aegis {
                         floors.insert(resource.kind, floor);
                     }
                     Some(_) => {}
+                    // The usage is unknown. Finish the other floors, and fail at the end.
                     None => uncounted = Some(resource.description),
                 }
             }

@@ -1,4 +1,6 @@
 //! Calls to the services that store projects' resources.
+//!
+//! Here a *role* is the name of such a service, not an IAM role. An `Inventory` lists resources by project.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -86,6 +88,7 @@ impl Aegis {
     pub(crate) fn offered_kinds(&self) -> Vec<ResourceKind> {
         let endpoints = self.inner.services.endpoints.get();
         let is_running = |service: Service| {
+            // `Identity` is Aegis itself.
             service == Service::Identity
                 || endpoints.is_some_and(|(_, roles)| roles.contains_key(service.role()))
         };
@@ -146,6 +149,7 @@ impl Aegis {
             .require_complete()?
             .remove(&project)
             .unwrap_or_default();
+        // An unknown usage (`None`) blocks the deletion too.
         resources.retain(|resource| resource.used != Some(0));
         Ok(resources)
     }
@@ -183,6 +187,7 @@ impl Aegis {
         let mut retry_guard = NotifyOnDrop(Some(&self.inner.services.out_of_sync));
         match self.sync_project_names().await {
             Ok(()) => {
+                // Disarm the guard: no retry is needed.
                 retry_guard.0.take();
             }
             Err(error) => tracing::warn!(

@@ -88,6 +88,7 @@ impl<'a> Parser<'a> {
         }
     }
 
+    /// Parses an expression and its closing bracket. The caller has consumed the opening one.
     fn enclosed(&mut self, close: char) -> Option<Filter> {
         if self.depth >= MAX_DEPTH {
             return None;
@@ -194,6 +195,7 @@ fn compare(path: &Path, actual: &Value, operator: &str, expected: &Value) -> boo
     let (Some(actual), Some(expected)) = (actual.as_str(), expected.as_str()) else {
         return operator == "eq" && actual == expected;
     };
+    // IDs are case-sensitive. All other text is compared without regard to case.
     let fold = |text: &str| match path.attribute.as_str() {
         "id" | "externalId" => text.to_owned(),
         _ if text.is_ascii() => text.to_ascii_lowercase(),
@@ -225,6 +227,7 @@ impl Filter {
             Self::All(filters) => filters.iter().all(|filter| filter.matches(resource)),
             Self::Not(filter) => !filter.matches(resource),
             Self::Present(path) => !path.select(resource).is_empty(),
+            // `eq null` tests that the attribute is absent. Any other operator tests that it is present.
             Self::Compare(path, operator, Value::Null) => {
                 path.select(resource).is_empty() == (*operator == "eq")
             }

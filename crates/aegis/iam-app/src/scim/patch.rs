@@ -62,6 +62,7 @@ pub(super) fn apply(resource: &mut Value, request: &Value) -> Result<(), ApiErro
 /// Applies the valid operations of a request and skips the others.
 pub(super) fn apply_valid(resource: &mut Value, request: &Value) {
     for entry in items(&request["Operations"]).iter().take(MAX_OPERATIONS) {
+        // Split an operation on several attributes, so that an invalid one does not block the others.
         let single_operations = match entry["value"].as_object() {
             Some(attributes) if entry["path"].is_null() => attributes
                 .iter()
@@ -130,6 +131,7 @@ fn apply_at(resource: &mut Value, operation: Operation, path: &Path, value: &Val
                 // Entra ID sets `emails[type eq "work"].value` whether or not there is such an address.
                 let equality = path.filter.as_ref().and_then(|filter| filter.equality());
                 let Some((key, expected)) = equality else {
+                    // Put back the list that was taken above, because `apply_valid` continues after an error.
                     *target = list.into();
                     return Err(ScimType::NoTarget.error("no value matches the path"));
                 };

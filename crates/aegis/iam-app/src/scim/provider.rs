@@ -80,6 +80,7 @@ impl<'a> ScimProvider<'a> {
             Value::Null => None,
             filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
         };
+        // SCIM counts from 1.
         let start = integer_parameter(query, "startIndex")?.unwrap_or(1).max(1);
         let count = integer_parameter(query, "count")?.unwrap_or(MAX_RESULTS);
         let projection = Projection::new(query)?;
@@ -158,6 +159,8 @@ impl<'a> ScimProvider<'a> {
         kind.check_read(context)?;
         let base = self.base_url();
         let projection = Projection::new(query)?;
+        // `missing_error` is reported if the result lacks a required attribute. In a patch, that means an
+        // attempt to remove it (RFC 7644 section 3.5.2.2).
         let (target, missing_error) = match write {
             Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
             Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
@@ -185,6 +188,7 @@ impl<'a> ScimProvider<'a> {
             Kind::Group => self.aegis.write_group(context, target, edit_group).await,
         };
         let (id, snapshot) = match (result, target) {
+            // The update was rejected for good. Still apply any part of it that revokes access.
             (Err(rejection), Target::Id(id)) if rejection.kind != ErrorKind::Unavailable => {
                 let valid_part = |snapshot: &Snapshot| match write {
                     Write::Patch(_) => {

@@ -153,6 +153,7 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     }
     let address = main_address(&emails);
     spec.set_email(address.map(str::to_owned));
+    // The list is stored only if it cannot be derived from the main address.
     spec.profile.scim_emails = if emails == default_emails(address) {
         Vec::new()
     } else {

@@ -1,4 +1,7 @@
 //! Lists and ends a user's sessions: those of browsers, the CLI and OAuth clients.
+//!
+//! The API calls a session a *sign-in*, with the kinds `Browser`, `Cluster` (the CLI) and `Program` (an OAuth
+//! client). The last kind is stored as a *chain* of refresh tokens.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -83,7 +86,14 @@ impl Aegis {
             let record: BrowserRecord = stored.read()?;
             if record.principal == user_id {
                 let address = Some(record.address);
-                sessions.push(view(&stored.key, SignInKind::Browser, "", address, record.end_ms));
+                let no_program = "";
+                sessions.push(view(
+                    &stored.key,
+                    SignInKind::Browser,
+                    no_program,
+                    address,
+                    record.end_ms,
+                ));
             }
         }
 
@@ -144,6 +154,7 @@ impl Aegis {
             SignInKind::Program => chain_key(id),
         };
         let detail = format!("of user/{user_id} {}", session.program);
+        // An OAuth client is sent a logout token. For the other kinds, this adds nothing.
         let commit = self
             .with_logout_of_chain(Commit::default().delete(key), id)
             .await?;

@@ -105,10 +105,13 @@ mod tests {
         let other = token(2);
         let current = token(3).hash();
         for (presented, now_ms, late_retries, is_accepted) in [
+            // Another token is refused in both grace periods.
             (&other, 0, 0, false),
             (&other, 10, 0, false),
+            // With the late retries used up, only the grace for parallel requests remains. It ends at 10.
             (&previous, 9, MAX_LATE_RETRIES, true),
             (&previous, 10, MAX_LATE_RETRIES, false),
+            // The grace for late retries ends at 300.
             (&previous, 299, MAX_LATE_RETRIES - 1, true),
             (&previous, 300, 0, false),
         ] {

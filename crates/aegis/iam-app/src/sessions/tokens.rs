@@ -5,6 +5,10 @@
 //!                │                     │
 //!                └── a token is reused, revoked, disabled, too old ──> gone
 //! ```
+//!
+//! - A *cap* (`Limit` in the API) restricts a token to one role on one scope.
+//! - A token carries its principal's *epoch*, a counter that is raised to revoke all credentials.
+//! - A token's *source* is the session or credential that it came from. Revoking that revokes the token.
 
 use std::time::{Duration, SystemTime};
 
@@ -414,6 +418,7 @@ impl Aegis {
                 audience,
                 Some(&next),
             )?;
+            // A parallel request or immediate retry gets the same successor, which is already stored.
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -445,6 +450,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let subject = Subject::User(record.principal);
+        // The audit log fills in the user's name.
         let actor = AuditActor::principal(&subject, "", caller);
         let target = stored.key.trim_start_matches(SESSIONS);
         // No revision guard: the session must end even if it was refreshed in the meantime.
@@ -510,6 +516,7 @@ impl Aegis {
     ) -> Result<TokenResponse, SessionError> {
         let audience = parse_audience(requested_audience)?;
         let id: PrincipalId = client_id.parse().map_err(|_| SessionError::Client)?;
+        // Try one key at a time, because the matching key becomes the token's source.
         for key in self.account_keys(id).await? {
             if self
                 .accepts_assertion(&id.to_string(), std::slice::from_ref(&key), assertion)

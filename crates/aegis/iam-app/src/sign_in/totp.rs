@@ -3,6 +3,9 @@
 //! Every attempt, right or wrong, is one compare-and-swap on the user's record. A code therefore works only
 //! once in the whole cluster, and guessing at many servers in parallel is throttled as if there were one
 //! server.
+//!
+//! Unless stated otherwise, *factor* means the authenticator app here. A *pending session* is that of a user
+//! who has presented only the first factor.
 
 use std::time::Duration;
 
@@ -157,11 +160,11 @@ impl Aegis {
 
     /// Starts setting up an authenticator app during a sign-in. Returns `None` if the user already has a
     /// second factor and must present that instead.
-    pub async fn begin_enrolment(&self, partial_session: &Browser) -> Result<Option<NewFactor>, ApiError> {
-        if self.has_any_factor(partial_session.principal).await? {
+    pub async fn begin_enrolment(&self, pending_session: &Browser) -> Result<Option<NewFactor>, ApiError> {
+        if self.has_any_factor(pending_session.principal).await? {
             return Ok(None);
         }
-        self.new_factor(partial_session).await.map(Some)
+        self.new_factor(pending_session).await.map(Some)
     }
 
     /// Activates the app from [`Self::begin_enrolment`] and completes the sign-in. Returns the session and
@@ -171,21 +174,21 @@ impl Aegis {
     /// 401 for a wrong code, 412 if the user has a second factor.
     pub async fn confirm_enrolment(
         &self,
-        partial_session: &Browser,
+        pending_session: &Browser,
         entered_code: &str,
         caller: &Caller,
     ) -> Result<(Browser, Vec<String>), ApiError> {
         // The password alone must not be enough to add a factor to an account that has a passkey.
-        if self.has_any_factor(partial_session.principal).await? {
+        if self.has_any_factor(pending_session.principal).await? {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "this account already has a second factor",
             )
             .hint("sign in again"));
         }
-        let codes = self.confirm_factor(partial_session, entered_code, caller).await?;
+        let codes = self.confirm_factor(pending_session, entered_code, caller).await?;
         Ok((
-            self.complete_sign_in(partial_session, "otp", Commit::default(), caller)
+            self.complete_sign_in(pending_session, "otp", Commit::default(), caller)
                 .await?,
             codes,
         ))
@@ -210,6 +213,7 @@ impl Aegis {
         }
     }
 
+    /// Stores a new, unconfirmed key. It replaces that of an unfinished setup.
     async fn new_factor(&self, browser: &Browser) -> Result<NewFactor, ApiError> {
         let entry = self.factor(browser.principal).await?;
         if entry.as_ref().is_some_and(|(_, record)| record.confirmed) {
@@ -250,7 +254,8 @@ impl Aegis {
             .await?
             .filter(|(_, record)| !record.confirmed);
         let (stored, mut record) = entry.ok_or_else(wrong_code)?;
-        let step = totp::verify(&record.key, entered_code, now_s(), 0).ok_or_else(wrong_code)?;
+        let no_used_step = 0;
+        let step = totp::verify(&record.key, entered_code, now_s(), no_used_step).ok_or_else(wrong_code)?;
         let codes: Result<Vec<String>, ApiError> = (0..totp::RECOVERY_CODES)
             .map(|_| Ok(totp::recovery_code(&random_bytes()?)))
             .collect();
@@ -346,6 +351,7 @@ mod tests {
             recovery: vec![SecretHash::of(&code(1)), SecretHash::of(&code(2))],
             ..FactorRecord::default()
         };
+        // Code 3 was never issued. Codes 1 and 2 work once each.
         for (byte, is_accepted) in [(3, false), (1, true), (1, false), (2, true), (2, false)] {
             assert_eq!(consume_code(&mut record, &code(byte)), is_accepted, "{byte}");
         }

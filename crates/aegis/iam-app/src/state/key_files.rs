@@ -1,5 +1,8 @@
 //! Updates a node's seal key files as a rotation progresses.
 //!
+//! The seal key encrypts the secrets in the store. A file holds a keyring: all keys so far, of which the
+//! *active* one encrypts new data. Each machine reports to the store which key it has.
+//!
 //! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where the
 //! old key could decrypt them.
 
@@ -95,10 +98,12 @@ impl KeyFiles {
         self.merge(&keyring)
     }
 
+    /// Adds the keys of `keyring` to Aegis's file, and the keys derived from them to FlashDNS's.
     fn merge(&self, keyring: &Keyring) -> Result<(), ApiError> {
         let dns_file = self.seal_key.with_file_name(DNS_FILE);
         if dns_file.exists() {
             let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
+            // Skip the original key. FlashDNS has its own; only the keys of rotations are derived.
             extend_keyring_file(
                 &dns_file,
                 keyring.keys().skip(1).map(derive),
@@ -136,10 +141,12 @@ impl KeyFiles {
         let (rotation, _) = RotationRecord::read(store).await?;
         let holders = KeyHolderRecord::list(store).await?;
         let machine = self.machine();
+        // Until the rotation's key is found, report that it is neither stored nor active.
         let mut report = self.report(None, false);
         if let Some(id) = &rotation.seal_key {
             let mut keyring = load(&self.seal_key)?;
             let removed = self.removed_machines()?;
+            // If this machine lacks the key, fetch it from one that has reported it.
             for (other_machine, holder) in &holders {
                 let is_source = *other_machine != machine
                     && !removed.contains(other_machine)
@@ -169,7 +176,8 @@ impl KeyFiles {
         }
 
         // A single machine has nothing to report before its first rotation.
-        if holders.get(&machine) != Some(&report) && (self.url.is_some() || rotation.seal_key.is_some()) {
+        let must_report = self.url.is_some() || rotation.seal_key.is_some();
+        if must_report && holders.get(&machine) != Some(&report) {
             store
                 .commit(Commit::default().put(format!("{KEY_HOLDERS}{machine}"), &report))
                 .await?;

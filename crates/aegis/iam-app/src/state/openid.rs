@@ -25,6 +25,7 @@ impl RsaKeyCache {
 }
 
 /// The allowed origins, with the policy revision at which they were read. Every change to a client advances
+/// that revision, which invalidates the cache.
 #[derive(Default)]
 pub(crate) struct CachedOrigins {
     pub(crate) revision: i64,

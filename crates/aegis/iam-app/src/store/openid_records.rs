@@ -3,6 +3,9 @@
 //!
 //! They use different keys and secret kinds than the cluster's own sessions. Otherwise a server that predates
 //! OAuth clients would accept a client's refresh token as its own, and issue access tokens for the cluster.
+//!
+//! A *handle* is the non-secret part of a token, by which its record is found. A user's *credential epoch* is
+//! a counter; raising it revokes everything that was issued earlier.
 
 use std::collections::BTreeMap;
 

@@ -2,6 +2,9 @@
 //! service may read.
 //!
 //! Records are JSON, with their format version in the field `v`. Secrets are stored only hashed or encrypted.
+//!
+//! A *handle* is the non-secret part of a token, by which its record is found. A principal's *credential
+//! epoch* is a counter; raising it revokes everything that was issued earlier.
 
 use hearth_types::PrincipalId;
 use iam_authn::SecretHash;
@@ -468,7 +471,7 @@ impl AuditRecord {
     #[must_use]
     pub fn project_id(&self) -> Option<hearth_types::ProjectId> {
         // Only Aegis's own records name their target by ID. In other records the target is text from the
-        // caller and cannot be trusted.
+        // caller and cannot be trusted. Aegis's own records have either no request or one with `resource` set.
         let is_from_aegis = self
             .request
             .as_ref()

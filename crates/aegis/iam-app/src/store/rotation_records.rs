@@ -1,5 +1,8 @@
 //! The stored state of a key rotation. It contains no secrets and is not sealed, because a server must be
 //! able to read it to learn which key it lacks.
+//!
+//! A rotation replaces the seal key, which encrypts ("seals") stored secrets, then the token signing key and
+//! the CA.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,7 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{ABSENT_REVISION, Store, StoreError};
 
-/// The key is part of the policy, so a change wakes every server and survives a restore of Chainfire.
+/// Where the [`RotationRecord`] is stored. It is among the authorization policy's records, so a change wakes
+/// every server and survives a restore of Chainfire.
 pub(crate) const ROTATION_KEY: &str = "/aegis/v1/public/key-rotation";
 /// Key prefix of the records of machines that hold or once held the seal key.
 pub(crate) const KEY_HOLDERS: &str = "/aegis/v1/key-holders/";
@@ -52,6 +56,7 @@ impl RotationRecord {
         }
     }
 
+    /// Returns whether the machine has reported that it has this rotation's seal key on disk.
     pub(crate) fn is_stored_by(&self, holder: &KeyHolderRecord) -> bool {
         self.seal_key.is_some() && holder.seal_key == self.seal_key
     }

@@ -6,7 +6,8 @@
 //!
 //! Every process reports which CAs it trusts and which one issued its certificate (`iam_client::certs`). A
 //! step waits for all processes instead of for a fixed time, because a node that is powered off would
-//! otherwise be locked out permanently.
+//! otherwise be locked out permanently. A process that is not ready for the next step is *lagging*.
+//! Its report is a `CertificateHolderRecord`, stored under `MACHINE/IDENTITY/PROCESS`.
 
 use std::time::SystemTime;
 
@@ -192,12 +193,15 @@ impl Aegis {
                 let next = self
                     .new_authority()
                     .map_err(|error| ApiError::internal("creating the CA", error))?;
-                (record.next.insert(next).name.clone(), "prepared")
+                let name = next.name.clone();
+                record.next = Some(next);
+                (name, "prepared")
             }
             (AuthorityStep::Activate, Some(next), _) => {
                 record.previous = Some(std::mem::replace(&mut record.signing, next));
                 (record.signing.name.clone(), "activated")
             }
+            // The `take` above has already removed the CA from the record.
             (AuthorityStep::Retire, _, Some(previous)) => (previous.name, "retired"),
             _ => {
                 return Err(precondition_error(
@@ -217,6 +221,7 @@ impl Aegis {
         let mut commit = commit
             .guard(AUTHORITIES_KEY, record_revision)
             .put(AUTHORITIES_KEY, &record);
+        // A forced step forgets the lagging processes, so that they do not block later steps.
         for holder in lagging.iter().take(MAX_EVICTED_PROCESSES) {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{holder}"));
         }

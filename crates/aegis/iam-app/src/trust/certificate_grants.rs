@@ -33,6 +33,7 @@ const HEADROOM_MS: u64 = 3_600_000;
 pub(crate) struct GrantRecord {
     v: u32,
     owner: Subject,
+    /// The credential that requested the certificates, so that it can be checked again later.
     delegation: Delegation,
     project: Option<ProjectId>,
     /// The time by which all certificates of this grant have expired.
@@ -49,6 +50,7 @@ impl Aegis {
     ) -> Result<String, ApiError> {
         let owner = actor.subject().clone();
         let delegation = self.authorizer().delegation_of(actor);
+        // The ID is a hash, so the same credential and project always lead to the same grant.
         let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
         let prefix = format!(
             "{GRANTS}{}/",
@@ -67,6 +69,7 @@ impl Aegis {
         loop {
             retry.attempt().await?;
             let commit = match self.store().get(&key).await? {
+                // The existing grant already outlasts the new certificate.
                 Some(stored) if stored.read::<GrantRecord>()?.end_ms >= end_ms => return Ok(id),
                 Some(stored) => Commit::default().guard(&key, stored.mod_revision),
                 None => {
@@ -131,6 +134,7 @@ impl Aegis {
             // A grant may be newer than the snapshot.
             self.catch_up().await?;
         }
+        // An unreadable grant counts as revoked.
         grants.retain(|stored| {
             !stored
                 .read()

@@ -54,6 +54,7 @@ impl Aegis {
                 "renewing a certificate requires authentication with that certificate",
             ));
         };
+        // A certificate without any host name or address gets the loopback ones.
         let names = if names == PeerNames::default() {
             PeerNames {
                 dns: vec![LOCAL_NAME.to_owned()],
@@ -113,6 +114,7 @@ impl Aegis {
             // This certificate lets the node fetch the seal key.
             self.record_key_holder(machine.as_str()).await?;
         }
+        // In a restored cluster, certificates name the restore, which tells them from the original's.
         if let Some(incarnation) = &self.settings().incarnation {
             names.dns.push(incarnation.dns_name(&self.settings().domain));
         }
@@ -167,7 +169,9 @@ impl Aegis {
         }
         let lifetime = Duration::from_secs(lifetime_s);
         let mut names = PeerNames::default();
+        // Validate the CSR before anything is stored.
         requested_key(&request.csr).map_err(invalid_csr)?;
+        // The certificate names a grant, through which it is revoked when the caller loses access.
         if context.actor().workload().is_none() {
             let grant = self.record_grant(context.actor(), project, lifetime).await?;
             names.dns.push(grants::dns_name(&grant));

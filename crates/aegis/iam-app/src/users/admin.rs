@@ -1,4 +1,7 @@
 //! Administration of users: create, show, update and delete.
+//!
+//! A change edits a `UserSpec`, the user's desired state, which [`plan_user`] authorizes and turns into writes.
+//! A user's *label* is the form of the username that is a valid resource name.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -146,6 +149,7 @@ pub(crate) fn plan_user(
     if is_new {
         refuse_ordinary_token(context)?;
     } else if changes_identity || old_profile.external_id != new_profile.external_id || drops_mfa {
+        // These changes could take over the account, so the caller must hold all of its permissions.
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
@@ -158,11 +162,13 @@ pub(crate) fn plan_user(
 
     let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
     if sets_status {
+        // The administrator's decision stands: an LDAP sync must not enable the user again.
         spec.profile.disabled_by_directory = false;
     }
     let mut commit = Commit::default();
     if let Some(hash) = password_hash {
         spec.revoke_tokens = true;
+        // With a local password, the user is no longer adopted by an LDAP directory that is added later.
         spec.profile.directory_id = None;
         commit = commit.put_password(id, hash);
     }
@@ -185,6 +191,7 @@ pub(crate) fn plan_user(
 }
 
 impl Plan<()> {
+    /// Makes the plan return `id` and the snapshot as it will be after the commit.
     pub(crate) fn with_snapshot(self, snapshot: &Snapshot, id: PrincipalId) -> Plan<(PrincipalId, Snapshot)> {
         Plan {
             value: (id, self.commit.applied_to(snapshot)),

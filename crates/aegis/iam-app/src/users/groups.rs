@@ -1,4 +1,6 @@
 //! Administration of groups.
+//!
+//! A large group keeps some of its members in *shards*: nested groups that the API never shows.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -71,6 +73,7 @@ fn parse_members(snapshot: &Snapshot, paths: &[String]) -> Result<Vec<Subject>, 
     paths.iter().map(|path| parse_subject(snapshot, path)).collect()
 }
 
+/// Requires the permission to update the group, or to create it if it does not exist. Returns that permission.
 fn check_permission(
     context: &OpContext,
     snapshot: &Snapshot,

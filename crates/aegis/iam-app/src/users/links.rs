@@ -45,6 +45,7 @@ pub(crate) enum Purpose {
 }
 
 impl Purpose {
+    /// Returns the non-secret part of the link's token, which is also the end of its key in the store.
     fn handle(self, user: PrincipalId) -> String {
         let suffix = match self {
             Self::Administrator => 'a',
@@ -101,6 +102,7 @@ impl NewLink {
 
     pub(crate) fn view(&self, base: &str) -> PasswordLink {
         let mut view = PasswordLink::default();
+        // An emailed link is revealed only to its recipient.
         view.url = self.record.email.is_none().then(|| self.url(base));
         view.sent_to.clone_from(&self.record.email);
         view.expires_s = self.record.end_ms / 1000;
@@ -128,6 +130,7 @@ impl VerifiedLink {
         let email_changed = self.purpose != Purpose::EmailChange
             && self.record.email.is_some()
             && self.record.email != spec.profile.email;
+        // The user's epoch rises whenever credentials are revoked, as by a password change.
         let is_invalidated = user.disabled
             || user.epoch != self.record.epoch
             || email_changed
@@ -346,6 +349,7 @@ impl Aegis {
         }
     }
 
+    /// Emails a reset link. Does nothing if the account is unknown or ineligible, or was just sent one.
     async fn send_password_reset(&self, name: &str, caller: &Caller) -> Result<(), ApiError> {
         let snapshot = self.authorizer().snapshot();
         let entry = find_user(&snapshot, name).or_else(|| find_by_email(&snapshot, name));
@@ -481,6 +485,7 @@ impl Aegis {
         let hash = self.hash_new_password(password, &name).await?;
         self.apply_link(&link, "user.reset-password", caller, &|spec| {
             spec.revoke_tokens = true;
+            // With a local password, the user is no longer adopted by an LDAP directory that is added later.
             spec.profile.directory_id = None;
             link.consume().put_password(link.user, &hash)
         })

@@ -194,6 +194,8 @@ impl Verifier {
         if self.last_hash.is_some_and(|last| last != parsed.prev) {
             return Err(AuditLogError::Changed(expected.saturating_sub(1)));
         }
+        // Look for the expiry record that ends just before the first retained record. An imported record
+        // does not count, because it could be forged.
         if parsed.action == EXPIRY_ACTION && parsed.adopted_ms.is_none() {
             let expected_suffix = format!(" to {}", self.first.saturating_sub(1));
             self.is_expiry_recorded |= parsed.detail.ends_with(&expected_suffix);
@@ -248,6 +250,7 @@ pub fn verify_export(
 ) -> Result<VerifiedLog, AuditLogError> {
     let mut line = String::new();
     export.read_line(&mut line)?;
+    // Read the version first, because a newer header may not parse.
     let untyped: serde_json::Value = serde_json::from_str(&line).map_err(|_| AuditLogError::Format)?;
     let version = untyped.get("hearth_audit").and_then(serde_json::Value::as_u64);
     if let Some(newer) = version.filter(|version| *version > EXPORT_VERSION.into()) {
@@ -264,6 +267,7 @@ pub fn verify_export(
             return Err(AuditLogError::Format);
         }
         match line.trim_end_matches('\n') {
+            // An empty line separates the records from the checkpoint.
             "" => break,
             record => verifier.push(record.as_bytes())?,
         }
@@ -280,7 +284,7 @@ mod tests {
     const NAME: &str = "hearth.test/audit";
 
     /// Builds a log of `count` records, with a signed checkpoint for each size from 0. Record 6 states that
-    /// the first four records expired.
+    /// the first four records expired. Returns the records, the checkpoints ("notes") by size, and the key.
     fn build_log(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
         let key = SigningKey::from_seed(NAME, &[1; 32]).unwrap();
         let mut tree = Tree::default();

@@ -60,6 +60,7 @@ fn external_token_must_be_unexpired_and_for_this_audience_only() {
             Some(TokenError::Issuer),
         ),
         ("exp", json!(NOW), Some(TokenError::Expired)),
+        // 60 s of clock skew are tolerated.
         ("nbf", json!(NOW + 60), None),
         ("nbf", json!(NOW + 61), Some(TokenError::Times)),
     ] {
@@ -102,6 +103,7 @@ fn client_assertion_limits_are_enforced() {
     let valid_claims =
         json!({"iss": "wiki", "sub": "wiki", "aud": EXPECTED.issuer, "exp": NOW + 1, "jti": "1"});
     for (name, value, expected) in [
+        // The limit is one hour, plus 60 s of clock skew.
         ("exp", json!(NOW + 3660), None),
         ("exp", json!(NOW + 3661), Some(AssertionError::Times)),
         ("jti", json!("1".repeat(256)), None),

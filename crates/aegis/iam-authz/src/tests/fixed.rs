@@ -151,6 +151,7 @@ fn an_unknown_principal_resource_or_action_is_denied() {
     // The same ID with another principal kind is a different principal.
     let account = Subject::ServiceAccount(principal_id(0));
     assert!(!is_allowed(&account, "iam.user.create", &ResourceRef::Root));
+    // Every principal may list images, but an unknown user and a group may not.
     assert!(!is_allowed(
         &Subject::User(principal_id(1)),
         "vmc.image.list",
@@ -178,6 +179,7 @@ fn missing_context_neither_satisfies_a_binding_nor_lifts_a_deny() {
     for json in [
         r#"{"not_before_s":1000}"#,
         r#"{"not_after_s":1001}"#,
+        // The time 1000 s is in minute 16 of the day.
         r#"{"hours":{"from":16,"until":17}}"#,
         r#"{"networks":["10.1.0.0/16"]}"#,
         r#"{"mfa_within_s":10}"#,
@@ -334,8 +336,11 @@ fn invalid_folder_parents_and_deep_nesting_are_rejected() {
     let second_organisation = Node::Organisation(organisation_id(1));
     assert!(world.chain(parent).is_some(), "the deepest folder should resolve");
     for (n, parent) in [
+        // One level too deep.
         (last, parent),
+        // Inside its own subfolder.
         (0, Node::Folder(folder_id(3))),
+        // Outside its organisation.
         (0, second_organisation),
         (0, Node::Root),
     ] {

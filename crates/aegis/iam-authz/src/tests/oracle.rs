@@ -1,5 +1,5 @@
 //! Differential test: deciding over a policy slice must agree with running Cedar over all policies and
-//! entities.
+//! entities. A slice is the few policies that the indexes select for one request.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -61,6 +61,7 @@ impl Oracle {
 
     fn decide(&self, request: &AuthzRequest<'_>) -> Decision {
         let mut policies = std::borrow::Cow::Borrowed(&self.policies);
+        // The product checks a token's limit outside Cedar. Here it is one more forbid policy.
         if let Some(cap) = &request.context.cap {
             let text = cap_text(request.subject, cap).unwrap();
             let policy = Policy::parse(Some(PolicyId::new("scope/token")), text).unwrap();
@@ -69,6 +70,7 @@ impl Oracle {
         let target = Target {
             action: request.action,
             resource: request.resource,
+            // Unused here: Cedar finds the ancestors in the full entity graph.
             chain: &[],
             attributes: request.attributes,
         };
@@ -88,6 +90,7 @@ impl Oracle {
     }
 }
 
+/// Builds the entities of all actions, scopes and principals, each with only its direct parents.
 fn entities(world: &World) -> Vec<Entity> {
     let mut entities: Vec<Entity> = ACTIONS
         .iter()
@@ -247,6 +250,7 @@ fn compare(
 #[test]
 fn sliced_decisions_match_the_oracle() {
     let cases = super::case_count();
+    // Each world takes the next seed. The shift keeps runs with different `SEED`s from sharing worlds.
     let seed = super::seed(1) << 32;
     let started_at = std::time::Instant::now();
     let (coverage, mismatch) = compare(cases, seed, NO_DEFECT, |world, _, request| decide(world, request));

@@ -1,8 +1,8 @@
 //! Random-walk test of privilege escalation: a limited administrator and colluding principals make random
 //! changes, and none of them may gain a permission.
 //!
-//! The team's combined initial permissions, per scope and context, are the upper bound for every member. A
-//! scope that is created during the walk inherits the bound of its parent.
+//! The team's combined initial permissions, per scope and context, are the *baseline*: the upper bound for
+//! every member. A scope that is created during the walk inherits the baseline of its parent.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
@@ -20,6 +20,7 @@ const PRIVILEGED_ACCOUNT: u64 = 1;
 const OUTSIDER: u64 = 6;
 const DORA: u64 = 8;
 
+/// The request contexts: one without attributes, one with a time, address and MFA age, and the same later on.
 fn contexts() -> [Context; 3] {
     let token = Context::new(AuthenticatedBy::Token);
     let full = Context {
@@ -53,6 +54,8 @@ fn user(n: u64) -> Subject {
     Subject::User(principal_id(n))
 }
 
+/// Adds two organisations. The first holds folders 0, 2 and 3, and folder 1 is inside folder 0. Projects 0 to 2
+/// are in the folder with the same number, and project 3 is in none.
 fn add_scopes(world: &mut World) {
     for n in 0..2 {
         let name = format!("o{n}").parse().unwrap();
@@ -129,6 +132,7 @@ fn add_roles(world: &mut World) {
     }
 }
 
+/// Adds group 0, which is empty; group 1, which contains group 0; and group 2, which contains Anna.
 fn add_groups(world: &mut World) {
     let group = |n: u64, members| Group {
         name: format!("g{n}").parse().unwrap(),
@@ -517,8 +521,8 @@ impl Walk {
         (subject, context)
     }
 
-    /// Attempts one random step as a team member. The predicate selects the changes that bypass the `check_no_escalation`
-    /// escalation check.
+    /// Attempts one random step as a team member. `skip_check` selects the changes that bypass
+    /// `check_no_escalation`.
     fn try_step(&mut self, skip_check: &impl Fn(&World, &Change) -> bool, secret_check: SecretCheck) {
         let (subject, context) = self.random_caller();
         if self.rng.chance(7) {
@@ -703,6 +707,7 @@ fn walk_detects_each_disabled_escalation_check() {
         organisation: organisation_id(0),
         folder: None,
     };
+    // One sample of each kind of change. Only the enum variant matters, not the contents.
     let kinds = [
         Change::PutBinding(Binding {
             id: binding_id(0),

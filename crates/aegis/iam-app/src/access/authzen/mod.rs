@@ -74,7 +74,8 @@ fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
     }
 }
 
-/// Extracts the assumptions from a request's `context`. Values of the wrong type are treated as unknown.
+/// Extracts the assumptions from a request's `context`: the time, source address and MFA age against which
+/// conditions are evaluated. Values of the wrong type are treated as unknown.
 fn parse_assumptions(context: &Map<String, Value>) -> Given {
     let number = |key: &str| context.get(key).and_then(Value::as_u64);
     Given {
@@ -99,6 +100,7 @@ fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Give
 
 /// Checks that the caller may query this subject: always for itself, and for others if it may list the
 /// scope's bindings. Returns false if the caller cannot see the scope.
+/// `subject` is `None` if it does not exist or is being searched for; both count as another subject.
 fn may_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<bool, ApiError> {
     if subject == Some(context.actor().subject()) {
         return Ok(true);
@@ -142,6 +144,7 @@ impl Aegis {
             return Ok(denial);
         }
 
+        // This follows the permission check, so that a 403 does not reveal whether the subject exists.
         let Some(subject) = subject else { return Ok(denial) };
         let authz_request = AuthzRequest {
             attributes: target.attributes(),
@@ -266,6 +269,7 @@ impl Aegis {
             ));
         };
         require_ids(&[entity])?;
+        // For an application's type, evaluate the request once for each resource that the application lists.
         if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
             let mut resource_request = request.clone();
             let mut allowed = Found::default();
@@ -297,6 +301,7 @@ impl Aegis {
             .iter()
             .filter(|node| is_visible(node))
             .map(|node| match node {
+                // The root's path is just `root`, but a result needs both a type and an ID.
                 Node::Root => "root/root".to_owned(),
                 other => scope_path_of(&snapshot, other),
             });
@@ -318,7 +323,8 @@ impl Aegis {
         };
         require_ids(&[entity, resource])?;
         let subject = find_subject(&snapshot, entity);
-        let target = Target::find(&snapshot, resource, "");
+        let no_action = "";
+        let target = Target::find(&snapshot, resource, no_action);
         let Some(mut target) = target else {
             return Ok(Found::default());
         };
@@ -362,7 +368,7 @@ impl Aegis {
     }
 }
 
-/// Converts the paths of the given type to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
+/// Converts the `TYPE/ID` paths whose type is `kind` to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
 fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
     let mut results: Vec<Tuple> = paths
         .filter_map(|path| {

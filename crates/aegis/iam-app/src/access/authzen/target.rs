@@ -16,6 +16,7 @@ const CHILD_KIND: &str = "resource";
 
 /// A resolved resource, with its attributes from the request and from the application's definition.
 pub(super) struct Target<'a> {
+    /// The scope whose policies apply: the resource itself, or the scope that contains it.
     pub(super) node: Node,
     pub(super) resource: ResourceRef,
     /// The application that owns the resource, and the resource's type in that application.
@@ -24,6 +25,8 @@ pub(super) struct Target<'a> {
     tags: Option<BTreeMap<String, String>>,
 }
 
+/// Finds the user, service account or workload that an entity names. Groups make no requests, so they are
+/// never found.
 pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subject> {
     if entity.kind == "group" {
         return None;
@@ -43,13 +46,14 @@ pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subje
 }
 
 /// Finds the application that defines a resource type. If several do, the type or the action must start with
-/// the application's name.
+/// the application's name. Also returns the type without that prefix.
 pub(super) fn find_type<'a>(
     snapshot: &'a Snapshot,
     kind: &'a str,
     action: &str,
 ) -> Option<(&'a ApplicationRecord, &'a str)> {
-    if iam_authz::action(action).is_some() || is_scope(kind) {
+    let is_built_in = iam_authz::action(action).is_some() || is_scope(kind);
+    if is_built_in {
         return None;
     }
     let (application_name, kind) = match kind.split_once('.') {
@@ -81,6 +85,7 @@ fn scalars(properties: &Map<String, Value>) -> impl Iterator<Item = (&String, St
 }
 
 impl<'a> Target<'a> {
+    /// Resolves a resource entity. `action` only helps to select the application that defines its type.
     pub(super) fn find(snapshot: &'a Snapshot, entity: &'a Entity, action: &str) -> Option<Self> {
         let id = entity.id.as_deref()?;
         let text = |key: &str| entity.properties.get(key).and_then(Value::as_str);
@@ -88,6 +93,7 @@ impl<'a> Target<'a> {
         let node = match entity.kind.as_str() {
             "root" => Node::Root,
             kind if is_scope(kind) => parse_scope(snapshot, &format!("{kind}/{id}")).ok()?,
+            // Any other resource is in the project that it names, or else in its application's scope.
             _ => match text("project") {
                 Some(name) => {
                     let (project, _) = snapshot.world().project_by_name(&name.parse().ok()?)?;

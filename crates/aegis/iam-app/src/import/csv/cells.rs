@@ -47,6 +47,7 @@ fn common_name(dn: &str) -> Option<String> {
     loop {
         match chars.next()? {
             ',' => break,
+            // A backslash escapes the next character. Hex escapes such as `\2C` are not supported.
             '\\' => name.push(chars.next().filter(|c| !c.is_ascii_hexdigit())?),
             c => name.push(c),
         }
@@ -63,9 +64,9 @@ fn common_name(dn: &str) -> Option<String> {
 pub(super) fn reject_duplicate_group_names<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
     let mut dns = std::collections::HashMap::new();
     for dn in cells.flat_map(items).map(|dn| dn.to_lowercase()) {
-        if let Some(name) = common_name(&dn)
-            && *dns.entry(name.clone()).or_insert_with(|| dn.clone()) != dn
-        {
+        let Some(name) = common_name(&dn) else { continue };
+        let first_dn = dns.entry(name.clone()).or_insert_with(|| dn.clone());
+        if *first_dn != dn {
             return Err(format!(
                 "two groups with different DNs are named `{name:.60}`; rename one in the file"
             ));
@@ -74,6 +75,7 @@ pub(super) fn reject_duplicate_group_names<'a>(cells: impl Iterator<Item = &'a s
     Ok(())
 }
 
+/// Splits a cell that holds a list. Commas are left alone, because a DN contains them.
 fn items(text: &str) -> impl Iterator<Item = String> {
     text.split([';', '|', '\n']).map(|item| unhex(item.trim()))
 }
@@ -136,8 +138,11 @@ mod tests {
     fn a_group_dn_must_be_a_single_dn_with_a_cn() {
         assert_eq!(groups("CN=staff,DC=example").unwrap(), ["staff"]);
         for dn in [
+            // No `CN`.
             "OU=staff,DC=example",
+            // Two DNs.
             "CN=staff,DC=example,CN=admins,DC=example",
+            // A hex escape.
             r"CN=a\2Cb,DC=example",
         ] {
             assert!(groups(dn).is_err(), "{dn}");

@@ -30,6 +30,7 @@ const MAX_REPORTED_PROBLEMS: usize = 10;
 /// Returns the user's spec with the row applied. An empty cell leaves its field unchanged.
 fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
     let mut spec = UserSpec::current(snapshot, id);
+    // Only a new user has no name yet. An existing one keeps its spelling.
     if spec.name.is_empty() {
         spec.name.clone_from(&row.username);
     }
@@ -63,6 +64,7 @@ struct PlannedGroup<'a> {
 struct DryRun<'a> {
     snapshot: Snapshot,
     users: Vec<PlannedUser<'a>>,
+    /// The line on which each user appears, to detect duplicates.
     lines: HashMap<PrincipalId, u64>,
     groups: BTreeMap<FoldedName, PlannedGroup<'a>>,
 }
@@ -134,6 +136,7 @@ impl<'a> DryRun<'a> {
         Ok(())
     }
 
+    /// Applies the collected memberships to the copy. Each problem is a line number and a message.
     fn plan_groups(
         &mut self,
         context: &OpContext,
@@ -154,13 +157,13 @@ impl<'a> DryRun<'a> {
                 .world()
                 .subjects_of(&Subject::Group(id))
                 .unwrap_or_default();
-            if self
+            let has_bindings = self
                 .snapshot
                 .world()
                 .bindings_of(&group_and_ancestors)
                 .next()
-                .is_some()
-            {
+                .is_some();
+            if has_bindings {
                 warnings.push(format!(
                     "the new members of `{}` get its role bindings",
                     group.name
@@ -281,6 +284,7 @@ impl<'a> CsvImporter<'a> {
         }
         write_users(self.aegis, context, &users, &|snapshot, (user, is_new, hash)| {
             if !is_new {
+                // Fail if the user was deleted after the dry run, instead of creating it again.
                 user_by_id(snapshot, user.id)?;
             }
             plan_user(

@@ -76,6 +76,7 @@ pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'
     if has_part(FEATURE_HEADER_PARTS) {
         return false;
     }
+    // A column without values is harmless, whatever its header says.
     values.any(|value| is_suspect || means_blocked(value))
 }
 
@@ -113,6 +114,7 @@ impl StatusColumn {
             }
             _ if contains_word(BLOCKED_VALUES, &word) => Ok(Some(true)),
             _ if contains_word(ACTIVE_VALUES, &word) => Ok(Some(false)),
+            // "Yes" blocks in a `Disabled` column, and "no" blocks in an `Enabled` column.
             _ if contains_word(YES, &lower) => Ok(Some(self == Self::Disabled)),
             _ if contains_word(NO, &lower) => Ok(Some(self == Self::Enabled)),
             _ => Err(format!("`{text:.40}` is neither yes nor no")),
@@ -133,6 +135,7 @@ mod tests {
             (StatusColumn::Disabled, "yes", true),
             (StatusColumn::Disabled, "no", false),
             (StatusColumn::Disabled, "Active", false),
+            // 512 is a normal account. 514 adds `ACCOUNTDISABLE`, and 528 adds `LOCKOUT`.
             (StatusColumn::Flags, "512", false),
             (StatusColumn::Flags, "514", true),
             (StatusColumn::Flags, "528", true),

@@ -102,9 +102,12 @@ pub(super) struct Row {
     pub(super) disabled: Option<bool>,
 }
 
+/// A CSV record whose cells are not interpreted yet.
 struct Record {
+    /// The line on which the record starts, counted from 1.
     line: u64,
     cells: Vec<String>,
+    /// An unclosed quotation mark has swallowed the following lines.
     has_open_quote: bool,
 }
 
@@ -124,9 +127,10 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
         let raw = text.get(start..end).unwrap_or_default();
         let body = raw.trim_start_matches('\n');
+        let leading_blank_lines = (raw.len() - body.len()) as u64;
         if record.iter().any(|cell| !cell.trim().is_empty()) {
             parsed.push(Record {
-                line: line + (raw.len() - body.len()) as u64,
+                line: line + leading_blank_lines,
                 cells: record.iter().map(str::to_owned).collect(),
                 has_open_quote: body.trim_end().contains('\n') && body.matches('"').count() % 2 == 1,
             });
@@ -147,6 +151,7 @@ fn normalize_header(header: &str) -> String {
         .trim()
         .to_lowercase();
     let field = name.trim_start_matches("user.").trim_start_matches("profile.");
+    // `user.name` keeps its prefix, so that it becomes `username` and not the ambiguous `name`.
     normalize(if field == "name" { &name } else { field })
 }
 
@@ -381,7 +386,7 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
         has_marks,
     } in statuses
     {
-        blocked = blocked.max(match record.text(*index) {
+        let verdict = match record.text(*index) {
             Some(text) => column
                 .blocks(text)
                 .map_err(|reason| format!("column `{header:.60}`: {reason}"))?,
@@ -389,11 +394,14 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
                 return Err(format!("it ends before the column `{header:.60}`"));
             }
             None => has_marks.then_some(true),
-        });
+        };
+        // The order is `None < Some(false) < Some(true)`.
+        blocked = blocked.max(verdict);
     }
     Ok(blocked)
 }
 
+/// Interprets one record. `width` is the number of columns in the header.
 fn parse_row(
     record: &Record,
     columns: &BTreeMap<Column, usize>,
@@ -446,6 +454,7 @@ fn parse_row(
     let secret = |column| text(column).filter(|text| !cells::is_masked(text));
     let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
         (Some(hash), _) => Some(cells::parse_hash(hash)?),
+        // The plain-text column holds a hash after all.
         (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
             Some(cells::parse_hash(hash)?)
         }
@@ -467,6 +476,7 @@ fn parse_row(
 }
 
 /// Reads the rows of a CSV file. Rows that cannot be parsed are added to `problems`.
+/// `ignored` is a comma-separated list of the columns to leave out.
 pub(super) fn read(
     text: &str,
     ignored: &str,
@@ -505,6 +515,7 @@ pub(super) fn read(
     body.retain(|record| {
         record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
     });
+    // A column is ignored by blanking its header.
     for name in ignored.split(',').filter(|name| !name.is_empty()) {
         let cell = header
             .cells
@@ -573,9 +584,12 @@ mod tests {
         let utf16: Vec<u8> = utf16.encode_utf16().flat_map(u16::to_le_bytes).collect();
         for file in [
             clean.as_bytes(),
+            // A byte order mark, and CR line endings.
             format!("\u{feff}{}", clean.replace('\n', "\r")).as_bytes(),
             &utf16,
+            // Windows-1252, semicolons, a title and blank rows.
             b"sep=;\r\nStaff 2026;;;\r\n;;;\r\nLogin;Name;Mail;Group;\r\n'0042;M\xfcller, J\xf6rg; j@example.org ;\"Site Admins; ops\";\r\n;;;\r\n",
+            // Remarks in the headers, and a number quoted as a formula.
             "Name [displayName] Required,User name [userPrincipalName] Required,Phone,mail,groups\n\"Müller, Jörg\",=\"0042\",1,j@example.org,Site Admins;ops\n".as_bytes(),
         ] {
             let rows = parse(file).unwrap();
@@ -591,14 +605,21 @@ mod tests {
     fn the_second_user_of_each_export_is_blocked() {
         for file in [
             "username,disabled\na,active\nb,disabled\n",
+            // Only enabled users are marked.
             "username,active\na,x\nb,\n",
+            // Two status columns disagree.
             "username,is_active,Status\na,t,Active\nb,t,Locked out\n",
+            // Google Workspace.
             "Email Address [Required],Password [Required],Status [READ ONLY],New Status [UPLOAD ONLY]\na@x.org,****,Active,\nb@x.org,****,Archived,\n",
+            // Three formats of Microsoft 365 and Entra ID.
             "Block credential,DirSyncEnabled,Password never expires,State,User principal name\nFalse,True,True,WA,a\nTrue,,True,WA,b\n",
             "version:v1.0\nUser name [userPrincipalName] Required,Block sign in (Yes/No) [accountEnabled] Required\na,No\nb,Yes\n",
             "userPrincipalName,accountEnabled,onPremisesSyncEnabled\na,True,False\nb,False,True\n",
+            // Okta.
             "status,activated,statusChanged,profile.login\nPASSWORD_EXPIRED,2020,2021,a\nDEPROVISIONED,2020,2021,b\n",
+            // Active Directory's `csvde`. The flags 514 include "disabled".
             "objectClass,sAMAccountName,userAccountControl\nuser,a,66048\ncomputer,PC$,4096\ncontainer,,\nuser,b,514\n",
+            // PowerShell. The first account never expires; the second expired in 2019.
             "#TYPE ADUser\nAccountExpirationDate,accountExpires,Enabled,SamAccountName\n,9223372036854775807,True,a\n1/2/2019,132000000000000000,True,b\n",
         ] {
             let rows = parse(file.as_bytes()).unwrap();

@@ -1,4 +1,6 @@
-//! Imports the OAuth clients of a realm. Existing clients are never modified.
+//! Imports the OAuth clients of a Keycloak realm. Existing clients are never modified.
+//!
+//! A *native* file is one that Hearth itself exported. *Notes* tell the administrator what was not imported.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -76,6 +78,7 @@ impl file::Client {
         usable
     }
 
+    /// Translates the Keycloak client's secret, origins and flow options into `client` and `settings`.
     fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
         let has_secret = self
             .client_authenticator_type
@@ -97,6 +100,7 @@ impl file::Client {
         }
 
         let mut origins = self.importable_uris("web origin", &self.web_origins, notes);
+        // Keep only bare origins, `SCHEME://HOST`, which have three slash-separated parts.
         origins.retain(|origin| {
             origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
         });
@@ -112,9 +116,12 @@ impl file::Client {
             .chain(&client.record.logout_uris)
             .chain(&origins)
             .chain(&logout);
-        settings.allow_http = Some(all_uris.any(|uri| check_uri(uri, false).is_err()));
+        // The URIs are valid with plain HTTP allowed, so one that fails without it needs it.
+        let allow_http = false;
+        let needs_http = all_uris.any(|uri| check_uri(uri, allow_http).is_err());
+        settings.allow_http = Some(needs_http);
         settings.allowed_origins = Some(origins);
-        settings.backchannel_logout_uri = Some(logout.concat());
+        settings.backchannel_logout_uri = Some(logout.first().cloned().unwrap_or_default());
         let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
         let algorithm = self.attribute("id.token.signed.response.alg");
         settings.require_pkce = Some(self.public_client || has_pkce);
@@ -151,6 +158,7 @@ impl file::Client {
 }
 
 impl DryRun<'_> {
+    /// Restores the secrets and keys of an exported [`NativeClient`] into `client`, and returns its settings.
     fn native_settings(&self, json: &str, client: &mut Client) -> Result<ClientSettings, ApiError> {
         let NativeClient {
             mut settings,
@@ -216,6 +224,7 @@ impl DryRun<'_> {
             .split("##")
             .map(str::to_owned)
             .collect();
+        // In Keycloak, no value or `+` means that the redirect URIs are logout URIs too.
         if logout.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
             logout.extend(client.record.redirect_uris.clone());
         }
@@ -274,6 +283,7 @@ impl DryRun<'_> {
                 .iter()
                 .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
             match (self.plan_client(source, &attribute_keys, &mut notes), previous) {
+                // An earlier import created the client. Only report how the file differs from it.
                 (planned, Some(previous)) => {
                     unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
                     let is_same = |new: Client| {
@@ -297,7 +307,8 @@ impl DryRun<'_> {
                 _ if names.len() >= MAX_CLIENTS => {
                     notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
                 }
-                (Ok(client), None) if id != CLI_CLIENT && names.insert(client.record.name.clone()) => {
+                (Ok(client), None) if id != CLI_CLIENT && !names.contains(&client.record.name) => {
+                    names.insert(client.record.name.clone());
                     self.reserved_ids.insert(client.service_subject());
                     created.push(client);
                 }

@@ -49,6 +49,7 @@ impl Credential {
             "argon2" => {
                 let [variant, version, memory, lanes] = ["type", "version", "memory", "parallelism"]
                     .map(|name| setting_value(&data["additionalParameters"][name]));
+                // PHC strings write these versions as the numbers 0x10 and 0x13, in decimal.
                 let version = match version.as_str() {
                     "1.0" => "16",
                     "1.3" => "19",

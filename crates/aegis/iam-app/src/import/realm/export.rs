@@ -32,6 +32,7 @@ use crate::store::Commit;
 use crate::store::records::{FACTORS, FactorRecord, PASSWORDS, PasswordRecord};
 use crate::store::user_records::{AttributesRecord, USER_DATA};
 
+/// The data to export. Its methods render the parts of the file as JSON.
 struct Export {
     snapshot: Arc<Snapshot>,
     clients: Vec<Client>,
@@ -52,6 +53,7 @@ impl Export {
 
     /// Sorts every group into `roles` or `parents`.
     fn classify_groups(&mut self) {
+        // A role is a group named `role:NAME` or `role@CLIENT:NAME`. Map each prefix to its client, if any.
         let owners = self.clients.iter().map(|client| Some(client.id())).chain([None]);
         let owners: HashMap<_, _> = owners
             .map(|owner| (role_prefix(owner), owner.map(str::to_owned)))
@@ -101,6 +103,7 @@ impl Export {
         )
     }
 
+    /// Renders the groups below `parent` recursively. `None` stands for the top level.
     fn tree(
         &self,
         children: &BTreeMap<Option<PrincipalId>, Vec<PrincipalId>>,
@@ -183,6 +186,7 @@ impl Export {
                 .iter()
                 .filter_map(|id| snapshot.profile(*id))
                 .any(|group| group.require_mfa);
+        // A user whose second factor is left out of the export must set it up again.
         let must_enrol = if factor.is_some() {
             !self.include_credentials
         } else {
@@ -216,6 +220,7 @@ impl Export {
         user
     }
 
+    /// Renders the user by which Keycloak represents a client's own identity.
     fn service_account(&self, client: &Client) -> Value {
         let mut user = json!({"id": client.service_subject(), "username": format!("service-account-{}", client.record.name),
             "enabled": true, "serviceAccountClientId": client.id()});
@@ -249,6 +254,7 @@ impl Export {
             },
             keys: record.keys.clone(),
         };
+        // In Keycloak, `-` means no URIs, `##` separates URIs, and `+` stands for the redirect URIs.
         let logout = if record.logout_uris.is_empty() {
             "-".to_owned()
         } else {
@@ -354,6 +360,8 @@ impl<'a> RealmExporter<'a> {
             context.check(action, &Node::Root.as_resource())?;
         }
 
+        // The keys of passwords and second factors end with the user's ID.
+        let no_suffix = "";
         let mut passwords = HashMap::new();
         if include_credentials {
             // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
@@ -375,7 +383,7 @@ impl<'a> RealmExporter<'a> {
                     refuse_acting_as(context, &snapshot, subject)?;
                 }
             }
-            passwords = self.aegis.store().records_by_user(PASSWORDS, "").await?;
+            passwords = self.aegis.store().records_by_user(PASSWORDS, no_suffix).await?;
         }
 
         let export = Export {
@@ -388,7 +396,7 @@ impl<'a> RealmExporter<'a> {
                 .records_by_user(USER_DATA, "/attributes")
                 .await?,
             passwords,
-            factors: self.aegis.store().records_by_user(FACTORS, "").await?,
+            factors: self.aegis.store().records_by_user(FACTORS, no_suffix).await?,
             roles: BTreeMap::new(),
             parents: BTreeMap::new(),
         };

@@ -395,6 +395,7 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
     })
 }
 
+/// Returns whether this is one of the clients that Keycloak creates for itself.
 pub(super) fn is_built_in(client_id: &str) -> bool {
     [
         "account",

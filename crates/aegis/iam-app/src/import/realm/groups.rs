@@ -1,5 +1,8 @@
 //! Imports the groups and roles of a realm. Each is identified by a key: a group's path, or the name of the
 //! group that represents a role.
+//!
+//! A group that an import creates has an ID derived from the realm's name and the key. That is how a later
+//! import recognises its own groups.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -100,6 +103,7 @@ pub(super) struct GroupChange {
 }
 
 impl GroupChange {
+    /// Returns an empty change. Writing it still drops the group's deleted members.
     const fn of(id: PrincipalId) -> Self {
         Self {
             id,
@@ -120,6 +124,7 @@ impl GroupChange {
     }
 }
 
+/// The file's groups and roles, and the plan for importing them.
 #[derive(Default)]
 pub(super) struct Groups {
     nodes: BTreeMap<String, GroupNode>,
@@ -272,6 +277,7 @@ impl DryRun<'_> {
     /// file.
     pub(super) async fn plan_groups(&mut self) -> Vec<ImportedItem> {
         let before = self.snapshot.clone();
+        // The nodes are moved out for the loop, which needs `&mut self`.
         let nodes = std::mem::take(&mut self.groups.nodes);
         for (key, node) in &nodes {
             match self.find_or_create_group(key, node) {
@@ -304,10 +310,10 @@ impl DryRun<'_> {
         let mut changed = HashSet::new();
         for mut change in changes {
             let id = change.id;
-            for member in change
+            let over_limit = change
                 .added
-                .extract_if(.., |member| !can_join_group(self.snapshot.world(), member, id))
-            {
+                .extract_if(.., |member| !can_join_group(self.snapshot.world(), member, id));
+            for member in over_limit {
                 self.skipped.add(
                     "member",
                     &subject_path(&self.snapshot, &member),
@@ -346,6 +352,8 @@ impl DryRun<'_> {
     fn membership_changes(&self) -> Vec<GroupChange> {
         let groups = &self.groups;
         let realm = &self.realm.realm;
+        // Pair each group and user with the keys of the groups that it should be in. A group's parents are
+        // changed only if an import created it and the file defines it.
         let nested = groups.nodes.iter().filter_map(|(key, node)| {
             let id = groups
                 .id(key)

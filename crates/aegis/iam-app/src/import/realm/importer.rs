@@ -104,7 +104,8 @@ impl<'a> RealmImporter<'a> {
             tokio::task::coop::consume_budget().await;
         }
 
-        // Planning has removed the file's users from `previous_imports`. Report the others.
+        // Planning has removed the file's users from `previous_imports`. Report the others, unless the file
+        // has no users at all.
         let absent = run
             .previous_imports
             .iter()

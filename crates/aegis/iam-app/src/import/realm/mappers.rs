@@ -1,4 +1,7 @@
 //! Translates a Keycloak client's protocol mappers and client scopes into custom claims and audiences.
+//!
+//! A custom claim has a name and a *source*, such as `email` or `attribute:KEY`. Keycloak's roles are imported
+//! as groups with a name prefix, so a claim that lists roles has the source `groups:PREFIX`.
 
 use std::collections::BTreeSet;
 
@@ -19,6 +22,7 @@ const STANDARD_CLAIMS: [(&str, &str); 5] = [
 /// The other claims of Keycloak's scope `profile`, which are imported only if a user has a value.
 const PROFILE_CLAIMS: &str =
     "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
+/// Scopes that are built into Keycloak or Aegis, so the import does not warn about them.
 const DEFAULT_SCOPES: &str =
     "openid profile email groups roles web-origins acr basic role_list service_account";
 /// Built-in Keycloak mappers that need no translation.
@@ -58,6 +62,7 @@ struct MapperTranslator<'a> {
 
 impl MapperTranslator<'_> {
     /// Returns `fullScopeAllowed`, with Keycloak's default if it is unset.
+    /// Without it, the client's tokens carry only the client's own roles.
     fn has_full_scope(&self) -> bool {
         self.client
             .full_scope_allowed
@@ -69,6 +74,7 @@ impl MapperTranslator<'_> {
         if check_claim(name, source).is_err() || self.claims.len() >= MAX_CLAIMS {
             return Err(Untranslatable);
         }
+        // Unrelated local groups with the same prefix would appear in tokens as this realm's roles.
         if let Some(prefix) = source.strip_prefix("groups:")
             && self
                 .groups
@@ -125,6 +131,7 @@ impl MapperTranslator<'_> {
         if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
             return Ok(());
         }
+        // Aegis gives every client the same `sub` for a user.
         if kind.contains("pairwise") {
             return Err(Untranslatable);
         }
@@ -176,6 +183,7 @@ impl MapperTranslator<'_> {
                     "firstName" => self.add_claim(&name, "given-name"),
                     "lastName" => self.add_claim(&name, "family-name"),
                     _ if kind == "oidc-usermodel-property-mapper" => Err(Untranslatable),
+                    // A stock profile claim for which no user has a value.
                     key if !self.attribute_keys.contains(key)
                         && PROFILE_CLAIMS.split(' ').any(|value| value == name) =>
                     {
@@ -250,9 +258,12 @@ pub(super) fn settings(
             ));
         }
     }
+    // If the file defines no scopes, supply the mappers of Keycloak's built-in scope `roles`.
     if realm.client_scopes.is_empty() && scopes.iter().any(|scope| scope == "roles") {
         let realm_roles = translator.add_realm_roles_claim("realm_access.roles");
-        let client_roles = translator.add_client_roles_claims("resource_access.${client_id}.roles", "");
+        let all_clients = "";
+        let client_roles =
+            translator.add_client_roles_claims("resource_access.${client_id}.roles", all_clients);
         if realm_roles.is_err() || client_roles.is_err() {
             notes.push(format!("only {MAX_CLAIMS} claims are imported"));
         }

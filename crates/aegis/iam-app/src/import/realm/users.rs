@@ -45,11 +45,13 @@ pub(super) fn preservable_id(id: Option<&str>) -> Option<PrincipalId> {
 
 /// Derives a deterministic ID, which is the same in every import of the realm.
 pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
-    // The shift makes the first byte zero, so that the ID cannot be that of a group's shard.
+    // The shift makes the first byte zero, so that the ID cannot be that of a shard, the hidden
+    // subgroup that holds the members of a large group.
     let bytes = (digest(&[realm, kind, name]) >> 8).to_be_bytes();
     PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
+/// Returns a 64-bit digest. It is always `Some`; in an [`ImportRecord`], `None` marks an absent part.
 fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
     u64::try_from(digest(value) >> 64).ok()
 }
@@ -95,6 +97,7 @@ impl User {
             .to_lowercase()
             .as_str()
         {
+            // Keycloak stores the GUID as text. The LDAP sync compares its raw bytes, escaped.
             "objectguid" => Some(
                 Uuid::parse_str(&id)
                     .ok()?
@@ -167,11 +170,13 @@ impl User {
 /// A user to import. `password` and `factor` are set only if they differ from the previous import.
 pub(super) struct ImportedAccount<'a> {
     pub(super) user: &'a User,
+    /// The user's place in the file, counted from 1. The report shows it instead of a line number.
     position: u64,
     pub(super) id: PrincipalId,
     /// The record of the previous import; `None` for a new user.
     pub(super) previous_import: Option<ImportRecord>,
     record: ImportRecord,
+    /// An earlier import created the user, who has since been deleted here.
     was_deleted: bool,
     directory_id: Option<String>,
     attributes: Attributes,
@@ -304,6 +309,8 @@ impl<'a> ImportedAccount<'a> {
         self.previous_import.as_ref() != Some(&self.record)
     }
 
+    /// Plans the writes for the parts that differ from the previous import. `hash` is that of `self.password`;
+    /// a dry run passes `None`.
     pub(super) fn plan(
         &self,
         context: &OpContext,
@@ -313,7 +320,9 @@ impl<'a> ImportedAccount<'a> {
         let id = self.id;
         let new = &self.record;
         let is_new = self.previous_import.is_none();
-        if is_new != snapshot.name_of(id).is_none() {
+        let should_exist = !is_new;
+        let exists = snapshot.name_of(id).is_some();
+        if exists != should_exist {
             return Err(ApiError::new(
                 ErrorKind::Conflict,
                 "a user was created or deleted meanwhile",
@@ -333,6 +342,7 @@ impl<'a> ImportedAccount<'a> {
             spec.profile.require_mfa = true;
         }
         spec.revoke_tokens = old.password != new.password || old.factor != new.factor;
+        // Whoever sets a user's credentials or attributes can pose as that user.
         if !is_new && (spec.revoke_tokens || old.attributes != new.attributes) {
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
         }
@@ -467,8 +477,11 @@ mod tests {
     fn reserved_or_non_canonical_ids_are_not_preserved() {
         assert!(preservable_id(Some("0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d")).is_some());
         for id in [
+            // The nil UUID.
             "00000000-0000-0000-0000-000000000000",
+            // The prefix of group shards.
             "ffffffff-7d3c-7a53-9b7e-2f6f0a4b1c2d",
+            // Upper case.
             "0199C2F2-7D3C-7A53-9B7E-2F6F0A4B1C2D",
         ] {
             assert!(preservable_id(Some(id)).is_none(), "{id}");

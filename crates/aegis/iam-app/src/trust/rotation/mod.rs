@@ -1,5 +1,5 @@
 //! Key rotation: replaces the seal key, token signing key and CA, which a removed control-plane machine may
-//! still hold.
+//! still hold. The seal key encrypts the secrets in the store.
 //!
 //! ```text
 //!  idle ──> distributing the seal key ──all have it──> activating it ──all seal with it──> resealing
@@ -67,6 +67,7 @@ impl Aegis {
         };
         let commit = Commit::default().guard_absent(&key).put(&key, &record);
         match self.store().commit(commit).await {
+            // A conflict means that the machine is already recorded.
             Ok(_) | Err(StoreError::Conflict) => Ok(()),
             Err(other) => Err(other),
         }
@@ -140,6 +141,7 @@ impl Aegis {
     /// that machine, and starting it would already prevent a rollback.
     async fn refuse_older_servers(&self) -> Result<(), ApiError> {
         let mut outdated = self.member_reports().await?;
+        // In a cluster of several machines, this release always reports a URL.
         outdated.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
         if outdated.is_empty() {
             return Ok(());
@@ -170,6 +172,7 @@ impl Aegis {
                 self.refuse_older_servers().await?;
                 rotation.force = false;
                 rotation.phase = RotationPhase::DistributingSealKey;
+                // The next call of `advance_key_rotation` creates the key.
                 rotation.seal_key = None;
                 rotation.removed.extend(self.removed_key_holders().await?);
             }

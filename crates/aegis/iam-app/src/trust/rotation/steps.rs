@@ -1,4 +1,8 @@
 //! The steps of a key rotation, and the machines or processes that each step waits for.
+//!
+//! The seal key encrypts the secrets in the store. A new one is distributed to every control-plane machine,
+//! activated, and used to encrypt ("reseal") the existing records. Then the token signing key and the CA are
+//! replaced. `revision` is always the one at which the rotation record was read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,6 +67,8 @@ impl Aegis {
         }
     }
 
+    /// Returns the processes that the next CA step would lock out or, after the last step, those that still
+    /// trust an old CA.
     async fn blocking_processes(
         &self,
         rotation: &RotationRecord,
@@ -143,7 +149,8 @@ impl Aegis {
         let key = random_bytes()?;
         rotation.phase = RotationPhase::DistributingSealKey;
         rotation.seal_key = Some(key_id(&key));
-        let report = files.report(rotation.seal_key.clone(), false);
+        let is_active = false;
+        let report = files.report(rotation.seal_key.clone(), is_active);
         let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
         self.record_step(commit, &rotation, revision, "created a seal key")
             .await?;
@@ -162,6 +169,7 @@ impl Aegis {
                 Commit::default(),
                 "activated the seal key",
             ),
+            // `Resealing`. The caller handles the other phases.
             _ => {
                 self.reseal(revision).await?;
                 let (authorities, _) = self.authorities_record().await?;
@@ -194,10 +202,12 @@ impl Aegis {
                 .list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10)
                 .await?;
             let Some(last) = page.last() else { return Ok(()) };
+            // The smallest key after the last one.
             start_key = format!("{}\0", last.key);
             page.retain(|stored| stored.mod_revision < revision);
             for stored in page {
                 let mut commit = Commit::default().guard(&stored.key, stored.mod_revision);
+                // The value is written unchanged. The store encrypts it with the active key.
                 commit.puts.push((stored.key, stored.value));
                 match self.store().commit(commit).await {
                     Ok(_) | Err(StoreError::Conflict) => {}
