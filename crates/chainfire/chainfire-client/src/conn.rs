@@ -53,6 +53,7 @@ pub struct Client {
     shared: SyncArc<Shared>,
     deadline: Duration,
     attempt_timeout: Duration,
+    /// The in-memory view that takes the writes of a dry run. `None` for an ordinary client.
     pub(crate) overlay: Option<SyncArc<Overlay>>,
 }
 
@@ -258,6 +259,7 @@ impl Client {
             let failure = match signed_in {
                 Ok(Ok(authenticated)) => match timeout_at(attempt_deadline, attempt(authenticated)).await {
                     Ok(Ok(reply)) => return Ok(reply),
+                    // A call with a rejected token was not applied, so even a write may be repeated.
                     Ok(Err(status)) if sign_ins < MAX_SIGN_INS && self.discard_rejected_token(&status) => {
                         sign_ins += 1;
                         continue;
@@ -326,6 +328,7 @@ pub(crate) fn request<T>(message: T) -> Request<T> {
     request
         .metadata_mut()
         .insert("hasleader", MetadataValue::from_static("true"));
+    // The reserve is the last fifth of the storage quota, which ordinary writes must leave free.
     if crate::reserve::must_avoid_reserve() {
         request
             .metadata_mut()
@@ -371,7 +374,8 @@ mod tests {
                 matches!(outcome, Err(Error::Timeout | Error::UnknownOutcome { .. })),
                 "{outcome:?}"
             );
-            assert_eq!(client.current().0, 1, "{kind:?}");
+            let (endpoint_index, _) = client.current();
+            assert_eq!(endpoint_index, 1, "{kind:?}");
         }
     }
 

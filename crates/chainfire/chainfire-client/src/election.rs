@@ -15,6 +15,9 @@ use crate::{Client, Compare, Error, Lease, Op, Result, Txn, WatchEvent, WatchOpt
 /// Delay before retrying a claim whose outcome is unknown.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
+/// As the revision of a read, selects the current state.
+const LATEST_REVISION: i64 = 0;
+
 /// An election on one key. The holder of the key is the leader.
 #[derive(Debug, Clone)]
 pub struct Election {
@@ -60,11 +63,15 @@ impl Election {
             if outcome.succeeded {
                 return Ok(self.leadership(outcome.revision));
             }
-            match outcome.get(0) {
+            // The claim failed, so the transaction read the key instead.
+            let current_holder = outcome.get(0);
+            match current_holder {
+                // An earlier claim under this lease has already won.
                 Some(holder) if holder.lease == lease.id() => {
                     return Ok(self.leadership(holder.create_revision));
                 }
                 Some(_) => self.wait_until_vacant(outcome.revision + 1).await?,
+                // Nobody holds the key, so claim it again at once.
                 None => {}
             }
         }
@@ -118,7 +125,7 @@ impl Leadership {
     #[hearth_service::boxed]
     pub async fn lost(&self) -> Result<()> {
         loop {
-            let current = self.client.get_at(&self.key, 0).await?;
+            let current = self.client.get_at(&self.key, LATEST_REVISION).await?;
             if current.kv.is_none_or(|kv| kv.create_revision != self.token) {
                 return Ok(());
             }

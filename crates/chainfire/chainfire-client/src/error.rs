@@ -120,7 +120,8 @@ pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
         Some("permission denied") => return AttemptFailure::Final(Error::PermissionDenied),
         _ => {}
     }
-    if std::error::Error::source(status).is_some() {
+    let is_transport_error = std::error::Error::source(status).is_some();
+    if is_transport_error {
         // The status comes from the transport, not from the server, so its code is misleading: HTTP/2's
         // ENHANCE_YOUR_CALM maps to `ResourceExhausted`, which would look like a full disk.
         return AttemptFailure::Unknown(message.to_owned());
@@ -128,8 +129,10 @@ pub(crate) fn classify_status(status: &Status) -> AttemptFailure {
     match status.code() {
         Code::PermissionDenied => AttemptFailure::Final(Error::PermissionDenied),
         // The stream or connection broke, or the server gave up waiting: the write may be in the log.
-        Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal
-            if !message.starts_with(ETCD_PREFIX) || status.code() == Code::Unavailable =>
+        Code::Unavailable => AttemptFailure::Unknown(message.to_owned()),
+        // These codes mean the same, unless the message is one of etcd's own errors.
+        Code::Cancelled | Code::DeadlineExceeded | Code::Unknown | Code::Internal
+            if !message.starts_with(ETCD_PREFIX) =>
         {
             AttemptFailure::Unknown(message.to_owned())
         }

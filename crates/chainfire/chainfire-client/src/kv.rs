@@ -25,6 +25,10 @@ pub const MAX_LIST_RESTARTS: usize = 5;
 /// Maximum wait for the next message of a streamed range.
 const STREAM_MESSAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// As the revision of a read, selects the current state.
+const LATEST_REVISION: i64 = 0;
+const NO_LEASE: i64 = 0;
+
 /// A stored key-value pair with its revision metadata.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeyValue {
@@ -93,8 +97,8 @@ pub struct DeleteOutcome {
     pub deleted: i64,
 }
 
-/// Returns the exclusive end of the range that contains exactly the keys with this prefix. If there is no
-/// such key, returns `\0`, which means an unbounded range.
+/// Returns the exclusive end of the range that contains exactly the keys with this prefix. If no key sorts
+/// after them all, returns `\0`, which means an unbounded range.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -121,7 +125,7 @@ pub(crate) fn revision_of(header: Option<&ResponseHeader>) -> i64 {
 impl Client {
     /// Reads the current value of `key`. The read is linearizable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
-        Ok(self.get_at(key, 0).await?.kv)
+        Ok(self.get_at(key, LATEST_REVISION).await?.kv)
     }
 
     /// Reads `key` at `revision` (0 means the current one), and also returns the revision of the response.
@@ -202,7 +206,7 @@ impl Client {
                 })
                 .await?;
             // The first page fixes the revision of all later reads.
-            if remaining.revision == 0 {
+            if remaining.revision == LATEST_REVISION {
                 remaining.revision = revision_of(page.header.as_ref());
             }
             let more = page.more && !page.kvs.is_empty();
@@ -232,7 +236,7 @@ impl Client {
 
     /// Stores `value` at `key`, without a lease.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<PutOutcome> {
-        self.put_with_lease(key, value, 0).await
+        self.put_with_lease(key, value, NO_LEASE).await
     }
 
     /// Stores `value` at `key` and attaches the key to `lease` (0 for no lease).
@@ -253,6 +257,7 @@ impl Client {
 
     #[hearth_service::boxed]
     async fn send_put(&self, put: PutRequest) -> Result<PutOutcome> {
+        // A dry run simulates only transactions, so the put is wrapped in one.
         if self.is_dry_run() {
             let outcome = self
                 .txn(Txn::new().then([Op::put_with_lease(put.key, put.value, put.lease)]))
@@ -284,6 +289,7 @@ impl Client {
         self.delete_range(key, end).await
     }
 
+    /// Deletes the keys from `key` up to `range_end`, or only `key` if `range_end` is empty.
     #[hearth_service::boxed]
     async fn delete_range(&self, key: Bytes, range_end: Bytes) -> Result<DeleteOutcome> {
         let delete = DeleteRangeRequest {

@@ -83,6 +83,7 @@ impl Client {
         let granted_at = Instant::now();
         let reply = self
             .call(CallKind::Write, |channel| {
+                // ID 0 lets the server choose the ID.
                 let message = request(LeaseGrantRequest { ttl: ttl_s, id: 0 });
                 async move { Ok(lease_stub(channel).lease_grant(message).await?.into_inner()) }
             })
@@ -123,6 +124,7 @@ impl Client {
                 }
             })
             .await?;
+        // The server reports a missing lease with a TTL of 0, not with an error.
         if ttl <= 0 {
             Err(Error::LeaseNotFound)
         } else {
@@ -144,6 +146,7 @@ impl Client {
                 }
             })
             .await?;
+        // A missing or expired lease has a TTL of -1. Here 0 means that less than a second is left.
         if reply.ttl < 0 {
             Err(Error::LeaseNotFound)
         } else {
@@ -190,6 +193,8 @@ impl Lease {
         KeepAlive { state }
     }
 
+    /// Renews the lease periodically. Each TTL counts from when the renewal was sent, so that the client
+    /// gives the lease up no later than the server does.
     async fn renew_until_lost(&self, state_tx: &watch::Sender<LeaseState>) {
         let mut sent_at = self.granted_at;
         let mut ttl = seconds(self.ttl_s);

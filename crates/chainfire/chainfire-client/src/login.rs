@@ -23,6 +23,8 @@ const STALE_TOKEN_ERRORS: &[&str] = &[
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
 ];
+/// Error message for a call without a token, as when authentication was enabled only after the sign-in.
+const NO_TOKEN_ERROR: &str = "etcdserver: user name is empty";
 /// Error message for a sign-in while authentication is disabled.
 const AUTH_DISABLED_ERROR: &str = "etcdserver: authentication is not enabled";
 
@@ -85,6 +87,7 @@ impl Login {
             return Ok(());
         }
         let _guard = self.sign_in_lock.lock().await;
+        // Another call may have signed in while this one waited for the lock.
         if self.token().is_some() {
             return Ok(());
         }
@@ -123,8 +126,8 @@ pub(crate) fn discard_rejected_token(login: Option<&Arc<Login>>, message: &str) 
     let Some(login) = login else {
         return false;
     };
-    let stale = STALE_TOKEN_ERRORS.contains(&message)
-        || (message == "etcdserver: user name is empty" && login.token().is_none());
+    let stale =
+        STALE_TOKEN_ERRORS.contains(&message) || (message == NO_TOKEN_ERROR && login.token().is_none());
     if stale {
         login.set_token(None);
     }

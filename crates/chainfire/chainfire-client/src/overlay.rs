@@ -55,6 +55,7 @@ enum Values {
     Optional,
 }
 
+/// One operation of a [`Branch`].
 enum Step {
     Get(RangeRequest),
     Put(PutRequest),
@@ -111,6 +112,7 @@ fn contains(range: &RangeRequest, key: &Bytes) -> bool {
 }
 
 impl View {
+    /// Returns the simulated revision: the base revision, plus one for each transaction that wrote.
     fn revision(&self) -> i64 {
         self.base.map_or(0, |header| header.revision) + self.commits
     }
@@ -147,7 +149,8 @@ impl View {
         Ok(response)
     }
 
-    /// The view has no history, so the request's revision is ignored.
+    /// Reads a range with the view's writes applied. The view has no history, so the request's revision is
+    /// ignored.
     async fn range(&mut self, range: RangeRequest) -> Result<RangeResponse> {
         let written: Vec<_> = (self.writes.range(range.key.clone()..))
             .take_while(|(key, _)| contains(&range, key))
@@ -230,6 +233,7 @@ impl View {
         })
     }
 
+    /// Returns the pairs that the view has in a range. An empty `range_end` selects only `key`.
     async fn pairs(&mut self, key: Bytes, range_end: Bytes, values: Values) -> Result<Vec<KeyValue>> {
         // A single key is always read with its value, because that response is usually cached already.
         let is_single_key = range_end.is_empty();
@@ -265,7 +269,8 @@ impl View {
         Ok(Branch { succeeded, steps })
     }
 
-    /// Runs the steps. `commits` becomes `commit` only if a step writes, so reads create no revision.
+    /// Runs the steps of a transaction. `commit` is the transaction's sequence number. Only a step that
+    /// writes stores it in `self.commits`, so a read-only transaction creates no revision.
     async fn apply(&mut self, branch: Branch, commit: i64) -> Result<TxnOutcome> {
         let mut responses = Vec::new();
         for step in branch.steps {
@@ -285,6 +290,7 @@ impl View {
         })
     }
 
+    /// Whether the comparison holds for every key in its range.
     async fn holds(&mut self, compare: &Compare) -> Result<bool> {
         let target = compare.target_union.as_ref().ok_or_else(unsupported)?;
         let compares_value = matches!(target, TargetUnion::Value(_));
@@ -324,6 +330,7 @@ impl View {
             .await?
             .pop();
         self.charge(put.encoded_len())?;
+        // A missing key that is in `writes` was deleted by this view, and may still be in the store.
         if old.is_none() && !self.writes.contains_key(&put.key) {
             self.created.insert(put.key.clone());
         }

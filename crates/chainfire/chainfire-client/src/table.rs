@@ -12,6 +12,10 @@ use serde::de::DeserializeOwned;
 use crate::wire::etcdserverpb::RangeRequest;
 use crate::{Client, Compare, ContendedError, Error, KeyValue, Op, Retry, Txn, prefix_end};
 
+const NO_LEASE: i64 = 0;
+/// The revision that a missing record has in a comparison.
+const ABSENT_REVISION: i64 = 0;
+
 /// An error from a table operation.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TableError {
@@ -83,6 +87,7 @@ pub enum Update<T> {
 pub struct Table<T> {
     client: Client,
     prefix: String,
+    /// The newest supported format, and the JSON field that holds a record's version.
     version: Option<(Format, &'static str)>,
     record: PhantomData<fn() -> T>,
 }
@@ -209,9 +214,10 @@ impl<T: Serialize + DeserializeOwned> Table<T> {
         loop {
             retry.attempt().await.map_err(TableError::from)?;
             let current = self.get(name).await?;
-            let unchanged = self.unchanged(name, current.as_ref().map_or(0, |stored| stored.revision));
+            let read_revision = current.as_ref().map_or(ABSENT_REVISION, |stored| stored.revision);
+            let unchanged = self.unchanged(name, read_revision);
             let (op, result) = match change(current.map(|stored| stored.value))? {
-                (Update::Put(value), result) => (self.put_op(name, &value, 0)?, result),
+                (Update::Put(value), result) => (self.put_op(name, &value, NO_LEASE)?, result),
                 (Update::Delete, result) => (Op::delete(self.key(name)), result),
                 (Update::Keep, result) => return Ok((result, 0)),
             };

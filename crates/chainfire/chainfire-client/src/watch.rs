@@ -285,7 +285,9 @@ impl Watcher {
         // A rejected create request has both `created` and `canceled` set. With only `canceled`, the server
         // dropped an established watch.
         let is_rejected = reply.created && !reason.is_empty();
-        if login::discard_rejected_token(self.client.login(), &reason) {
+        let needs_new_token = login::discard_rejected_token(self.client.login(), &reason);
+        if needs_new_token {
+            // The reconnect signs in again.
             self.handle_stream_error(endpoint, &Status::unavailable(reason));
         } else if reason.contains("permission denied") {
             self.state = State::Done(Error::PermissionDenied);
@@ -315,6 +317,7 @@ impl Watcher {
 
         self.backoff.reset();
         if reply.created {
+            // Fix the start of a watch "from now", so that a reconnect misses nothing in between.
             if self.next == 0 {
                 self.next = revision + 1;
             }

@@ -225,6 +225,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     assert_eq!(first.keep_alive_once().await, Err(Error::LeaseNotFound));
     assert_eq!(client.lease_revoke(first.id()).await, Err(Error::LeaseNotFound));
 
+    // A late resignation has no effect.
     leader.clone().resign().await.unwrap();
     let repeated_campaign = timeout(WAIT_TIMEOUT, election.campaign(&second, "second"))
         .await
@@ -276,6 +277,7 @@ async fn tables_lose_no_update_and_keep_unreadable_records(client: &Client) {
         Table::<serde_json::Value>::new(client, "records/").versioned(Format::new("a record", 1), "v");
     client.put("records/current", r#"{"v":1}"#).await.unwrap();
     client.put("records/newer", r#"{"v":2}"#).await.unwrap();
+    // A clone must keep the version check.
     for table in [records.clone(), records] {
         assert!(table.get("current").await.unwrap().is_some());
         assert!(matches!(table.get("newer").await, Err(TableError::Version(_))));
@@ -326,17 +328,21 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
             .then([Op::put("/k/nested", "1")]);
         let mut results = Vec::new();
         for txn in [
+            // The nested comparison does not see the put before it.
             Txn::new().then([
                 Op::put("/k/new", "1"),
                 Op::txn(nested),
                 Op::delete_prefix("/k/01/"),
             ]),
+            // Fails, because the first transaction deleted the key.
             Txn::new()
                 .when([Compare::exists("/k/01/00")])
                 .otherwise([Op::put("/k/01/00", "back"), Op::delete("/k/new")]),
+            // The get sees the put before it.
             Txn::new()
                 .when([Compare::value("/k/05/00").equal("old")])
                 .then([Op::put("/k/05/00", "2"), Op::get("/k/05/00")]),
+            // Fails, because `/k/05/00` changed after the setup, which ended at revision 12.
             Txn::new()
                 .when([Compare::mod_revision("/k/05/").with_prefix().less(13)])
                 .then([Op::delete_prefix("/k/")]),

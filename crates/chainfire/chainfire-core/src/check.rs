@@ -88,6 +88,7 @@ fn check_sizes_and_ops(txn: &Txn, budget: usize, depth: usize) -> Result<(), OpE
             Op::Put(op) => put(op)?,
             Op::Delete(op) => delete(op)?,
             Op::Txn(op) => check_sizes_and_ops(op, budget - used, depth + 1)?,
+            // etcd reports an empty operation with this error.
             Op::Unset => return Err(OpError::KeyNotFound),
         }
     }
@@ -117,6 +118,7 @@ fn collect_writes(ops: &[Op]) -> Result<WriteSet<'_>, OpError> {
             writes.deletes.push(&delete.keys);
         }
     }
+    // Then the nested transactions, either branch of which may run.
     for op in ops {
         let Op::Txn(nested) = op else { continue };
         let success = collect_writes(&nested.success)?;
@@ -137,9 +139,11 @@ fn collect_writes(ops: &[Op]) -> Result<WriteSet<'_>, OpError> {
         writes.deletes.extend(success.deletes);
         writes.deletes.extend(failure.deletes);
     }
+    // Last the direct puts, which are checked against everything above.
     for op in ops {
         let Op::Put(put) = op else { continue };
-        if writes.is_deleted(&put.key) || !writes.puts.insert(&put.key) {
+        let is_first_put = writes.puts.insert(&put.key);
+        if !is_first_put || writes.is_deleted(&put.key) {
             return Err(OpError::DuplicateKey);
         }
     }

@@ -1,5 +1,7 @@
 //! Executes range reads in two steps. Planning uses the in-memory index under the store's lock. Fetching then
 //! reads values and past versions from storage without the lock.
+//!
+//! Branches on `planted::is` are deliberate bugs that verify the tests. Only test builds can take them.
 
 use std::ops::ControlFlow;
 
@@ -225,6 +227,7 @@ impl<'a> Selector<'a> {
         }
     }
 
+    /// Counts a key, and collects it if it passes the filters and there is room.
     fn offer(&mut self, key: &Bytes, version: Version) {
         self.count += 1;
         if self.entries.len() < self.max_entries && matches_filters(self.range, &version) {
@@ -249,7 +252,7 @@ fn build_outcome<S: RevisionReader>(
         count
     };
     // Sorting by value needs every value, so in that case the limit applies only after fetching.
-    let value_order = sort(range, &mut entries);
+    let value_order = sort_unless_by_value(range, &mut entries);
     let more = entries.len() > limit;
     if value_order.is_none() {
         entries.truncate(limit);
@@ -294,6 +297,7 @@ fn to_key_value(key: Bytes, version: Version, value: Bytes) -> KeyValue {
     }
 }
 
+/// Returns the request's limit, or `usize::MAX` if it has none (0 or less).
 fn effective_limit(range: &Range) -> usize {
     usize::try_from(range.limit)
         .ok()
@@ -312,6 +316,7 @@ fn is_filtered(range: &Range) -> bool {
     .any(|bound| *bound != 0)
 }
 
+/// Whether a version is within the request's revision bounds. A bound of 0 is disabled.
 fn matches_filters(range: &Range, version: &Version) -> bool {
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     within(
@@ -327,7 +332,7 @@ fn matches_filters(range: &Range, version: &Version) -> bool {
 
 /// Sorts `entries` if the index has the sort target. If the target is the value, returns the order for the
 /// caller to apply after fetching.
-fn sort(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
+fn sort_unless_by_value(range: &Range, entries: &mut [(Bytes, Version)]) -> Option<SortOrder> {
     let order = match (range.sort_order, range.sort_target) {
         (SortOrder::None, SortTarget::Key) => return None,
         (SortOrder::None, _) if planted::is(Bug::SortDescends) => SortOrder::Descend,

@@ -1,4 +1,6 @@
 //! The replicated state (revisions, keys, leases, auth and alarms), and how commands are applied to it.
+//!
+//! A *planted* bug is a deliberate one that verifies the tests. Only test builds can enable one.
 
 use bytes::Bytes;
 
@@ -149,7 +151,8 @@ impl<S: RevisionStore> Store<S> {
     /// Records an event as the latest version of its key, and moves the key to the event's lease.
     fn index_event(&mut self, at: EventRevision, event: &Event) {
         let key = &event.kv.key;
-        if let Some(old) = self.index.record(key, Version::from_event(at, event))
+        let replaced = self.index.record(key, Version::from_event(at, event));
+        if let Some(old) = replaced
             && !planted::is(Bug::StaysAttached)
         {
             self.leases.detach(old.lease, key);
@@ -221,6 +224,8 @@ impl<S: RevisionStore> Store<S> {
         self.range_at(range, self.revision)
     }
 
+    /// Like [`Self::range`], but for a transaction, whose writes put the index at `current_revision` before
+    /// the store's revision advances.
     pub(crate) fn range_at(
         &self,
         range: &Range,
@@ -315,7 +320,12 @@ impl<S: RevisionStore> Store<S> {
             Command::LeaseExpire { leases } => {
                 let mut ended = 0;
                 for lease in leases {
-                    if self.leases.contains(*lease) && self.end_lease(lease.id, &mut applied)? {
+                    // The lease may have been revoked, and its ID reused, since the expiry was proposed.
+                    if !self.leases.contains(*lease) {
+                        continue;
+                    }
+                    let has_ended = self.end_lease(lease.id, &mut applied)?;
+                    if has_ended {
                         ended += 1;
                     }
                 }
@@ -461,6 +471,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
     }
 
+    /// Checks that the lease exists. ID 0 means no lease, and always passes.
     pub(crate) fn check_lease(&self, id: i64) -> Result<(), OpError> {
         if id != 0 && self.store.leases.get(id).is_none() {
             Err(OpError::LeaseNotFound)
@@ -469,6 +480,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         }
     }
 
+    /// Reads a live version from storage. Live versions are never reclaimed, so a missing one is corruption.
     fn fetch(&self, version: Version) -> Result<KeyValue, StoreFailure<S::Error>> {
         let event = self
             .store
@@ -546,6 +558,7 @@ impl<S: RevisionStore> Writer<'_, S> {
         })
     }
 
+    /// Appends an event to the new revision, in storage and in the index. `old` is the version it replaces.
     fn record(
         &mut self,
         kind: EventKind,

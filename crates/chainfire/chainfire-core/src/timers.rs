@@ -111,7 +111,14 @@ impl LeaseTimers {
     /// Starts the timer of a newly granted lease.
     pub fn set(&mut self, id: i64, ttl_s: i64, now_ms: u64) {
         let ttl_ms = seconds_to_ms(ttl_s);
-        self.insert_timer(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
+        self.restart_timer(id, ttl_ms, now_ms);
+    }
+
+    /// Gives a lease its full TTL from `now_ms`.
+    fn restart_timer(&mut self, id: i64, ttl_ms: u64, now_ms: u64) {
+        let deadline_ms = now_ms.saturating_add(ttl_ms);
+        let is_checkpointed = false;
+        self.insert_timer(id, ttl_ms, deadline_ms, now_ms, is_checkpointed);
     }
 
     /// Renews a lease, unless it is expiring or has a checkpoint.
@@ -127,7 +134,7 @@ impl LeaseTimers {
             }) => Renewal::Checkpointed,
             Some(Timer { ttl_ms, .. }) => {
                 let ttl_ms = *ttl_ms;
-                self.insert_timer(id, ttl_ms, now_ms.saturating_add(ttl_ms), now_ms, false);
+                self.restart_timer(id, ttl_ms, now_ms);
                 Renewal::Renewed
             }
         }
@@ -248,6 +255,7 @@ mod tests {
     #[test]
     fn a_lease_expires_once_and_cannot_be_renewed_afterwards() {
         let mut timers = LeaseTimers::default();
+        // Lease 1 has a TTL of 5 s, and lease 2 of 10 s. Both start at time 0.
         timers.set(1, 5, 0);
         timers.set(2, 10, 0);
         assert_eq!(timers.remaining_s(1, 1000), Some(4));
@@ -296,6 +304,7 @@ mod tests {
     #[test]
     fn an_unrenewed_lease_is_checkpointed_twice() {
         let mut timers = LeaseTimers::default();
+        // Of three leases, only lease 2 is renewed in time. Lease 3 is too short to be checkpointed.
         timers.set(1, 60, 0);
         timers.set(2, 60, 0);
         timers.set(3, MIN_CHECKPOINT_TTL_S - 1, 0);

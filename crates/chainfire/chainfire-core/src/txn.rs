@@ -5,6 +5,8 @@
 //! 2. Validate every operation on the chosen branches.
 //! 3. Run the operations. There is no rollback, so anything that can refuse the transaction must be caught in
 //!    step 2.
+//!
+//! A *planted* bug is a deliberate one that verifies the tests. Only test builds can enable one.
 
 use crate::{
     Compare, CompareOp, CompareTarget, Op, OpError, OpReply, Range, Store, Txn, TxnOutcome, Version, check,
@@ -27,6 +29,7 @@ fn branch<'a>(txn: &'a Txn, path: &BranchPath) -> &'a [Op] {
     }
 }
 
+/// Evaluates the comparisons of `txn`, and of the transactions nested in the branch that it takes.
 fn choose_path<S: RevisionStore>(store: &Store<S>, txn: &Txn) -> Result<BranchPath, StoreFailure<S::Error>> {
     let mut path = BranchPath {
         succeeded: true,
@@ -69,7 +72,8 @@ fn compare_holds<S: RevisionStore>(
     };
     match (&compare.target, has_keys) {
         (_, true) => Ok(true),
-        (CompareTarget::Value(_), false) => Ok(planted::is(Bug::MissingValueHolds)),
+        (CompareTarget::Value(_), false) if planted::is(Bug::MissingValueHolds) => Ok(true),
+        (CompareTarget::Value(_), false) => Ok(false),
         (_, false) => version_holds(store, compare, missing),
     }
 }
@@ -131,6 +135,7 @@ fn ops_with_paths<'t, 'p>(
     })
 }
 
+/// Checks that the requested revision is readable. Revision 0 means the current one.
 fn check_range<S: RevisionStore>(store: &Store<S>, range: &Range) -> Result<(), OpError> {
     if range.revision == 0 {
         Ok(())
@@ -180,6 +185,7 @@ fn read_ops<S: RevisionStore>(
 impl<S: RevisionStore> Writer<'_, S> {
     pub(crate) fn txn(&mut self, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
         let path = choose_path(self.store, txn)?;
+        // Writes and reads are validated in separate passes, so a write's error takes precedence.
         check_each_op(txn, &path, &mut |op| match op {
             Op::Put(put) => {
                 let needs_key = put.ignore_value || put.ignore_lease;

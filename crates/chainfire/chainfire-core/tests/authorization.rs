@@ -7,6 +7,8 @@ use chainfire_core::{
     OpError, Put, Range, Reply, Store, Txn,
 };
 
+const AUTH_REVISION: u64 = 2;
+
 /// Creates a store in which `alice` may read the key `r`, write `w`, and both read and write `rw`.
 fn store() -> Store<MemoryStore> {
     let permission = |access, key: &'static str| Permission {
@@ -30,9 +32,10 @@ fn store() -> Store<MemoryStore> {
         credential_revision: 1,
     };
     let mut store = Store::new(MemoryStore::default());
+    let is_enabled = true;
     store.restore_auth(Auth::restore(
-        true,
-        2,
+        is_enabled,
+        AUTH_REVISION,
         [user("alice", "role"), user("root", "root")],
         [role],
     ));
@@ -42,7 +45,7 @@ fn store() -> Store<MemoryStore> {
 fn as_user(name: &str) -> Principal {
     Principal::User {
         name: name.into(),
-        revision: 2,
+        revision: AUTH_REVISION,
     }
 }
 
@@ -81,6 +84,7 @@ fn each_part_of_a_transaction_is_authorized_in_both_branches() {
             ..Txn::default()
         })
     };
+    // The flag is `prev_kv`. It returns the old value, and so needs read access too.
     for (refused, allowed) in [
         (get("w"), get("r")),
         (compare("w"), compare("r")),

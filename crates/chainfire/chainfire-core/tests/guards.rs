@@ -38,6 +38,7 @@ fn grant(id: i64, generation: u64) -> Command {
     }
 }
 
+/// A `lease` of 0 means no lease.
 fn put(key: &'static str, lease: i64) -> Put {
     Put {
         key: key.into(),
@@ -78,6 +79,7 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
         (9, 9, true),
         (9, 8, false),
         (9, 10, false),
+        // Generation 0 marks a lease from an earlier release. It is not a wildcard.
         (9, 0, false),
         (0, 9, false),
         (0, 0, true),
@@ -197,6 +199,7 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
             ..Range::for_keys(KeyRange::single("old".into()))
         })
     };
+    // Each case starts with lease 1 and the key `old`. Revision 2 is the only readable one.
     for (op, expected) in [
         (Op::Put(put("new", 1)), None),
         (Op::Put(put("new", 2)), Some(OpError::LeaseNotFound)),
@@ -214,6 +217,7 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
         (read_at(3), Some(OpError::FutureRevision)),
         (Op::Unset, Some(OpError::KeyNotFound)),
     ] {
+        // Run the operation after another write, both nested and directly. A put also runs alone.
         let mut commands = Vec::new();
         if let Op::Put(standalone_put) = &op {
             commands.push(Command::Put(standalone_put.clone()));
@@ -228,7 +232,8 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
                 Command::Compact { revision: 2 },
             ]);
             assert_eq!(refusal(&mut store, command), expected);
-            assert_eq!(store.storage().len() == 1, expected.is_some(), "{expected:?}");
+            let has_only_old_key = store.storage().len() == 1;
+            assert_eq!(has_only_old_key, expected.is_some(), "{expected:?}");
         }
     }
 }
@@ -291,6 +296,7 @@ fn zero_bytes_count_twice_against_the_key_limit() {
 #[test]
 fn a_lease_whose_expiry_may_be_in_the_log_is_not_renewed() {
     let mut timers = LeaseTimers::default();
+    // Lease 1 expires after 60 s. The proposal of its expiry fails, but may still be committed.
     timers.set(1, 60, 0);
     assert_eq!(timers.expire(60_000, 1, 1, |_| 1), [1]);
     timers.retry_expiry(&[1], 60_000);

@@ -73,6 +73,7 @@ fn keys() -> impl Strategy<Value = KeyRange> {
     (key(), end).prop_map(|(key, end)| KeyRange::new(key, Bytes::from_static(end.as_bytes())))
 }
 
+/// Generates puts. One in six keeps the old value (`ignore` is 0), and one in six the old lease (1).
 fn put() -> impl Strategy<Value = Put> {
     (key(), 0u8..5, 0i64..4, any::<bool>(), 0u8..6).prop_map(|(key, value, lease, prev_kv, ignore)| Put {
         key,
@@ -230,6 +231,7 @@ fn step(model: &mut Model, command: &Command, reply: &Reply) {
     }
 }
 
+/// Applies a transaction to `pairs` and compares the reply.
 fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
     let succeeded = txn.compare.iter().all(|compare| compare_holds(pairs, compare));
     let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -237,6 +239,7 @@ fn step_txn(model: &Model, pairs: &mut Pairs, txn: &Txn, reply: &Reply) {
         if let Op::Put(put) = op
             && let Some(error) = model.put_error(put)
         {
+            // A put may lack both its lease and its key, so either error is accepted.
             assert!(
                 matches!(
                     reply,
@@ -331,6 +334,7 @@ proptest! {
                 for event in events {
                     prop_assert_eq!(event.kv.mod_revision, *revision);
                     prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
+                    // The previous revision. Revision N is at index N - 1.
                     let old_pairs = &model.history[*revision as usize - 2];
                     prop_assert_eq!(event.prev.map(|at| at.main), old_pairs.get(&event.kv.key).map(|kv| kv.mod_revision));
                 }
@@ -534,6 +538,7 @@ fn a_batch_of_expired_leases_makes_one_revision_for_each_lease_with_keys() {
         .iter()
         .map(|(revision, events)| (*revision, events.len()))
         .collect();
+    // The puts ended at revision 4. Lease 1 had two keys, lease 2 had one, and lease 3 had none.
     assert_eq!(events_per_revision, [(5, 2), (6, 1)]);
 }
 

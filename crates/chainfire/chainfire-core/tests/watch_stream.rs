@@ -14,6 +14,10 @@
 //!   pull                            collect all responses that need no storage
 //!   pull_stored                     read one page from storage
 //! ```
+//!
+//! The *hub* is the part of a member that tells a stream which watchers have new events. A response prints as
+//! `WATCHER at REVISION: ...`, where watcher -1 is the stream itself. `a=1@2` is a put at revision 2, `-a@4`
+//! is a delete, and `..` announces another fragment. `--` ends the output of one pull.
 use std::{collections::BTreeMap, convert::Infallible};
 
 use bytes::Bytes;
@@ -33,6 +37,7 @@ const PAGE_CHANGES: usize = 2;
 #[derive(Default)]
 struct History {
     changes: Vec<Change>,
+    /// The oldest revision that is still in memory.
     ring_from: i64,
     compacted: i64,
 }
@@ -66,6 +71,7 @@ impl History {
         (last.kind == EventKind::Put).then(|| last.kv.clone())
     }
 
+    /// Writes pairs of key and value as one revision. A value of `None` deletes the key.
     fn write(&mut self, changes: &[(&str, Option<&str>)]) {
         let revision = self.revision() + 1;
         let events = changes.iter().map(|(key, value)| {
@@ -737,10 +743,14 @@ fn a_lagging_watcher_does_not_delay_others_on_its_stream() {
 /// One step of the randomized test.
 #[derive(Debug, Clone)]
 enum Action {
+    /// Each change is an index into `KEYS`, and whether to put the key rather than delete it.
     Write(Vec<(u8, bool)>),
     Hub,
+    /// Evicts from memory what is more than this many revisions old.
     Ring(i64),
+    /// An index into `RANGES`, the start relative to the current revision, and whether to allow fragments.
     Watch(usize, i64, bool),
+    /// Cancels the registered watcher at this position.
     Cancel(usize),
     Progress,
     Pull,

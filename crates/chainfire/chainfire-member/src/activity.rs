@@ -100,6 +100,7 @@ impl Activity {
             Reply::Granted { .. } => (&self.leases_granted, 1),
             Reply::Revoked => (&self.leases_revoked, 1),
             Reply::Expired { ended } => {
+                // An expiry also counts as a revocation.
                 self.leases_revoked.inc_by(ended);
                 (&self.leases_expired, ended)
             }

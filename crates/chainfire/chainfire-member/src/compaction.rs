@@ -41,6 +41,7 @@ impl RevisionSamples {
         let retention_period = match retention {
             Retention::Time(time) => time,
             Retention::Revisions(count) => {
+                // Retention by count needs no samples.
                 return Some(revision - count).filter(|compact_to| *compact_to > 0);
             }
         };
@@ -80,6 +81,7 @@ async fn compact_on_demand(node: &Node) {
     loop {
         node.needs_space.notified().await;
         let used_bytes = node.shared.live_bytes();
+        // Usage has fallen by more than 1 % of the quota, so compacting pays off again.
         let has_shrunk = used_bytes + quota / 100 < baseline_bytes;
         if has_shrunk {
             baseline_bytes = used_bytes;
@@ -91,6 +93,7 @@ async fn compact_on_demand(node: &Node) {
         let is_nearly_full = used_bytes > quota / 10 * 7;
         if has_grown || (is_nearly_full && last_compaction.elapsed() >= retry_delay) {
             let revision = node.shared.store().revision();
+            // Give readers of older revisions time to finish.
             tokio::time::sleep(SHORTEST_RETENTION).await;
             compact(node, revision).await;
             baseline_bytes = used_bytes;
@@ -187,6 +190,7 @@ mod tests {
     fn history_is_kept_for_exactly_the_retention_period() {
         let mut samples = RevisionSamples::default();
         let start = Instant::now();
+        // Twelve samples make one hour, and the revision grows by 10 with each.
         for step in 0..12 {
             assert_eq!(
                 samples.record(start + MAX_SAMPLE_INTERVAL * step, i64::from(step) * 10, HOUR),

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::auth::{self, TokenConfig, TokenConfigError};
 
-/// The name of every standalone cluster. Their incarnations distinguish them.
+/// The name of every standalone cluster, that is, one that runs outside Hearth. Such clusters differ only in
+/// their incarnation, a suffix that follows a `#` in the name.
 pub const STANDALONE_CLUSTER: &str = "(standalone)";
 /// Configuration of one member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -406,6 +407,7 @@ impl Chainfire {
 
     /// Whether the member runs outside a Hearth cluster.
     pub fn is_standalone(&self) -> bool {
+        // Ignore the incarnation suffix.
         self.cluster.split('#').next() == Some(STANDALONE_CLUSTER)
     }
 

@@ -21,14 +21,14 @@ pub(crate) async fn run(node: &Node) {
         // files at once.
         sleep(RECLAIM_INTERVAL.mul_f64(rand::random_range(0.75..1.25))).await;
         let engine = node.shared.tables.engine.clone();
+        // Trimming needs some free disk space itself.
         if engine.has_headroom() {
             node.raft.trim_log().await;
         } else {
             tracing::warn!("the disk is too full to trim the Raft log; delete other files, or enlarge it");
         }
-        if let Ok(Err(error)) =
-            tokio::task::spawn_blocking(move || engine.reclaim(ReclaimMode::Background)).await
-        {
+        let reclaim = tokio::task::spawn_blocking(move || engine.reclaim(ReclaimMode::Background));
+        if let Ok(Err(error)) = reclaim.await {
             tracing::warn!(%error, "cannot reclaim disk space");
         }
     }
@@ -43,7 +43,7 @@ pub async fn defragment(node: &Node) -> Result<(), Status> {
     let compacted = shared.store().compacted();
     node.wait_until_reclaimed(compacted).await.map_err(status)?;
     if shared.tables.engine.has_headroom() {
-        // Trim twice: the second trim drops the entries that were applied before the first.
+        // A trim drops only the entries that were applied before the previous trim, so two are needed.
         node.raft.trim_log().await;
         node.raft.trim_log().await;
     }

@@ -100,6 +100,7 @@ fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
                 setsockopt(&socket, Ipv6V6Only, &false)?;
                 (socket, Ipv6Addr::UNSPECIFIED.into())
             }
+            // The host has no IPv6.
             Err(_) => (TcpSocket::new_v4()?, Ipv4Addr::UNSPECIFIED.into()),
         },
         ip if ip.is_ipv4() => (TcpSocket::new_v4()?, ip),
@@ -194,6 +195,7 @@ impl Service {
         let mut stream = BufReader::with_capacity(1, stream);
         let encrypted = *stream.fill_buf().await.ok()?.first()? == TLS_HANDSHAKE_RECORD;
         let (stream, common_name): (Box<dyn Stream>, _) = match &self.tls {
+            // Plain text on a TLS-only port also goes here, and is logged as a failed handshake.
             Some(tls) if port.tls && (encrypted || !port.plaintext) => {
                 let stream = TlsAcceptor::from(tls.server_config()).accept(stream).await;
                 let stream = stream

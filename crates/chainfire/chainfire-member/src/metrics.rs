@@ -109,6 +109,7 @@ pub(crate) async fn run(node: &Node, health: &Health, reporter: &HealthReporter)
             Some(_) if has_state => ServingStatus::Serving,
             _ => ServingStatus::NotServing,
         };
+        // In gRPC's health protocol, the empty name stands for the whole server.
         reporter.set_service_status("", serving).await;
         gauges.has_leader.set(i64::from(info.leader.is_some()));
         gauges.is_leader.set(i64::from(node.is_leader()));

@@ -1,5 +1,8 @@
 //! [`Node`], the handle through which the services use a member: response headers, read barriers, reads,
 //! proposals and disk space checks.
+//!
+//! The *disk reserve* is a ballast file that the member shrinks, so that Hearth's services can still write on
+//! a full disk.
 
 use std::{
     path::PathBuf,
@@ -173,6 +176,7 @@ impl Node {
     /// Reads a range from the local state.
     pub async fn read(&self, range: &Range) -> Result<RangeOutcome, Status> {
         self.shared.activity.ranges.inc();
+        // The previous page of a list leaves the count of the remaining keys, which saves a scan.
         let outcome = match self.continuations.take_count(range) {
             Some(count) => self.read_page(range, count).await?,
             None => self.read_and_count(range).await?,
@@ -199,6 +203,7 @@ impl Node {
         })
     }
 
+    /// Reads a range and counts all of its keys, including those beyond the limit.
     async fn read_and_count(&self, range: &Range) -> Result<RangeOutcome, Status> {
         for _ in 0..MAX_REPLANS {
             let plan = self.shared.store().plan(range).map_err(status)?;
@@ -307,11 +312,8 @@ impl Node {
         }
         let mut leader = self.leader.clone();
         while leader.wait_for(|info| info.leader.is_none()).await.is_ok() {
-            if self
-                .await_leader(self.config.leader_wait_timeout())
-                .await
-                .is_err()
-            {
+            let new_leader = self.await_leader(self.config.leader_wait_timeout()).await;
+            if new_leader.is_err() {
                 return;
             }
         }

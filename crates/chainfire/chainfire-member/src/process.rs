@@ -22,6 +22,7 @@ pub fn allow_connections(requested: usize) -> usize {
         return requested;
     };
     let limit = setrlimit(Resource::RLIMIT_NOFILE, hard, hard).map_or(soft, |()| hard);
+    // Under a very low limit, clients still get half of it.
     let available = limit.saturating_sub(RESERVED_FILES).max(limit / 2);
     let allowed = requested.min(usize::try_from(available).unwrap_or(requested));
     if allowed < requested {
@@ -50,6 +51,7 @@ impl ProcessMetrics {
 impl Collector for ProcessMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
+        // The lines look like `VmRSS: 1234 kB`.
         let status_bytes = |field: &str| {
             let rest = status.lines().find_map(|line| line.strip_prefix(field))?;
             Some(rest.split_whitespace().next()?.parse::<u64>().ok()? * 1024)

@@ -52,18 +52,22 @@ struct ReleasePolicy {
     min_reserve_bytes: u64,
 }
 
+/// Applied periodically, to keep some space free as the disk fills up.
 const WHEN_FULL: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 8 << 20,
     min_reserve_bytes: 48 << 20,
 };
+/// Applied when a service writes on a full disk, so that it can also write its own files.
 const FOR_SERVICES: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 256 << 10,
     min_reserve_bytes: 32 << 20,
 };
+/// Frees just enough to start another process of the node.
 const FOR_PID_FILE: ReleasePolicy = ReleasePolicy {
     target_free_bytes: 64 << 10,
     min_reserve_bytes: LAST_RESORT_BYTES,
 };
+/// Frees what the member needs to open its data.
 const FOR_START: ReleasePolicy = ReleasePolicy {
     target_free_bytes: MIN_PREALLOCATED_BYTES + LOG_GROWTH_BYTES,
     min_reserve_bytes: LAST_RESORT_BYTES,
@@ -129,6 +133,7 @@ fn free_bytes(dir: &Path) -> io::Result<u64> {
     Ok(blocks * stat.fragment_size())
 }
 
+/// Opens the file `NUMBER.EXTENSION` that has the highest number.
 fn open_newest(dir: &Path, extension: &str) -> io::Result<File> {
     let numbered = fs::read_dir(dir)?.flatten().filter_map(|entry| {
         let name = entry.file_name();
@@ -199,6 +204,7 @@ pub(crate) fn make_room(dir: &Path, bytes: usize) -> bool {
         FOR_SERVICES.apply(dir);
         *last_release = Some(Instant::now());
     }
+    // Not every file system can preallocate. The same amount of free space will do.
     is_allocated || free_bytes(dir).is_ok_and(|free| free >= MIN_PREALLOCATED_BYTES)
 }
 
@@ -216,11 +222,9 @@ pub fn release_for_pid_file(dir: &Path) {
 /// On a full disk, releases the last-resort part of the reserve in `dir`, if the rest is too small to start
 /// the node.
 pub fn release_for_node_start(dir: &Path) {
-    if dir
-        .join(RESERVE_FILE)
-        .metadata()
-        .is_ok_and(|file| file.len() < 2 * LAST_RESORT_BYTES)
-    {
+    let reserve = dir.join(RESERVE_FILE).metadata();
+    let is_nearly_spent = reserve.is_ok_and(|file| file.len() < 2 * LAST_RESORT_BYTES);
+    if is_nearly_spent {
         release_existing(
             dir,
             ReleasePolicy {
@@ -231,6 +235,7 @@ pub fn release_for_node_start(dir: &Path) {
     }
 }
 
+/// Applies `release` if the reserve exists and space is short. It never creates or grows the reserve.
 fn release_existing(dir: &Path, release: ReleasePolicy) {
     if dir.join(RESERVE_FILE).exists() && free_bytes(dir).is_ok_and(|free| free < release.target_free_bytes) {
         let _lock = lock();

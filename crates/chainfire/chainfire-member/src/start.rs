@@ -1,4 +1,7 @@
 //! Member startup: opens the state, starts Raft, spawns the background tasks and builds the gRPC services.
+//!
+//! The *lessor* renews and expires leases. The *watch hub* wakes the watch streams that a change affects.
+//! Tasks in the *dependency group* stop only after those that serve clients.
 
 use std::{sync::Arc, time::Duration};
 
@@ -150,6 +153,8 @@ async fn open_node(
 ) -> Result<(Node, MemberFile), ServerError> {
     let tokens = TokenProvider::new(&TokenConfig::parse(&config.chainfire.auth_token)?)?;
     crate::reserve::release_for_start(&config.service.data_dir);
+    // The incarnation is the suffix that a restore adds to the cluster's name. A joining member has to ask
+    // the cluster for it.
     adopt::learn_incarnation(&config, &dialer).await?;
     // From here on, the configuration yields the ids of the cluster's current incarnation.
     let current_incarnation =
@@ -246,6 +251,7 @@ fn host_config(config: &Config, member_id: NodeId) -> HostConfig {
     HostConfig {
         node: member_id,
         log_dir: config.service.data_dir.join(LOG_DIR),
+        // Identifies this run of the process. It is unrelated to the cluster's incarnation.
         incarnation: rand::random(),
         seed: rand::random(),
         keep_entries: settings.keep_log_entries,

@@ -52,6 +52,7 @@ pub(crate) async fn run(node: &Node) {
     let Some(dir) = config.backup_dir.clone() else {
         return node.tasks.stopping().await;
     };
+    // A directory that loses its files, such as `/tmp`, is reported but still used.
     if let Some(volatility) = Volatility::relative_to(&dir, &node.data_dir) {
         tracing::error!(dir = %dir.display(), "the backup directory is {volatility}; choose another `backup_dir`");
     }
@@ -134,6 +135,7 @@ fn write_backup(
         Err(BackupWriteError::Sink(error)) => Err(write_error(error)),
     };
 
+    // Any failure removes the partial file.
     let check_result = write_result.and_then(|()| Ok(check_backup(&part_path)?));
     let info = check_result.inspect_err(|_| drop(fs::remove_file(&part_path)))?;
     let commit_result = durable::commit(&file, &part_path, &path).map_err(write_error);
@@ -152,6 +154,7 @@ fn rotate(dir: &Path, member: &str, keep: usize) {
         Err(error) => return tracing::warn!(%error, dir = %dir.display(), "old backups cannot be listed"),
     };
     paths.sort();
+    // The newest backup always stays.
     let excess = paths.len().saturating_sub(keep.max(1));
     for path in paths.into_iter().take(excess) {
         if let Err(error) = durable::remove_file(&path) {

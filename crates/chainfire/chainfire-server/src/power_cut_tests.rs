@@ -1,5 +1,7 @@
 //! Tests that a member's own files, its backups and the output of the offline tools survive a power cut. The
 //! Raft log and the key-value state are tested in `raft-host` and `kv-engine`.
+//!
+//! Each `scenario.acknowledge` marks a point by which everything written so far must be durable.
 
 use std::fs;
 use std::path::Path;

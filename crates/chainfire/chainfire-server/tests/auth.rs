@@ -49,6 +49,7 @@ impl<'a> Etcdctl<'a> {
         }
     }
 
+    /// Returns a copy that signs in with `NAME:PASSWORD`.
     fn user(&self, user: &'a str) -> Etcdctl<'a> {
         Etcdctl {
             cluster: self.cluster,
@@ -331,6 +332,7 @@ impl RawClient {
         AuthClient::new(self.channel.clone())
     }
 
+    /// Adds a user whose password is its name.
     async fn add_user(&self, name: &str) {
         let message = pb::AuthUserAddRequest {
             name: name.into(),
@@ -418,6 +420,7 @@ impl RawClient {
         })
     }
 
+    /// Returns the number of keys from `key` up to `end`. An empty `end` selects only `key`.
     async fn get(&self, key: &'static str, end: &'static str) -> Result<usize, String> {
         let message = pb::RangeRequest {
             key: key.into(),
@@ -486,6 +489,7 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     let root = client.with_token(&client.authenticate("root").await.unwrap());
     let alice = client.with_token(&client.authenticate("alice").await.unwrap());
 
+    // Each range reaches beyond alice's `a..c`. The end `\0` is unbounded.
     for (key, end) in [("a", "d"), ("a", "\0"), ("c", ""), ("\0", "\0")] {
         let refused = next_response(&mut alice.watch(key, end).await).await;
         assert!(refused.created && refused.canceled, "{key} {end}: {refused:?}");
@@ -854,6 +858,7 @@ async fn a_client_with_credentials_signs_in_and_renews_its_token() {
         // Let the token expire.
         tokio::time::sleep(Duration::from_millis(2500)).await;
         alice.put("a", "3").await.unwrap();
+        // The watch has the put at `first`, and one more for each round.
         while seen <= n {
             let update = tokio::time::timeout(WAIT_TIMEOUT, watcher.next()).await.unwrap();
             if let WatchUpdate::Events { events, .. } = update.unwrap() {

@@ -78,6 +78,7 @@ impl MemberClients {
         expect_error(self.kv.txn(txn).await)
     }
 
+    /// Makes sure that lease 5 exists, then grants it again with `ttl`.
     async fn grant_existing_lease(&mut self, ttl: i64) -> Coverage {
         self.lease
             .lease_grant(pb::LeaseGrantRequest { ttl: 600, id: 5 })
@@ -142,8 +143,10 @@ impl MemberClients {
                 })
                 .await
             }
+            // The limit is 128 operations.
             E::TooManyOps => self.txn(vec![op(put("a")); 129]).await,
             E::DuplicateKey => self.txn(vec![op(put("a")); 2]).await,
+            // There is no sort order 9.
             E::InvalidSortOption => expect_error(self.kv.range(range(0, 9)).await),
             E::Compacted => self.read_compacted_revision().await,
             E::FutureRevision => expect_error(self.kv.range(range(i64::MAX, 0)).await),
@@ -155,8 +158,10 @@ impl MemberClients {
                 .await
             }
             E::LeaseExists => self.grant_existing_lease(600).await,
+            // One second above the maximum. The TTL is checked before the id.
             E::LeaseTtlTooLarge => self.grant_existing_lease(9_000_000_001).await,
             E::RequestTooLarge => {
+                // Above the request limit of 1.5 MiB, but within gRPC's 2 MiB.
                 let large = Bytes::from(vec![b'x'; 1_700_000]);
                 self.put(pb::PutRequest {
                     value: large,

@@ -87,6 +87,7 @@ async fn etcd_client_upstream_tests_pass() {
     };
     auth.user_grant_role(grant).await.unwrap();
 
+    // Runs tests through a tunnel to `member`, whose certificate has the common name `name`.
     let run = async |member: usize, name: &str, test_args: &[&str]| {
         let member = &cluster.members[member].client;
         let files = cluster.issue_certificate(name);
@@ -178,6 +179,7 @@ fn tour_dir() -> PathBuf {
 /// The target directory for these builds, inside the workspace's own target directory.
 fn compat_target_dir() -> PathBuf {
     let test_binary = std::env::current_exe().unwrap();
+    // The binary is `TARGET/PROFILE/deps/NAME`.
     test_binary.ancestors().nth(3).unwrap().join("compat")
 }
 

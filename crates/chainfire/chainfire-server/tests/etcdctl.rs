@@ -155,6 +155,7 @@ async fn etcdctl_commands_work_with_tls_and_auth() {
     tour(&root).await;
     // A client without a certificate gets no response.
     let without_certificate = Etcdctl {
+        // Keep only `--cacert`.
         auth_flags: ctl.auth_flags[..1].to_vec(),
         ..Etcdctl::with_certificate(&cluster)
     };
@@ -265,6 +266,7 @@ fn keys(ctl: &Etcdctl<'_>) {
 }
 
 fn transactions(ctl: &Etcdctl<'_>) {
+    // Blank lines separate the comparisons, the success operations and the failure operations.
     let input = "value(\"a\") = \"2\"\n\nput a 3\nget a\n\nput a 9\n\n";
     assert_eq!(ctl.ok_with_stdin(&["txn"], input), "SUCCESS\n\nOK\n\na\n3\n");
     assert_eq!(
@@ -290,6 +292,7 @@ fn watches(ctl: &Etcdctl<'_>) {
     let lines = BufReader::new(child.stdout.take().unwrap())
         .lines()
         .map_while(Result::ok);
+    // Each event is its type, the previous key and value if any, then the new key and value.
     let expected = [
         "PUT", "w1", "x", "PUT", "w1", "x", "w1", "y", "DELETE", "w1", "y", "w1", "",
     ];
@@ -429,6 +432,7 @@ fn interactive(ctl: &Etcdctl<'_>) {
 }
 
 fn elections(ctl: &Etcdctl<'_>) {
+    // Observes the election `post`. A leader is printed as two lines: its key and its proposal.
     let listen = |lines: usize| {
         let mut child = ctl
             .command(&["elect", "--listen", "post"])
@@ -521,6 +525,7 @@ fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
         3,
         "{list}"
     );
+    // The columns are endpoint, id, version, size, is leader, is learner, and more.
     let status = ctl.ok(&["endpoint", "status"]);
     assert_eq!(status.lines().count(), 3, "{status}");
     assert_eq!(
@@ -563,6 +568,8 @@ fn members(ctl: &Etcdctl<'_>) {
     );
     let id = added.split_whitespace().nth(1).unwrap();
     // Poll, because each list comes from one member, which may not have applied the last change yet.
+    // The columns are id, status, name, peer URLs, client URLs and is learner. `None` waits for the line to
+    // disappear.
     let wait_for_member_line = |expected: Option<&str>| {
         wait::until(
             &format!("the member is {expected:?}"),

@@ -124,6 +124,7 @@ async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
         cluster.members[leader].signal(Signal::SIGCONT);
     };
     let (read, ()) = tokio::join!(paused.get("paused"), resume);
+    // The read may fail, but must not return the old value.
     if let Ok(entry) = read {
         assert_eq!(&entry.unwrap().value[..], b"new", "a stale read");
     }
@@ -133,6 +134,7 @@ async fn inject_fault(cluster: &mut Cluster, namespace: Option<&IsolatedNamespac
     let leader = cluster.leader().await;
     match (fault, namespace) {
         (Fault::Paused, _) => pause_until_deposed(cluster, leader).await,
+        // Without a network namespace there are no partitions, so a kill takes their place.
         (Fault::Killed, _) | (_, None) => {
             cluster.members[leader].kill();
             sleep(Duration::from_secs(1)).await;
@@ -141,6 +143,7 @@ async fn inject_fault(cluster: &mut Cluster, namespace: Option<&IsolatedNamespac
         (Fault::Isolated | Fault::InboundBlocked, Some(namespace)) => {
             let leader_port = cluster.members[leader].peer_port();
             for member_port in cluster.members.iter().map(common::Member::peer_port) {
+                // A cut names the sender by its group id, which the fixture sets to the member's peer port.
                 namespace.cut(member_port.into(), leader_port).unwrap();
                 if fault == Fault::Isolated {
                     namespace.cut(leader_port.into(), member_port).unwrap();

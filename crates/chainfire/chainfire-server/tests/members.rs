@@ -1,5 +1,8 @@
 //! Membership changes with real processes under write load: adding learners, promoting, moving, replacing and
 //! removing members, and disk loss.
+//!
+//! A member *publishes* its name and client URLs through the log shortly after it starts. `via` is the member
+//! that a request is sent to.
 
 use std::{
     collections::BTreeMap,
@@ -359,8 +362,8 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let token = "5f2d0a6c9b1e4478";
-    let digest = "c5cf94cdfb24a4f36bb4c6d5ffe9a0dd9d2b2b5bd4bb4fb5ab2cfa0e3e8ac56f";
-    let digest = sha256_of(token).unwrap_or_else(|| digest.to_owned());
+    let fallback_digest = "c5cf94cdfb24a4f36bb4c6d5ffe9a0dd9d2b2b5bd4bb4fb5ab2cfa0e3e8ac56f";
+    let digest = sha256_of(token).unwrap_or_else(|| fallback_digest.to_owned());
     let mut cluster = Cluster::start_with(3, &format!("join_token_sha256 = \"{digest}\"")).await;
     let spare = cluster.add_spare();
     let ids = wait_until_published(&cluster, 0).await;
@@ -497,6 +500,7 @@ async fn second_voter_joins_a_single_member_cluster() {
     let mut admin = Admin::connect(&cluster, 0).await;
     admin.add_voter(&peer_url(&cluster, spare)).await.unwrap();
     let third = admin.add_voter("https://127.0.0.1:1").await;
+    // The error depends on whether the leader has already stepped down for lack of a quorum.
     let message = error_message(third);
     assert!(
         message == "etcdserver: re-configuration failed due to not enough started members"
@@ -580,6 +584,7 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
             char::from(b'!' + u8::try_from(random >> 58).unwrap())
         })
         .collect();
+    // Each transaction writes 64 values of 16 KiB, which is 1 MiB.
     for n in 0..mib {
         let puts = (0..64).map(|m| Op::put(format!("big/{n:05}/{m:02}"), format!("{n} {value}")));
         root.txn(Txn::new().then(puts)).await.unwrap();
@@ -630,6 +635,7 @@ async fn slow_disk_transfers_leadership_and_failing_disk_stops_the_member() {
     appender.wait_for_progress().await;
     let slow = cluster.leader().await;
     let fault = cluster.members[slow].dir.join(FAULT_FILE_NAME);
+    // Each sync now takes 350 ms. A disk counts as slow above 250 ms.
     std::fs::write(&fault, "slow 350").unwrap();
     wait::until_async(
         "the slow leader transfers leadership",

@@ -1,6 +1,9 @@
 //! Backup, restore, and recovery from the loss of a majority. Every acknowledged write that the survivor
 //! holds must be preserved, and a revision of the old cluster must never be mistaken for one of the new
 //! cluster.
+//!
+//! A restore or recovery *bumps* the revision far ahead and compacts all history before it. It also gives the
+//! cluster a new *incarnation*, a name suffix from which its new IDs are derived.
 
 use std::{
     collections::BTreeMap,
@@ -160,6 +163,7 @@ async fn wait_for_equal_state_hashes(cluster: &Cluster) {
     eventually("all members have the same state", async || {
         let mut state_hashes = Vec::new();
         for client in &clients {
+            // Revision 0 means the latest.
             let Ok(hash) = client.state_hash(0).await else {
                 return false;
             };
@@ -207,6 +211,7 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         sleep(Duration::from_millis(150)).await;
         let file = dir.path().join(format!("{n}.backup"));
         let info = backup(&cluster.client_of(n % 3, "operator/root"), &file).await;
+        // The accounts and the leased key.
         assert_eq!(info.keys, ACCOUNTS as u64 + 1);
         assert_eq!(info.leases, 1);
         backups.push((file, info));
@@ -338,6 +343,7 @@ async fn any_corruption_of_a_backup_is_detected() {
         {
             assert_rejected(&intact[..length], &format!("cut at {length}"));
         }
+        // 480 bytes complete the last sector. 512 keep the length valid.
         for extra in [1, 480, 512] {
             let longer = [intact.clone(), vec![0; extra]].concat();
             assert_rejected(&longer, &format!("{extra} bytes more"));

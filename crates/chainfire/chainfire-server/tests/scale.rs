@@ -97,6 +97,7 @@ async fn put(kv: &mut KvClient<Channel>, key: String, value: Bytes) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
+/// An empty `range_end` watches one key, and a `start_revision` of 0 starts now.
 fn create_watch_request(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequest {
     WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -229,6 +230,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
             channels.push(connect(&address));
         }
         let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
+        // Watcher N + 1 watches the key `w/N`, because id 0 would let the server choose.
         let creates =
             ids.map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
         let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
@@ -294,6 +296,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     })
     .await;
     common::eventually("every event arrives", async || {
+        // Each put reaches the watcher of its key and the watcher of the prefix.
         received.events.load(Ordering::SeqCst) >= 2 * puts
     })
     .await;
@@ -302,7 +305,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     // Each watcher must receive every matching event exactly once, in order.
     let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     for (key, revision) in &written {
-        let id: i64 = key[2..].parse::<i64>().unwrap() + 1;
+        let id: i64 = key["w/".len()..].parse::<i64>().unwrap() + 1;
         expected.entry(id).or_default().push(*revision);
         expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
     }
@@ -334,6 +337,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         "event: {}",
         format_percentiles(&mut received.latencies.lock().unwrap())
     );
+    // The two extra streams are those of the prefix watcher and the lagging watcher.
     let streams = watchers.div_ceil(WATCHERS_PER_STREAM) + 2;
     println!(
         "resident KiB: {baseline_kib} before, {with_watchers_kib} with {streams} streams and {stuck} stuck ones, {final_kib} after the \
@@ -349,6 +353,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     // When a stuck client finally reads, it must receive every event.
     let (_requests, replies) = stuck_streams.first_mut().unwrap();
     let mut delivered: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+    // Each of the stream's ten watchers gets every put.
     while delivered.values().map(Vec::len).sum::<usize>() < 10 * puts {
         let reply = timeout(WAIT_TIMEOUT, replies.message())
             .await
@@ -447,6 +452,8 @@ async fn renew_leases(
                 assert_eq!(reply.id, renewed_lease_id(index));
                 tracker.renewals.fetch_add(1, Ordering::Relaxed);
                 let mut renewed = tracker.renewed.lock().unwrap();
+                // A TTL of 0 means that the lease is gone: either too early, or because this renewal was
+                // late.
                 if reply.ttl > 0 {
                     renewed[index] = sent;
                 } else if Instant::now() < renewed[index] + tracker.ttl {

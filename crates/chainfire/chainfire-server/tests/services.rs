@@ -454,6 +454,7 @@ fn strip_server_ids(text: &str) -> String {
     let mut out = text.to_owned();
     for name in ["cluster_id", "member_id", "raft_term"] {
         let begin = format!("\"{name}\":\"");
+        // Drop the digits after each occurrence of the field's name.
         let parts: Vec<&str> = out.split(&begin).collect();
         let rest = parts[1..]
             .iter()
@@ -467,6 +468,9 @@ fn strip_server_ids(text: &str) -> String {
 }
 
 /// Gateway requests, as path and JSON body, that are sent in this order to both Chainfire and etcd.
+///
+/// Bytes are in base64: `YQ==` is `a`, `Yg==` is `b`, `bA==` is `l`, `ZQ==` is `e`, and `AA==` is `\0`. Many
+/// requests fail on purpose, so that the errors are compared too.
 const GATEWAY_REQUESTS: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"YQ==","value":"Yg=="}"#),
     (
@@ -482,6 +486,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
         "kv/range",
         r#"{"key":"AA==","range_end":"AA==","count_only":true}"#,
     ),
+    // An empty key, an empty body, and a future revision.
     ("kv/range", r#"{"key":""}"#),
     ("kv/range", ""),
     ("kv/range", r#"{"key":"YQ==","revision":99}"#),
@@ -498,6 +503,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
         r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#,
     ),
     ("kv/deleterange", r#"{"key":"Yg=="}"#),
+    // Leases. Lease 78 does not exist.
     ("lease/grant", r#"{"TTL":"600","ID":"77"}"#),
     ("lease/keepalive", r#"{"ID":"77"}"#),
     ("lease/keepalive", r#"{"ID":"78"}"#),
@@ -507,6 +513,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
     ("lease/revoke", r#"{"ID":77}"#),
     ("lease/revoke", r#"{"ID":77}"#),
     ("lease/timetolive", r#"{"ID":77}"#),
+    // Locks and elections under lease 5, whose keys are `l/5` and `e/5`. Lease 6 does not exist.
     ("lease/grant", r#"{"TTL":"600","ID":"5"}"#),
     ("lock/lock", r#"{"name":"bA==","lease":"5"}"#),
     ("lock/unlock", r#"{"key":"bC81"}"#),
@@ -559,6 +566,7 @@ const GATEWAY_REQUESTS: &[(&str, &str)] = &[
     ("auth/enable", "{}"),
     ("auth/disable", "{}"),
     ("maintenance/defragment", "{}"),
+    // Member 1 does not exist.
     ("maintenance/transfer-leadership", r#"{"targetID":"1"}"#),
     ("cluster/member/promote", r#"{"ID":"1"}"#),
     (
@@ -681,6 +689,7 @@ async fn long_list_is_streamed_at_a_single_revision() {
     let mut listed = Vec::new();
     let mut longest = 0;
     let listing = client.list_pages("list/", |page| {
+        // The last key is deleted while the list is read, and must still be listed.
         let deleting = client.delete("list/2999");
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(deleting)).unwrap();
         longest = longest.max(page.len());

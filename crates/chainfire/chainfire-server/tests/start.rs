@@ -47,6 +47,7 @@ async fn startup_errors_explain_a_used_port_bad_config_and_damaged_log() {
     }
     let conf = cluster.members[0].dir.join("conf.toml");
     let valid_config = std::fs::read_to_string(&conf).unwrap();
+    // The member is still running, so a second process finds its port in use.
     let (code, output) = cluster.members[0].run_to_exit();
     assert!(
         code != Some(0) && output.contains("cannot listen on 127.0.0.1"),
@@ -105,6 +106,7 @@ async fn port_in_use_leaves_no_partial_data_directory() {
 #[tokio::test(flavor = "multi_thread")]
 async fn member_without_cluster_state_refuses_requests() {
     let mut cluster = Cluster::start(2).await;
+    // One member restarts empty while the other stays down, so it cannot get the cluster's state.
     cluster.members.iter_mut().for_each(|member| member.kill());
     std::fs::remove_dir_all(cluster.members[0].dir.join("data")).unwrap();
     cluster.members[0].start();
@@ -158,6 +160,7 @@ fn resource_usage(pid: u32) -> (u64, u64) {
 async fn idle_member_uses_little_memory_and_cpu() {
     let cluster = Cluster::start(3).await;
     tokio::time::sleep(Duration::from_secs(2)).await;
+    // Measure only after the members have settled.
     let before: Vec<(u64, u64)> = cluster
         .members
         .iter()

@@ -59,6 +59,7 @@ async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> Strin
         .expect("too slow");
 }
 
+/// Builds a read of all keys at `revision`, where 0 is the latest.
 fn range_all(revision: i64) -> RangeRequest {
     RangeRequest {
         key: "\0".into(),
@@ -121,6 +122,7 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let mut previous_size = initial_size;
     for (round, delay_ms) in [0, 2, 5, 10, 0].into_iter().enumerate() {
         let compaction = CompactionRequest {
+            // Each round compacts two revisions further, and the last one reaches `middle`.
             revision: middle - 8 + i64::try_from(round).unwrap() * 2,
             physical: false,
         };
@@ -162,6 +164,7 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let (_, reclaimed) = hash_and_size(&cluster, 0).await;
     assert_eq!(later_hash, hash);
     // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
+    // Each counts for its key, a value of 100 bytes, and 100 bytes of overhead.
     assert!(reclaimed < 201 * 220, "{reclaimed} bytes are still counted");
     assert!(pairs(&mut kv, last).await == expected[2]);
 }
@@ -230,6 +233,7 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
     .await;
     assert!(kv.range(range_all(0)).await.is_ok(), "reads must still succeed");
 
+    // Deleting and compacting frees the space, and the alarms clear by themselves.
     let delete = DeleteRangeRequest {
         key: "k/".into(),
         range_end: "k0".into(),
@@ -363,6 +367,7 @@ async fn a_restart_reads_the_keys_only() {
     let kv = kv(&cluster, 0).await;
     let count = mib * 1024;
     let started = Instant::now();
+    // Pseudo-random bytes, because the storage engine compresses values.
     let value: Vec<u8> = (0..1024u32)
         .map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();

@@ -22,6 +22,7 @@ use nix::sys::signal::Signal;
 
 /// Environment variable that names a directory with one subdirectory of programs for each release.
 const BASELINE_ENV_VAR: &str = "HEARTH_BASELINE_PROGRAMS";
+/// The subdirectory of the release to upgrade from.
 const PREVIOUS_RELEASE: &str = "42771329";
 
 /// Counters and stop flag of the upgrade test's writer.
@@ -221,8 +222,17 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
             "{BASELINE_ENV_VAR} is not set; ./test --full sets it"
         ));
     };
-    let baseline_dir = tempfile::tempdir().unwrap();
-    let mut cluster = Cluster::start_release(baseline_dir, 3, "", None, Some(old_program.clone())).await;
+    let cluster_dir = tempfile::tempdir().unwrap();
+    let extra_config = "";
+    let injected_bug = None;
+    let mut cluster = Cluster::start_release(
+        cluster_dir,
+        3,
+        extra_config,
+        injected_bug,
+        Some(old_program.clone()),
+    )
+    .await;
     let root = cluster.client("operator/root");
     let lease = root.lease_grant(600).await.unwrap();
     root.put_with_lease("kept", "x", lease.id()).await.unwrap();
@@ -253,6 +263,7 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     for (done, n) in order.into_iter().enumerate() {
         cluster.members[n].signal(Signal::SIGTERM);
         cluster.members[n].wait_for_exit().await;
+        // Without a release, the member runs this build.
         cluster.members[n].release = None;
         cluster.members[n].start();
         cluster.ready().await;

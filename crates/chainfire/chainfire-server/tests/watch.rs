@@ -174,6 +174,7 @@ async fn run_script(channel: Channel) -> Vec<String> {
         .await;
     transcript.extend(stream.lines(1).await);
     delete(&mut kv, "a1").await;
+    // Both remaining watchers get the delete, in either order.
     let mut delete_events = stream.lines(2).await;
     delete_events.sort();
     transcript.extend(delete_events);
@@ -331,6 +332,7 @@ async fn stuck_watcher_blocks_no_other_and_catches_up_from_storage() {
     // When the stuck watcher finally reads, it gets every event once, in order.
     assert!(stuck.next().await.created);
     let mut next = 2;
+    // The 401 puts have the revisions 2 to 402.
     while next < 403 {
         for event in stuck.next().await.events {
             assert_eq!(event.kv.unwrap().mod_revision, next);

@@ -1,5 +1,7 @@
 //! A wrapper for each member's state machine. It records the applied entries and their results, and checks
 //! that all members agree on them.
+//!
+//! *True time* is the simulator's clock, from which the members' clocks drift.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,6 +83,7 @@ impl StateMachine for AuditedMachine {
             ));
         }
         for (entry, result) in entries.iter().zip(&results) {
+            // The journal compares one fingerprint per entry. Entries without a command get a constant.
             let (content, command) = match entry.payload {
                 Payload::Command(bytes) => (crc32fast::hash(bytes), Some(bytes)),
                 Payload::Noop => (1, None),
@@ -108,7 +111,9 @@ impl StateMachine for AuditedMachine {
     fn snapshot(&mut self) -> Result<Box<dyn SnapshotSource>, MachineError> {
         let digest = self.member.digest()?;
         let mut digests = self.audit.digests.lock().unwrap_or_else(PoisonError::into_inner);
-        if *digests.entry(self.applied).or_insert(digest) != digest {
+        // The first member to take a snapshot at this index sets the expected digest.
+        let expected_digest = *digests.entry(self.applied).or_insert(digest);
+        if expected_digest != digest {
             let message = format!(
                 "the state of node {} at {} differs from the other members'",
                 self.node, self.applied

@@ -19,6 +19,7 @@ const NOT_APPLIED: u64 = 0;
 
 #[derive(Debug)]
 struct InFlightOp {
+    /// A unique number, so that a late reply is not taken for that of the client's next operation.
     op: u64,
     node: u64,
     incarnation: u64,
@@ -29,6 +30,7 @@ struct InFlightOp {
 #[derive(Debug)]
 pub(crate) struct Clients {
     pub(crate) generator: OpGenerator,
+    /// Each client's current operation, indexed by client.
     running: Vec<Option<InFlightOp>>,
     next_op: u64,
     pub(crate) records: Vec<Record>,
@@ -103,6 +105,7 @@ pub(crate) fn start_operation(world: &mut World<'_, Chainfire>, client: u32) {
     let leader = world.leader();
     let now = world.now;
     let clients = &mut world.service.clients;
+    // 40 % of the operations go straight to the leader, and the rest to any running member.
     let preferred_node = match leader {
         Some(leader) if clients.generator.rng().chance(400) => Some(leader),
         _ => None,
@@ -129,6 +132,7 @@ pub(crate) fn start_operation(world: &mut World<'_, Chainfire>, client: u32) {
     submit(world, client, op, node, &request);
 }
 
+/// Sends a request to a member. A linearizable read is served only once Raft has confirmed it.
 fn submit(world: &mut World<'_, Chainfire>, client: u32, op: u64, node: u64, request: &ClientRequest) {
     let to_follower = world.leader() != Some(node);
     let pending = PendingRequest::Operation {
@@ -274,6 +278,7 @@ pub(crate) fn on_reply(
         Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
             on_no_reply(world, client, op)
         }
+        // Every other error guarantees that nothing was applied.
         _ => complete(world, client, op, at, Outcome::Dropped, NOT_APPLIED),
     }
 }

@@ -3,6 +3,9 @@
 //!
 //! All times are microseconds of true time: the simulator's clock, from which the members' clocks drift. An
 //! incarnation counts the restarts of a member's process. `rng.chance(n)` is true n times in 1000.
+//!
+//! `world.free_at(node)` is when a busy or paused process can run again. `world.view(node)` is `None` while
+//! it is down. A *checkpoint* stores a lease's remaining TTL in the log for the next leader.
 
 use chainfire_member::simulation::{Command, LeaseStep};
 use raft_host::{Input, LeaderInfo, Reply, Role};
@@ -23,6 +26,7 @@ pub(crate) struct LeaseProposal {
     incarnation: u64,
     term: u64,
     command: Command,
+    /// The leases to expire. Empty for a checkpoint.
     ids: Vec<i64>,
 }
 
@@ -213,6 +217,7 @@ pub(crate) fn on_renewal_barrier(
     }
 }
 
+/// Renews the lease on `node`, and sends the result back the way that the request came.
 fn renew(world: &mut World<'_, Chainfire>, node: u64, attempt: RenewalAttempt, at: u64) {
     crate::set_clock(world, node);
     let id = world.service.leases.all.get(attempt.lease).map(|lease| lease.id);
@@ -484,6 +489,7 @@ pub(crate) fn on_lease_command_reply(
     let failed = !matches!(reply, Reply::Proposed(_, Ok(_)));
     crate::set_clock(world, node);
     if let Some(view) = world.view(node) {
+        // Each of these calls does nothing for the other kind of command.
         if failed {
             view.member.on_expiry_failed(&proposal.ids);
         } else {

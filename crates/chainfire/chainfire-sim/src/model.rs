@@ -129,6 +129,7 @@ impl Model {
     /// The empty store at revision 1.
     pub(crate) fn new() -> Model {
         Model {
+            // Revision 0 does not exist, but has a slot so that revisions are indexes.
             states: vec![State::new(), State::new()],
             events: BTreeMap::new(),
             compacted: -1,
@@ -187,7 +188,8 @@ impl Model {
             Command::Compact(compact) => return self.compact(compact.revision),
             Command::Grant(grant) => return self.grant(index, grant),
             Command::Revoke(revoke) => {
-                return if self.remove_lease(revoke.id) {
+                let existed = self.remove_lease(revoke.id);
+                return if existed {
                     Ok(CommandResponse::Done(self.revision()))
                 } else {
                     Err(OpError::LeaseNotFound)
@@ -280,6 +282,7 @@ impl Model {
                 .values()
                 .filter(|kv| in_range(&kv.key, &compare.key, &compare.range_end))
                 .peekable();
+            // For a missing key, a value comparison fails and the other fields count as 0.
             if pairs.peek().is_none() {
                 return compare.target() != CompareTarget::Value
                     && comparison_holds(compare, &KeyValue::default());
@@ -343,6 +346,7 @@ impl Model {
                 }
                 Some(Request::RequestTxn(nested)) => {
                     let mut reply = self.execute_txn(draft, before, nested)?;
+                    // As in etcd, a nested transaction reports no revision.
                     reply.header = header(0);
                     Response::ResponseTxn(reply)
                 }
@@ -439,6 +443,7 @@ fn evaluate_range(state: &State, range: &pb::RangeRequest, current_revision: i64
         .cloned()
         .collect();
     let count = i64::try_from(kvs.len()).unwrap_or(i64::MAX);
+    // A bound of 0 is disabled.
     let within = |value: i64, min: i64, max: i64| (min == 0 || value >= min) && (max == 0 || value <= max);
     kvs.retain(|kv| {
         within(kv.mod_revision, range.min_mod_revision, range.max_mod_revision)

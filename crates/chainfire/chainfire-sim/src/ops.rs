@@ -94,6 +94,7 @@ impl OpGenerator {
         }
     }
 
+    /// Returns a value that no other operation writes.
     fn value(&mut self) -> Bytes {
         self.next_value += 1;
         format!("v{}", self.next_value).into()
@@ -210,9 +211,11 @@ impl OpGenerator {
                 TargetUnion::ModRevision(self.nearby_revision()),
             ),
             3 => {
+                // A recently written value, so that the comparison sometimes holds.
                 let value = format!("v{}", self.next_value.saturating_sub(self.rng.below(12)));
                 (CompareTarget::Value, TargetUnion::Value(value.into()))
             }
+            // Version 0 tests whether the key exists.
             _ => (CompareTarget::Version, TargetUnion::Version(0)),
         };
         let results = [
@@ -357,7 +360,8 @@ impl OpGenerator {
     /// Generates a put, a get or a compare-and-swap of one register.
     fn register(&mut self, now: u64) -> ClientRequest {
         let slot = self.rng.below(REGISTER_COUNT);
-        let key: Bytes = format!("r/{}", now / REGISTER_EPOCH_US * REGISTER_COUNT + slot).into();
+        let epoch = now / REGISTER_EPOCH_US;
+        let key: Bytes = format!("r/{}", epoch * REGISTER_COUNT + slot).into();
         let value = self.value();
         let last = self.registers.get_mut(usize::try_from(slot).unwrap_or(0));
         let old = last.as_ref().map(|last| (**last).clone()).unwrap_or_default();

@@ -38,6 +38,7 @@ pub(crate) fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
     let mut replay = Replay {
         model: Model::new(),
         results: BTreeMap::new(),
+        // The empty store is at revision 1 from the start. Slot 0 is unused.
         revision_times: vec![0, 0],
         compactions: Vec::new(),
         lease_ends: Vec::new(),
@@ -63,8 +64,9 @@ pub(crate) fn replay(log: BTreeMap<u64, Entry>) -> Result<Replay, String> {
 }
 
 impl Replay {
+    /// Applies one command to the model, compares the result, and records when its effects happened.
     fn step(&mut self, index: u64, entry: &Entry, command: &Command) -> Result<(), String> {
-        let leases: Vec<i64> = self.model.leases.keys().copied().collect();
+        let leases_before: Vec<i64> = self.model.leases.keys().copied().collect();
         let is_stale = match command {
             Command::Expire(lease_set) | Command::Checkpoint(lease_set, _) => lease_set.term != entry.term,
             _ => false,
@@ -76,6 +78,7 @@ impl Replay {
         } else {
             self.model.apply(index, command)
         };
+        // An expiry can create several revisions, one for each lease that had keys.
         while self.revision_times.len() <= usize::try_from(self.model.revision()).unwrap_or(0) {
             self.revision_times.push(entry.applied_at);
         }
@@ -99,7 +102,7 @@ impl Replay {
             _ => {}
         }
         let expiry_term = matches!(command, Command::Expire(..)).then_some(entry.term);
-        for id in leases
+        for id in leases_before
             .into_iter()
             .filter(|id| !self.model.leases.contains_key(id))
         {

@@ -5,6 +5,9 @@
 //! ```text
 //!   published revisions ──> Session (the server's real stream) ──pull──> responses in flight ──> client records them
 //! ```
+//!
+//! A revision is *published* once the member may send it to watchers. `world.free_at(node)` is when a busy or
+//! paused process can run again.
 
 use bytes::Bytes;
 use chainfire_core::KeyRange;
@@ -70,6 +73,7 @@ pub(crate) struct Watchers {
     rng: SimRng,
     clients: Vec<Client>,
     pub(crate) all: Vec<Watcher>,
+    /// Number of sessions opened so far, which also numbers them.
     sessions: u64,
 }
 
@@ -137,6 +141,7 @@ impl Watchers {
 }
 
 impl Subscription {
+    /// Creates a random subscription. `revision` is the newest known one, or 0 at the start of the run.
     fn new(rng: &mut SimRng, revision: i64) -> Subscription {
         let key = |key_number: u64| Bytes::from(format!("k/{key_number}"));
         let start = rng.below(6);
@@ -356,9 +361,8 @@ fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
         .map(|session| session.notified_revision)
         .unwrap_or(0);
     if let (Some(current), Some(session)) = (old.current, client_state.session.as_mut()) {
-        session
-            .stream
-            .cancel(i64::try_from(current).unwrap_or(0) + 1, current_revision);
+        let watch_id = i64::try_from(current).unwrap_or(0) + 1;
+        session.stream.cancel(watch_id, current_revision);
     }
     world.faults.add_service_event("WatchCancelled", 1);
     create_missing_watchers(world, client);
@@ -467,6 +471,7 @@ pub(crate) fn pump(world: &mut World<'_, Chainfire>, client: usize, session_numb
     let now = world.now;
     match world.service.watchers.session(client, session_number) {
         Some(session) if session.pump_at.is_some_and(|at| at <= now) => session.pump_at = None,
+        // The session has closed, or an earlier pump has replaced this one.
         _ => return,
     }
     let Some(node) = notify_published(world, client, session_number) else {
@@ -600,6 +605,7 @@ pub(crate) fn on_response(
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
+    // A watch id is the watcher's index plus one. A response for the whole stream has no index.
     let index = usize::try_from(response.watch_id - 1).ok();
     if let ResponseKind::Refused { reason } = response.kind {
         return world.fail(format!("a watcher was refused: {reason}"));

@@ -6,9 +6,14 @@ use chainfire_sim::Bug;
 
 #[test]
 fn clusters_of_three_and_five_pass_all_checks() {
+    let first_seed = 0;
+    let seeds = 3;
+    let jobs = 1;
     for members in [3, 5] {
-        let summary = chainfire_sim::run_many(0, 3, members, 1, |_| {}).unwrap_or_else(|e| panic!("{e}"));
+        let summary = chainfire_sim::run_many(first_seed, seeds, members, jobs, |_| {})
+            .unwrap_or_else(|e| panic!("{e}"));
         assert_eq!(summary.seeds, 3);
+        // One seed is run twice, to check that the simulation is deterministic.
         assert_eq!(summary.repeated, 1);
         assert!(summary.operations > 500, "{summary:?}");
     }

@@ -37,7 +37,8 @@ impl RangeSet {
         for span in spans {
             match merged.last_mut() {
                 Some(last) if last.reaches(&span.start) => {
-                    if !span.end.as_ref().is_some_and(|end| last.reaches(end)) {
+                    let ends_within_last = span.end.as_ref().is_some_and(|end| last.reaches(end));
+                    if !ends_within_last {
                         last.end = span.end;
                     }
                 }
@@ -50,6 +51,7 @@ impl RangeSet {
     /// Whether every key of `keys` is in the set. An empty range is covered if its start key is.
     pub fn covers(&self, keys: &KeyRange) -> bool {
         let start = keys.start().as_ref();
+        // Spans have gaps between them, so only the last one that starts by `start` can cover the range.
         let after = self.spans.partition_point(|span| span.start.as_ref() <= start);
         let Some(span) = after.checked_sub(1).and_then(|index| self.spans.get(index)) else {
             return false;
@@ -57,6 +59,7 @@ impl RangeSet {
         let contains_start = span.end.as_ref().is_none_or(|end| start < end.as_ref());
         contains_start
             && match keys.bounds() {
+                // An empty range or a single key.
                 None | Some((_, Bound::Included(_))) => true,
                 Some((_, Bound::Excluded(end))) => span.reaches(end),
                 Some((_, Bound::Unbounded)) => span.end.is_none(),
@@ -64,9 +67,11 @@ impl RangeSet {
     }
 }
 
+/// Converts a range to a span, or returns `None` if the range is empty.
 fn span(keys: &KeyRange) -> Option<Span> {
     let (_, end) = keys.bounds()?;
     let end = match end {
+        // The next key in byte order is the same one with a zero byte appended.
         Bound::Included(key) => Some([key, b"\0"].concat().into()),
         Bound::Excluded(end) => Some(Bytes::copy_from_slice(end)),
         Bound::Unbounded => None,
@@ -81,6 +86,7 @@ fn span(keys: &KeyRange) -> Option<Span> {
 mod tests {
     use super::*;
 
+    /// Parses `a` (one key), `a..c` (exclusive end) or `a..*` (unbounded).
     fn range(text: &str) -> KeyRange {
         let (key, end) = text.split_once("..").unwrap_or((text, ""));
         let end = if end == "*" { "\0" } else { end };
@@ -95,6 +101,7 @@ mod tests {
             (&["a"], "b", false),
             (&["a"], "a..b", false),
             (&["a"], "a..*", false),
+            // `a\0` directly follows `a`, so this range holds one key, and the next holds two.
             (&["a"], "a..a\0", true),
             (&["a"], "a..a\0\0", false),
             (&["a..c"], "a", true),
@@ -112,6 +119,7 @@ mod tests {
             (&["b..*"], "zzz..*", true),
             (&["b..*", "a..c"], "a..*", true),
             (&["\0..*"], "\0..*", true),
+            // A reversed range is empty.
             (&["c..a"], "c", false),
             (&["a..c"], "b..a", true),
             (&["a..c"], "d..a", false),

@@ -38,6 +38,7 @@ impl Permission {
         }
     }
 
+    /// Rejects an empty key or an empty range.
     pub(crate) fn check(&self) -> Result<(), OpError> {
         let keys = self.keys();
         if self.key.is_empty() || keys.is_empty() {
@@ -192,6 +193,7 @@ impl Auth {
         }
     }
 
+    /// Recomputes the permitted ranges of the user `name`.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get(name) else { return };
         let mut read = Vec::new();

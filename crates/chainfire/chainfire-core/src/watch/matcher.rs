@@ -56,29 +56,30 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         let keys = keys.to_owned_bytes();
         // Find the group of these keys. If there is none, the keys are assigned the next unused slot.
         let next_slot = self.free.last().copied().unwrap_or(self.groups.len());
-        let group = if keys.is_single() {
+        let slot = if keys.is_single() {
             *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
         } else {
             self.ranges.insert(keys.start(), keys.exclusive_end(), next_slot)
         };
-        if group == next_slot {
+        let is_new_group = slot == next_slot;
+        if is_new_group {
             let new_group = Group {
                 keys: Some(keys),
                 members: BTreeSet::new(),
             };
             match self.free.pop() {
                 Some(_) => {
-                    if let Some(slot) = self.groups.get_mut(group) {
-                        *slot = new_group;
+                    if let Some(unused) = self.groups.get_mut(slot) {
+                        *unused = new_group;
                     }
                 }
                 None => self.groups.push(new_group),
             }
         }
-        if let Some(group) = self.groups.get_mut(group) {
+        if let Some(group) = self.groups.get_mut(slot) {
             group.members.insert(watcher);
         }
-        self.group_of.insert(watcher, group);
+        self.group_of.insert(watcher, slot);
     }
 
     /// Removes a watcher. Returns `false` if it was not registered.
@@ -334,6 +335,7 @@ mod tests {
         }
     }
 
+    /// An `end` of `None` selects a single key, and `Some(0)` leaves the range unbounded.
     fn range(start: u8, end: Option<u8>) -> KeyRange {
         let end = end.map_or(Bytes::new(), |end| Bytes::copy_from_slice(&[end]));
         KeyRange::new(Bytes::copy_from_slice(&[start]), end)

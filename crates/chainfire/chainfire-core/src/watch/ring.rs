@@ -100,6 +100,7 @@ mod tests {
         }
     }
 
+    /// Returns the revisions in a page, and the revision through which the page is complete.
     fn summarize(page: Option<Page>) -> Option<(Vec<i64>, i64)> {
         page.map(|page| {
             let revisions = page.changes.iter().map(|change| change.revision);
@@ -115,6 +116,7 @@ mod tests {
         for revision in 2..=6 {
             ring.push(revision, vec![event()]);
         }
+        // The ring has room for three changes, so revisions 4 to 6 remain.
         assert!(ring.page(3, 6, 9).is_none());
         assert_eq!(summarize(ring.page(4, 6, 2)), Some((vec![4, 5], 5)));
         assert_eq!(summarize(ring.page(4, 5, 9)), Some((vec![4, 5], 5)));

@@ -7,10 +7,12 @@
 //!                                            └──────────────── mark ────────────────┘
 //!   cancellation, loss of permission or compaction removes a watcher in any state
 //! ```
-//! The stream does not match events to watchers. The member's hub does that, and reports each match as a
-//! [`Mark`]. After [`Stream::confirm_registration`] is called with the revision `matched`, the hub must mark every later
-//! event on the watcher's keys, in revision order, before it passes the event's revision to
-//! [`Stream::set_published`].
+//! The stream does not match events to watchers. The *hub*, which all streams of a member share, does that.
+//! It reports each match as a [`Mark`]: a range of revisions in which a watcher's keys changed. A revision is
+//! *published* ([`Stream::set_published`]) once all of its marks have been reported.
+//!
+//! After [`Stream::confirm_registration`], the hub must mark every later event on the watcher's keys, in
+//! revision order, before it publishes the event's revision.
 //!
 //! Invariants:
 //! 1. A watcher receives every matching event from its start revision on, exactly once and in order.
@@ -409,7 +411,11 @@ impl Stream {
     pub fn notify_progress(&mut self) {
         self.progress_queue.clear();
         for (id, watcher) in &mut self.watchers {
-            if watcher.progress_notify && !std::mem::take(&mut watcher.recently_active) {
+            if !watcher.progress_notify {
+                continue;
+            }
+            let was_active = std::mem::take(&mut watcher.recently_active);
+            if !was_active {
                 self.progress_queue.push_back(*id);
             }
         }
@@ -645,6 +651,7 @@ impl Stream {
         Some(delivered)
     }
 
+    /// Removes a watcher without notifying the client. Returns whether it existed.
     fn remove(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else {
             return false;
@@ -653,7 +660,8 @@ impl Stream {
             self.unregistered_count -= 1;
         }
         self.pending_starts.remove(&(watcher.start, id));
-        if self.behind.remove(&(watcher.next, id)) {
+        let was_behind = self.behind.remove(&(watcher.next, id));
+        if was_behind {
             // The ID may be reused, so no queue entry of this watcher may remain.
             self.memory_queue.retain(|other| *other != id);
             self.storage_queue.retain(|other| *other != id);
@@ -738,6 +746,7 @@ fn take_batch<S: ChangeSource>(
                 return Ok(batch);
             }
             if bytes + event_bytes > limit && watcher.fragment && !batch.events.is_empty() {
+                // This revision alone overflows the response, so its next fragment starts at this event.
                 batch.fragment = true;
                 batch.next = revision;
                 batch.sent_from_next = index;

@@ -46,6 +46,8 @@ impl Node {
         let state = &self.shared.auth;
         let Some(token) = &credential.token else {
             let auth = state.current();
+            // Without a token, the certificate decides. Hearth's own identities are exempt from etcd's users
+            // and roles. For any other certificate, the common name is the user.
             let principal = match &credential.common_name {
                 _ if credential.access.is_hearth_identity() => Principal::System,
                 Some(name) if auth.enabled() => Principal::User {
@@ -61,6 +63,7 @@ impl Node {
         // enabled auth.
         match (&self.tokens, token_index(token)) {
             (TokenProvider::Simple, Some(index)) if index > *state.applied.borrow() => {
+                // After a timeout, the token is checked against the state that the member has.
                 state.wait_until_applied(index).await;
             }
             _ => {}
@@ -73,6 +76,8 @@ impl Node {
             TokenProvider::Simple => {
                 let owner = state.tokens.lookup_and_refresh(token, Instant::now());
                 let (owner, issued_for_revision) = owner.ok_or(OpError::InvalidAuthToken)?;
+                // The credential revision changes when the user is recreated or gets a new password. Either
+                // invalidates the token.
                 let user = auth
                     .user(&owner)
                     .filter(|user| user.credential_revision == issued_for_revision);
@@ -82,6 +87,7 @@ impl Node {
             TokenProvider::Jwt(jwt) => {
                 let (username, token_revision) = jwt.verify(token).ok_or(OpError::InvalidAuthToken)?;
                 if token_revision > auth.revision() {
+                    // The issuer had a newer auth state than this member, so catch up.
                     self.read_barrier().await?;
                     auth = state.current();
                 }

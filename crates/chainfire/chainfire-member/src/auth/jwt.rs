@@ -123,6 +123,7 @@ impl Jwt {
     }
 }
 
+/// Returns `None` for an empty path, which means that the option is unset.
 fn read_key_file(path: &str) -> Result<Option<Vec<u8>>, JwtConfigError> {
     if path.is_empty() {
         return Ok(None);
@@ -135,6 +136,7 @@ fn read_key_file(path: &str) -> Result<Option<Vec<u8>>, JwtConfigError> {
         })
 }
 
+/// Returns the signing key, if there is a private key, and the verifying key.
 fn parse_keys(
     family: AlgorithmFamily,
     public: Option<&[u8]>,

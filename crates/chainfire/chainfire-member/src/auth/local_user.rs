@@ -4,6 +4,9 @@
 //! A service's lease decides leadership and node liveness, so a local user must not revoke or renew it. Such
 //! a lease is recognised by its keys. Between its grant and its first key, it is protected only by its random
 //! id, which is hidden from local users.
+//!
+//! A *local user* is a plain-text client on this host that does not run as the cluster's owner. The *reserve*
+//! is the last fifth of the storage quota.
 
 use chainfire_core::{Lease, Op, OpError, Txn};
 
@@ -52,6 +55,7 @@ impl AccessClass {
     /// Generates a random lease id, which is tagged if the caller is a local user.
     pub(crate) fn new_lease_id(&self) -> i64 {
         loop {
+            // The shift clears the sign bit.
             let id = (rand::random::<u64>() >> 1).cast_signed();
             if *self == AccessClass::LocalUser {
                 return id & !TAG_MASK | LOCAL_USER_TAG;
@@ -63,6 +67,9 @@ impl AccessClass {
     }
 
     /// Whether this lease is visible to the caller in the list of leases.
+    ///
+    /// A lease without keys may be one that a service has just been granted, so a local user sees it only if
+    /// it is tagged.
     pub(crate) fn can_list_lease(&self, id: i64, lease: &Lease) -> bool {
         *self != AccessClass::LocalUser
             || (!holds_hearth_keys(lease) && (has_tag(id) || !lease.keys.is_empty()))
@@ -97,6 +104,7 @@ impl Node {
         let quota = self.config.quota_bytes;
         let bytes_after = self.shared.live_bytes() + bytes as u64;
         if is_service && bytes_after > quota / 2 {
+            // Ask for an early compaction, before history fills the rest of the quota.
             self.needs_space.notify_one();
         }
         if self.shared.live_bytes() > quota && !self.shared.has_no_space_alarm() {
@@ -108,6 +116,7 @@ impl Node {
             ))
             .await;
         }
+        // On a full disk, only services may still write.
         self.check_space(is_service, bytes)?;
         if intrudes_on_reserve(credential, bytes_after, quota) {
             return Err(OpError::SpaceReserved);

@@ -16,6 +16,8 @@
 //! - a read is followed by `Caller::is_auth_unchanged`, and is repeated if auth has changed;
 //! - a write is checked only against the access table before it is proposed. The state machine checks users
 //!   and roles when it applies the write ([`crate::node::Node::propose_for`]).
+//!
+//! The *auth revision* counts the changes to users, roles and permissions.
 
 mod authenticate;
 mod jwt;
@@ -57,7 +59,7 @@ pub struct Credential {
     access: AccessClass,
     token: Option<String>,
     common_name: Option<String>,
-    /// The caller has opted out of the reserved part of the quota.
+    /// The caller has asked that its writes be refused in the last fifth of the storage quota.
     is_outside_reserve: bool,
 }
 
@@ -206,6 +208,7 @@ impl Caller {
     pub(crate) fn recheck_read(&self, keys: &KeyRange) -> Result<(), OpError> {
         let auth = self.state.current();
         self.admit(&auth)?.check_read(keys)?;
+        // Hearth's own identities have no user, so the access table alone decides.
         let Principal::User { name, revision } = &self.principal else {
             return Ok(());
         };

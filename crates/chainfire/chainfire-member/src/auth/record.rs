@@ -187,6 +187,7 @@ struct UserRecord {
     no_password: bool,
     #[prost(string, repeated, tag = "3")]
     roles: Vec<String>,
+    // The auth revision at which the user was created or last changed password.
     #[prost(uint64, tag = "4")]
     since: u64,
 }

@@ -32,16 +32,16 @@ const NODE_KEY_PREFIXES: [&str; 3] = [
 /// A connection's entry in the fixed access table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AccessClass {
+    /// The operator, or a service that may use the whole store.
     Unlimited,
+    /// One of Hearth's services, with the key prefixes that it may use.
     Service {
         read_write: &'static [&'static str],
         read: &'static [&'static str],
         changes_members: bool,
     },
     /// A node, which may access only its own keys.
-    Node {
-        keys: [String; NODE_KEY_PREFIXES.len()],
-    },
+    Node { keys: [String; NODE_KEY_PREFIXES.len()] },
     /// A plain-text loopback connection from the user who owns the cluster, or a certificate with only a
     /// common name.
     Tool,
@@ -86,6 +86,7 @@ impl AccessClass {
         )
     }
 
+    /// Classifies a certificate's identity, such as `service/aegis` or `node/n1`.
     pub(super) fn from_identity(path: &str) -> AccessClass {
         if path == OPERATOR {
             return AccessClass::Unlimited;
@@ -103,6 +104,7 @@ impl AccessClass {
                     changes_members: path == MEMBERSHIP_SERVICE,
                 };
             }
+            // A node is recognised by its prefix below. Any other identity is denied there.
             Some(StoreAccess::Node | StoreAccess::None) | None => {}
         }
         match path.strip_prefix(NODE_IDENTITY_PREFIX) {
@@ -133,6 +135,7 @@ impl AccessClass {
         allow_if(match self {
             AccessClass::Unlimited | AccessClass::Standalone => true,
             AccessClass::Tool | AccessClass::Anonymous => check_outside_hearth_prefixes(keys).is_ok(),
+            // The same rule as for a tool, but with an error that explains the restriction.
             AccessClass::LocalUser => return check_outside_hearth_prefixes(keys),
             AccessClass::Service { read_write, .. } => within_any_prefix(read_write, keys),
             AccessClass::Node { keys: node_keys } => node_keys.iter().any(|key| is_exactly_key(key, keys)),
@@ -159,6 +162,7 @@ impl AccessClass {
 
     /// Checks that cluster-wide operations, such as compaction and moving the leader, are allowed.
     pub fn check_admin(&self) -> Result<(), OpError> {
+        // Checked separately, so that a local user gets a more specific error.
         self.check_not_local_user()?;
         allow_if(matches!(
             self,
@@ -225,6 +229,7 @@ mod tests {
 
     use super::*;
 
+    /// Parses `a` (one key), `a..c` (exclusive end) or `a..*` (unbounded).
     fn keys(text: &'static str) -> KeyRange {
         let (key, end) = text.split_once("..").unwrap_or((text, ""));
         let end = if end == "*" { "\0" } else { end };
@@ -317,6 +322,7 @@ mod tests {
         }
         let refused = Err(OpError::KeyReserved);
         for (range, expected) in [
+            // Each of these overlaps a service's prefix. `0` is the byte after `/`.
             ("/aegis/", refused),
             ("/kindling/v1/x", refused),
             ("/..0", refused),
@@ -324,6 +330,7 @@ mod tests {
             ("/aegis../aegis/\0", refused),
             ("/b../g", refused),
             ("/plasmavmc/z..*", refused),
+            // Each of these lies just outside the prefixes.
             ("/aegis", Ok(())),
             ("/a../aegis/", Ok(())),
             ("/aegis0../flaredb/", Ok(())),

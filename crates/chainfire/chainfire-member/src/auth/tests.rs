@@ -52,6 +52,7 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
         permit(Access::Read, "/aegis/", "/aegis0"),
         AuthCommand::Enable,
     ];
+    // The last command enables auth.
     let command_count = if enabled {
         commands.len()
     } else {
@@ -66,6 +67,7 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
     Arc::new(AuthState::new(store.auth().clone(), 0))
 }
 
+/// Builds a caller that connected as `access` and, if `user` is given, signed in as that user.
 fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> Caller {
     let auth = state.current();
     let principal = match user {
@@ -136,18 +138,24 @@ fn authorization_matrix() {
     // - write: a, b, a..c, /aegis/x, /flashdns/x
     // - keyless requests, administration, view user alice, view role r
     let expected_rows = [
+        // operator/root: alone, as alice, as root
         ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
         ("yyyyy yyyyy yyyy", "yyy-y y---- y-yy"),
         ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
+        // service/flashdns: alone, as alice
         ("----- ----y y---", "----- ----y y---"),
         ("----- ----y y---", "----- ----- y---"),
+        // node/n1
         ("----- ----- y---", "----- ----- y---"),
+        // tool: alone, as alice, as root, as an unknown user
         ("yyyyy yyy-- yyyy", "????? ???-- ????"),
         ("yyyyy yyy-- yyyy", "yyy-y y---- y-yy"),
         ("yyyyy yyy-- yyyy", "yyyyy yyy-- yyyy"),
         ("yyyyy yyy-- yyyy", "----- ----- ynnn"),
+        // no certificate: alone, as alice
         ("----- ----- ----", "????? ???-- ????"),
         ("----- ----- ----", "yyy-y y---- y-yy"),
+        // unknown identity: alone, as root
         ("----- ----- ----", "----- ----- ----"),
         ("----- ----- ----", "----- ----- ----"),
     ];

@@ -13,6 +13,8 @@ use tonic::Status;
 /// Size of the compression flag and length that precede each message (gRPC over HTTP/2,
 /// "Length-Prefixed-Message").
 const FRAME_HEADER_BYTES: usize = 5;
+/// The compression flag of a plain message.
+const UNCOMPRESSED: u8 = 0;
 
 /// Encodes a JSON object as a gRPC frame. Empty input and `null` yield the default message.
 pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<Bytes, Status> {
@@ -25,6 +27,7 @@ pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<By
     let message = if matches!(text.trim_ascii(), b"" | b"null") {
         DynamicMessage::new(descriptor.clone())
     } else {
+        // The parser rejects line breaks in base64, so after a failure try again without them.
         parse(text).or_else(|error| {
             let mut value: Value = serde_json::from_slice(text).map_err(|_| error)?;
             strip_base64_line_breaks(descriptor, &mut value);
@@ -35,7 +38,7 @@ pub(super) fn to_frame(descriptor: &MessageDescriptor, text: &[u8]) -> Result<By
     let length_prefix =
         u32::try_from(length).map_err(|_| Status::invalid_argument("the message is too large"))?;
     let mut frame = BytesMut::with_capacity(FRAME_HEADER_BYTES + length);
-    frame.put_u8(0);
+    frame.put_u8(UNCOMPRESSED);
     frame.put_u32(length_prefix);
     frame.extend_from_slice(&message.encode_to_vec());
     Ok(frame.freeze())
@@ -85,7 +88,7 @@ pub(super) fn take_message(buffer: &mut BytesMut) -> Result<Option<Bytes>, Statu
         return Ok(None);
     };
     let [flag, length @ ..] = *header;
-    if flag != 0 {
+    if flag != UNCOMPRESSED {
         // The gateway never advertises support for compression.
         return Err(Status::internal("the response is compressed"));
     }
@@ -140,12 +143,14 @@ mod tests {
         assert_round_trip(range, "", "{}");
         assert_round_trip(range, "{}", "{}");
         assert_round_trip(range, "null", "{}");
+        // Line breaks in base64.
         assert_round_trip(
             "etcdserverpb.TxnRequest",
             r#"{"success":[{"requestPut":{"key":"YWJj\r\nZA==\n"}}]}"#,
             r#"{"success":[{"request_put":{"key":"YWJjZA=="}}]}"#,
         );
         assert_round_trip(range, r#"{"key":"","limit":0,"sort_order":"NONE"}"#, "{}");
+        // camelCase, URL-safe base64, unquoted integers, an enum by number, and an unknown field.
         assert_round_trip(
             range,
             r#"{"rangeEnd":"_-8=","limit":"7","revision":8,"sortOrder":2,"sort_target":"MOD","serializable":true,"new":[1]}"#,
@@ -156,6 +161,7 @@ mod tests {
             r#"{"TTL":"60","ID":-5}"#,
             r#"{"TTL":"60","ID":"-5"}"#,
         );
+        // A member of a `oneof` is kept even if it has the default value.
         assert_round_trip(
             "etcdserverpb.TxnRequest",
             r#"{"compare":[{"target":"VALUE","value":""}],"success":[{"requestPut":{}}]}"#,

@@ -94,7 +94,8 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         Ok(cors) => cors,
         Err(status) => return error_reply(&status),
     };
-    if !cors.is_empty() {
+    let is_from_browser = !cors.is_empty();
+    if is_from_browser {
         // A browser presents its client certificate whichever page makes the request, so a page must
         // authenticate with a token instead.
         parts.extensions.remove::<CommonName>();
@@ -109,6 +110,7 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         let response = call.run(Request::from_parts(parts, body)).await;
         response.unwrap_or_else(|status| error_reply(&status))
     } else if parts.method == Method::OPTIONS {
+        // A CORS preflight, which needs only the headers that are added below.
         StatusCode::OK.into_response()
     } else {
         let error_reply = error_reply(&Status::unimplemented("Method Not Allowed"));
@@ -130,6 +132,7 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
+    /// Translates the request to gRPC, calls the service in this process, and translates the response.
     async fn run(&self, request: Request) -> Result<Response, Status> {
         let (parts, body) = request.into_parts();
         let body = if self.method.is_client_streaming() {
@@ -152,6 +155,7 @@ impl Call<'_> {
             .map_err(|_| Status::internal("the call has no address"))?;
         *grpc.version_mut() = http::Version::HTTP_2;
         *grpc.headers_mut() = grpc_headers(&parts.headers);
+        // The extensions carry the identity of the client's connection.
         *grpc.extensions_mut() = parts.extensions;
         let Ok(reply) = self.gateway.routes.clone().oneshot(grpc).await;
         let mut replies = GrpcResponseReader::new(reply);
@@ -366,6 +370,7 @@ fn result_line(text: &[u8]) -> Bytes {
     [b"{\"result\":", text, b"}\n"].concat().into()
 }
 
+/// Formats an error as the last line of a streaming response.
 fn error_line(status: &Status) -> Bytes {
     let message = serde_json::Value::from(status.message());
     let code = i32::from(status.code());

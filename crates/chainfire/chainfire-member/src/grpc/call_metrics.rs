@@ -111,6 +111,7 @@ impl CallMetrics {
         })
     }
 
+    /// Counts a call as started. Returns `None` if `path` is not a method of etcd's API.
     pub(super) fn start(&self, path: &str) -> Option<TrackedCall> {
         let method = self.methods.get(path)?;
         method.started.fetch_add(1, Ordering::Relaxed);
@@ -133,9 +134,11 @@ pub(super) struct TrackedCall {
 
 impl TrackedCall {
     fn end(&mut self, code: Code) {
-        if std::mem::replace(&mut self.ended, true) {
+        // Only the first status counts, because dropping the call always reports a cancellation.
+        if self.ended {
             return;
         }
+        self.ended = true;
         let method = &self.method;
         method.seconds.observe(self.started.elapsed().as_secs_f64());
         if let Some(count) = method.handled.get(code as usize) {
@@ -143,7 +146,8 @@ impl TrackedCall {
         }
     }
 
-    /// Records the result of a call on the direct path. `request_bytes` is the size of its request message.
+    /// Records the result of a call that bypassed the router, and with it the [`count`] middleware.
+    /// `request_bytes` is the size of its request message.
     pub(super) fn end_unary(mut self, request_bytes: usize, reply: &Result<UnaryReply, Status>) {
         let response_bytes = reply.as_ref().map_or(0, UnaryReply::wire_len);
         self.metrics

@@ -1,5 +1,7 @@
 //! etcd's KV service. The member that receives a read serves it after a read barrier; writes go through the
 //! Raft log.
+//!
+//! A *read barrier* waits until this member has applied every write that was acknowledged before it.
 
 use std::pin::Pin;
 
@@ -29,6 +31,7 @@ impl KvService {
         KvService { node }
     }
 
+    /// Fails if the client requires a leader and there is none. Otherwise returns the handler's arguments.
     fn admit<T>(&self, request: &Request<T>) -> Result<(Node, Credential), Status> {
         self.node.require_leader(request.metadata())?;
         Ok((self.node.clone(), Credential::from_request(request)))
@@ -53,6 +56,7 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
         })
 }
 
+/// Whether either branch has a put. Deletes do not count, because they must work in a full store.
 fn writes_data(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
@@ -152,6 +156,7 @@ pub(super) async fn txn(
         if !is_serializable(&message) {
             node.read_barrier().await.map_err(status)?;
         }
+        // As in `range`, repeat the read if auth changes meanwhile.
         let outcome = loop {
             let caller = node.caller(&credential).await.map_err(status)?;
             let store = node.shared.store();
@@ -261,6 +266,7 @@ impl Kv for KvService {
         let ReplyBody::Done(revision) = reply else {
             return Err(unexpected_reply());
         };
+        // A physical compaction responds only once the old versions are deleted from storage.
         if physical {
             self.node
                 .wait_until_reclaimed(compact_revision)

@@ -1,4 +1,7 @@
 //! etcd's Lease service.
+//!
+//! Grants and revocations go through the Raft log. Renewals and TTL queries go through the [`Lessor`] to the
+//! leader, which has the lease timers.
 
 use std::pin::Pin;
 
@@ -113,6 +116,7 @@ impl Lease for LeaseService {
         let credential = Credential::from_request(&request);
         let caller = self.node.caller(&credential).await.map_err(status)?;
         caller.check_authenticated().map_err(status)?;
+        // A grant adds no bytes to the quota, but is refused once the store is full.
         self.node.check_space_for(&credential, 0).await.map_err(status)?;
         let mut message = request.into_inner();
         if message.ttl > chainfire_core::MAX_LEASE_TTL_S {
@@ -232,6 +236,7 @@ impl Lease for LeaseService {
         let mut reply = pb::LeaseTimeToLiveResponse {
             header: self.node.header(),
             id: message.id,
+            // etcd reports a missing lease with a TTL of -1, not with an error.
             ttl: if granted_ttl.is_some() { ttl } else { -1 },
             granted_ttl: granted_ttl.unwrap_or(0),
             keys: Vec::new(),
@@ -263,6 +268,7 @@ impl Lease for LeaseService {
         let credential = Credential::from_request(&request);
         credential.access().check_known_identity().map_err(status)?;
         self.node.read_barrier().await.map_err(status)?;
+        // Repeat if auth changes between resolving the caller and reading the leases.
         let leases = loop {
             let caller = self.node.caller(&credential).await.map_err(status)?;
             let store = self.node.shared.store();
@@ -270,8 +276,8 @@ impl Lease for LeaseService {
             caller.check_list_leases(store.leases()).map_err(status)?;
             if caller.is_auth_unchanged() {
                 let all_leases = store.leases().iter();
-                let ids = all_leases.filter(|(id, lease)| credential.access().can_list_lease(*id, lease));
-                break ids.map(|(id, _)| pb::LeaseStatus { id }).collect();
+                let visible = all_leases.filter(|(id, lease)| credential.access().can_list_lease(*id, lease));
+                break visible.map(|(id, _)| pb::LeaseStatus { id }).collect();
             }
         };
         Ok(Response::new(pb::LeaseLeasesResponse {

@@ -1,9 +1,10 @@
 //! `RangeStream` (etcd 3.7): streams a range in chunks, so that only a few chunks are in memory at a time.
 //!
 //! ```text
-//!   first page pins the revision ──> chunk: pairs ──> chunk: pairs ──> last chunk: pairs, header, more,
-//!   count
+//!   chunk: pairs ──> chunk: pairs ──> last chunk: pairs, header, more, count
 //! ```
+//!
+//! The first chunk *pins* the revision: every later chunk is read at the same one.
 
 use chainfire_client::wire::etcdserverpb as pb;
 use chainfire_core::{KeyRange, KeyValue, OpError, Range, RangeOutcome, SortOrder, SortTarget, check};
@@ -73,6 +74,7 @@ async fn stream_chunks(node: &Node, caller: &Caller, range: Range, sender: &mpsc
         node,
         remaining_keys: range.keys.clone(),
         revision: range.revision,
+        // A limit of 0 or less means no limit.
         remaining_limit: u64::try_from(range.limit)
             .ok()
             .filter(|limit| *limit > 0)
@@ -127,7 +129,8 @@ impl RangeCursor<'_> {
         if self.range.count_only {
             let outcome = self.count(self.range.keys.clone()).await?;
             self.header_revision = outcome.revision;
-            return Ok(self.final_chunk(Vec::new(), false, outcome.count));
+            let more = false;
+            return Ok(self.final_chunk(Vec::new(), more, outcome.count));
         }
         // A sort target without an order implies ascending order, which requires reading all pairs at once.
         if self.range.sort_target != SortTarget::Key {
@@ -152,6 +155,7 @@ impl RangeCursor<'_> {
                 is_last: false,
             });
         }
+        // The final count covers the whole range, including the keys that the limit cut off.
         let unsent = if more {
             self.count(self.remaining_keys.clone()).await?.count
         } else {
@@ -181,7 +185,8 @@ impl RangeCursor<'_> {
             .store()
             .page(&self.remaining_keys, self.revision, limit)
             .map_err(status)?;
-        if self.header_revision == 0 {
+        let is_first_chunk = self.header_revision == 0;
+        if is_first_chunk {
             self.header_revision = page.store_revision;
             if self.revision <= 0 {
                 self.revision = page.store_revision;

@@ -7,6 +7,9 @@
 //!
 //! The caller of [`SharedState::next_lease_action`] proposes the returned action before calling it again, so checkpoints and their clearing
 //! appear in the log in the order in which they were decided.
+//!
+//! A *checkpoint* stores a lease's remaining TTL in the log, so that the next leader does not restart the
+//! full TTL. A *clear* is a checkpoint of 0 seconds, which removes the stored value.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -263,7 +266,8 @@ mod tests {
         record::LogRecord,
     };
 
-    /// A member whose clock and log the test controls.
+    /// A member whose clock and log the test controls. The methods take the Raft term first:
+    /// `grant(1, 7, 60)` grants lease 7 for 60 s in term 1.
     struct Fixture {
         disk: MemoryDisk,
         clock: Arc<AtomicU64>,
@@ -335,6 +339,7 @@ mod tests {
             checkpoint.ids.into_iter().zip(checkpoint.remaining_s).collect()
         }
 
+        /// Returns the leases that the leader now decides to expire. Nothing is applied.
         fn expired(&self) -> Vec<i64> {
             match self.shared.next_lease_action() {
                 LeaseAction::Expire(expire) => expire.ids,
@@ -342,6 +347,8 @@ mod tests {
             }
         }
 
+        /// Returns the granted TTL, 0 for a missing or expiring lease, or `None` if a checkpoint must be
+        /// cleared first.
         fn renew(&self, term: u64, id: i64) -> Option<i64> {
             self.shared.renew(&[id], leader(term)).unwrap()[0]
         }

@@ -48,7 +48,8 @@ impl Lessor {
             let Ok(slot) = slots.clone().acquire_owned().await else {
                 return;
             };
-            if received_count == 0 {
+            let is_queue_closed = received_count == 0;
+            if is_queue_closed {
                 return;
             }
             // Skip the timer if the deadline has passed, because it would still wait for the next millisecond
@@ -91,12 +92,15 @@ impl Lessor {
                 }
                 Some(leader) => self.forward_to_leader(leader, ids).await,
             };
+            // After an error, the whole batch is retried.
             if let Ok(ttls) = ttls {
                 let mut unresolved = Vec::new();
                 for (request, ttl) in batch.into_iter().zip(ttls) {
                     match ttl {
                         // The requester may have gone away.
                         Some(ttl_s) => drop(request.result_tx.send(Ok(ttl_s))),
+                        // The lease has a checkpoint (its remaining TTL in the log), which the leader must
+                        // clear before it can renew.
                         None => unresolved.push(request),
                     }
                 }
@@ -115,6 +119,8 @@ impl Lessor {
         }
     }
 
+    /// Returns the granted TTL of each lease, or `None` for one that must be retried. Every failed call
+    /// counts as `NotLeader`, because the caller retries regardless of the cause.
     async fn forward_to_leader(&self, leader: NodeId, ids: Vec<i64>) -> Result<Vec<Option<i64>>, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let lease_count = ids.len();

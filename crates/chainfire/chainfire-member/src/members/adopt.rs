@@ -61,6 +61,7 @@ pub(crate) async fn learn_incarnation(config: &Config, dialer: &Dialer) -> Resul
         let Some(name) = cluster_name(&status) else {
             continue;
         };
+        // The name is `CLUSTER#INCARNATION`. Without that suffix there is nothing to store.
         let cluster_incarnation = name
             .strip_prefix(&settings.cluster)
             .and_then(|rest| rest.strip_prefix('#'));
@@ -102,6 +103,7 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
             continue;
         };
         let name = cluster_name(&status);
+        // Find the running cluster's id. A removal leaves it unchanged, but a restore gives it a new one.
         let cluster = match (PeerRejection::from_status(&status), name) {
             (Some(PeerRejection::Removed), _) => file.cluster,
             (Some(PeerRejection::WrongCluster), Some(name)) => Chainfire {
@@ -116,10 +118,8 @@ pub async fn is_added_again(config: &Config, dialer: &Dialer) -> Result<bool, Se
             cluster,
             ..old_member_request.clone()
         };
-        if join::send_request(&member.peer, dialer, &new_member_request)
-            .await
-            .is_ok()
-        {
+        let reply = join::send_request(&member.peer, dialer, &new_member_request).await;
+        if reply.is_ok() {
             return Ok(true);
         }
     }

@@ -85,9 +85,8 @@ async fn initial_identity(
 ) -> Result<MemberFile, ServerError> {
     let joined = config.initial_cluster_state == InitialState::Existing && !has_log;
     let id = if joined {
-        join::join_cluster(config, dialer, KnownIds { id: 0, disk: 0 })
-            .await?
-            .id
+        let unassigned = KnownIds { id: 0, disk: 0 };
+        join::join_cluster(config, dialer, unassigned).await?.id
     } else {
         config.node_id(&config.member)
     };
@@ -132,6 +131,7 @@ pub(crate) async fn fetch_members(
 pub(crate) async fn watch_for_removal(node: &Node, file: MemberFile) -> Result<(), ServerError> {
     let mut final_refusal = node.peers.fatal_rejection();
     let mut membership = node.membership.clone();
+    // The member learns of its removal either from its own state, here, or from a peer's rejection.
     let removal = async {
         loop {
             // The membership is empty until the first snapshot arrives, which does not mean removal.

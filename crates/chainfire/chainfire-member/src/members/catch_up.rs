@@ -4,6 +4,9 @@
 //! A member has caught up once its own `Publish` entry is in its state. That evidence also survives a restart
 //! without a quorum. While the cluster's feature level does not allow `Publish` entries, a read barrier is
 //! used instead.
+//!
+//! A member *publishes* its name, client URLs and disk id through the log. The *feature level* is the version
+//! of the log's entries that all members support.
 
 use std::time::Duration;
 
@@ -31,6 +34,7 @@ impl Node {
         let _ = self.caught_up.subscribe().wait_for(|done| *done).await;
     }
 
+    /// Whether the local state has this member's record, with the disk id of its current Raft log.
     fn is_published(&self) -> bool {
         self.shared.members().disk(self.id) == Some(self.peers.identity().disk)
     }
@@ -47,9 +51,12 @@ pub(crate) async fn run(node: &Node) {
     let cannot_publish = || node.shared.members().level() < FEATURE_LEVEL;
     let barrier = async {
         loop {
-            // The level is checked again, because the entries that the barrier waits for may raise it.
-            if cannot_publish() && node.read_barrier().await.is_ok() && cannot_publish() {
-                break;
+            if cannot_publish() {
+                let has_passed_barrier = node.read_barrier().await.is_ok();
+                // Check again, because the entries that the barrier waited for may have raised the level.
+                if has_passed_barrier && cannot_publish() {
+                    break;
+                }
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -65,12 +72,13 @@ pub(crate) async fn run(node: &Node) {
 /// makes clients try another member.
 pub(crate) async fn require_state(State(node): State<Node>, request: Request, next: Next) -> Response {
     if !node.has_state() && is_etcd_call(request.uri().path()) {
+        // With `hasleader`, a client asks not to wait while there is no leader.
         let fails_fast = request.headers().contains_key("hasleader") && node.leader_info().leader.is_none();
-        if fails_fast
-            || timeout(node.config.leader_wait_timeout(), node.wait_for_state())
-                .await
-                .is_err()
-        {
+        if fails_fast {
+            return error_response(OpError::NoLeader);
+        }
+        let caught_up = timeout(node.config.leader_wait_timeout(), node.wait_for_state()).await;
+        if caught_up.is_err() {
             return error_response(OpError::NoLeader);
         }
     }

@@ -1,5 +1,8 @@
 //! Membership changes. Any member accepts a change and forwards it to the leader, which validates it and
 //! proposes it to Raft.
+//!
+//! The *feature level* is the version of the log's entries that all members support. A member counts as
+//! *started* once it has published its record, which includes its disk id, through the log.
 
 use std::{sync::Arc, time::Duration};
 
@@ -91,6 +94,7 @@ impl MembershipChanger {
     ) -> Result<ChangeOutcome, OpError> {
         let mut peer = self.node.peers.get(leader).ok_or(OpError::NoLeader)?;
         let call = peer.change_members(to_wire(change));
+        // The leader may itself wait for `CHANGE_TIMEOUT`, so allow for that on top.
         match timeout_at(deadline + CHANGE_TIMEOUT, call).await {
             Ok(Ok(reply)) => {
                 let change_outcome = from_reply(reply.into_inner())?;
@@ -169,7 +173,11 @@ impl MembershipChanger {
         let members = self.node.membership.borrow().clone();
         publish::try_raise_level(&self.node, &members, Some(id)).await;
         // Wait for the other members to publish themselves, after which they count as started.
-        while has_level() && self.view().await?.check_remove(id).is_err() && Instant::now() < deadline {
+        while has_level() {
+            let is_removable = self.view().await?.check_remove(id).is_ok();
+            if is_removable || Instant::now() >= deadline {
+                break;
+            }
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())
@@ -273,6 +281,7 @@ impl MembershipChanger {
 fn to_wire(change: &Change) -> ChangeMembersRequest {
     let change = match change {
         Change::Add { address, learner } => Wire::Add(MemberAddress {
+            // The leader assigns the id.
             id: 0,
             address: address.clone(),
             learner: *learner,

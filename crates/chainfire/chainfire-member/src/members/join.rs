@@ -3,6 +3,10 @@
 //! The new member sends the peer address with which it was added to the members in its configuration, and
 //! receives its id. Both sides present the `service/chainfire` certificate. A join token is also required if
 //! the cluster has one.
+//!
+//! The *disk id* is a random number that is stored beside a member's Raft log. A known member with another
+//! disk id has lost its log and its votes, and is rejected. The *feature level* is the version of the log's
+//! entries that a release supports.
 
 use std::{path::Path, time::Duration};
 
@@ -264,6 +268,8 @@ mod tests {
             address: format!("m{id}:1"),
         });
         let members = Membership::initial(&peers);
+        // Member 1 has published disk 7, member 2 has never started, and member 3 was removed. In a request,
+        // 0 is an id that is not assigned yet.
         let table = MemberTable::example();
         let request = |member: u64, address: &str, disk: u64| JoinRequest {
             member,
@@ -291,6 +297,7 @@ mod tests {
             Some(PeerRejection::Removed)
         );
         for not_added in [
+            // Another member's address, an unknown id, and an unknown address.
             request(1, "m2:1", 7),
             request(4, "m2:1", 0),
             request(0, "m4:1", 0),

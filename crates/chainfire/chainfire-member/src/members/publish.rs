@@ -6,6 +6,9 @@
 //! ```
 //! A new kind of entry is proposed only after every member has reported that it supports it, because a member
 //! that runs an earlier release would stop at such an entry.
+//!
+//! The *feature level* is the version of the log's entries. The *disk id* is a random number that is stored
+//! beside a member's Raft log, and so is lost with it.
 
 use std::time::Duration;
 
@@ -34,6 +37,7 @@ pub(crate) async fn run(node: &Node) {
     let mut membership = node.membership.clone();
     let mut leader = node.leader.clone();
     loop {
+        // Mark both as seen, so that only later changes end the pause below.
         membership.borrow_and_update();
         leader.borrow_and_update();
         let is_published = reconcile(node).await;
@@ -110,11 +114,8 @@ pub(super) async fn try_raise_level(node: &Node, members: &Membership, leaving: 
             .members()
             .get(member.id)
             .map_or(0, |record| record.level);
-        if member.id != node.id
-            && Some(member.id) != leaving
-            && published_level < FEATURE_LEVEL
-            && hello_level(node, member.id).await < FEATURE_LEVEL
-        {
+        let must_ask = member.id != node.id && Some(member.id) != leaving && published_level < FEATURE_LEVEL;
+        if must_ask && hello_level(node, member.id).await < FEATURE_LEVEL {
             tracing::debug!(member = %format!("{:x}", member.id), "not all members understand level {FEATURE_LEVEL} yet");
             return;
         }
@@ -130,6 +131,7 @@ pub(super) async fn try_raise_level(node: &Node, members: &Membership, leaving: 
     }
 }
 
+/// Returns the feature level that a member reports, or 0 if it does not answer.
 async fn hello_level(node: &Node, id: u64) -> u32 {
     let reply = hello(node, id).await.and_then(|reply| reply.sender);
     // The address may now belong to a different member.

@@ -59,6 +59,7 @@ impl LeaderView {
     pub(crate) fn check_add(&self, address: &str, learner: bool) -> Result<(), OpError> {
         let voters = self.voters().count();
         let started = self.started_voters();
+        // A single voter is never a majority of two, so without an exception it could never grow.
         let is_single_voter = voters == 1 && started == 1;
         let is_strict = self.tuning.strict_reconfig_check;
         if is_strict && !learner && !is_single_voter && started < majority(voters + 1) {
@@ -85,6 +86,7 @@ impl LeaderView {
     /// Checks that this member can be removed.
     pub(crate) fn check_remove(&self, id: NodeId) -> Result<(), OpError> {
         let member = self.get(id).ok_or(OpError::MemberNotFound)?;
+        // A learner does not affect the quorum. The last voter must stay even without the strict check.
         if member.learner || (!self.tuning.strict_reconfig_check && self.voters().count() > 1) {
             return Ok(());
         }
@@ -166,6 +168,7 @@ mod tests {
     #[test]
     fn additions() {
         use OpError as E;
+        // Each row has the cluster, whether the new member is a learner, and the result.
         let table = [
             ("L", false, Ok(())),
             ("L", true, Ok(())),
@@ -209,6 +212,7 @@ mod tests {
     #[test]
     fn removals() {
         use OpError as E;
+        // Each row has the cluster, the member to remove (its position, from 1), and the result.
         let table = [
             ("L", 1, Err(E::MemberNotEnoughStarted)),
             ("L", 9, Err(E::MemberNotFound)),

@@ -1,8 +1,7 @@
 //! The consistency check. Every few seconds each member compares its running state hash with the others' at a common log index.
 //!
 //! ```text
-//!   each member's last index ──> highest index applied here and by a majority ──> hashes at that index ──>
-//!   verdict
+//!   last indexes ──> highest index applied here and by a majority ──> hashes at that index ──> verdict
 //! ```
 //! A member that disagrees with a majority stops, because it would serve wrong data. If no majority agrees, the CORRUPT alarm
 //! blocks all writes. Members of a release without this protocol are skipped.
@@ -118,6 +117,7 @@ fn common_index(own_index: u64, newest: &BTreeMap<NodeId, StateHash>, voters: &[
         .map(|state_hash| state_hash.index)
         .collect();
     indices.sort_unstable_by(|a, b| b.cmp(a));
+    // In descending order, this voter and those before it form a majority.
     indices.get(voters.len() / 2).map(|index| own_index.min(*index))
 }
 
@@ -179,10 +179,11 @@ async fn check(node: &Node) -> Option<(u64, Verdict)> {
     let own_hash = node.shared.state_hash_at(LAST_APPLIED)?;
     newest.insert(node.id, own_hash);
     let index = common_index(own_hash.index, &newest, &voters)?;
-    if newest
+    let starts_differ = newest
         .values()
-        .any(|state_hash| state_hash.since != own_hash.since)
-    {
+        .any(|state_hash| state_hash.since != own_hash.since);
+    if starts_differ {
+        // The restart is a log entry, so every member must run a release that can apply it.
         if all_responded && node.is_leader() && node.shared.members().level() >= MEMBER_ENTRIES_LEVEL {
             restart_hashes(node).await;
         }
@@ -289,6 +290,7 @@ async fn raise_corrupt_alarm(node: &Node, member: NodeId) {
 mod tests {
     use super::*;
 
+    /// Builds hashes at index 10 from pairs of member and hash value.
     fn state_hashes(hashes: &[(NodeId, u64)]) -> BTreeMap<NodeId, StateHash> {
         let state_hash = |hash| StateHash {
             index: 10,
@@ -326,12 +328,14 @@ mod tests {
 
     #[tokio::test]
     async fn a_voter_that_lags_breaks_a_tie_and_one_that_is_down_does_not() {
+        // The third voter is either at index 8 and applies one entry per request, or is down.
         for (third_index, expected) in [(Some(8), Verdict::SelfDiverged), (None, Verdict::NoMajority)] {
             let applied = std::cell::Cell::new(third_index);
             let fetch = |missing: Vec<NodeId>| {
                 assert_eq!(missing, [3]);
                 let mut reply = BTreeMap::new();
-                if let Some(index) = applied.replace(applied.get().map(|index| index + 1)) {
+                if let Some(index) = applied.get() {
+                    applied.set(Some(index + 1));
                     // The third voter's hash matches member 2's only at index 10.
                     let digest = Digest::resume(if index == 10 { 7 } else { 1 });
                     reply.insert(

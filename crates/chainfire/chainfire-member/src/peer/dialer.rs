@@ -61,6 +61,7 @@ impl Dialer {
     /// does not respond at all, so it does not count.
     pub async fn finds_other_server(&self, address: &str) -> bool {
         let probe = async {
+            // Connect first, so that a closed port is not mistaken for a rejection.
             tokio::net::TcpStream::connect(urls::endpoints(address).next()?)
                 .await
                 .ok()?;

@@ -31,15 +31,14 @@ async fn probe_one(node: &Node, id: NodeId) {
     let Some(mut peer) = node.peers.get(id) else {
         return;
     };
+    // An index beyond the peer's log asks for its latest hash.
+    let request = StateHashRequest { index: u64::MAX };
     let start = Instant::now();
     // Unlike `Hello`, this call does not wait for the peer's disk.
-    let reply = timeout(
-        PROBE_PERIOD,
-        peer.state_hash(StateHashRequest { index: u64::MAX }),
-    )
-    .await;
+    let reply = timeout(PROBE_PERIOD, peer.state_hash(request)).await;
     let has_responded = match reply {
         Ok(Ok(_)) => true,
+        // `NotFound` is the peer's own answer: it does not have the hash.
         Ok(Err(status)) => status.code() == Code::NotFound,
         Err(_elapsed) => false,
     };

@@ -3,6 +3,9 @@
 //! Every caller needs the `service/chainfire` certificate or, on a standalone member, whatever its peer
 //! listener requires. A sender of Raft messages must also be a member and present the disk id that it
 //! published.
+//!
+//! The *disk id* is a random number that is stored beside a member's Raft log. If it changes, the member has
+//! lost its log and its votes.
 
 use chainfire_core::OpError;
 use prost::Message;
@@ -92,6 +95,7 @@ impl PeerService {
         if frame.sender.is_some() {
             *sender = frame.sender;
         }
+        // The sender is checked once per frame, at its first message.
         let mut verified_peer: Option<NodeId> = None;
         let size = frame.messages.iter().map(|message| message.len()).sum();
         for bytes in frame.messages {
@@ -119,9 +123,11 @@ impl PeerService {
     }
 }
 
+/// Checks that the connection may use the peer port.
 fn check_member<T>(request: &Request<T>) -> Result<(), Status> {
     match request.extensions().get::<PeerIdentity>() {
         Some(identity) if identity.path == MEMBER_IDENTITY => Ok(()),
+        // A standalone member's listener has already done its own checks.
         None if request.extensions().get::<ExternalClient>().is_some() => Ok(()),
         _ => Err(Status::permission_denied(
             "only cluster members may use the peer port",
@@ -167,6 +173,7 @@ impl Peer for PeerService {
         check_member(&request)?;
         let id = request.into_inner().id;
         let ttls = self.lessor.renew_for_peer(&[id]).await.map_err(status)?;
+        // A negative TTL means "retry". This call reports that as `NotLeader`.
         let ttl_s = ttls
             .first()
             .copied()
@@ -277,6 +284,8 @@ mod tests {
             disk,
             ..Sender::default()
         };
+        // Member 1 has published disk 7, member 2 has never started, and member 3 was removed. An earlier
+        // release sends 0 for the cluster and the disk.
         let table = MemberTable::example();
         for (sender, expected) in [
             (make_sender(CLUSTER, 1, 7), Ok(())),

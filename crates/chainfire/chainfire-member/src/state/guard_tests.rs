@@ -73,6 +73,8 @@ impl Member {
         self.machine.restore(index, sink)
     }
 
+    /// Returns the log index of a lease's grant: 0 if it was not recorded, and `None` if the lease does not
+    /// exist.
     fn grant_index(&self, id: i64) -> Option<u64> {
         self.shared.store().leases().get(id).map(|lease| lease.generation)
     }
@@ -82,6 +84,7 @@ fn grant(id: i64) -> LogBody {
     LogBody::Grant(pb::LeaseGrantRequest { id, ttl: 60 })
 }
 
+/// Builds the entry that raises the feature level, which enables newer kinds of records.
 fn raise_level(level: u32) -> LogBody {
     let raise = RaiseLevel {
         level,
@@ -93,6 +96,7 @@ fn raise_level(level: u32) -> LogBody {
 
 #[test]
 fn corrupt_record_prevents_startup() {
+    // Each case is a keyspace and the key that gets an unreadable value. `12345678` is an 8-byte id.
     let cases: [(&str, &'static [u8]); 11] = [
         ("meta", META_KEY),
         ("meta", RECLAIM_KEY),
@@ -133,11 +137,13 @@ fn backup_check_rejects_corrupt_events_and_events_past_its_revision() {
     let key = |main| encode_revision(EventRevision { main, sub: 0 });
     let mut check = RecordCheck::default();
     check.check_record("revisions", &key(1), b"").unwrap();
+    // The header claims revision 1 and log index 0.
     check.check_header(1, 0).unwrap();
     check.check_record("revisions", &key(1), UNREADABLE).unwrap_err();
     check.check_record("revisions", &key(2), b"").unwrap();
     check.check_header(1, 0).unwrap_err();
 
+    // A lease's key must have eight bytes.
     check.check_record("leases", b"12345678", &[0; 8]).unwrap();
     check.check_record("leases", b"1234567", &[0; 8]).unwrap_err();
 }
@@ -168,6 +174,7 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
         [Some(0), Some(4), Some(5)]
     );
 
+    // The grant index of lease 2 is wrong, so only that lease survives.
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
         term: 1,
@@ -210,6 +217,7 @@ fn rebase_resets_members_and_grant_indexes() {
     assert!(member.shared.members().get(1).is_some());
     assert_eq!(member.grant_index(1), Some(2));
 
+    // As a restore does: restart the log at index 1, and skip 1000 revisions.
     member.machine.rebase(1, 1000).unwrap();
     let reopened = Member::open(member.disk.clone()).unwrap();
     assert!(reopened.shared.members().get(1).is_none());

@@ -76,6 +76,7 @@ pub fn hash_all(tables: &Tables) -> Result<StateChecksum, StorageError> {
     })
 }
 
+/// Returns the stored metadata, or that of an empty store: revision 1, never compacted.
 fn meta(tables: &Tables, snapshot: &Snapshot) -> Result<MetaRecord, StorageError> {
     Ok(tables.meta_in(snapshot)?.unwrap_or(MetaRecord {
         revision: 1,
@@ -103,8 +104,10 @@ fn add_versions(
     let add = |digest: &mut Digest, key: &[u8], (position, record): (EventRevision, HistoryRecord)| {
         digest.add_version(key, &record.version(position), record.value_crc);
     };
+    // Version 0 marks a deletion.
     let is_live = |(_, record): &(EventRevision, HistoryRecord)| record.version != 0;
     tables.versions_in(snapshot, &all_keys, &mut |prefix, position, record| {
+        // The scan has reached the next key. `prefix` is that key in its escaped form.
         if key != prefix {
             if let Some(last) = compacted_version.take().filter(is_live) {
                 add(digest, &key, last);

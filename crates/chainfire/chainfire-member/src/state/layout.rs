@@ -159,6 +159,7 @@ mod tests {
 
         #[test]
         fn bounds_hold_exactly_the_keys_of_the_range(start in key(), end in key(), kind in 0u8..3, k in key(), at in position()) {
+            // A single key, an unbounded range, or an exclusive end.
             let end = match kind {
                 0 => Bytes::new(),
                 1 => Bytes::from_static(b"\0"),
@@ -173,6 +174,7 @@ mod tests {
     #[test]
     fn malformed_keys_are_rejected() {
         assert_eq!(split_history_key(b"short"), None);
+        // No terminator, half a terminator, a bad escape, and a terminator inside the key.
         for damaged in [&b"k"[..], b"k\0", b"k\0\x02\0\x01", b"\0\x01\0\x01"] {
             assert_eq!(unescape(damaged), None);
         }

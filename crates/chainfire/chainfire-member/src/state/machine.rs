@@ -5,6 +5,9 @@
 //!
 //! Each batch of entries is written atomically with its applied index. A crash may lose batches that were not
 //! synced yet; Raft then replays exactly those entries.
+//!
+//! The *running hash* covers the effects of the applied entries; members compare it to detect divergence. The
+//! *lessor* expires leases, and the *reclaimer* deletes compacted history.
 
 use std::{
     any::Any,
@@ -366,6 +369,7 @@ struct LoadedState {
     state_hash: StateHash,
 }
 
+/// Migrates and loads the stored state. Tables without metadata yield an empty store.
 fn load(tables: &Tables) -> Result<LoadedState, StorageError> {
     migrate(tables)?;
     let Some(meta) = tables.meta()? else {
@@ -419,6 +423,7 @@ enum LeaseChange {
 
 /// The result of applying one log entry.
 enum EntryOutcome {
+    /// The entry has no reply, and no effect on keys or leases.
     Nothing,
     /// The reply to an entry that updates the member table.
     Members(ReplyBody),
@@ -485,6 +490,7 @@ fn apply_entry(
         body => body,
     };
     // The grant's log index distinguishes this lease from earlier ones with the same id.
+    // It stays 0 until all members run a release that stores it.
     let grant_index = if members.level() >= LEASE_GRANT_INDEX_LEVEL {
         entry.index
     } else {

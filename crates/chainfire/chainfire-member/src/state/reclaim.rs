@@ -84,17 +84,21 @@ impl Reclaimer {
     /// Runs one step. Returns false if there is nothing more to do until the next compaction.
     pub(crate) fn step(&self) -> Result<bool, StorageError> {
         let _guard = self.pause();
+        // -1 means that nothing has been compacted.
         let compacted = self.tables.meta()?.map_or(-1, |meta| meta.compacted);
         let mut record = self.tables.reclaim_progress()?;
         if record.done >= compacted {
             return Ok(false);
         }
-        if record.target <= record.done {
+        // A pass scans up to a fixed target, over several steps. A later compaction waits for the next pass.
+        let is_between_passes = record.target <= record.done;
+        if is_between_passes {
             record.target = compacted;
         }
         let target = record.target;
         let mut batch = Batch::new();
-        if self.scan_events(&mut record, target, &mut batch)? {
+        let is_pass_complete = self.scan_events(&mut record, target, &mut batch)?;
+        if is_pass_complete {
             // The next pass rescans the events at `target`, because a deletion at the compacted revision must
             // be kept for now.
             record.done = target;

@@ -40,6 +40,7 @@ impl RecordCheck {
                 KeyRecord::decode(value).map_err(|_| "a key cannot be read")?;
             }
             "leases" => {
+                // The key is the lease's 64-bit id. The value decodes the same with any id.
                 if key.len() != 8 || decode_lease(0, value).is_none() {
                     return Err("a lease is malformed".to_owned());
                 }
@@ -50,6 +51,7 @@ impl RecordCheck {
             "meta" if key == RECLAIM_KEY => {
                 ReclaimRecord::decode(value).map_err(|_| "the reclaimed revision cannot be read")?;
             }
+            // This release reads no other metadata keys.
             "meta" => {}
             "auth" => {
                 let pair = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
@@ -70,6 +72,7 @@ impl RecordCheck {
 
     /// Checks that the records seen so far are the state at `revision` and log index `applied`.
     pub fn check_header(&self, revision: i64, applied: u64) -> Result<(), String> {
+        // An empty store has no metadata. It is at revision 1 and was never compacted.
         let meta = self.meta.clone().unwrap_or(MetaRecord {
             revision: 1,
             compacted: -1,

@@ -159,6 +159,7 @@ impl RevisionReader for EngineStore {
             self.tables.versions_at_in(&snapshot, keys, revision, visit)?;
             return Ok(true);
         }
+        // This batch has changed keys in the range, so lay its versions over the committed ones.
         let mut merged = BTreeMap::new();
         self.tables
             .versions_at_in(&snapshot, keys, revision, &mut |key, version| {

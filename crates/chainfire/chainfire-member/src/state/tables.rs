@@ -96,6 +96,7 @@ impl Tables {
     pub(crate) fn reclaim_progress(&self) -> Result<ReclaimRecord, StorageError> {
         match self.engine.get(&self.meta, RECLAIM_KEY)? {
             None => Ok(ReclaimRecord {
+                // Nothing has been reclaimed yet.
                 done: -1,
                 ..ReclaimRecord::default()
             }),
@@ -273,6 +274,7 @@ impl Tables {
                 let (key, record) = pair?;
                 let (prefix, position) =
                     split_history_key(&key).ok_or_else(|| unreadable("a version's key"))?;
+                // A new key begins, so the previous one is complete.
                 if prefix != key_scan.prefix {
                     if key_scan.emit(visit)?.is_break() {
                         return Ok(());
@@ -292,7 +294,9 @@ impl Tables {
                 key_scan.latest_visible = self.last_version(snapshot, &key_scan.prefix, revision)?;
                 start = Bound::Excluded([&key_scan.prefix[..], &[0xFF; ENCODED_REVISION_BYTES]].concat());
             }
-            if key_scan.emit(visit)?.is_break() || !should_seek {
+            let flow = key_scan.emit(visit)?;
+            let is_end_of_range = !should_seek;
+            if flow.is_break() || is_end_of_range {
                 return Ok(());
             }
         }
@@ -302,6 +306,7 @@ impl Tables {
 /// The state of a history scan for one key.
 #[derive(Default)]
 struct KeyScan {
+    /// The escaped key, with which all of its `history` records start.
     prefix: Bytes,
     versions_scanned: usize,
     /// The latest version found at or before the requested revision.
@@ -316,6 +321,7 @@ impl KeyScan {
         }
     }
 
+    /// Visits the key, unless it did not exist at the requested revision.
     fn emit(
         &self,
         visit: &mut dyn FnMut(&Bytes, Version) -> ControlFlow<()>,

@@ -21,6 +21,9 @@ use crate::state::{
     record::{EventRecord, LogBody, LogRecord, META_KEY, MetaRecord, RECLAIM_KEY},
 };
 
+/// Leases record no grant index here, because these tests never raise the cluster's feature level.
+const NO_GRANT_INDEX: u64 = 0;
+
 /// A member without Raft: a disk, a state machine on it, and the log.
 struct Member {
     disk: MemoryDisk,
@@ -98,6 +101,7 @@ fn assert_matches_model(member: &Member, model: &Store<MemoryStore>) {
         KeyRange::single(Bytes::from_static(b"a\0")),
         KeyRange::single(Bytes::from_static(b"a")),
     ];
+    // Revision 0 reads the latest state, and the last one is in the future.
     for revision in 0..=model.revision() + 1 {
         for keys in &keys {
             let range = Range {
@@ -261,7 +265,7 @@ proptest! {
                 Step::ApplyBatch(bodies) => {
                     member.append(&bodies);
                     for body in bodies {
-                        let command: Command = convert::command(body, 0).unwrap();
+                        let command: Command = convert::command(body, NO_GRANT_INDEX).unwrap();
                         replies.push(model.apply(&command).unwrap().reply);
                     }
                     member.catch_up();
@@ -294,6 +298,7 @@ proptest! {
                     hash_kv(&reference.shared.tables, revision).unwrap()
                 );
             }
+            // An index beyond the log selects the latest hash.
             prop_assert_eq!(
                 member.shared.state_hash_at(u64::MAX).unwrap(),
                 reference.shared.state_hash_at(u64::MAX).unwrap()
@@ -364,7 +369,9 @@ fn historical_reads_seek_past_keys_with_many_versions() {
     member.append(&bodies);
     member.catch_up();
     for body in bodies {
-        model.apply(&convert::command(body, 0).unwrap()).unwrap();
+        model
+            .apply(&convert::command(body, NO_GRANT_INDEX).unwrap())
+            .unwrap();
     }
     assert_matches_model(&member, &model);
 }
@@ -374,6 +381,7 @@ fn historical_reads_seek_past_keys_with_many_versions() {
 fn rebase_invalidates_tokens_of_the_old_cluster() {
     let mut member = Member::new();
     let before = member.shared.store().auth().revision();
+    // As a restore does: restart the log at index 1, and skip 1000 revisions.
     member.machine.rebase(1, 1000).unwrap();
     assert_eq!(member.shared.store().auth().revision(), before + 1000);
     let (_, reopened) = open(&member.disk);

@@ -4,6 +4,8 @@
 //! With one task per session, the connection would run right after each session and write every event
 //! separately. The connection's own task cannot be used, because it stops polling a stream whose client does
 //! not read.
+//!
+//! A *session* serves one gRPC watch stream.
 
 use std::{
     collections::HashMap,
@@ -80,6 +82,7 @@ mod tests {
     async fn waiting_session_does_not_block_others_and_empty_group_is_removed() {
         let groups = SessionGroups::default();
         let tasks = Tasks::new();
+        // The first session waits for the second. Round two checks that a removed group can start again.
         for _ in 0..2 {
             let (release, released) = oneshot::channel::<()>();
             let (finish, finished) = oneshot::channel();

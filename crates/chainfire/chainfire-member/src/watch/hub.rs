@@ -3,6 +3,8 @@
 //!
 //! The hub has its own cursor on the ring, so the apply path never waits for it. If it falls behind the ring,
 //! it reads storage. If those revisions are already compacted, it marks every watcher.
+//!
+//! The *ring* is the in-memory buffer of recent changes. A *mark* is a range of revisions.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -182,6 +184,8 @@ impl Hub {
                 }
                 let page = match reader.recent(from, newest) {
                     Some(page) => Some(page),
+                    // The ring is not filled while no stream is open, and nobody needs these changes. A
+                    // stream that opens meanwhile gets a mark for all of its watchers.
                     None if self.0.shared.is_unwatched.load(Ordering::Relaxed) => None,
                     None => {
                         let reader = reader.clone();
@@ -208,6 +212,7 @@ impl Hub {
         }
     }
 
+    /// Marks the watchers that the page affects, then announces that its revisions are matched.
     fn publish(&self, page: &Page) {
         let mut index = self.index();
         index
@@ -222,6 +227,7 @@ impl Hub {
         self.0.matched.send_replace(page.through);
     }
 
+    /// Like [`Self::publish`], for revisions whose changes are unknown: every watcher is marked.
     fn publish_all(&self, mark: Mark) {
         let mut index = self.index();
         index

@@ -1,5 +1,7 @@
 //! Reads changes for watchers from the ring, or from storage if the ring no longer has them. The store's lock
 //! is held only to read the compacted revision.
+//!
+//! The *ring* is the in-memory buffer of recent changes.
 
 use std::sync::Arc;
 
@@ -44,11 +46,13 @@ impl Reader {
     /// enough to leave CPU time for writers, and large enough to catch up with them.
     pub(super) fn adjust_page_size(&mut self) {
         let revision = self.shared.revision();
-        let new_revisions = revision - std::mem::replace(&mut self.last_sized_revision, revision);
+        let new_revisions = revision - self.last_sized_revision;
+        self.last_sized_revision = revision;
         self.page_events = match usize::try_from(new_revisions) {
             Ok(new_revisions @ 1..STORAGE_PAGE_EVENTS) => {
                 STORAGE_PAGE_EVENTS.min(THROTTLED_PAGE_EVENTS + 4 * new_revisions)
             }
+            // Either nobody writes, or so much is written that only full pages can keep up.
             _ => STORAGE_PAGE_EVENTS,
         };
     }

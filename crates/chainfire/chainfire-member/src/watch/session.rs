@@ -5,6 +5,9 @@
 //! ([`PAGE_BYTES`], or one revision if that is larger), and the connection's buffers (one encoded response
 //! and the send buffer). Further events are not kept in memory for it. Its watchers fall behind, and catch up
 //! from storage when it reads again.
+//!
+//! The *hub* is the member's task that matches changes to watchers. A *catch-up permit* allows one read from
+//! storage; all streams share a few of them.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -103,12 +106,14 @@ impl Session {
         Session,
         impl Stream<Item = Result<WatchResponse, Status>> + Send + use<>,
     ) {
+        // The extra slot is for the error that ends the stream.
         let (responses, queue) = mpsc::channel::<Outgoing>(QUEUE_BYTES / MIN_RESPONSE_COST + 1);
         let limits = Limits {
             watchers: node.config.max_watchers,
             page_bytes: PAGE_BYTES,
         };
         let session = Session {
+            // The hub's real revision arrives with the first marks.
             core: Core::new(limits, 0),
             reader: Reader::new(node.shared.clone()),
             registration: hub.register_stream(),
@@ -131,6 +136,7 @@ impl Session {
         (session, response_stream)
     }
 
+    /// Merges the sources of all [`Signal`]s into one stream.
     fn signals(&self, needs_leader: bool) -> SelectAll<BoxStream<'static, Signal>> {
         let period = progress_period(self.progress_ms);
         let mut timer = interval_at(Instant::now() + period, period);

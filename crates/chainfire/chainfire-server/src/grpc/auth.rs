@@ -1,4 +1,6 @@
 //! etcd's Auth service. Changes go through the Raft log. Reads are served after a read barrier.
+//!
+//! The *auth revision* counts the changes to users, roles and permissions.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::wire::etcdserverpb::{self as pb, auth_server::Auth as AuthRpc};
@@ -260,6 +262,7 @@ impl AuthRpc for AuthService {
         let body = AuthBody::UserChangePassword(PasswordRecord {
             name: message.name,
             hash: hash.into(),
+            // Only `UserAdd` uses this field.
             no_password: false,
         });
         let header = self.propose(&caller, body).await?;
@@ -302,6 +305,7 @@ impl AuthRpc for AuthService {
         caller.check_view_role(&name).map_err(status)?;
         let auth = self.node.shared.auth.current();
         let role = auth.role(&name).ok_or_else(|| status(OpError::RoleNotFound))?;
+        // The root role has full access, whatever permissions are stored for it.
         let perm = if name == ROOT {
             vec![permission_message(&Permission::everything())]
         } else {

@@ -60,6 +60,7 @@ pub(crate) async fn session_lease(local: &LocalServices, lease: i64) -> Result<i
     if lease == 0 {
         let grant = pb::LeaseGrantRequest {
             ttl: SESSION_TTL_S,
+            // The server chooses the ID.
             id: 0,
         };
         let granted = local.lease().lease_grant(grant).await.map_err(relay_status)?;
@@ -75,6 +76,7 @@ pub(crate) async fn session_lease(local: &LocalServices, lease: i64) -> Result<i
 
 /// Returns the key of the candidate with this lease.
 pub(crate) fn candidate_key(name: &[u8], lease: i64) -> Bytes {
+    // As in Go, a negative ID is printed with a sign, not in two's complement.
     let sign = if lease < 0 { "-" } else { "" };
     let suffix = format!("/{sign}{:x}", lease.unsigned_abs());
     [name, suffix.as_bytes()].concat().into()
@@ -106,6 +108,7 @@ pub(crate) fn get_key_request(key: &Bytes) -> pb::RangeRequest {
     }
 }
 
+/// Builds the comparison that `key` was created at `revision`.
 pub(crate) fn created_at(key: &Bytes, revision: i64) -> pb::Compare {
     pb::Compare {
         result: compare::CompareResult::Equal.into(),
@@ -193,6 +196,7 @@ impl Candidate {
             ..Default::default()
         };
         loop {
+            // A predecessor may give up without ever holding the lock, so look again after each deletion.
             let reply = self.local.kv().range(predecessor_request.clone()).await;
             let reply = reply.map_err(relay_status)?.into_inner();
             let Some(predecessor) = reply.kvs.into_iter().next() else {

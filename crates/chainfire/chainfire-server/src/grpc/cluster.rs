@@ -13,6 +13,9 @@ use chainfire_member::{
 use raft_host::{Membership, NodeId};
 use tonic::{Request, Response, Status};
 
+/// As in etcd, the response headers of this service carry no revision.
+const NO_REVISION: i64 = 0;
+
 /// The Cluster service of a member.
 pub(crate) struct ClusterService {
     node: Node,
@@ -28,13 +31,13 @@ impl ClusterService {
         let table = self.node.shared.members();
         let config = &self.node.config;
         let member = |member: &raft_host::Member| {
-            // `disk` is 0 until the member has started and published its record.
+            // A member publishes its name, URLs and disk id when it first starts. Until then `disk` is 0.
             let published = table.get(member.id).filter(|record| record.disk != 0);
             // Until a member has published its record, take its name and URLs from the configuration.
             let configured = config
                 .members
                 .iter()
-                .find(|configured| published.is_none() && config.node_id(&configured.name) == member.id);
+                .find(|configured| config.node_id(&configured.name) == member.id);
             let (name, client_ur_ls) = match (published, configured) {
                 (Some(record), _) => (record.name.clone(), record.client_urls.clone()),
                 (None, Some(configured)) => (configured.name.clone(), config.client_urls(&configured.client)),
@@ -79,7 +82,7 @@ impl Cluster for ClusterService {
         }
         let membership = self.node.membership.borrow().clone();
         Ok(Response::new(pb::MemberListResponse {
-            header: self.node.header_at(0),
+            header: self.node.header_at(NO_REVISION),
             members: self.members(&membership),
         }))
     }
@@ -94,7 +97,7 @@ impl Cluster for ClusterService {
         let changed = self.change(&request, Change::Add { address, learner }).await?;
         let members = self.members(&changed.members);
         Ok(Response::new(pb::MemberAddResponse {
-            header: self.node.header_at(0),
+            header: self.node.header_at(NO_REVISION),
             member: ClusterService::find_member(&members, changed.id),
             members,
         }))
@@ -107,7 +110,7 @@ impl Cluster for ClusterService {
         let id = request.get_ref().id;
         let changed = self.change(&request, Change::Remove(id)).await?;
         Ok(Response::new(pb::MemberRemoveResponse {
-            header: self.node.header_at(0),
+            header: self.node.header_at(NO_REVISION),
             members: self.members(&changed.members),
         }))
     }
@@ -121,7 +124,7 @@ impl Cluster for ClusterService {
         let id = message.id;
         let changed = self.change(&request, Change::Update { id, address }).await?;
         Ok(Response::new(pb::MemberUpdateResponse {
-            header: self.node.header_at(0),
+            header: self.node.header_at(NO_REVISION),
             members: self.members(&changed.members),
         }))
     }
@@ -133,7 +136,7 @@ impl Cluster for ClusterService {
         let id = request.get_ref().id;
         let changed = self.change(&request, Change::Promote(id)).await?;
         Ok(Response::new(pb::MemberPromoteResponse {
-            header: self.node.header_at(0),
+            header: self.node.header_at(NO_REVISION),
             members: self.members(&changed.members),
         }))
     }

@@ -1,4 +1,7 @@
 //! etcd's v3election service.
+//!
+//! Each candidate is a key `NAME/LEASE`, and the oldest key is the leader. To *proclaim* is to change the
+//! value of that key.
 
 use std::pin::Pin;
 
@@ -99,13 +102,16 @@ impl Election for ElectionService {
         let local = LocalServices::for_request(&self.routes, &request);
         let CampaignRequest { name, lease, value } = request.into_inner();
         let lease = session_lease(&local, lease).await?;
-        let (candidate, reply) = Candidate::enter(local, &name, lease, value.clone(), None).await?;
+        let extra_read = None;
+        let (candidate, reply) = Candidate::enter(local, &name, lease, value.clone(), extra_read).await?;
         let withdraw_guard = WithdrawOnDrop::new(&candidate, &self.tasks);
+        // If this lease is already a candidate, it keeps its place in the queue and takes the new value.
         let existing = range_kvs(reply.responses.first()).first();
         if !reply.succeeded && existing.is_some_and(|existing| existing.value != value) {
             // On failure, dropping the guard withdraws the candidate.
             proclaim(&candidate, value).await?;
         }
+        // Only a client that disconnects during the wait is withdrawn. After an error its key stays.
         let wait_result = candidate.wait(&name).await;
         withdraw_guard.disarm();
         wait_result?;
@@ -211,10 +217,12 @@ impl Observer {
             };
             let key = kv.key.clone();
             let from = revision_of(header.as_ref()) + 1;
-            if !self.send_leader(header, kv).await {
+            let is_connected = self.send_leader(header, kv).await;
+            if !is_connected {
                 return Ok(());
             }
-            if !self.follow_leader(key, from).await? {
+            let is_connected = self.follow_leader(key, from).await?;
+            if !is_connected {
                 return Ok(());
             }
         }
@@ -234,6 +242,7 @@ impl Observer {
                 .find(|event| event.r#type() == EventType::Put)
                 .and_then(|event| event.kv);
             if let Some(kv) = put {
+                // The caller resumes after the header's revision, so it must be that of this put.
                 let revision = kv.mod_revision;
                 let header = reply
                     .header
@@ -252,10 +261,12 @@ impl Observer {
             for event in reply.events {
                 match (event.r#type(), event.kv) {
                     (EventType::Put, Some(kv)) => {
-                        if !self.send_leader(reply.header, kv).await {
+                        let is_connected = self.send_leader(reply.header, kv).await;
+                        if !is_connected {
                             return Ok(false);
                         }
                     }
+                    // The leader's key was deleted.
                     _ => return Ok(true),
                 }
             }

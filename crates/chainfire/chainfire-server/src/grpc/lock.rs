@@ -1,5 +1,7 @@
 //! etcd's v3lock service. The holder can use the response's revision, or the key's create revision, as its
 //! fencing token (see docs/guides/locks.md).
+//!
+//! Each caller becomes a *candidate* by creating the key `NAME/LEASE`. The oldest key holds the lock.
 
 use bytes::Bytes;
 use chainfire_client::wire::{
@@ -40,8 +42,10 @@ impl Lock for LockService {
         let lease = session_lease(&local, lease).await?;
         let holder_read = Some(oldest_candidate_request(&name));
         let (candidate, reply) = Candidate::enter(local, &name, lease, Bytes::new(), holder_read).await?;
+        // The transaction's second response answers `holder_read`.
         let holder = range_kvs(reply.responses.get(1)).first();
-        if holder.is_none_or(|holder| holder.create_revision == candidate.revision) {
+        let is_first_in_queue = holder.is_none_or(|holder| holder.create_revision == candidate.revision);
+        if is_first_in_queue {
             return Ok(Response::new(LockResponse {
                 header: reply.header,
                 key: candidate.key,

@@ -138,6 +138,7 @@ impl Maintenance for MaintenanceService {
             downgrade_info: None,
         });
         if raft.leader.leader.is_none() {
+            // An extension of etcd's API: how long this member has been without a leader.
             let for_ms = MetadataValue::from(self.node.leaderless.elapsed_ms());
             response.metadata_mut().insert(leaderless::METADATA_KEY, for_ms);
         }
@@ -242,6 +243,7 @@ fn downgrade_error(request: &pb::DowngradeRequest) -> OpError {
     if request.action() == pb::downgrade_request::DowngradeAction::Cancel {
         return OpError::NoInflightDowngrade;
     }
+    // A well-formed version is `MAJOR.MINOR[.PATCH]`, with an optional suffix after `-` or `+`.
     let numbers = request.version.split(['-', '+']).next().unwrap_or_default();
     let parts: Vec<&str> = numbers.split('.').collect();
     let numeric = parts.iter().all(|part| part.parse::<u64>().is_ok());

@@ -71,6 +71,7 @@ pub(crate) async fn stream(
     Ok(ReceiverStream::new(receiver))
 }
 
+/// Writes the snapshot to the client: in etcd's format on a standalone member, and else in Chainfire's.
 fn send(node: &Node, snapshot: &StateSnapshot, sender: &mpsc::Sender<ChunkResult>) -> Result<(), Status> {
     let mut chunker = Chunker {
         sender,
@@ -90,6 +91,7 @@ fn send(node: &Node, snapshot: &StateSnapshot, sender: &mpsc::Sender<ChunkResult
     }
     chunker.remaining = snapshot.length().map_err(|error| storage_status(&error))?;
     match snapshot.write(|bytes| chunker.push(bytes)) {
+        // A sink error means that the client has disconnected, so there is nobody to tell.
         Ok(()) | Err(BackupWriteError::Sink(_)) => Ok(()),
         Err(BackupWriteError::Engine(error)) => Err(storage_status(&error)),
     }
@@ -107,6 +109,7 @@ struct Chunker<'a> {
 }
 
 impl Chunker<'_> {
+    /// Appends bytes of the file, and sends each chunk that they complete.
     fn push(&mut self, mut bytes: &[u8]) -> Result<(), String> {
         while !bytes.is_empty() {
             let mut capacity = CHUNK_BYTES - self.buffer.len();

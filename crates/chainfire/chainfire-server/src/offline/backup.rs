@@ -1,5 +1,8 @@
 //! Reads and fully verifies a backup file: its length, header, every frame and record, the record count, and
 //! the digest.
+//!
+//! The file is `magic | format | header length | header | records | zero padding | SHA-256`. The padding
+//! makes the digest start at a multiple of 512 bytes.
 
 use std::{
     fs::File,
@@ -234,7 +237,7 @@ impl HashingReader {
             bytes.map_or(0, u32::from_le_bytes)
         };
         let format = u32_at(0);
-        let length = u32_at(4) as usize;
+        let header_len = u32_at(4) as usize;
         if format != FORMAT {
             let path = self.path.clone();
             return Err(BackupError::NewerFormat { path, found: format });
@@ -245,10 +248,10 @@ impl HashingReader {
                 self.length
             )));
         }
-        if length > MAX_HEADER_BYTES || self.offset + length as u64 > self.body_end() {
+        if header_len > MAX_HEADER_BYTES || self.offset + header_len as u64 > self.body_end() {
             return Err(self.damaged("its header has an invalid length"));
         }
-        let mut header = vec![0; length];
+        let mut header = vec![0; header_len];
         self.read_exact(&mut header)?;
         BackupHeader::decode(header.as_slice()).map_err(|error| self.damaged(format!("its header: {error}")))
     }
@@ -289,6 +292,7 @@ impl HashingReader {
                 })?;
             }
             if reader.is_complete() {
+                // The records ended within this chunk, and the rest of it is padding.
                 padding_is_valid &= reader.unconsumed().len() < SECTOR_BYTES as usize
                     && reader.unconsumed().iter().all(|byte| *byte == 0);
             }
@@ -310,7 +314,8 @@ impl HashingReader {
         if computed.as_slice() != stored {
             return Err(self.damaged("its checksum does not match"));
         }
-        if self.file.read(&mut [0]).is_ok_and(|more| more > 0) {
+        let has_more_bytes = self.file.read(&mut [0]).is_ok_and(|count| count > 0);
+        if has_more_bytes {
             return Err(self.damaged("it grew while it was read"));
         }
         Ok(stored.iter().map(|byte| format!("{byte:02x}")).collect())

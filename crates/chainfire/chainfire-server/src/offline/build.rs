@@ -1,4 +1,7 @@
 //! Builds the data directory for a member of a new cluster.
+//!
+//! It is built in a *staging* directory, which later replaces the real one. The *incarnation* is a suffix of
+//! the cluster's name that gives the new cluster new IDs.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::PathBuf, sync::Arc};
 
@@ -87,7 +90,8 @@ impl<'a> DataDirBuilder<'a> {
         Ok(machine)
     }
 
-    /// Turns the staged state into the initial state of a new cluster, and returns its revision.
+    /// Turns the staged state into the initial state of a new cluster. Raises its revision by `bump`, and
+    /// returns the result.
     pub(super) fn rebase(&self, bump: u32) -> Result<i64, OfflineError> {
         self.open_state_machine()?
             .rebase(FIRST_ENTRY, bump)

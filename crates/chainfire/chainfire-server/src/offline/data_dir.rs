@@ -60,6 +60,7 @@ fn with_suffix(dir: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
+/// Reads the marker in `dir`. Any text other than `complete TOKEN` counts as still building.
 pub(crate) fn read_marker(dir: &Path) -> Result<Marker, DataDirError> {
     let path = dir.join(MARKER_FILE);
     match fs::read_to_string(&path) {
@@ -105,13 +106,16 @@ pub(crate) fn swap_in(dir: &Path, stamp: &str) -> Result<Option<PathBuf>, DataDi
     if let Marker::Complete(_) = read_marker(&staging)? {
         if !dir.exists() {
             rename(&staging, dir)?;
-        } else if !exchange(&staging, dir)? {
-            // The file system has no atomic exchange. A crash between these two renames leaves no `dir`,
-            // which the next run handles in the branch above.
-            let name = set_aside(dir, stamp)?;
-            rename(&staging, dir)?;
-            remove_marker(dir)?;
-            return Ok(Some(name));
+        } else {
+            let was_exchanged = exchange(&staging, dir)?;
+            if !was_exchanged {
+                // The file system has no atomic exchange. A crash between these two renames leaves no `dir`,
+                // which the next run handles in the branch above.
+                let name = set_aside(dir, stamp)?;
+                rename(&staging, dir)?;
+                remove_marker(dir)?;
+                return Ok(Some(name));
+            }
         }
     }
     // After an exchange, the old data is at the staging path.
@@ -153,6 +157,7 @@ fn exchange(staging: &Path, dir: &Path) -> Result<bool, DataDirError> {
     durable::exchange(staging, dir).map_err(io_error("swap in the rebuilt directory for", dir))
 }
 
+/// Returns `DIR.before-STAMP`, with a number appended if that name is taken.
 fn unused_path(dir: &Path, stamp: &str) -> PathBuf {
     let first = with_suffix(dir, &format!(".before-{stamp}"));
     let others = (2..MAX_NAME_ATTEMPTS).map(|n| with_suffix(dir, &format!(".before-{stamp}-{n}")));

@@ -16,7 +16,7 @@ use super::{
 use crate::Config;
 
 /// Builds a backup with a valid checksum. Without a record, it is consistent only for revision 1 and applied
-/// index 0.
+/// index 0. A record is a keyspace, a key and a value.
 fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'static [u8])>) -> Vec<u8> {
     let engine = Engine::memory(&MemoryDisk::new());
     let mut keyspaces = Vec::new();
@@ -82,6 +82,7 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
     };
     check(edited_backup(|_| ())).unwrap();
     assert!(matches!(
+        // The format number follows the magic.
         check(edited_backup(|bytes| bytes[MAGIC.len()] += 1)),
         Err(BackupError::NewerFormat { .. })
     ));
@@ -118,6 +119,7 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
         fs::write(&path, bytes).unwrap();
         restore(&path, &configs, &RestoreOptions { bump: 1, token: None })
     };
+    // The header's revision does not match the content.
     run(backup(2, 0, None)).unwrap_err();
     assert!(!data_dir.exists());
 
@@ -129,6 +131,7 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     ));
     fs::remove_file(data_dir.join("data")).unwrap();
 
+    // Another restore has built its directory, but has not swapped it in.
     let foreign_staging = data_dir::create_staging(data_dir).unwrap();
     data_dir::mark_complete(&foreign_staging, "another-restore").unwrap();
     assert!(matches!(
@@ -137,6 +140,7 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     ));
     fs::remove_dir_all(foreign_staging).unwrap();
 
+    // Repeating a successful restore changes nothing.
     assert_eq!(run(backup(1, 0, None)).unwrap().members, ["m1"]);
     fs::write(data_dir.join("written-since"), "kept").unwrap();
     assert_eq!(run(backup(1, 0, None)).unwrap().already_restored, ["m1"]);

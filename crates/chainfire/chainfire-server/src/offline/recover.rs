@@ -4,6 +4,10 @@
 //! its log, and it may not know that they were committed. Recovery therefore applies the entire log. This can
 //! also apply entries that were never acknowledged, which is safe because their callers were told that the
 //! outcome is unknown.
+//!
+//! Each member's new data is built in a *staging* directory and then swapped in. A *marker* file in it
+//! records that it is complete. The *incarnation* is a suffix of the cluster's name that gives the new
+//! cluster new IDs.
 
 use std::{fs, path::PathBuf, sync::Arc};
 
@@ -81,6 +85,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         }
         return Ok(report);
     }
+    // No run can be resumed, so any marker in a data directory is stale.
     for config in configs {
         data_dir::remove_marker(&config.service.data_dir)?;
     }
@@ -129,6 +134,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
 /// Returns the incarnation of an earlier run that completed all staging directories but was interrupted while
 /// swapping them in.
 fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, OfflineError> {
+    // A complete marker's token is the incarnation of the run that wrote it.
     let mut token = None;
     for config in configs {
         if let Marker::Complete(recorded) =
@@ -141,11 +147,16 @@ fn interrupted_incarnation(configs: &[Config]) -> Result<Option<String>, Offline
         }
     }
     let Some(token) = token else { return Ok(None) };
+    // The run can be finished only if every member's new data is either staged or already in place.
     for config in configs {
         let dir = &config.service.data_dir;
         let is_staged =
             data_dir::read_marker(&data_dir::staging_path(dir))? == Marker::Complete(token.clone());
-        if !is_staged && !incarnation::read(dir).is_ok_and(|recorded| recorded == token) {
+        if is_staged {
+            continue;
+        }
+        let is_swapped_in = incarnation::read(dir).is_ok_and(|recorded| recorded == token);
+        if !is_swapped_in {
             return Ok(None);
         }
     }
@@ -284,6 +295,7 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
     let member_file = MemberFile::read(dir).map_err(|error| OfflineError::state(member, &error))?;
     let own_id = match member_file {
         Some(file) => file.id,
+        // Without a member file, the ID is derived from the names of the cluster and the member.
         None => incarnation::apply_to_config(&survivor.chainfire, &old_incarnation).node_id(member),
     };
     let host = HostConfig {
@@ -302,7 +314,7 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
         reason: error.to_string(),
     })?;
     fs::remove_dir_all(&copy).map_err(data_dir::io_error("remove", &copy))?;
-    Ok(settled
-        .last_index
-        .saturating_sub(applied_before.max(settled.first_index - 1)))
+    // A state that was never written has applied index 0, although the log starts later.
+    let replayed_after = applied_before.max(settled.first_index - 1);
+    Ok(settled.last_index.saturating_sub(replayed_after))
 }

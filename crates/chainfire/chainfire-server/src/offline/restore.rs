@@ -1,4 +1,7 @@
 //! Creates the data directories of a new cluster from a backup.
+//!
+//! Each is built in a *staging* directory and then swapped in. The *incarnation* is a suffix of the cluster's
+//! name that gives the new cluster new IDs.
 
 use std::path::{Path, PathBuf};
 
@@ -96,6 +99,7 @@ pub fn restore_with(
         }
         members.push(member);
         let staging = data_dir::staging_path(&config.service.data_dir);
+        // An interrupted run of the same restore may have completed this directory already.
         if data_dir::read_marker(&staging)? != Marker::Complete(incarnation.clone()) {
             build_data_dir(file, config, &member_names, &incarnation, options.bump)?;
         }
@@ -132,6 +136,7 @@ pub(crate) fn replace_with_etcd_database(
     let configs = std::slice::from_ref(config);
     build::check_configs(configs)?;
     let info = BackupInfo {
+        // The members' files differ, but equal content must give them the same incarnation.
         sha256: etcd::content_digest(database)?,
         ..check_with(database, Checksum::Skip)?
     };
@@ -150,7 +155,7 @@ pub(crate) fn replace_with_etcd_database(
         config,
         &names,
         &incarnation_of(&info, &options, configs)?,
-        0,
+        options.bump,
     )?;
     Ok(data_dir::swap_in(dir, "restore")?)
 }
@@ -210,6 +215,7 @@ fn incarnation_of(
     let mut digest = Sha256::new();
     digest.update(info.sha256.as_bytes());
     digest.update(options.bump.to_le_bytes());
+    // All configurations have the same member list.
     for member in configs
         .iter()
         .take(1)

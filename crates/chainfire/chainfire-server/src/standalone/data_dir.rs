@@ -2,6 +2,9 @@
 //!
 //! As in etcd, the `--initial-*` flags matter only until the member has data. They are hashed into its
 //! incarnation, from which the cluster ID is derived. A joining member gets the incarnation from the cluster.
+//!
+//! The *incarnation* is a suffix of the cluster's name. Chainfire keeps its files in `DATA-DIR/chainfire`,
+//! beside etcd's `DATA-DIR/member`.
 
 use std::path::Path;
 
@@ -45,6 +48,7 @@ pub(super) fn check_owner(settings: &Settings, format: Format) -> Result<(), Sta
     Ok(format.check_directory(&settings.config.service.data_dir)?)
 }
 
+/// Whether Chainfire has a member of its own here. etcd's files do not count.
 fn has_data(config: &Config) -> Result<bool, StandaloneError> {
     Ok(MemberFile::read(&config.service.data_dir)?.is_some())
 }
@@ -69,9 +73,11 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
     let has_data = has_data(&config)?;
     let etcd = etcd_data::inspect(settings, has_data)?;
     let is_restored = etcd == EtcdData::Restored;
+    // A fresh restore replaces Chainfire's data, so it may proceed even if part of that is lost.
     if !is_restored && let Some(path) = StoreKind::Chainfire.missing_part(&config.service.data_dir) {
         return Err(StandaloneError::Missing(path));
     }
+    // Only etcd's data is left, although Chainfire has run here. Importing it would lose the later writes.
     if etcd == EtcdData::Used && has_set_data_aside(settings) {
         return Err(StandaloneError::Missing(config.service.data_dir));
     }
@@ -79,6 +85,7 @@ pub(super) fn member_config(settings: &Settings, format: Format) -> Result<Confi
         // A member that has data, or is about to import some, never joins, whatever the flags say.
         config.chainfire.initial_cluster_state = InitialState::New;
     } else if config.chainfire.initial_cluster_state == InitialState::New && has_set_data_aside(settings) {
+        // The member would found an empty cluster. Joining is fine, because the cluster has the data.
         return Err(StandaloneError::Missing(config.service.data_dir));
     } else if config.chainfire.initial_cluster_state == InitialState::Existing
         && config.chainfire.members.len() == 1

@@ -51,6 +51,7 @@ pub(super) enum EtcdData {
     Used,
 }
 
+/// Returns the WAL's directory. One inside `directory` takes precedence over `--wal-dir`.
 fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
     let default_dir = directory.join("wal");
     match &settings.wal_dir {
@@ -59,6 +60,7 @@ fn wal_dir(settings: &Settings, directory: &Path) -> PathBuf {
     }
 }
 
+/// Returns the cluster if `directory` is a fresh restore: written by `etcdutl`, and never run by etcd.
 fn restored_cluster(
     settings: &Settings,
     directory: &Path,
@@ -90,6 +92,7 @@ fn modified(path: &Path) -> Option<SystemTime> {
 pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, StandaloneError> {
     let member = settings.data_dir.join(MEMBER);
     let chainfire_dir = &settings.config.service.data_dir;
+    // The fingerprint changes whenever etcd writes. `recorded` is its value at Chainfire's last start.
     let current = fingerprint(&member)?;
     let is_restored = restored_cluster(settings, &member)?.is_some();
     // Copying changes file times, so they are never used as the reason for an import.
@@ -114,6 +117,7 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
         return Ok(EtcdData::Restored);
     }
     if !has_data {
+        // This database was imported before, so Chainfire's newer data has been lost.
         if was_migrated {
             return Err(StandaloneError::Missing(chainfire_dir.clone()));
         }
@@ -123,6 +127,7 @@ pub(super) fn inspect(settings: &Settings, has_data: bool) -> Result<EtcdData, S
     // Both have data. Only earlier releases leave Chainfire's data without a fingerprint.
     match recorded {
         Some(recorded) if recorded == current => Ok(EtcdData::Superseded),
+        // Without a fingerprint, only a restore made after the migration counts as newer.
         None if !is_restored || predates_migration => Ok(EtcdData::Superseded),
         _ => Err(StandaloneError::NewerEtcdData(settings.data_dir.clone())),
     }

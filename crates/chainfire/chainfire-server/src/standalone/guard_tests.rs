@@ -60,11 +60,15 @@ fn etcd_data_is_imported_once_and_the_import_markers_survive_a_power_cut() {
 fn traces_of_earlier_data_prevent_an_empty_start() {
     for (files, is_refused) in [
         (&[][..], false),
+        // Only etcd's data, which is yet to be imported.
         (&["member/snap/db"], false),
+        // The state without the Raft log, and the reverse.
         (&["CHAINFIRE_DIR/state/file"], true),
         (&["CHAINFIRE_DIR/raft/1.raftlog"], true),
+        // Data that a restore set aside, without the data that replaced it.
         (&["CHAINFIRE_DIR.before-restore/member"], true),
         (&["CHAINFIRE_DIR.before-restore/member", "member/snap/db"], true),
+        // As a file, `member` marks a member of a Hearth cluster.
         (&["member"], true),
     ] {
         let dir = tempfile::tempdir().unwrap();

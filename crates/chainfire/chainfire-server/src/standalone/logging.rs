@@ -29,6 +29,7 @@ pub(super) struct Logging {
 impl Logging {
     pub(super) fn new(options: &Options) -> Result<Logging, StandaloneError> {
         let is_json = match options.text("log-format") {
+            // capnslog is etcd's older, plain-text logger.
             None => options.text("logger") != Some("capnslog"),
             Some("json") => true,
             Some("console") => false,
@@ -104,6 +105,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
         let mut fields = Fields::default();
         event.record(&mut fields);
         let level = metadata.level().as_str().to_lowercase();
+        // The formatter cannot print a time before 1970.
         let ts = humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH));
         write!(
             out,
@@ -115,6 +117,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>, N: for<'a> FormatFields<'a> + 'stat
                 "message" => write!(out, r#","msg":{value}"#)?,
                 // Omit the source location fields of events from the `log` crate.
                 _ if name.starts_with("log.") => {}
+                // Rename a field that would collide with one of zap's keys.
                 "level" | "ts" | "caller" | "msg" => write!(out, r#","fields.{name}":{value}"#)?,
                 _ => write!(out, ",{}:{value}", Value::from(name))?,
             }

@@ -120,6 +120,7 @@ impl Options {
     /// As in etcd, the file replaces all flags and variables.
     fn read_file(&mut self, path: &Path) -> Result<(), StandaloneError> {
         for (name, value) in std::mem::take(&mut self.values) {
+            // The flags of `restore` stay, because the file cannot hold them.
             if value.flag.support == Support::Restore {
                 self.values.insert(name, value);
             } else if name != "config-file" {
@@ -139,6 +140,7 @@ impl Options {
         Ok(())
     }
 
+    /// Warns about flags that have no effect, and rejects unsupported ones unless they are turned off.
     fn check_support(&mut self) -> Result<(), StandaloneError> {
         let mut refused = Vec::new();
         for Value { flag, text, source } in self.values.values().filter(|value| !value.text.is_empty()) {

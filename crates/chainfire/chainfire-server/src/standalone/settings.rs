@@ -59,6 +59,7 @@ impl Settings {
             .map_or_else(|| format!("{name}.etcd"), str::to_owned);
         let data_dir = PathBuf::from(data_dir);
 
+        // Adds the sockets of a listen flag to `ports`, and returns its URLs.
         let listen = |ports: &mut Vec<Port>, flag, default: &[&str]| {
             let urls = urls::from_flag(options, flag, default)?;
             urls::add_ports(ports, options, flag, &urls).map(|()| urls)
@@ -147,6 +148,7 @@ const DEBUG_FILTER: &str = "info,chainfire=debug,hearth_service=debug,raft_host=
 
 fn tuning(options: &Options) -> Result<Tuning, StandaloneError> {
     let default = Tuning::default();
+    // A duration of 0 selects the default.
     let threshold = |flag| {
         options
             .duration(flag)
@@ -191,7 +193,9 @@ fn advertised_urls(
             .iter()
             .filter(|listen| listen.port == url.port)
             .peekable();
-        if same_port.peek().is_some() && same_port.all(|listen| listen.tls != url.tls) {
+        let is_port_open = same_port.peek().is_some();
+        let has_wrong_scheme = is_port_open && same_port.all(|listen| listen.tls != url.tls);
+        if has_wrong_scheme {
             let source = options.source(flag);
             let url = &url.text;
             warnings.push(format!(
@@ -260,6 +264,7 @@ fn initial_members(
 
     let mut members: Vec<Member> = Vec::new();
     for (member, urls) in peers {
+        // Joining sorts the URLs and removes duplicates.
         let texts: Vec<String> = urls::join(&urls).split(',').map(str::to_owned).collect();
         let peer = members::urls::address(&texts).map_err(|_| {
             StandaloneError::Invalid(format!(
@@ -275,6 +280,7 @@ fn initial_members(
                 format!("`{}` and `{member}` share a URL", other.name),
             ));
         }
+        // The flags give only this member's client URLs. The others announce theirs when they start.
         let client = if member == name {
             own_client.clone()
         } else {
@@ -348,6 +354,7 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
         Some("revision") => CompactionMode::Revision,
         Some(_) => return Err(options.invalid("auto-compaction-mode", "expected periodic or revision")),
     };
+    // As in etcd, automatic compaction is off by default.
     config.auto_compaction_retention = options
         .text("auto-compaction-retention")
         .unwrap_or("0")
@@ -359,6 +366,7 @@ fn apply_member_flags(options: &Options, mut config: Chainfire) -> Result<Chainf
     };
     match config.invalid_setting() {
         Some((key, reason)) => {
+            // Name etcd's flag in the error: `election_timeout_ms` is `--election-timeout`.
             let flag = key.trim_end_matches("_ms").replace('_', "-");
             Err(options.invalid(&flag, reason))
         }

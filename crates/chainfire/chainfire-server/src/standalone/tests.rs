@@ -47,6 +47,7 @@ fn the_defaults_match_etcd() {
 
 #[test]
 fn flags_variables_and_yaml_give_the_same_settings() {
+    // The member is named `no`, which YAML must not read as a boolean.
     let flags = read(
         "-name no --listen-client-urls=https://0.0.0.0:2379,http://:2379 --advertise-client-urls https://db:2379/ \
          --cert-file c --key-file k --trusted-ca-file ca --client-cert-auth --peer-auto-tls=1 \
@@ -56,6 +57,7 @@ fn flags_variables_and_yaml_give_the_same_settings() {
     )
     .unwrap();
     let config = &flags.config.chainfire;
+    // The two listen URLs become one port that accepts both plain text and TLS.
     assert_eq!(flags.client_ports, [tcp("0.0.0.0:2379", true, true)]);
     assert_eq!(config.watch_progress_notify_interval_ms, 5000);
     assert_eq!(config.quota_bytes, 8_589_934_593);
@@ -74,6 +76,7 @@ fn flags_variables_and_yaml_give_the_same_settings() {
         client-transport-security:\n  cert-file: c\n  key-file: k\n  trusted-ca-file: ca\n  client-cert-auth: yes\n\
         peer-transport-security:\n  auto-tls: true\n  allowed-cn:\nwatch-progress-notify-interval: 5000000000\n\
         auto-compaction-mode: revision\nauto-compaction-retention: 10\nquota-backend-bytes: 8589934593\n";
+    // The same file with a byte order mark and CRLF line ends.
     let windows = format!("\u{feff}---\n{yaml}").replace('\n', "\r\n");
     for other in [variables, read_yaml(yaml, ""), read_yaml(windows, "")] {
         let other = other.unwrap();

@@ -143,6 +143,7 @@ fn port_settings(
             &format!("--{cert} and --{key}, or --{auto}"),
         ));
     }
+    // Each of these checks a client's certificate, which is meaningless without a CA.
     let restrictions = [Some(flags.crl), Some(flags.allowed_hosts), flags.allowed_names];
     let restriction = restrictions
         .into_iter()
@@ -172,6 +173,7 @@ fn protocol_settings(options: &Options, warnings: &mut Vec<String>) -> Result<Tl
         Some("TLS1.3") => Ok(Some(TlsVersion::V1_3)),
         Some(_) => Err(options.invalid(flag, "expected TLS1.2 or TLS1.3")),
     };
+    // There are only two versions, so a bound either leaves exactly one or excludes nothing.
     let only_version = match (version("tls-min-version")?, version("tls-max-version")?) {
         (Some(TlsVersion::V1_3), Some(TlsVersion::V1_2)) => {
             return Err(options.invalid("tls-max-version", "it is below --tls-min-version"));

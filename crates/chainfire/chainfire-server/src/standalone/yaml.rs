@@ -24,6 +24,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
     let invalid = |reason: String| {
         StandaloneError::Invalid(format!("the configuration file `{display_path}` {reason}"))
     };
+    // A file with zero bytes may decode, but is not text.
     let text = hearth_text::decode_text(&bytes)
         .ok()
         .filter(|text| !text.contains('\0'));
@@ -44,6 +45,7 @@ pub(super) fn read(path: &Path) -> Result<Vec<Entry>, StandaloneError> {
                     entries.push(entry(format!("{key}.{inner}"), flag, &value).map_err(invalid)?);
                 }
             }
+            // A section with nothing in it.
             Value::Null if SECTIONS.contains(&key.as_str()) => {}
             value => entries.push(entry(key.clone(), key, &value).map_err(invalid)?),
         }
@@ -58,6 +60,7 @@ const SECTIONS: [&str; 4] = [
     "discovery-config",
 ];
 
+/// Returns the flag for a key in a section. An unknown section yields a name that matches no flag.
 fn nested_flag(section: &str, key: &str) -> String {
     match (section, key) {
         ("client-transport-security", "allowed-hostname") => "client-cert-allowed-hostname".to_owned(),
@@ -81,6 +84,7 @@ fn entry(key: String, flag: String, value: &Value) -> Result<Entry, String> {
         {
             Ok(format!("{number}ns"))
         }
+        // Prints `8e9` as `8000000000`, which parses as an integer.
         Value::Number(number) if number.is_f64() => Ok(number.as_f64().unwrap_or_default().to_string()),
         Value::Bool(_) | Value::Number(_) => Ok(value.to_string()),
         Value::Array(_) | Value::Object(_) => {

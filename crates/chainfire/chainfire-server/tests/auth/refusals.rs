@@ -171,6 +171,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
     let kindling = client_with_identity(&cluster, "service/kindling");
     let node = client_with_identity(&cluster, "node/n1");
 
+    // While auth is disabled, only the certificate counts.
     assert_eq!(allowed_admin_calls(&operator).await.len(), ADMIN_CALL_COUNT);
     assert_eq!(allowed_admin_calls(&flashdns).await, NONE);
     assert_eq!(allowed_admin_calls(&node).await, NONE);
@@ -193,6 +194,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
     );
     assert_eq!(allowed_key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
 
+    // With auth enabled, `alice` may use the keys `a..c`, and `root` has the root role.
     let tool = RawClient::connect(&cluster, 0);
     tool.set_up().await;
     let alice = tool.with_token(&tool.authenticate("alice").await.unwrap());
@@ -229,6 +231,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
 async fn the_peer_port_serves_only_members_of_this_cluster() {
     let cluster = Cluster::start(1).await;
     let connect = |identity| PeerClient::new(cluster.channel_as(identity, &cluster.members[0].peer));
+    // The number is how many of the eight calls below are allowed.
     for (identity, expected) in [("operator/root", 0), ("service/chainfire", 8)] {
         let mut client = connect(identity);
         let names = admitted! {

@@ -199,6 +199,7 @@ fn clear_leases_in_txn(reply: &mut pb::TxnResponse) {
 /// The smallest number of pairs for which Go's sort is unstable.
 const MIN_UNSTABLE_SORT_LEN: i64 = 13;
 
+/// Whether the responses differ only in the order of pairs with equal sort keys.
 fn equal_ignoring_ties(step: &Step, chainfire: &StepResponse, etcd: &StepResponse) -> bool {
     match (step, chainfire, etcd) {
         (Step::Range(request), StepResponse::Range(chainfire), StepResponse::Range(etcd)) => {
@@ -266,6 +267,7 @@ fn same_range(request: &pb::RangeRequest, chainfire: &pb::RangeResponse, etcd: &
         && (chainfire.more || sorted(chainfire) == sorted(etcd))
 }
 
+/// Returns the field that a pair is sorted by. It is either a number or bytes; the other half is constant.
 fn sort_key(target: SortTarget, kv: &KeyValue) -> (i64, &[u8]) {
     match target {
         SortTarget::Key => (0, &kv.key),

@@ -139,6 +139,7 @@ impl ServerPair {
             match &step {
                 Step::Watch(create) => {
                     let mut create = create.clone();
+                    // etcd keeps the id of a compacted watcher in use, so do not reuse it.
                     if watchers.is_canceled(create.watch_id) {
                         create.watch_id = next_watcher;
                     }
@@ -155,6 +156,7 @@ impl ServerPair {
                     watchers.compare(revision).await.map_err(with_context)?;
                     next_watcher += 1;
                     if next_watcher > MAX_WATCHERS {
+                        // Cancel the oldest watcher.
                         watchers.cancel(next_watcher - MAX_WATCHERS).await;
                         // Compare before the next write, whose event would otherwise race with the
                         // cancellation.

@@ -1,4 +1,6 @@
 //! Deterministic generator of random requests.
+//!
+//! Throughout, `newest` is the store's current revision.
 
 use bytes::Bytes;
 use chainfire_client::wire::etcdserverpb::{self as pb, compare::TargetUnion, request_op::Request as Op};
@@ -36,6 +38,7 @@ impl Random {
         (self.state >> 11) % end
     }
 
+    /// Like [`Self::below`], but signed.
     pub fn number(&mut self, end: u64) -> i64 {
         self.below(end).cast_signed()
     }
@@ -54,6 +57,7 @@ impl Random {
         words[n].to_owned()
     }
 
+    /// Generates a key, mostly one of a few so that requests collide. Rarely it is empty, which is invalid.
     pub fn key(&mut self) -> Bytes {
         self.last_key = match self.below(80) {
             0 => Bytes::new(),
@@ -88,6 +92,7 @@ impl Random {
         1 + self.number(6)
     }
 
+    /// Generates a lease ID, or more often 0 for no lease.
     fn lease(&mut self) -> i64 {
         if self.one_in(3) { self.lease_id() } else { 0 }
     }
@@ -171,6 +176,7 @@ impl Random {
     fn compare(&mut self, newest: i64) -> pb::Compare {
         use pb::compare::CompareTarget as Target;
         let recent_revision = (newest - self.number(10)).max(0);
+        // Half of the revisions are multiplied by 0, which is the revision of a missing key.
         let (target, value) = match self.below(5) {
             0 => (Target::Version, TargetUnion::Version(self.number(4))),
             1 => (
@@ -198,7 +204,9 @@ impl Random {
         let count = if self.one_in(150) { 130 } else { self.below(4) };
         (0..count)
             .map(|_| {
-                let request = match self.below(if depth < MAX_TXN_DEPTH { 8 } else { 6 }) {
+                // The last two choices nest a transaction.
+                let choices = if depth < MAX_TXN_DEPTH { 8 } else { 6 };
+                let request = match self.below(choices) {
                     0 | 1 => Op::RequestRange(self.range(newest)),
                     2..=4 => Op::RequestPut(self.put()),
                     5 => Op::RequestDeleteRange(self.delete(true)),
@@ -224,6 +232,7 @@ impl Random {
     /// the previous one to provoke an error.
     pub fn watcher(&mut self, newest: i64, id: i64) -> pb::WatchCreateRequest {
         let mut filters = Vec::new();
+        // 0 is NOPUT and 1 is NODELETE.
         for filter in 0..2 {
             if self.one_in(5) {
                 filters.push(filter);
@@ -232,6 +241,7 @@ impl Random {
         pb::WatchCreateRequest {
             key: self.key(),
             range_end: self.range_end(),
+            // In the past, in the future, at the beginning, or now.
             start_revision: match self.below(6) {
                 0 => (newest - self.number(40)).max(1),
                 1 => newest + 1 + self.number(10),

@@ -243,6 +243,7 @@ impl Step {
                     // One second more than the maximum TTL.
                     9_000_000_001
                 } else {
+                    // Too long to expire during the test.
                     50_000 + random.number(100)
                 };
                 Step::Grant(pb::LeaseGrantRequest {
@@ -273,10 +274,14 @@ impl Step {
     /// - Transactions are not nested, attach no keys to leases, and do not request `prev_kv` in puts, because
     ///   etcd 3.4 does not check the caller's permissions for these.
     pub fn random_for_auth(random: &mut Random, newest: i64, is_user: bool) -> Step {
+        let next_watcher = 1;
+        let has_range_stream = false;
+        // Draw until the step is of a usable kind.
         loop {
-            match Step::random(random, newest, 1, false) {
+            match Step::random(random, newest, next_watcher, has_range_stream) {
                 Step::Watch(_) | Step::Unwatch(_) => {}
                 Step::Txn(_) => {
+                    // Starting at the maximum depth rules out nesting.
                     let mut txn = random.txn(newest, MAX_TXN_DEPTH);
                     for op in txn.success.iter_mut().chain(&mut txn.failure) {
                         if let Some(OpRequest::RequestPut(put)) = &mut op.request {

@@ -50,12 +50,14 @@ struct StreamLog {
 impl StreamLog {
     fn record(&mut self, reply: WatchResponse) {
         let id = reply.watch_id;
-        if !(reply.created || reply.canceled) && reply.events.is_empty() {
+        let is_control = reply.created || reply.canceled;
+        let is_progress = !is_control && reply.events.is_empty();
+        if is_progress {
             self.progress = reply.header.unwrap_or_default().revision;
             return;
         }
         let watcher_log = self.watchers.entry(id).or_default();
-        if reply.created || reply.canceled {
+        if is_control {
             watcher_log.control.push(format!(
                 "created {} canceled {} compacted {} reason {:?}",
                 reply.created,
@@ -70,6 +72,7 @@ impl StreamLog {
                 .map(|kv| kv.mod_revision)
         };
         if let (Some(first), Some(newest)) = (revision(reply.events.first()), revision(reply.events.last())) {
+            // A response may continue the previous one's revision only if that was a fragment.
             if let Some((last, was_fragment)) = self.last_revision.get(&id)
                 && first <= *last
                 && !was_fragment
@@ -142,6 +145,7 @@ pub struct WatchStreams {
     canceled: BTreeSet<i64>,
     /// The highest start revision of any watcher.
     max_start_revision: i64,
+    /// Number of events that have been compared.
     pub events: usize,
 }
 

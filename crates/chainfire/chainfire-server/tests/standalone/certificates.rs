@@ -90,6 +90,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
         ("foreign", "not signed by a trusted CA"),
         ("foreign-v1", "not signed by a trusted CA"),
         ("below-leaf", "not signed by a trusted CA"),
+        // Matches both `expired` and `Expired`.
         ("expired-v1", "xpired"),
         ("server-only", "InvalidPurpose"),
         ("revoked", "Revoked"),
@@ -121,6 +122,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
     work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
     assert!(put("root", "").is_ok());
+    // A browser sends its certificate for any page, so with an `Origin` it identifies no user.
     assert!(put("root", "-H 'Origin: https://example.org'").is_err());
 
     // A new CA and certificate are used without a restart.

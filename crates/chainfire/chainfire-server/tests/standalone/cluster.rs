@@ -99,6 +99,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         .lines()
         .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))
     {
+        // `sample` panics if the metric is missing. The line is `# TYPE NAME histogram`.
         sample(
             &before,
             &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
@@ -128,6 +129,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             .block_on(super::protocol::next_line(&mut renewals))
             .contains("\"TTL\":\"600\"")
     );
+    // Dropping a server kills it.
     drop((second, third));
     assert!(
         runtime
@@ -169,6 +171,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             "v\n1"
         );
     }
+    // The two entries are the member's data and the copy from before the recovery.
     assert_eq!(
         work_dir.run("ls a.etcd | wc -l"),
         "2",

@@ -4,6 +4,7 @@ use super::{CHAINFIRE_COMMAND, Member, Server, WorkDir, initial_cluster};
 
 const CHECKSUM_COMMAND: &str = "find a.etcd/member -type f | sort | xargs cksum";
 
+/// Returns a member's revision and all of its pairs, as JSON.
 fn dump(work_dir: &WorkDir, member: &Member) -> String {
     work_dir.run(&format!(
         "{} get '' --prefix -w json | jq -c '[.header.revision, .kvs]'",
@@ -18,6 +19,7 @@ fn a_directory_is_imported_once_and_only_if_it_is_complete() {
     let flags = a.flags();
     let etcdctl = a.etcdctl();
     let mut expected = String::new();
+    // Run etcd twice and copy its database each time, so that `old.db` lacks the last write.
     for value in ["old", "new"] {
         let etcd = work_dir.start(&format!("etcd {flags}"));
         work_dir.run(&format!(
@@ -80,7 +82,7 @@ fn members_of_a_stopped_etcd_cluster_form_a_chainfire_cluster() {
     work_dir.run(&format!("{} put k v", members[0].etcdctl()));
     let expected = members.each_ref().map(|member| dump(&work_dir, member));
 
-    // A rolling replacement is refused.
+    // A rolling replacement is refused. The election timeout is long, because it limits the wait for a peer.
     let [first, others @ ..] = etcd;
     first.terminate();
     work_dir.assert_fails_with(

@@ -9,6 +9,7 @@ fn logs_are_json_and_slow_requests_are_reported() {
     let Some(work_dir) = WorkDir::new() else { return };
     let member = Member::new("a", "http");
     let start_command = format!("{CHAINFIRE_COMMAND} {}", member.flags());
+    // Every request exceeds the apply threshold, and none exceeds the request threshold.
     let server = work_dir.start(&format!("{start_command} --log-outputs stderr,etcd.log --warning-apply-duration 1ns --warning-unary-request-duration 1h"));
     let metrics = work_dir.run(&format!(
         "CTL='{}'; $CTL put first secret; $CTL put k v; $CTL get k; $CTL del k; $CTL lease grant 99; curl -sSf {}/metrics",
@@ -25,9 +26,11 @@ fn logs_are_json_and_slow_requests_are_reported() {
         assert_eq!(sample(&metrics, &format!("etcd_{name}_total")), count, "{name}");
     }
     server.terminate();
+    // Every line has the keys of etcd's JSON log.
     work_dir.run(r#"jq -se 'all(.ts and .caller and .msg and (.level | IN("info", "warn")))' etcd.log"#);
     let slow = work_dir.run("jq -sc 'map(select(.took))[0] | [.msg, .request, .key]' etcd.log");
     assert_eq!(slow, r#"["apply request took too long","put","first"]"#);
+    // Neither a value nor the warning for the request threshold is logged.
     work_dir.run("! grep -e secret -e 'request stats' etcd.log");
 
     assert!(
@@ -40,6 +43,7 @@ fn logs_are_json_and_slow_requests_are_reported() {
         &format!("timeout 60 {start_command} --log-format xml"),
         "expected json or console",
     );
+    // A log file that cannot be opened does not prevent the start.
     let server = work_dir.start(&format!("{start_command} --log-outputs missing/log"));
     assert!(server.log().contains("cannot open a file of --log-outputs"));
 }

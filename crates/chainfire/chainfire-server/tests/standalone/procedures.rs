@@ -2,6 +2,8 @@
 //! defragmenting.
 //!
 //! In the shell scripts, `$CTL` is etcdctl with the member's endpoint.
+//!
+//! In a data directory, `member` holds etcd's files and `chainfire` holds Chainfire's.
 
 use super::{CHAINFIRE_COMMAND, Member, WorkDir, initial_cluster, wait_until};
 
@@ -30,6 +32,8 @@ fn joining_member_responds_only_after_it_has_the_cluster_state() {
         a.peer,
         b.peer
     ));
+    // Read as soon as the port opens. A member without the cluster's state would not know that auth is
+    // enabled, and would serve this anonymous read.
     let first_response = work_dir.run(&format!(
         r#"for _ in $(seq 5000); do curl -s -m 60 {}/v3/kv/range -d '{{"key":"aw==","serializable":true}}' && break; done"#,
         b.client

@@ -47,6 +47,7 @@ fn limits_timing_and_compaction_are_configurable() {
     ));
     let etcdctl = member.etcdctl();
     let url = &member.client;
+    // etcdctl reads the comparisons, then both branches, each ended by a blank line.
     let txn = |count| format!("{{ echo; seq -f 'put k%g v' {count}; echo; echo; }} | {etcdctl} txn");
     work_dir.run(&txn(200));
     work_dir.assert_fails_with(&txn(201), "too many operations");
@@ -145,6 +146,7 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
         })),
     };
     let mut streams = Vec::new();
+    // One stream has 10,005 watchers, and 4,200 more have one each.
     for watchers in std::iter::once(10_005).chain(std::iter::repeat_n(1, 4200)) {
         let mut client = WatchClient::new(channel.clone());
         let opened = client.watch(tokio_stream::iter(vec![create.clone(); watchers]));
@@ -155,6 +157,7 @@ async fn one_connection_carries_more_than_4096_streams_and_10000_watchers() {
         }
         streams.push(stream);
     }
+    // The connection still has room for another call.
     let get = pb::RangeRequest {
         key: "a".into(),
         ..Default::default()
@@ -174,10 +177,12 @@ fn snapshot_stream_ends_with_a_separate_checksum_response() {
         "curl -sSf -d '{{}}' -o responses {}/v3/maintenance/snapshot",
         member.client
     ));
+    // The last response holds the SHA-256 of all earlier ones.
     assert_eq!(
         work_dir.run("jq -sr '.[:-1][].result.blob' responses | base64 -d | sha256sum | cut -c-64"),
         work_dir.run(r"jq -sr '.[-1].result.blob' responses | base64 -d | od -An -v -tx1 | tr -d ' \n'")
     );
+    // That response has no header, whereas the first one does.
     work_dir
         .run(r#"grep -q '"result":{"blob":' responses && jq -se '.[0].result.header.revision' responses"#);
 }

@@ -42,6 +42,7 @@ fn data_moves_from_etcd_and_back() {
         assert!(original.contains(expected), "etcd did not show `{expected}`");
     }
     with_client("$CTL --user root:secret snapshot save etcd.db");
+    // Chainfire refuses the data directory of a running etcd.
     let other_ports_flags = Member::new("one", "http").flags();
     work_dir.assert_fails_with(
         &format!("timeout 60 {CHAINFIRE_COMMAND} {other_ports_flags}"),
@@ -120,6 +121,8 @@ fn a_snapshot_of_the_newest_etcd_is_restored_under_another_name() {
 fn unusable_files_are_refused_and_leave_no_data() {
     let Some(work_dir) = WorkDir::new() else { return };
     std::fs::write(work_dir.path("s.db"), ETCD_3_7).unwrap();
+    // Cut in the middle, without the checksum, with the last byte changed, compressed, and no snapshot at
+    // all.
     for (create_bad_file, expected) in [
         ("head -c 9000 s.db", "truncated"),
         ("head -c -32 s.db", "--skip-hash-check"),
@@ -138,6 +141,7 @@ fn unusable_files_are_refused_and_leave_no_data() {
         "reads up to 3.7",
     );
     assert_eq!(work_dir.run("ls default.etcd"), "");
+    // With the flag, a database without a checksum is accepted. It is at revision 1006.
     let bumped = work_dir.run(&format!(
         "head -c -32 s.db >db; {CHAINFIRE_COMMAND} restore db --skip-hash-check --bump-revision 10 --mark-compacted"
     ));
@@ -167,6 +171,7 @@ async fn a_hearth_clusters_backup_is_exported_to_etcd() {
         ))
     };
     assert_eq!([get(2), get(3)], ["1", "2"]);
+    // Standalone mode refuses the data directory of Hearth's own member.
     let data = cluster.members[0].dir.join("data");
     work_dir.assert_fails_with(
         &format!("{CHAINFIRE_COMMAND} --data-dir {}", data.display()),

@@ -46,12 +46,14 @@ fn check_response(record: &Record, replay: &Replay) -> Result<(), String> {
             let matches_log = replay.results.get(&record.index) == Some(&Ok(answer.clone()));
             require(matches_log, "the response differs from the log's result")?;
         }
+        // Index 0 means that the write was refused before it reached the log.
         (ClientRequest::Write(_), Outcome::Refused(error)) if record.index > 0 => {
             let matches_log = replay.results.get(&record.index) == Some(&Err(*error));
             require(matches_log, "the response differs from the log's result")?;
         }
         (ClientRequest::Range(range), Outcome::Range(reply)) => {
             let revision = checked_read_revision(record, replay)?;
+            // A serializable read may come from a member that has not applied the compaction yet.
             if range.revision > 0
                 && range.revision < replay.compacted_at(record.called_at)
                 && !range.serializable
@@ -113,6 +115,7 @@ fn check_real_time_order(records: &[Record]) -> Result<(), String> {
     let mut calls: Vec<&Record> = records.iter().filter(|record| is_linearizable(record)).collect();
     calls.sort_by_key(|record| record.called_at);
     let mut finished = returns.into_iter().peekable();
+    // The highest revision and log index among the operations that returned before the current call.
     let mut revision = 0;
     let mut index = 0;
     for record in calls {
@@ -121,8 +124,9 @@ fn check_real_time_order(records: &[Record]) -> Result<(), String> {
             revision = revision.max(revision_of(&earlier.outcome).unwrap_or(0));
             index = index.max(earlier.index);
         }
-        let observed = revision_of(&record.outcome).unwrap_or(i64::MAX);
-        if observed < revision {
+        if let Some(observed) = revision_of(&record.outcome)
+            && observed < revision
+        {
             return Err(format!(
                 "revision {revision} was known before this operation began, but it saw {observed}: {record:?}"
             ));

@@ -1,4 +1,6 @@
 //! Checks lease expiry: no lease expires before its TTL has passed, and none survives long after it.
+//!
+//! Times are microseconds of *true time*: the simulator's clock, from which the members' clocks drift.
 
 use testkit::sim::{MS, Service, World};
 
@@ -130,6 +132,8 @@ pub(super) fn check_timely_expiry(
                 .acknowledged_at
                 .unwrap_or(renewal.called_at + MAX_RENEWAL_DELAY_US)
         });
+        // A new leader may restart the full TTL. Nothing is promised before the faults have ended and a
+        // leader is elected.
         let election_times = history.leaders.iter().map(|(since, _)| *since);
         let timer_resets = election_times
             .chain(history.timer_starts.iter().copied())
@@ -139,6 +143,7 @@ pub(super) fn check_timely_expiry(
             .chain(timer_resets)
             .max()
             .unwrap_or(0);
+        // Assume the slowest clock of any leader since the start of the run.
         let (_, longest_second_us) = leader_second_bounds(world, history, leader, 0, at);
         let deadline = last_reset + lease.ttl_s.cast_unsigned() * longest_second_us + MAX_EXPIRY_DELAY_US;
         if at > deadline {

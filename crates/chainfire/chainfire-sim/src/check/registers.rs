@@ -1,6 +1,8 @@
 //! Checks the registers (keys that get only single-key operations) for linearizability, independently of the
 //! log. Any order that fits real time and the responses is accepted, and both possibilities of an unknown
 //! outcome are searched. The search uses porcupine-rs.
+//!
+//! A register's key starts with `r/`.
 
 use std::collections::BTreeMap;
 
@@ -28,6 +30,8 @@ pub(super) fn check(records: &[Record]) -> Result<(), String> {
                 key: intern(&key),
                 op,
                 called_at: record.called_at,
+                // An operation with an unknown outcome never returns, so it may take effect at any later
+                // time.
                 returned_at: (!matches!(record.outcome, Outcome::Unknown)).then_some(record.returned_at),
             })
         })
@@ -52,6 +56,7 @@ fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Op
             Some((range.key.clone(), Op::Get(observed)))
         }
         ClientRequest::Write(Command::Txn(txn)) => {
+            // A compare-and-swap has one comparison of the value, and one put.
             let compare = txn.compare.first()?;
             let (Some(TargetUnion::Value(old)), Some(Request::RequestPut(put))) =
                 (&compare.target_union, &txn.success.first()?.request)
@@ -63,6 +68,7 @@ fn to_register_op(record: &Record, intern: &mut impl FnMut(&Bytes) -> u64) -> Op
             }
             let swapped = match &record.outcome {
                 Outcome::Wrote(CommandResponse::Txn(reply)) => Some(reply.succeeded),
+                // The search tries both results.
                 _ if unknown => None,
                 _ => return None,
             };

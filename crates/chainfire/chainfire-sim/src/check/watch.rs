@@ -1,6 +1,8 @@
 //! Checks the nine properties of watches. Event delivery must be ordered, unique, atomic, reliable,
 //! resumable, bookmarkable and filtered. Events must also carry the correct previous pair, and mark key
 //! creations as such.
+//!
+//! *Bookmarkable* means that a progress notification never overtakes an event.
 
 use chainfire_client::wire::mvccpb::{Event as PbEvent, KeyValue as PbKeyValue, event::EventType};
 use chainfire_core::watch::{Response, ResponseKind, WatchEvent};
@@ -74,11 +76,13 @@ struct WatchChecker<'a> {
     is_canceled: bool,
 }
 
+/// Checks one watcher's responses. If `complete` is set, no event may be outstanding.
 fn check_watcher(watcher: &Watcher, replay: &Replay, complete: bool) -> Result<(), String> {
     let mut checker: Option<WatchChecker<'_>> = None;
     for (at, response) in &watcher.responses {
         match (&mut checker, &response.kind) {
             (None, ResponseKind::Created) => {
+                // Without a start revision, the watcher begins after its creation.
                 let start = if watcher.start == 0 {
                     response.revision + 1
                 } else {
@@ -167,7 +171,8 @@ impl WatchChecker<'_> {
             .checked_sub(1)
             .and_then(|last| self.expected.get(last))
             .is_none_or(|expected_event| expected_event.ends_revision);
-        if revision_is_complete == fragment {
+        let should_be_fragment = !revision_is_complete;
+        if fragment != should_be_fragment {
             return Err("the fragment flag does not match the revision boundary".to_owned());
         }
         self.in_fragment = fragment;
@@ -228,6 +233,7 @@ impl WatchChecker<'_> {
 
     /// Checks that compaction cancels a watcher only if the next revision that it needs has been compacted.
     fn check_cancellation(&self, at: u64, compact_revision: i64) -> Result<(), String> {
+        // The cancellation has another cause.
         if compact_revision == 0 {
             return Ok(());
         }

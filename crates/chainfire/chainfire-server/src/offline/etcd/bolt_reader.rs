@@ -82,7 +82,9 @@ pub(super) fn has_magic(file: &File) -> bool {
 }
 
 impl Meta {
+    /// Reads the meta page at `offset`. Returns `None` if it is unreadable or invalid.
     fn read(file: &File, offset: u64) -> Option<Meta> {
+        // The fields, and their 64-bit checksum.
         let mut body = [0; META_BYTES + 8];
         file.read_exact_at(&mut body, offset + PAGE_HEADER_BYTES as u64)
             .ok()?;
@@ -103,6 +105,7 @@ impl Meta {
 impl Reader {
     pub(super) fn open(file: File) -> Result<Reader, ReadError> {
         let length = file.metadata().map_err(ReadError::Io)?.len();
+        // bbolt writes its two meta pages in turn. The newer valid one applies.
         let first = Meta::read(&file, 0).ok_or_else(|| damaged(0, "its first page is invalid"))?;
         let second = Meta::read(&file, first.page_size);
         let meta = second
@@ -154,6 +157,7 @@ impl Reader {
     }
 }
 
+/// Callback that receives a leaf element's flags, key and value.
 type VisitElement<'a> = &'a mut dyn FnMut(u32, Bytes, Bytes) -> Result<(), ReadError>;
 
 /// One depth-first traversal of a B+tree.
@@ -173,6 +177,7 @@ impl TreeWalk<'_> {
         }
         let mut header = [0; PAGE_HEADER_BYTES];
         file.read_exact_at(&mut header, offset).map_err(ReadError::Io)?;
+        // A large page continues into the overflow pages that follow it.
         let pages = 1 + read_le::<4>(&header, offsets::PAGE_OVERFLOW).ok_or_else(invalid)?;
         if read_le::<8>(&header, offsets::PAGE_ID) != Some(id) || id + pages > meta.pages {
             return Err(invalid());
@@ -183,6 +188,7 @@ impl TreeWalk<'_> {
         self.visit_elements(&page.into(), offset, depth, visit)
     }
 
+    /// Visits a leaf's elements, or descends into a branch's children. `offset` is only for error messages.
     fn visit_elements(
         &mut self,
         page: &Bytes,

@@ -47,6 +47,7 @@ pub(super) struct Writer<'a> {
     leaf_flags: u32,
     /// The finished leaves of the current bucket.
     leaves: Vec<ChildPage>,
+    /// The name and root page of each finished bucket.
     buckets: Vec<(&'static str, u64)>,
 }
 
@@ -55,6 +56,7 @@ fn to_u32(bytes: usize) -> Result<u32, String> {
 }
 
 impl<'a> Writer<'a> {
+    /// Writes the two meta pages and an empty freelist.
     pub(super) fn begin(sink: Sink<'a>, layout: Layout) -> Result<Writer<'a>, String> {
         let mut writer = Writer {
             sink,
@@ -105,7 +107,9 @@ impl<'a> Writer<'a> {
         self.leaf_flags = BUCKET_ELEMENT;
         self.buckets.sort_unstable();
         for (name, root) in std::mem::take(&mut self.buckets) {
-            self.put(name.into(), [root.to_le_bytes(), [0; 8]].concat())?;
+            let sequence = 0_u64;
+            let bucket_header = [root.to_le_bytes(), sequence.to_le_bytes()].concat();
+            self.put(name.into(), bucket_header)?;
         }
         Ok(Layout {
             root: self.end_tree()?,
@@ -120,7 +124,9 @@ impl<'a> Writer<'a> {
         let mut data = Vec::new();
         for (index, (key, value)) in elements.iter().enumerate() {
             body.put_u32_le(self.leaf_flags);
-            body.put_u32_le(to_u32((elements.len() - index) * ELEMENT_BYTES + data.len())?);
+            // The offset counts from this element, past the remaining elements and the earlier data.
+            let key_offset = (elements.len() - index) * ELEMENT_BYTES + data.len();
+            body.put_u32_le(to_u32(key_offset)?);
             body.put_u32_le(to_u32(key.len())?);
             body.put_u32_le(to_u32(value.len())?);
             data.extend_from_slice(key);
@@ -157,7 +163,8 @@ impl<'a> Writer<'a> {
         let mut keys = Vec::new();
         for (index, child) in children.iter().enumerate() {
             let key = &child.first_key;
-            body.put_u32_le(to_u32((children.len() - index) * ELEMENT_BYTES + keys.len())?);
+            let key_offset = (children.len() - index) * ELEMENT_BYTES + keys.len();
+            body.put_u32_le(to_u32(key_offset)?);
             body.put_u32_le(to_u32(key.len())?);
             body.put_u64_le(child.id);
             keys.extend_from_slice(key);
@@ -169,6 +176,7 @@ impl<'a> Writer<'a> {
         })
     }
 
+    /// Writes a page of `count` elements, padded to whole pages, and returns its ID.
     fn write_page(&mut self, kind: u16, count: usize, body: &[u8]) -> Result<u64, String> {
         let id = self.next_page;
         let pages = (PAGE_HEADER_BYTES + body.len()).div_ceil(PAGE_SIZE);
@@ -176,7 +184,8 @@ impl<'a> Writer<'a> {
         page.put_u64_le(id);
         page.put_u16_le(kind);
         page.put_u16_le(u16::try_from(count).map_err(|_| "a page has too many elements")?);
-        page.put_u32_le(to_u32(pages - 1)?);
+        let overflow_pages = pages - 1;
+        page.put_u32_le(to_u32(overflow_pages)?);
         page.extend_from_slice(body);
         page.resize(pages * PAGE_SIZE, 0);
         (self.sink)(&page)?;
@@ -242,6 +251,7 @@ mod tests {
     fn damaged_pages_never_panic_or_loop() {
         let file = write_file(&pairs(6));
         let mut rejected = 0;
+        // Damage each byte of every page's header and first two elements.
         for at in (0..file.len()).filter(|at| at % PAGE_SIZE < 48) {
             let mut damaged = file.clone();
             damaged[at] = damaged[at].wrapping_add(if at % 2 == 0 { 1 } else { 0x80 });

@@ -48,6 +48,7 @@ pub(crate) struct Export<'a> {
     /// Events that are compacted but not yet reclaimed. They are left out, because etcd would keep them until
     /// its next compaction.
     compacted_away: BTreeSet<EventRevision>,
+    /// Every bucket but that of the keys. These are small enough to hold in memory.
     small_buckets: Vec<(&'static str, Bucket)>,
     layout: Layout,
 }
@@ -124,6 +125,7 @@ impl<'a> Export<'a> {
         sink(&digest.finalize())
     }
 
+    /// Writes the bbolt file, without the checksum that follows it.
     fn write_database(&self, sink: Sink<'_>) -> Result<Layout, String> {
         let mut writer = Writer::begin(sink, self.layout)?;
         (self.records)(&mut |ExportedPairs { keyspace, pairs }| {
@@ -161,6 +163,7 @@ fn meta_bucket(compacted: i64) -> Bucket {
             br#"{"voters":[1],"auto_leave":false}"#.into(),
         ),
     ]);
+    // -1 means that nothing was compacted.
     if compacted >= 0 {
         for key in [schema::FINISHED_COMPACTION, schema::SCHEDULED_COMPACTION] {
             meta.insert(
@@ -230,6 +233,7 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
         .open(path);
     let mut file = BufWriter::new(file.map_err(failed())?);
     if snapshot::is_snapshot(backup) {
+        // The file is already in etcd's format.
         let copied = File::open(backup).and_then(|mut source| std::io::copy(&mut source, &mut file));
         copied.map_err(failed())?;
     } else {

@@ -56,6 +56,7 @@ fn malformed(subject: &str) -> ReadError {
     ReadError::Content(format!("{subject} is malformed"))
 }
 
+/// Returns a big-endian number, or 0 if it is missing.
 fn get_u64(bucket: &Bucket, key: &[u8]) -> u64 {
     let bytes = bucket.get(key).and_then(|value| value.first_chunk());
     bytes.map_or(0, |bytes| u64::from_be_bytes(*bytes))
@@ -127,10 +128,12 @@ impl Snapshot {
             let (at, mut event) = decoded.ok_or_else(|| malformed(&format!("the change after revision {}", last.main)))?;
             last = at;
             let key = &event.kv.key;
+            // `etcdutl snapshot restore --bump-revision` writes an empty key. Only its revision counts.
             if key.is_empty() {
                 return Ok(());
             }
-            if key.len() + key.iter().filter(|byte| **byte == 0).count() > MAX_KEY_BYTES {
+            let zero_bytes = key.iter().filter(|byte| **byte == 0).count();
+            if key.len() + zero_bytes > MAX_KEY_BYTES {
                 return Err(ReadError::Content(format!(
                     "revision {} has a key of {} bytes that starts with `{}`, but keys are limited to {MAX_KEY_BYTES} \
                      bytes (a zero byte counts twice); delete it in etcd, compact, and take another snapshot",
@@ -150,9 +153,12 @@ impl Snapshot {
                 "it is a bbolt file, but not one of etcd v3".to_owned(),
             ));
         }
-        Ok((last.main.max(self.compacted()?).max(1), live.len()))
+        // Compaction may have removed the newest event, and an empty store is at revision 1.
+        let revision = last.main.max(self.compacted()?).max(1);
+        Ok((revision, live.len()))
     }
 
+    /// Returns the leases. Each starts again with its full TTL.
     pub(super) fn leases(&self) -> Result<Vec<SavedLease>, ReadError> {
         let leases = self.load_bucket(schema::LEASES)?.into_values().map(|value| {
             let lease = schema::Lease::decode(value).map_err(|_| malformed("a lease"))?;
@@ -286,6 +292,7 @@ pub(crate) fn content_digest(path: &Path) -> Result<String, BackupError> {
 fn hash_file(path: &Path, checksum: Checksum) -> Result<(u64, String), ReadError> {
     let mut file = File::open(path).map_err(ReadError::Io)?;
     let length = file.metadata().map_err(ReadError::Io)?.len();
+    // The database is a whole number of sectors, so the length shows whether a digest follows it.
     let has_digest = length % SECTOR_BYTES == DIGEST_BYTES;
     if !has_digest && checksum == Checksum::Verify {
         return Err(ReadError::Content(

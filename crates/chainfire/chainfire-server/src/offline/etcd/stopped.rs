@@ -30,6 +30,7 @@ pub(crate) fn stopped_cluster(database: &Path, wal_dir: &Path) -> io::Result<(Re
     if !cluster.members.iter().any(|member| member.id == cluster.own_id) {
         return Err(io::Error::other("this member was removed from its cluster"));
     }
+    // Every imported member becomes a voter. A member has no name until it has started once.
     if cluster
         .members
         .iter()

@@ -61,6 +61,7 @@ struct Entry {
 
 #[derive(Message)]
 struct ConfChange {
+    // The added member, as JSON.
     #[prost(bytes = "bytes", tag = "4")]
     context: Bytes,
 }
@@ -111,6 +112,7 @@ fn wal_files(wal_dir: &Path) -> io::Result<Vec<PathBuf>> {
 /// A frame starts with the record's length, whose highest byte holds the length of the padding. The last
 /// frame is followed by zeros.
 fn next_record(wal: &mut impl BufRead) -> io::Result<Option<Record>> {
+    // At the end of the file the header stays zero, which reads like the zeros after the last frame.
     let mut header = [0; 8];
     if !wal.fill_buf()?.is_empty() {
         wal.read_exact(&mut header)?;
@@ -183,6 +185,7 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         .rposition(|path| first_index(path).is_some_and(|first| first <= applied));
     let mut cluster = RestoredCluster::default();
     let mut last_index = 0;
+    // The lowest index of a change that the database may lack.
     let mut first_unapplied = None;
     for path in files.iter().skip(start.unwrap_or(0)) {
         let corrupt = || io::Error::other(format!("`{}` is corrupt", path.display()));
@@ -218,11 +221,13 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                 }
                 SNAPSHOT => {
                     let index = SnapshotRecord::decode(record.data)?.index;
+                    // A snapshot from the leader, which stands for entries that this WAL never held.
                     if index > applied.max(last_index) {
                         first_unapplied.get_or_insert(index);
                     }
                     last_index = last_index.max(index);
                 }
+                // Only the term, the vote and the commit index.
                 STATE => {}
                 _ => return Err(corrupt()),
             }
@@ -232,6 +237,7 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         Some(index) => Err(io::Error::other(format!(
             "its database may lack entry {index} of its WAL"
         ))),
+        // The WAL must reach the applied entry, and cannot be empty.
         None if last_index < applied.max(1) => Err(io::Error::other(format!(
             "its WAL in `{}` is missing or incomplete",
             wal_dir.display()
