@@ -26,10 +26,15 @@ fn describe_command(command: &Command, path: &str, facts: &mut Facts) {
     for arg in command.get_arguments().filter(|arg| arg.get_id() != "help") {
         describe_argument(arg, path, facts);
     }
-    for longs in missing_flags(command) {
-        let args = command.get_arguments().map(names);
-        let args = args.filter(|names| names.iter().any(|name| longs.contains(name)));
-        facts.require(path, &args.flatten().collect::<Vec<_>>());
+    for alternatives in missing_flags(command) {
+        // Any spelling of any of the alternatives meets the requirement.
+        let spellings: Vec<String> = command
+            .get_arguments()
+            .map(names)
+            .filter(|names| names.iter().any(|name| alternatives.contains(name)))
+            .flatten()
+            .collect();
+        facts.require(path, &spellings);
     }
     for child in command
         .get_subcommands()

@@ -9,6 +9,7 @@ use toml::{Table, Value};
 
 use crate::Facts;
 
+/// A name that no key, variant, process or context has. It is used to provoke errors.
 const UNKNOWN_NAME: &str = "no-such-name";
 
 /// The exit code with which clap rejects a command line.
@@ -109,6 +110,7 @@ fn for_each_sample(
         "--process",
         UNKNOWN_NAME,
     ];
+    // Columns: the sample's name, the file to write it to, and a command that reads that file.
     let files: [(&str, &str, &[&str]); 5] = [
         ("node", "conf/node.toml", &node_command),
         ("local_node", "conf/node.toml", &node_command),
@@ -141,6 +143,8 @@ fn for_each_sample(
 /// it is accepted.
 pub type Parser<'a> = &'a dyn Fn(&str) -> Result<Option<String>>;
 
+/// Writes `text` to `file` in a temporary directory and runs `command` there. Returns what a [`Parser`]
+/// returns. The exit status cannot tell whether the file was accepted, because some commands fail either way.
 fn run(programs: &Path, command: &[&str], file: &str, text: &str) -> Result<Option<String>> {
     let directory = tempfile::tempdir()?;
     std::fs::create_dir(directory.path().join("conf"))?;
@@ -204,14 +208,13 @@ impl Prober<'_> {
             );
         }
         for (key, value) in table {
-            if self.try_with(path, key, None)?.is_none() {
+            let error_without_key = self.try_with(path, key, None)?;
+            if error_without_key.is_none() {
                 facts.add(&item, format!("{key} is optional"));
             }
             if value.is_str() {
-                for variant in expected_names(
-                    self.try_with(path, key, Some(UNKNOWN_NAME.into()))?,
-                    "unknown variant",
-                ) {
+                let error = self.try_with(path, key, Some(UNKNOWN_NAME.into()))?;
+                for variant in expected_names(error, "unknown variant") {
                     facts.add(&item, format!("{key} = {variant}"));
                 }
             }
@@ -223,8 +226,8 @@ impl Prober<'_> {
         Ok(())
     }
 
-    /// Parses the sample with one key set or removed. In an array of tables, `path` selects the first
-    /// element.
+    /// Parses the sample with `key` set to `value`, or removed if that is `None`, and returns the parser's error
+    /// message. In an array of tables, `path` selects the first element.
     fn try_with(&self, path: &[&str], key: &str, value: Option<Value>) -> Result<Option<String>> {
         let mut file = self.sample.clone();
         let mut table = &mut file;

@@ -36,6 +36,7 @@ pub fn load(directory: &Path, service: &str) -> Result<Value> {
 fn remove_prose(value: &mut Value) {
     match value {
         Value::Object(object) => {
+            // A field that is named `description` has a schema as its value, and must stay.
             object.retain(|key, value| {
                 !(matches!(key.as_str(), "description" | "summary") && value.is_string())
             });
@@ -190,6 +191,7 @@ impl Documents<'_> {
         }
         let new = resolve(self.new, new);
         if old["oneOf"].is_array() {
+            // Every old variant must still match the new schema.
             let variants = items(&old["oneOf"]);
             return variants
                 .flat_map(|variant| self.compare_schema(location, variant, new, direction, ancestors))
@@ -198,6 +200,7 @@ impl Documents<'_> {
         if new["oneOf"].is_array() && old["type"].is_array() {
             // Each of the old types must match one of the new variants.
             let compare_single_type = |kind: &Value| {
+                // The `null` type has none of the old fields or enum values, so it starts from an empty schema.
                 let mut schema = if kind == "null" { Value::Null } else { old.clone() };
                 schema["type"] = kind.clone();
                 self.compare_schema(location, &schema, new, direction, ancestors)
@@ -220,6 +223,7 @@ impl Documents<'_> {
                 }
             }
         }
+        // Compare the elements of an array, or the values of a map.
         for inner in ["items", "additionalProperties"] {
             if old[inner].is_object() {
                 breaks.extend(self.compare_schema(
@@ -244,7 +248,9 @@ fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Dire
         Direction::Response => (new, old, "may now be missing"),
     };
     let accepted = types(reader);
+    // The variants of an old `oneOf` are compared one by one. Its `null` variant only needs `new` to be nullable.
     let is_null_variant = types(old) == ["null"] && types(new).contains(&"null");
+    // A schema without a `type` accepts any value.
     let accepts_all = accepted.is_empty() || types(writer).iter().all(|kind| accepted.contains(kind));
     if !accepts_all && !is_null_variant {
         breaks.push(format!(
@@ -253,6 +259,7 @@ fn compare_constraints(location: &str, old: &Value, new: &Value, direction: Dire
         ));
     }
     for name in missing(&reader["required"], &writer["required"]).filter_map(Value::as_str) {
+        // The caller reports a removed field, so it is not reported here too.
         if !new["properties"][name].is_null() {
             breaks.push(format!("{location} .{name} {problem}"));
         }
@@ -282,6 +289,7 @@ fn find_parameter<'a>(operation: &'a Value, parameter: &Value) -> Option<&'a Val
         .find(|other| other["name"] == parameter["name"] && other["in"] == parameter["in"])
 }
 
+/// Follows the schema's `$ref`, if it has one. A dangling reference yields `null`.
 fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
     let pointer = schema["$ref"]
         .as_str()
@@ -291,6 +299,7 @@ fn resolve<'a>(document: &'a Value, schema: &'a Value) -> &'a Value {
     })
 }
 
+/// Returns the schema's `type`, which may be one string or an array of them.
 fn types(schema: &Value) -> Vec<&str> {
     items(&schema["type"])
         .chain([&schema["type"]])

@@ -46,7 +46,9 @@ pub fn describe(root: &Path, crates: &[&str]) -> Result<Facts> {
             exports: Facts::default(),
             definitions: Facts::default(),
         };
-        scanner.scan_module(&parse(&directory.join("lib.rs"))?.items, &directory, name, true)?;
+        let crate_root = parse(&directory.join("lib.rs"))?;
+        let public = true;
+        scanner.scan_module(&crate_root.items, &directory, name, public)?;
         // Exports keep their real names, because an alias must be exported wherever its name used to be.
         description += &scanner.exports.to_string();
         description += &scanner
@@ -127,6 +129,7 @@ impl Scanner<'_> {
             Item::Struct(structure) if is_public(&structure.vis) => {
                 let item = self.record_derives(&structure.ident, &structure.attrs);
                 self.record_fields(&item, &structure.fields, &structure.attrs, FieldOwner::Struct);
+                // Callers may use such a struct's name as a constructor, which a type alias does not provide.
                 let is_tuple_or_unit = !matches!(structure.fields, Fields::Named(_));
                 if is_tuple_or_unit && structure.fields.iter().all(|field| is_public(&field.vis)) {
                     self.aliases.require_reexport(&structure.ident);
@@ -135,6 +138,7 @@ impl Scanner<'_> {
             }
             Item::Enum(enumeration) if is_public(&enumeration.vis) => {
                 let item = self.record_derives(&enumeration.ident, &enumeration.attrs);
+                // Callers may import the variants, which does not work through a type alias.
                 self.aliases.require_reexport(&enumeration.ident);
                 for variant in &enumeration.variants {
                     self.record_fields(
@@ -151,6 +155,7 @@ impl Scanner<'_> {
                 for member in &definition.items {
                     let TraitItem::Fn(method) = member else { continue };
                     self.definitions.add(&item, signature(&method.sig));
+                    // A new method without a default would break every implementation of the trait.
                     if method.default.is_none() {
                         self.definitions.require(&item, &[method.sig.ident.to_string()]);
                     }

@@ -26,6 +26,7 @@ pub fn describe(root: &Path) -> Result<Facts> {
     manifests.push(root.join("bin/hearthd/Cargo.toml"));
     for manifest in manifests {
         let sources = manifest.with_file_name("src");
+        // A crate has the name of its manifest's directory.
         let name = manifest.iter().nth_back(1).unwrap_or_default().to_string_lossy();
         let is_crate = manifest.ends_with("Cargo.toml") && sources.is_dir();
         let is_test_crate = test_env::is_support_crate(&name) || name.ends_with("-sim");
@@ -40,6 +41,7 @@ pub fn describe(root: &Path) -> Result<Facts> {
             }
             let source = crate::read(&file)?;
             // Parsing dominates the run time, so skip files that cannot contain such a type.
+            // `erialize` matches both `Serialize` and `Deserialize`.
             let may_have_types = ["erialize", "Message", "Oneof"]
                 .iter()
                 .any(|word| source.contains(word));
@@ -60,6 +62,7 @@ struct SerializedType {
     former_name: String,
     /// Whether the type is stored in its own right, rather than only as a field of a stored type.
     is_root: bool,
+    /// The stored names of the fields and variants.
     members: BTreeSet<String>,
     /// Every identifier that appears in the types of the fields.
     referenced_names: BTreeSet<String>,
@@ -160,6 +163,7 @@ impl Scanner {
                 facts.add(&format!("{}::{}", stored.package, stored.former_name), member);
             }
             // Paths are not resolved, so every type with a referenced name is included.
+            // Removing the name ensures that each type is visited once. The roots were queued at the start.
             let referenced = stored
                 .referenced_names
                 .iter()

@@ -100,6 +100,8 @@ pub(crate) fn serde_option(attributes: &[Attribute], key: &str) -> Option<String
 }
 
 impl Scanner {
+    /// Records a field or variant of `owner` under its serialized name. `container` holds the attributes of the
+    /// type, and `attributes` those of the member.
     fn record_member(
         &mut self,
         owner: &syn::Ident,
@@ -113,8 +115,9 @@ impl Scanner {
         {
             return;
         }
-        let style = serde_option(container, "rename_all").map(|style| format!("{name} in {style}"));
-        let name = serde_option(attributes, "rename").or(style).unwrap_or(name);
+        // `rename_all` is recorded rather than applied, which is enough to notice a change.
+        let styled_name = serde_option(container, "rename_all").map(|style| format!("{name} in {style}"));
+        let name = serde_option(attributes, "rename").or(styled_name).unwrap_or(name);
         self.facts.add(&format!("{} {owner}", self.file), name);
     }
 }
@@ -160,6 +163,7 @@ impl Visit<'_> for Scanner {
         // Take every quoted string that is directly followed by a colon as an object key.
         let body = call.tokens.to_string().replace("\" :", "\":");
         let mut pieces = body.split("\":").collect::<Vec<_>>();
+        // Every piece but the last ends with a key.
         pieces.pop();
         for key in pieces.iter().filter_map(|before| before.rsplit('"').next()) {
             self.facts.add(&item, key);
@@ -177,6 +181,7 @@ impl Visit<'_> for Scanner {
                     method.to_uppercase(),
                     tokens_to_string(path).trim_matches('"')
                 );
+                // The comparison ignores item names, so the route must also be a fact.
                 self.facts.add(&route, route.clone());
             }
         }

@@ -8,8 +8,10 @@ use api_baseline::{Facts, command_line, config, grpc, openapi, rust_api, terrafo
 use clap::{Arg, ArgAction, Command};
 use serde_json::{Value, json};
 
-/// Asserts that one of `breaks` contains `expected`. If `expected` is empty, asserts that there are no
-/// breaks.
+/// The expectation for a compatible change.
+const NO_BREAKS: &str = "";
+
+/// Asserts that one of `breaks` contains `expected`, or that there is none if that is [`NO_BREAKS`].
 #[track_caller]
 fn assert_breaks(breaks: &[String], expected: &str) {
     assert_eq!(
@@ -67,10 +69,10 @@ fn command_line_breaks_are_found() {
     let with_size_arg = |change: fn(Arg) -> Arg| create().mut_arg("size", change);
     let new_arg = || Arg::new("zone").long("zone");
     for (changed, expected) in [
-        (create().arg(new_arg()), ""),
-        (create().name("make").alias("create"), ""),
-        (with_size_arg(|arg| arg.long("bytes").alias("size")), ""),
-        (create().mut_arg("name", |arg| arg.required(false)), ""),
+        (create().arg(new_arg()), NO_BREAKS),
+        (create().name("make").alias("create"), NO_BREAKS),
+        (with_size_arg(|arg| arg.long("bytes").alias("size")), NO_BREAKS),
+        (create().mut_arg("name", |arg| arg.required(false)), NO_BREAKS),
         (create().name("make"), "`p create` is gone"),
         (create().alias(None), "`p new` is gone"),
         (with_size_arg(|arg| arg.long("bytes")), "`--size VALUE` is gone"),
@@ -109,18 +111,19 @@ fn command_line_breaks_are_found() {
 #[test]
 fn rest_breaks_are_found() {
     let old = openapi::load(&api_baseline::directory("9542c81").join("openapi"), "plasmavmc").unwrap();
+    // In a JSON pointer, `~1` stands for `/`.
     let vms = "/paths/~1v1~1projects~1{project}~1vms";
     let schemas = "/components/schemas";
     let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
     // Each case edits one key: `null` removes it, and any other value is appended to an array or replaces the
     // old value.
     for (pointer, key, value, expected) in [
-        (format!("{vms}/get"), "parameters", parameter(false), ""),
+        (format!("{vms}/get"), "parameters", parameter(false), NO_BREAKS),
         (
             format!("{schemas}/Vm/properties"),
             "zone",
             json!({"type": "string"}),
-            "",
+            NO_BREAKS,
         ),
         (
             vms.to_owned(),
@@ -193,7 +196,7 @@ fn terraform_breaks_are_found() {
     let source = r#"{"provider_schemas": {"p": {"resource_schemas": {"vm": {"block": {"attributes": {
         "name": {"type": "string", "required": true}, "cpus": {"type": "number", "optional": true}}}}}}}}"#;
     let edits = [
-        ("required", "optional", ""),
+        ("required", "optional", NO_BREAKS),
         ("optional", "required", "`cpus` is now required"),
         ("optional", "computed", "`cpus can be set` is gone"),
         ("number", "string", r#"`cpus: "number"` is gone"#),
@@ -209,7 +212,7 @@ fn terraform_breaks_are_found() {
 fn grpc_breaks_are_found() {
     let source = "syntax = \"proto3\"; service S { rpc Get(M) returns (M); } message M { string a = 1; } enum E { X = 0; Y = 1; }";
     let edits = [
-        ("a = 1;", "a = 1; bool b = 2;", ""),
+        ("a = 1;", "a = 1; bool b = 2;", NO_BREAKS),
         ("rpc Get", "rpc Read", "`Get(M) -> M` is gone"),
         ("returns (M)", "returns (stream M)", "`Get(M) -> M` is gone"),
         ("string a = 1;", "", "`string a = 1` is gone"),
@@ -230,8 +233,12 @@ fn client_crate_breaks_are_found() {
     let source =
         "pub struct S { pub a: u8 } pub enum E { X, Y } impl S { pub fn get(&self, n: u8) {} } pub fn f() {}";
     let edits = [
-        ("n: u8", "count: u8", ""),
-        ("pub fn f() {}", "mod m { pub fn f() {} } pub use m::f;", ""),
+        ("n: u8", "count: u8", NO_BREAKS),
+        (
+            "pub fn f() {}",
+            "mod m { pub fn f() {} } pub use m::f;",
+            NO_BREAKS,
+        ),
         ("pub fn f() {}", "mod m { pub fn f() {} }", "`f` is gone"),
         ("n: u8", "n: u8, m: u8", "`fn get(&Self, u8)` is gone"),
         ("pub a: u8", "pub a: u8, pub b: u8", "`b` is now required"),
@@ -268,7 +275,7 @@ fn a_renamed_type_needs_an_equivalent_alias_at_its_old_path() {
         rust_api::describe(root.path(), &["c"]).unwrap()
     };
     let released = describe(RELEASED_CLIENT);
-    assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), "");
+    assert_breaks(&released.breaks(&describe(RENAMED_CLIENT)), NO_BREAKS);
 
     for (from, to, expected) in [
         // The alias is removed, or is not exported.
@@ -305,8 +312,12 @@ fn breaks_in_json_and_routes_without_a_schema_are_found() {
     let source = r#"#[derive(Serialize)] struct Row { id: u8, size: u8 }
         fn f() { json!({"event": 1, "at": 2}); router.route("/a", get(a).post(b)); }"#;
     let edits = [
-        ("Row", "Line", ""),
-        ("size: u8", r#"#[serde(rename = "size")] bytes: u8, more: u8"#, ""),
+        ("Row", "Line", NO_BREAKS),
+        (
+            "size: u8",
+            r#"#[serde(rename = "size")] bytes: u8, more: u8"#,
+            NO_BREAKS,
+        ),
         ("size: u8", "bytes: u8", "`size` is gone"),
         ("size: u8", "#[serde(skip)] size: u8", "`size` is gone"),
         (r#", "at": 2"#, "", "`at` is gone"),
@@ -355,7 +366,7 @@ fn configuration_breaks_are_found() {
     let old = describe::<File<Option<TwoVariants>>>().unwrap();
     let breaks =
         |new: anyhow::Result<Facts>| new.map_or_else(|error| vec![error.to_string()], |new| old.breaks(&new));
-    assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), "");
+    assert_breaks(&breaks(describe::<Extended<Option<u8>>>()), NO_BREAKS);
     assert_breaks(&breaks(describe::<Extended<u8>>()), "missing field `added`");
     assert_breaks(&breaks(describe::<Renamed>()), "unknown field `mode`");
     assert_breaks(

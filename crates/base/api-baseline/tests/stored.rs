@@ -56,6 +56,7 @@ fn added_fields_are_reported_and_renamed_ones_are_not() {
         fs::write(package.join("src/lib.rs"), source).unwrap();
         stored::describe(root.path()).unwrap()
     };
+    // Columns: a text in `RECORDS`, its replacement, and the addition that is reported (empty for none).
     let cases = [
         ("name: String,", "name: String, size: u64,", "a::Record.size"),
         ("bus: Bus", "bus: Bus, cache: bool", "a::Settings.cache"),
@@ -63,7 +64,9 @@ fn added_fields_are_reported_and_renamed_ones_are_not() {
         ("port: u8", "port: u8, lun: u8", "a::Bus.other.lun"),
         ("name: String,", "name: Response,", "a::Response"),
         ("tag = \"1\"", "tag = \"2\"", "a::Entry.tag_2"),
+        // No stored type refers to `Response`.
         ("text: String", "text: String, more: bool", ""),
+        // Neither a type's name nor a protobuf field's name is stored.
         ("struct Record", "struct VmRecord", ""),
         ("index: u64", "position: u64", ""),
         // `Record` still reaches the renamed type through its alias.

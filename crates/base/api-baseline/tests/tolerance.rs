@@ -79,6 +79,7 @@ fn compact_text(tokens: &impl ToTokens) -> String {
 /// Returns the name of the type if the decoder cannot handle it: either it hides serde's "unknown field" and
 /// "unknown variant" errors, or it is an enum with data, for which the decoder has no placeholder value.
 fn opaque_type(item: &Item) -> Option<String> {
+    // A type that is parsed from a string has no fields, so that form of `try_from` is allowed.
     let code = compact_text(item).replace("try_from=\"String\"", "");
     let attributes = code
         .split("#[serde(")
@@ -100,6 +101,7 @@ fn opaque_type(item: &Item) -> Option<String> {
                 .any(|variant| !matches!(variant.fields, Fields::Unit));
             (hides_errors || has_data).then(|| enumeration.ident.to_string())
         }
+        // A manual `Deserialize` implementation may report errors in any form.
         Item::Impl(block) if compact_text(&block.trait_.as_ref()?.1).contains("Deserialize<") => {
             Some(compact_text(&block.self_ty))
         }
@@ -139,6 +141,7 @@ fn no_call_bypasses_the_tolerant_decoder() {
         );
         if code.contains("serde_json::from_") {
             let path = file.strip_prefix(repo_root().join("crates")).unwrap();
+            // `DIRECT_PARSERS` omits the first component, the service's directory.
             parsing_files.insert(path.iter().skip(1).collect::<PathBuf>());
         }
     }

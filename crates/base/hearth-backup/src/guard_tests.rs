@@ -154,6 +154,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
             "refreshed_at_ms": refreshed_at_ms,
         });
         put_sealed(&repository, &object, record.to_string().into_bytes()).await;
+        // Try every operation that takes a lock in the requested mode.
         let outcomes = if requested == LockMode::Exclusive {
             vec![repository.collect_garbage(PROJECT).await.map(drop)]
         } else {
@@ -177,6 +178,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
             "{record}: {outcomes:?}"
         );
     }
+    // An unreadable lock may belong to a running backup, so it is not ignored.
     repository
         .store()
         .put(&object, b"unreadable".to_vec())
@@ -255,6 +257,7 @@ async fn backup_with_an_invalid_or_failed_write_is_never_committed() {
         backup.file("disk", 4, None).await.is_err(),
         "a file name must be unique"
     );
+    // Writes must ascend, so the second one fails.
     let mut file = backup.file("other", 4, None).await.unwrap();
     file.write(2, b"ab").await.unwrap();
     file.write(0, b"ab").await.unwrap_err();

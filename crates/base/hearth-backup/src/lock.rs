@@ -69,6 +69,7 @@ impl Lock {
         let record = LockRecord {
             exclusive: mode == LockMode::Exclusive,
             holder: repository.holder().to_owned(),
+            // The random name of the process's first lock doubles as the process's id.
             process: PROCESS.get_or_init(|| name).clone(),
             refreshed_at_ms: now_ms(),
         };
@@ -162,8 +163,10 @@ async fn check_for_conflicts(
             continue;
         }
         let Some(sealed) = store.get(&object.name).await? else {
+            // The lock was released after it was listed.
             continue;
         };
+        // A lock that cannot be decrypted reads as empty, and so fails to parse below.
         let json = repository.key().open(&object.name, sealed).unwrap_or_default();
         let other: LockRecord = serde_json::from_slice(&json).map_err(|_| {
             BackupError::damaged(

@@ -55,12 +55,14 @@ impl Repository {
         backup: &Manifest,
         replaced: &[&Manifest],
     ) -> Result<Verification> {
+        // The intersection of the replaced backups' data chunks; `None` until the first one has been read.
         let mut common: Option<BTreeSet<ChunkId>> = None;
         for other in replaced {
             let mut chunks = BTreeSet::new();
             for file in &other.files {
                 match self.read_index(&other.namespace, file).await {
                     Ok(index) => chunks.extend(index.values().map(|chunk| chunk.id)),
+                    // The file's chunks are unknown. Leaving them out only means that fewer chunks are skipped.
                     Err(BackupError::Damaged { .. }) => {}
                     Err(error) => return Err(error),
                 }
@@ -205,6 +207,7 @@ impl Repository {
                     || chunk::parse_chunk_id(&object.name).is_some_and(|id| !referenced.contains(&id))
             }));
         }
+        // Among manifests and locks, only temporary files are garbage.
         for prefix in [
             manifest::object_name(namespace, ""),
             format!("locks/{namespace}/"),

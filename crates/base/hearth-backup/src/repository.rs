@@ -51,6 +51,7 @@ impl Repository {
     pub async fn open_read_only(location: &Location, passphrase: &str, reason: String) -> Result<Self> {
         let mut store = Store::new(location)?;
         store.read_only = Some(reason);
+        // A read-only repository cannot write locks, so it needs no holder name.
         Self::unlock(store, passphrase, "").await
     }
 
@@ -65,6 +66,7 @@ impl Repository {
         self.store().check_writable()
     }
 
+    /// Reads the key file and decrypts the master key with the passphrase.
     async fn unlock(store: Store, passphrase: &str, holder: &str) -> Result<Self> {
         let location = store.to_string();
         let Some(bytes) = store.get(KEY_FILE).await? else {
@@ -187,6 +189,7 @@ impl Repository {
         while let Some((id, manifest)) = manifests.next().await {
             match manifest {
                 Ok(manifest) => listing.backups.push(manifest),
+                // The backup was deleted after its id was listed.
                 Err(BackupError::NotFound(_)) => {}
                 Err(error @ (BackupError::Damaged { .. } | BackupError::Version(_))) => {
                     listing.unreadable.push((id, error));
@@ -290,6 +293,7 @@ impl Repository {
             let offset = offset_of(number);
             // Fetch in a separate task, so that reading ahead continues while the caller is busy. An unpolled
             // future could also hold the throttle's lock and block other transfers.
+            // The `JoinSet` aborts the task if the stream is dropped.
             let mut task = JoinSet::new();
             task.spawn(async move { repository.fetch_chunk(&namespace, chunk.id, throttled).await });
             async move {
@@ -298,6 +302,7 @@ impl Repository {
                     .await
                     .ok_or_else(|| BackupError::internal("a read was lost"))?;
                 let data = Bytes::from(joined.map_err(BackupError::internal)??);
+                // Trim the chunk to the requested range.
                 let index_in_chunk = |file_offset: u64| {
                     usize::try_from(file_offset.saturating_sub(offset))
                         .unwrap_or(usize::MAX)

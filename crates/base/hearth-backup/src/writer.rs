@@ -144,6 +144,7 @@ impl BackupWriter {
         Ok(())
     }
 
+    /// Reads the index of a base file, checks the stored size of each of its chunks, and marks them as intact.
     #[hearth_service::boxed]
     async fn base_index(&self, base: &BackupFile) -> Result<Index> {
         let Uploader {
@@ -240,7 +241,9 @@ pub struct FileWriter<'a> {
     backup: &'a mut BackupWriter,
     name: String,
     size_bytes: u64,
+    /// The file's stored chunks, initially those of the base. A chunk is absent while it is filled or uploaded.
     index: Index,
+    /// The end of the last written range.
     position: u64,
     /// The number and contents of the chunk that is being filled.
     current_chunk: Option<(u32, Vec<u8>)>,
@@ -353,6 +356,7 @@ impl FileWriter<'_> {
         Ok(())
     }
 
+    /// Waits until at most `max_pending` uploads remain, and adds the finished chunks to the index.
     async fn wait_for_uploads(&mut self, max_pending: usize) -> Result<()> {
         while self.uploads.len() > max_pending
             && let Some(upload) = self.uploads.join_next().await
@@ -365,6 +369,7 @@ impl FileWriter<'_> {
 
     fn ensure_not_failed(&self) -> Result<()> {
         if self.failed {
+            // This always returns the "incomplete" error, because this file has not been finished.
             return self.backup.ensure_complete();
         }
         Ok(())

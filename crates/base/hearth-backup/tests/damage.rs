@@ -18,6 +18,7 @@ async fn a_base_with_a_missing_or_truncated_chunk_is_rejected_and_a_full_backup_
     let (directory, repository) = temp_repository().await;
     let disk = noise(1, MIB);
     let first = back_up(&repository, "first", &disk).await;
+    // `files` lists the largest file first, which is the only data chunk.
     let chunk = files(directory.path()).remove(0);
     type Damage = fn(&Path);
     let damages: [(&str, Damage); 2] = [
@@ -40,9 +41,10 @@ async fn verification_finds_a_flipped_bit_and_the_next_backup_repairs_it() {
     let (directory, repository) = temp_repository().await;
     let disk = noise(1, MIB);
     let first = back_up(&repository, "first", &disk).await;
-    flip_a_bit(&files(directory.path())[0]);
+    let data_chunk = files(directory.path()).remove(0);
+    flip_a_bit(&data_chunk);
     let report = repository.verify(&first).await.unwrap();
-    assert_eq!(report.chunks, 2);
+    assert_eq!(report.chunks, 2, "one data chunk and one index chunk");
     assert_eq!(report.damaged_chunks, 1);
     assert!(
         report.problems[0].contains("is truncated or modified"),
@@ -108,6 +110,7 @@ async fn systemd_tmpfiles_leaves_a_repository_in_var_tmp_alone() {
     let repository = Repository::open_or_create(&location, "a passphrase", "test")
         .await
         .unwrap();
+    // A tmpfiles.d rule that deletes files of any age. The rule's own file shows that the cleaning ran.
     let rule = directory.path().join("clean.conf");
     fs::write(&rule, format!("e {} - - - 0", directory.path().display())).unwrap();
     let back_up = async |namespace| {

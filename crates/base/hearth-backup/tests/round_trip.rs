@@ -41,6 +41,7 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
     let mut retained: Vec<(String, Vec<u8>)> = Vec::new();
     let mut base: Option<Manifest> = None;
     for round in 0..rounds {
+        // The disk grows in about half of the rounds.
         disk.extend_from_slice(&vec![0; rng.random_range(0..2) * (MIB + 512)]);
         let mut backup = repository.begin(PROJECT, &format!("b{round}")).await.unwrap();
         let base_file = base.as_ref().and_then(|base| base.file("disk"));
@@ -119,10 +120,12 @@ async fn data_is_deduplicated_compressed_and_encrypted() {
     ]
     .concat();
     let first = back_up(&repository, "first", &disk).await;
+    // Zeroes are not stored, and the two equal chunks are stored once, compressed to just over 64 KiB.
     assert!((64 << 10..128 << 10).contains(&first.added_bytes), "{first:?}");
     assert_eq!(back_up(&repository, "same", &disk).await.added_bytes, 0);
     disk[CHUNK_BYTES..][..11].copy_from_slice(b"secret-data");
-    assert!((1..1024).contains(&back_up(&repository, "changed", &disk).await.added_bytes));
+    let changed = back_up(&repository, "changed", &disk).await;
+    assert!((1..1024).contains(&changed.added_bytes));
 
     // No stored file contains plaintext.
     for path in files(directory.path()) {
@@ -188,6 +191,7 @@ async fn garbage_collection_is_blocked_by_writers_and_removes_uncommitted_chunks
     while !files(&directory.path().join("locks")).is_empty() {
         tokio::task::yield_now().await;
     }
+    // The first file's data chunk and index chunk are collected, which leaves only the key file.
     assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
     assert_eq!(files(directory.path()).len(), 1);
 }

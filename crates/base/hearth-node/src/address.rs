@@ -40,6 +40,7 @@ impl Layout {
             // other nodes may still use.
             spec.issuer = None;
         }
+        // A node without an address numbers its Chainfire member. With one, the member is named after the node.
         if let Some(overrides) = spec.overrides.remove("chainfire-1") {
             spec.overrides
                 .insert(format!("chainfire-{}", spec.name), overrides);
@@ -64,6 +65,7 @@ impl Layout {
                 let from = path_of(self, &old.name);
                 let to = path_of(self, &new.name);
                 match durable::rename(&from, &to) {
+                    // An interrupted earlier attempt may already have moved it.
                     Err(error) if error.kind() == ErrorKind::NotFound => {}
                     result => result.map_err(NodeError::io("rename", &from))?,
                 }

@@ -16,6 +16,7 @@ use crate::{Layout, NodeError, NodeSpec, Peer, document};
 #[serde(deny_unknown_fields)]
 pub(crate) struct ClusterFile {
     domain: String,
+    /// Number of nodes that run on this machine.
     nodes: u32,
     /// Number of local Chainfire members; 0 on a compute-only node.
     members: u32,
@@ -170,7 +171,9 @@ impl ClusterFile {
         ensure_same("base_port", self.base_port, spec.base_port)?;
         ensure_same("joined", Some(self.joined()), Some(spec.joined))?;
         ensure_same("local_nodes", Some(self.nodes), Some(spec.local_nodes))?;
-        if (self.members == 0) != (member_count(spec) == 0) {
+        let had_member = self.members > 0;
+        let has_member = member_count(spec) > 0;
+        if had_member != has_member {
             let reason = "a joined node cannot gain or lose `control-plane`; remove it with `hearth node remove` and join it again";
             return Err(NodeError::invalid("roles", reason));
         }

@@ -26,6 +26,7 @@ pub(crate) fn read(path: &Path) -> Result<Option<String>, NodeError> {
         Ok(_) => {}
     }
     match hearth_text::decode_text(&bytes) {
+        // NUL characters indicate another encoding, such as UTF-16 without a byte order mark.
         Ok(text) if !text.contains('\0') => Ok(Some(text)),
         _ => Err(NodeError::parse(
             path,
@@ -77,6 +78,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
     });
     for (key, value) in entries {
         match (target.get_mut(key), old.get(key), value) {
+            // A table is edited key by key, so that its unchanged lines stay as they are.
             (Some(item), Some(Value::Table(old)), Value::Table(new)) => {
                 let inline = item.is_inline_table();
                 if let Some(table) = item.as_table_like_mut() {
@@ -89,6 +91,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
                 *slot = inline_value(value);
                 *slot.decor_mut() = decor;
             }
+            // The key is new, or its section is replaced as a whole.
             _ => {
                 let item = if inline {
                     Item::Value(inline_value(value))
@@ -105,6 +108,7 @@ fn update_table(target: &mut dyn TableLike, old: &Table, new: &Table, order: &[&
 fn to_item(value: &Value) -> Item {
     let table = |contents: &Table| {
         let mut table = toml_edit::Table::new();
+        // An implicit table gets no header if it holds only other tables. An empty table needs its header.
         table.set_implicit(!contents.is_empty());
         update_table(&mut table, &Table::new(), contents, &["name"], false);
         table

@@ -57,6 +57,7 @@ impl Layout {
     pub fn new(data: &Path, spec: NodeSpec) -> Result<Self, NodeError> {
         let mut absolute =
             std::path::absolute(data).map_err(NodeError::io("use the data directory", data))?;
+        // `absolute` keeps `..`. Resolving it needs the file system, and fails if the directory does not exist yet.
         if absolute.components().any(|part| part == Component::ParentDir) {
             absolute = absolute.canonicalize().unwrap_or(absolute);
         }
@@ -65,6 +66,7 @@ impl Layout {
             return Err(NodeError::invalid("--data-dir", reason));
         }
         Ok(Self {
+            // Rebuilding the path drops a trailing slash.
             data: absolute.components().collect(),
             spec,
             memory_mib: machine_memory_mib(),
@@ -88,6 +90,7 @@ impl Layout {
                     (Scale::Nodes, Some(node)) => node.clone(),
                     _ => spec.name.to_string(),
                 };
+                // Names without the node in them repeat on every machine, so the node's name is appended.
                 let cluster_name = match role.scale {
                     Scale::One | Scale::Stores if spec.address.is_some() => format!("{name}-{node}"),
                     _ => name.clone(),

@@ -20,6 +20,7 @@ use crate::{Layout, NodeError, Process};
 /// to renew it.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(3 * 24 * 3600);
 
+/// The identity in the certificate `root`, which local administration tools use.
 const OPERATOR_IDENTITY: &str = "operator/root";
 /// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
 const INCARNATION_FILE: &str = "incarnation";
@@ -38,7 +39,7 @@ pub fn machine_name(layout: &Layout) -> String {
     assigned
         .or_else(|| layout.recorded_machine_name())
         .unwrap_or_else(|| {
-            // The name is also used as a DNS label, so it must fit in 63 characters.
+            // The cluster's first node names itself. The name is also a DNS label, so it must fit in 63 characters.
             format!("{:.57}-first", layout.spec.name.as_str())
         })
 }
@@ -86,6 +87,7 @@ pub fn is_current(layout: &Layout, process: &Process) -> bool {
     is_valid(layout, &process.name) && public_name(layout, process).is_none_or(has_dns_name)
 }
 
+/// Returns whether the named certificate loads, has not lapsed, and has [`MIN_REMAINING_VALIDITY`] left.
 fn is_valid(layout: &Layout, certificate: &str) -> bool {
     let identity = Identity::load(&layout.tls(certificate));
     identity.is_ok_and(|identity| {
@@ -134,6 +136,7 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     if needs_renewal("root") {
         ensure_operator(layout)?;
     }
+    // A joined node has the incarnation only in its certificates at first. Record it for those issued later.
     if let (None, Some(from_certificate)) = (recorded_incarnation(layout), incarnation(layout)) {
         record_incarnation(layout, &from_certificate)?;
     }

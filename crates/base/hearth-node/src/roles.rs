@@ -2,6 +2,10 @@
 //!
 //! To add a role, add a row here and an arm in `bin/hearthd/src/roles.rs`. Certificates, Chainfire's access rules, the
 //! start order, `hearthd`'s subcommands, `hearth status` and metrics collection all follow from the row.
+//!
+//! The services are Chainfire (the etcd-compatible store), Aegis (identity), FlashDNS, FlareDB (the distributed
+//! database), PlasmaVMC (VMs) and Kindling (joining machines). Each `*_settings` function returns its role's own
+//! TOML table. There, `process.listen(n)` is the loopback address of entry `n` in the role's `ports`.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -197,6 +201,7 @@ pub struct Role {
 pub const NODE_IDENTITY: &str = "node/NODE";
 /// Number of leading entries in [`ROLES`] that release 0.1.0 has.
 const FIRST_RELEASE_ROLE_COUNT: usize = 11;
+/// The Chainfire prefix under which Aegis publishes the access policy.
 const POLICY_PREFIX: &str = "/aegis/v1/public/";
 /// Memory reserved for the host when several nodes share a machine, in MiB.
 const HOST_RESERVE_MIB: u64 = 1536;
@@ -422,6 +427,7 @@ pub static ROLES: &[Role] = &[
         stage: 5,
         ports: &[API],
         public: true,
+        // The proxy is a Chainfire client, but has access to no keys.
         store: StoreAccess::Prefixes {
             write: &[],
             read: &[],
@@ -717,6 +723,7 @@ fn guard_settings(layout: &Layout, process: &Process) -> Value {
 fn agent_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     // Nodes on one machine split its memory; CPUs are time-shared anyway.
+    // For `memory_mib` and `vcpus`, 0 lets the agent derive the value from the host.
     let memory_mib = match spec.local_nodes {
         0 | 1 => 0,
         nodes => layout.memory_mib.saturating_sub(HOST_RESERVE_MIB).max(512) / u64::from(nodes),
@@ -729,6 +736,7 @@ fn agent_settings(layout: &Layout, process: &Process) -> Value {
         .map(|peer| SocketAddr::new(peer.address, layout.port(DNS)));
     json!({
         "node": process.node,
+        // The control-plane servers that the agent connects to.
         "hubs": layout.endpoints(PLASMAVMC),
         "network": "auto",
         "accelerator": "auto",
@@ -737,6 +745,7 @@ fn agent_settings(layout: &Layout, process: &Process) -> Value {
         "vcpus": 0,
         "memory_mib": memory_mib,
         "probe_image": layout.probe_image(),
+        // The result of testing KVM, which the agents of one machine share.
         "verdict_dir": layout.data.join("accelerator"),
         "guard_dir": layout.state_dir(&format!("guard-{}", process.node)),
         "shared_dir": layout.shared_dir(),

@@ -101,6 +101,7 @@ impl Layout {
         Ok(changes.iter().map(|(key, _)| dotted(process, key)).collect())
     }
 
+    /// Returns the configuration that follows from the spec, before overrides and edits.
     fn derived(&self, process: &Process) -> Table {
         let role = process.role;
         // Aegis renews its own certificate. On a node without Aegis, `hearth up` renews all certificates.
@@ -153,6 +154,7 @@ impl Layout {
                 None,
             );
         }
+        // Apply overrides only to the remaining keys, so that none adds a key that release 0.1.0 would reject.
         for (key, _) in merge::leaves(&table) {
             merge::put(&mut table, &key, merge::get(&effective, &key));
         }
@@ -210,6 +212,7 @@ fn dotted(process: &Process, key: &[String]) -> String {
 /// apply to the process.
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first = key.first()?.as_str();
+    // Only Chainfire itself has full access, and it is not its own client.
     let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);
     if ![ALL_TARGET, process.role.name, &process.name].contains(&target) {
         return None;

@@ -384,10 +384,9 @@ impl NodeSpec {
             "roles",
             "a joined node runs `control-plane`, `compute`, both, or `witness`",
         )?;
+        let has_control_plane = self.joined || self.roles.contains(&RoleSet::ControlPlane);
         require(
-            self.joined
-                || !self.roles.contains(&RoleSet::Compute)
-                || self.roles.contains(&RoleSet::ControlPlane),
+            has_control_plane || !self.roles.contains(&RoleSet::Compute),
             "roles",
             "`compute` needs a control plane; add `control-plane`, or join a cluster with `hearth join`",
         )

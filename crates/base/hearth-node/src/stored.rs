@@ -4,6 +4,9 @@
 //! An empty directory could mean either a first start or a lost disk. To tell them apart, `conf/.stores/`
 //! holds an empty marker file (a record) for each process that has created its store. A recorded store is
 //! never created again until an administrator accepts the loss.
+//!
+//! A part of a store is *absent* if it is not on disk, as before the first start. It is *missing* if it is also
+//! known to have existed.
 
 use std::fs::{self, File};
 use std::io;
@@ -67,7 +70,7 @@ impl StoreKind {
         }
     }
 
-    /// Returns the first part of a complete store that is missing or empty in `dir`.
+    /// Returns the first part of a complete store that does not exist or is empty in `dir`.
     fn absent_part(self, dir: &Path) -> Option<PathBuf> {
         let parts: &[&str] = if self == Self::Images {
             &["images"]
@@ -183,6 +186,7 @@ impl Layout {
     pub fn missing_store(&self, process: &Process) -> Option<MissingNodeData> {
         let (kind, dir) = self.store(process)?;
         let partial = kind.missing_part(&dir);
+        // A joined Chainfire member without any leftover files can get its data from the cluster.
         let state = self.text_setting(process, "chainfire", "initial_cluster_state");
         let may_join = partial.is_none() && state.as_deref() == Some("existing");
         let path = match partial {
@@ -245,7 +249,7 @@ impl Layout {
 
     /// Writes a record for each store that exists now or was created by an earlier release.
     pub fn record_stores(&self) -> Result<(), NodeError> {
-        let is_new = |process: &Process| {
+        let needs_record = |process: &Process| {
             !self.is_store_recorded(process)
                 && self.store(process).is_some_and(|(kind, dir)| {
                     kind.absent_part(&dir).is_none() || self.has_created_store(process, &dir)
@@ -254,7 +258,7 @@ impl Layout {
         let names = self
             .processes()
             .into_iter()
-            .filter(is_new)
+            .filter(needs_record)
             .map(|process| process.name);
         let records = self.data.join(RECORDS_DIR);
         // The completion marker is written last, so that a crash cannot leave it in place while records are

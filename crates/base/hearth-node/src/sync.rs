@@ -103,6 +103,7 @@ impl Layout {
         let path = full_key(key)?;
         let (target, rest) = match path.as_slice() {
             [overrides, target, rest @ ..] if overrides == "overrides" => (target, rest),
+            // `key` is a setting of the spec itself, not an override.
             _ => return Ok(vec![]),
         };
         let mut edited = vec![];
@@ -171,6 +172,8 @@ impl Layout {
         self.write_with_baseline(&process.name, &edited, &generated)
     }
 
+    /// Writes `conf/processes.toml`, the supervisor's list of processes, and keeps the operator's edits. The file
+    /// lists only roles that release 0.1.0 has, so that the node still starts after a rollback.
     fn write_plan(&self) -> Result<(), NodeError> {
         let path = self.conf(PLAN_NAME);
         let generated = Plan::derive(&Self {
@@ -179,6 +182,7 @@ impl Layout {
         });
         let baseline = match document::load(&self.baseline_path(PLAN_NAME))? {
             Some(baseline) => Some(baseline),
+            // Release 0.1.0 wrote no baseline, so reconstruct the plan that it generated.
             None => self.first_release_layout()?.as_ref().map(Plan::derive),
         };
         let edited = match document::load::<Plan>(&path)? {

@@ -129,6 +129,7 @@ fn only_a_joined_member_without_leftover_files_may_start_empty() {
         let data = crate::unpack(fixture);
         let layout = crate::load(&data);
         let member = layout.processes_of("chainfire").remove(0);
+        // This file shows that the node has run, so its absent store counts as missing.
         write(&data.path().join("run/started"));
         assert_eq!(layout.missing_store(&member).unwrap().may_join, may_join);
         write(&layout.state_dir(&member.name).join("raft/1.raftlog"));
@@ -141,6 +142,7 @@ fn an_unreadable_directory_is_not_empty() {
     let data = tempfile::tempdir().unwrap();
     let path = data.path().join("store");
     assert!(hearth_node::stored::is_empty(&path));
+    // A file cannot be listed, so it stands in for an unreadable directory.
     write(&path);
     assert!(!hearth_node::stored::is_empty(&path));
 }
@@ -164,9 +166,11 @@ fn a_renewed_certificate_keeps_its_machine_name() {
         assert_eq!(identity(layout).names().machine(), Some("removed-1"));
     };
 
+    // Both a new address and a restore (a new incarnation) make the certificate lapse.
     layout.spec.address = Some([192, 0, 2, 2].into());
     renew(&layout);
-    pki::record_incarnation(&layout, &Incarnation::new(1, false)).unwrap();
+    let is_drill = false;
+    pki::record_incarnation(&layout, &Incarnation::new(1, is_drill)).unwrap();
     renew(&layout);
 }
 

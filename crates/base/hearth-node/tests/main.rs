@@ -15,6 +15,8 @@ use hearth_node::{Layout, NodeError, NodeSpec, RoleSet, Source, SpecFile};
 use tempfile::TempDir;
 use toml::Table;
 
+// The `conf/` directories that release 0.1.0 wrote: for a single machine, for the first node of a cluster, and
+// for a joined node.
 const SINGLE: &str = include_str!("fixtures/single.txt");
 const FIRST: &str = include_str!("fixtures/first.txt");
 const JOINED: &str = include_str!("fixtures/joined.txt");
@@ -70,6 +72,7 @@ fn replace(path: &Path, from: &str, to: &str) {
     fs::write(path, text.replacen(from, to, 1)).unwrap();
 }
 
+/// Sets `key` in the spec to the TOML `value`, rewrites `conf/`, and returns the reloaded node.
 fn set(data: &TempDir, key: &str, value: &str) -> Layout {
     let mut layout = load(data);
     let mut file = SpecFile::from_spec(data.path(), &layout.spec).unwrap();
@@ -80,7 +83,7 @@ fn set(data: &TempDir, key: &str, value: &str) -> Layout {
     load(data)
 }
 
-/// Returns the value and source of a setting.
+/// Returns the value and source of a setting. The value is empty if an edit removed the setting.
 fn setting(layout: &Layout, key: &str) -> (String, Source) {
     let process = layout.process(key.split('.').next().unwrap()).unwrap();
     let entry = layout
@@ -108,6 +111,7 @@ fn conf_files(data: &TempDir) -> BTreeMap<String, String> {
     entries.filter_map(read).collect()
 }
 
+/// Returns every `TABLE.KEY` of a TOML text.
 fn keys(text: &str) -> BTreeSet<String> {
     let tables = text.parse::<Table>().unwrap().into_iter();
     let qualified_keys = |(name, value): (String, toml::Value)| {
@@ -125,6 +129,7 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
         let before = conf_files(&data);
         let layout = load(&data);
         layout.spec.validate().unwrap();
+        // No edit may be detected, either before the first sync or after it.
         for _ in 0..2 {
             for process in layout.processes() {
                 assert_eq!(

@@ -11,6 +11,7 @@ fn a_key_file_that_has_lost_a_key_is_ignored() {
     rotated.activate(&[8; 32]);
     std::fs::write(&file, first.to_bytes()).unwrap();
     let sealer = Sealer::load(file.path()).unwrap();
+    // After the rotation, the file is replaced by its old version, by a foreign key, and by nothing.
     for contents in [rotated.to_bytes(), first.to_bytes(), vec![9; 32], Vec::new()] {
         std::fs::write(&file, contents).unwrap();
         assert_eq!(sealer.keyring(), rotated);

@@ -163,6 +163,7 @@ impl TlsSettings {
     }
 
     fn load(&self) -> Result<LoadedConfigs, ExternalTlsError> {
+        // Read the times before the files, so that a change in between causes another reload.
         let modified_times = self.modified_times();
         let provider = self.provider();
         let versions: &[&SupportedProtocolVersion] = match self.only_version {
@@ -263,6 +264,7 @@ fn read_revoked(path: &Path) -> Result<Vec<Vec<u8>>, ExternalTlsError> {
     let mut lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&bytes)
         .collect::<Result<_, _>>()
         .map_err(|error| file_error(path, format!("its PEM is malformed ({error})")))?;
+    // A file without PEM sections is read as DER.
     if lists.is_empty() {
         lists.push(bytes.into());
     }

@@ -72,7 +72,8 @@ pub struct Server {
     pub hint: &'static str,
 }
 
-/// The path of the GET that a response belongs to.
+/// The path of the GET that a response belongs to. [`tolerance`] remembers the response's unknown fields
+/// under this path.
 #[derive(Clone, Debug)]
 struct ReadPath(String);
 
@@ -104,6 +105,7 @@ pub struct RestClient {
     endpoints: Arc<Endpoints>,
     decoder: Arc<Decoder>,
     timeout: Duration,
+    /// Maximum number of times that each endpoint is tried.
     rounds: u32,
     token: Option<String>,
     idempotency_key: Option<String>,
@@ -255,6 +257,7 @@ impl RestClient {
         if request.try_clone().is_none() {
             self.reachable_url().await?;
         }
+        // If the body sends back a resource that was read earlier, restore the fields that decoding dropped.
         let target = self.endpoints.path_and_query(request.url()).unwrap_or_default();
         let path = target.split('?').next().unwrap_or_default();
         let body = request.body().and_then(reqwest::Body::as_bytes);
@@ -294,6 +297,7 @@ impl RestClient {
             if let Ok(url) = format!("{}{path}", self.endpoints.get(index)).parse() {
                 *request.url_mut() = url;
             }
+            // `None` for a streamed body, which is therefore never retried.
             let copy = request.try_clone();
             let outcome = self.http.execute(request).await;
             let retry = match &outcome {

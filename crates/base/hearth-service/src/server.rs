@@ -198,6 +198,7 @@ impl Listener {
     #[crate::boxed]
     pub async fn bind_with(address: SocketAddr, external_ip: Option<IpAddr>) -> Result<Self, BindError> {
         let mut listener = Self::bind(address).await?;
+        // No second socket is needed if the first one already covers the external address.
         if let Some(ip) = external_ip.filter(|ip| *ip != address.ip() && !address.ip().is_unspecified()) {
             let address = SocketAddr::new(ip, listener.address.port());
             let bound = TcpListener::bind(address).await;
@@ -336,7 +337,8 @@ struct ListenerSettings {
 ///
 /// Certificates are verified only in the handshake, so a long-lived connection is also monitored: it is
 /// dropped at once if the peer's grant is revoked or expires or its host is removed, and shut down gracefully
-/// if its CA is no longer trusted.
+/// if its CA is no longer trusted. A grant is the credential and permissions that a user's certificate
+/// was issued under.
 async fn handle_connection(
     stream: TcpStream,
     remote: SocketAddr,
@@ -477,10 +479,15 @@ async fn wait_for_machine_removal(identity: &Identity, peer: &PeerNames) {
 /// How the client of a connection was authenticated.
 #[derive(Clone, Debug)]
 enum Peer {
+    /// A loopback client without TLS. Its user is known only if the listener identifies users.
     Plaintext(Option<LoopbackUser>),
+    /// A TLS client without a certificate, or a client behind the API proxy.
     Anonymous,
+    /// A client whose certificate has a SPIFFE identity.
     Certificate(PeerIdentity, PeerNames),
+    /// A client whose certificate has only a common name.
     Named(CommonName),
+    /// A client of a server outside Hearth's PKI.
     External(ExternalClient, Option<CommonName>),
 }
 
@@ -493,6 +500,7 @@ async fn serve_connection(
     limits: ConnectionOptions,
     shutdown: BoxFuture<'_, ()>,
 ) -> Result<(), ConnectionError> {
+    // How long to wait for the client to close its side. It is set below, once shutdown begins.
     let linger = Arc::new(OnceLock::new());
     let stream = linger::LingeringStream::new(stream, linger.clone());
     let stream = authority::AuthorityRepairStream::new(Box::new(stream));
@@ -611,6 +619,7 @@ impl Handler {
             let request = match self.direct.as_ref().filter(|direct| direct.accepts(&request)) {
                 Some(direct) => match direct.try_handle(request).await {
                     Ok(response) => return Ok(response),
+                    // The service declined the request, so it goes to the router.
                     Err(request) => *request,
                 },
                 None => request.map(Body::new),
@@ -644,6 +653,7 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
     };
 
     let mut response = route(router, request, is_grpc).instrument(span.clone()).await;
+    // Read what the handler left of the body, so that a client that is still sending gets the response.
     unread::drain(unread).await;
     if let Some(error) = response.extensions_mut().remove::<ApiError>() {
         response = span.in_scope(|| finish_error(response, &error, &id));
@@ -659,6 +669,7 @@ async fn handle_request(router: Router, request: Request<Body>, remote: SocketAd
     response
 }
 
+/// Passes a request to the router, and answers an unknown path in the client's protocol.
 async fn route(router: Router, request: Request<Body>, is_grpc: bool) -> Response {
     if is_grpc {
         let Ok(response) = router.oneshot(request).await;

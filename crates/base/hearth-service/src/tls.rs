@@ -104,7 +104,9 @@ struct LoadedIdentity {
     names: PeerNames,
     not_after: SystemTime,
     not_before: SystemTime,
+    /// The server configuration for [`ClientAuth::Required`].
     server_required: Arc<ServerConfig>,
+    /// The server configuration for [`ClientAuth::Optional`].
     server_optional: Arc<ServerConfig>,
     client: Arc<ClientConfig>,
     /// Hosts that were removed from the cluster. Their certificates are rejected.
@@ -215,6 +217,7 @@ impl Identity {
             .is_some_and(|machine| self.current().removed_machines.contains(machine))
     }
 
+    /// Returns whether `grant`, the credential and permissions behind a user's certificate, has been revoked.
     pub(crate) fn is_grant_revoked(&self, grant: &str) -> bool {
         self.0.revoked_grants.contains(&self.0.files.ca, grant)
     }
@@ -224,13 +227,15 @@ impl Identity {
         self.0.loaded.load_full()
     }
 
+    /// Reloads the files if a check is due and any of them has changed.
     fn refresh(&self) {
         let mut last_check = self.0.last_check.lock().unwrap_or_else(PoisonError::into_inner);
         // Check once per wall-clock tick rather than per elapsed interval, so that a task that wakes on the
         // tick sees the current files.
         let since_check = last_check.checked_at.elapsed();
         let until_tick = crate::clock::until_tick(crate::clock::since_epoch(), RELOAD_CHECK_INTERVAL);
-        if since_check + until_tick < RELOAD_CHECK_INTERVAL {
+        let checked_since_last_tick = since_check + until_tick < RELOAD_CHECK_INTERVAL;
+        if checked_since_last_tick {
             return;
         }
         let times = modification_times(&self.0.files);

@@ -76,6 +76,7 @@ struct Mount<'a> {
 }
 
 fn parse_mount(line: &str) -> Option<Mount<'_>> {
+    // The fields are `ID PARENT DEVICE ROOT POINT OPTIONS.. - TYPE ..`. A space in a path is written as `\040`.
     let mut fields = line.split(' ').skip(2);
     Some(Mount {
         device: fields.next()?,
@@ -137,10 +138,13 @@ mod tests {
         for (directory, data_dir, mounts, expected) in [
             ("/srv/backups", "/data", HOST_MOUNTS, None),
             ("/tmpfiles", "/data", HOST_MOUNTS, None),
+            // Another file system is mounted there.
             ("/tmp/nas/backups", "/data", HOST_MOUNTS, None),
             ("/tmp/backups", "/data", HOST_MOUNTS, Some(Tmp)),
+            // Without a mount table, the path decides.
             ("/tmp/backups", "/data", "", Some(Tmp)),
             ("/tmp/backups", "/var/tmp/data", HOST_MOUNTS, Some(Tmp)),
+            // The cluster's own data is just as volatile.
             ("/tmp/backups", "/tmp/data", HOST_MOUNTS, None),
             ("/mnt/ram disk/backups", "/tmp/data", HOST_MOUNTS, Some(Memory)),
             ("/var/tmp/backups", "/data", HOST_MOUNTS, Some(VarTmp)),

@@ -29,6 +29,8 @@ fn write_identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
     write_restored_identity(dir, authority, path, None)
 }
 
+/// Issues and loads a certificate for the identity `path`. `restore` is the id of the restore that created the
+/// cluster (its incarnation), or `None` for the original cluster.
 fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restore: Option<u64>) -> Identity {
     let incarnation = restore.map(|id| Incarnation::new(id, false).dns_name(DOMAIN));
     let request = LeafRequest {
@@ -91,7 +93,8 @@ struct Reply {
     body: String,
 }
 
-/// Sends a GET request. `expect` is the identity that the server must have.
+/// Sends a GET request as `identity`, or in plain text if that is `None`. `expect` is the identity that the
+/// server must have.
 async fn send_get(
     address: SocketAddr,
     path: &str,
@@ -282,6 +285,7 @@ async fn status_after_go_away(last_stream: u8) -> tonic::Status {
 
 #[tokio::test]
 async fn only_a_call_that_a_stopping_server_did_not_accept_is_safe_to_retry() {
+    // The call is stream 1, and GOAWAY names the last stream that the server may have processed.
     assert!(hearth_service::client::never_sent(&status_after_go_away(0).await));
     assert!(!hearth_service::client::never_sent(
         &status_after_go_away(1).await
@@ -336,6 +340,7 @@ async fn response_arrives_when_the_handler_ignores_the_request_body() {
     let address = start_server(write_identity(dir.path(), &authority, "service/one"), &tasks).await;
     let node = write_identity(dir.path(), &authority, "node/node01");
     let channel = channel(&address.to_string(), Some(&node), &ChannelOptions::default()).unwrap();
+    // The sizes lie on both sides of the 64 KiB that the server drains.
     for (size, never_ends) in [
         (0, false),
         (10, false),
@@ -417,6 +422,7 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
                 .body(tonic::body::Body::empty());
             let response = channel.clone().oneshot(request.unwrap()).await.unwrap();
             assert_eq!(response.status(), http::StatusCode::OK, "{path}");
+            // 12 is UNIMPLEMENTED.
             assert_eq!(response.headers()["grpc-status"], "12", "{path}");
         }
     }

@@ -136,6 +136,7 @@ impl Disk {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Makes `handle` the current generation of keyspace `name`. Returns the handle that it replaces.
     fn set_handle(
         &self,
         name: Arc<str>,
@@ -218,6 +219,7 @@ impl Disk {
                 }
             }
         }
+        // While the batch is being committed, new snapshots get the state from before it.
         *self.before_write() = Some(Arc::new(self.inner.db.snapshot()));
         let committed = batch.commit();
         *self.before_write() = None;

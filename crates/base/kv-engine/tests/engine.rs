@@ -233,6 +233,7 @@ fn a_corruption_error_names_the_directory_and_a_remedy() {
     std::fs::write(dir.path().join("version"), b"garbage").unwrap();
     let error = Engine::open(dir.path(), &config).unwrap_err().to_string();
     assert!(error.contains(dir.path().to_str().unwrap()), "{error}");
+    // The remedy follows a semicolon.
     assert!(error.contains("; "), "{error}");
 }
 
@@ -290,6 +291,7 @@ fn a_database_without_its_marker_is_refused_and_not_modified() {
     drop(engine);
     let marker = dir.path().join("version");
     let content = std::fs::read(&marker).unwrap();
+    // The marker is missing, then empty.
     for damage in [None, Some("")] {
         std::fs::remove_file(&marker).unwrap();
         if let Some(text) = damage {
@@ -417,6 +419,7 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
             (engine, keyspaces)
         };
         let (engine, [large, small]) = open();
+        // The engine rewrites the key `#flush` to force a flush. A caller's value for it must survive that.
         let surviving_pairs = [("#flush", "1"), ("z", "2")];
         put(&engine, &small, &surviving_pairs);
         put(&engine, &large, &surviving_pairs);
@@ -469,6 +472,7 @@ fn snapshots_see_whole_batches_while_memtables_are_flushed() {
             }
         });
         scope.spawn(|| (0..5).for_each(|_| engine.reclaim(ReclaimMode::Now).unwrap()));
+        // The first and the last key of a batch must always be from the same round.
         while !writer.is_finished() {
             let snapshot = engine.snapshot().unwrap();
             assert_eq!(
@@ -524,6 +528,7 @@ fn space_is_reclaimed_on_a_nearly_full_disk() {
     put(&engine, &a, &[("large", &"x".repeat(15 << 20))]);
     engine.reclaim(ReclaimMode::Now).unwrap();
     drop(snapshot);
+    // Turn the 15 MiB into dead data, and fill the disk until only 8 MiB are free.
     put(&engine, &a, &[("large", "")]);
     std::fs::write(
         disk.join("filler"),

@@ -1,4 +1,5 @@
-//! Read barriers shared by all waiting readers of a group.
+//! Read barriers shared by all waiting readers of a group. A reader waits at a barrier until this node has
+//! applied every write that completed before the reader arrived.
 //!
 //! Normally one read-index request is in flight per group. Readers that arrive in the meantime share the next
 //! request, which is sent when the previous one completes or at the next tick. A reader never joins a request
@@ -87,7 +88,8 @@ impl Barriers {
         groups.any(|group| group.in_flight == 0 && !group.waiting.is_empty())
     }
 
-    /// Removes and returns the readers for which a read index must be requested now.
+    /// Removes and returns the readers for which a read index must be requested now. On a tick (`ticked`), they
+    /// no longer wait for an earlier request to complete.
     pub(crate) fn take_due(&self, ticked: bool) -> Vec<(GroupId, Vec<Reader>)> {
         let mut due = Vec::new();
         for (id, group) in &mut self.state().groups {
@@ -138,8 +140,12 @@ impl Barriers {
 mod tests {
     use super::*;
 
+    const GROUP: GroupId = 1;
+    const ON_TICK: bool = true;
+    const BETWEEN_TICKS: bool = false;
+
     fn admit_wakes_host(barriers: &Barriers) -> bool {
-        match barriers.admit(1) {
+        match barriers.admit(GROUP) {
             Admission::Wait { wake_host, .. } => wake_host,
             Admission::Done(outcome) => panic!("the reader did not wait: {outcome:?}"),
         }
@@ -154,23 +160,27 @@ mod tests {
     fn readers_that_arrive_during_a_request_share_the_next() {
         let barriers = Barriers::new(10);
         assert!(admit_wakes_host(&barriers));
-        assert_eq!(take_due_count(&barriers, false), 1);
+        assert_eq!(take_due_count(&barriers, BETWEEN_TICKS), 1);
         assert!(!admit_wakes_host(&barriers) && !admit_wakes_host(&barriers));
         assert!(!barriers.any_due());
-        assert_eq!(take_due_count(&barriers, false), 0);
-        barriers.complete_request(1, false);
+        assert_eq!(take_due_count(&barriers, BETWEEN_TICKS), 0);
+        let is_sole_member = false;
+        barriers.complete_request(GROUP, is_sole_member);
         assert!(barriers.any_due());
-        assert_eq!(take_due_count(&barriers, false), 2);
+        assert_eq!(take_due_count(&barriers, BETWEEN_TICKS), 2);
     }
 
     #[test]
     fn an_unanswered_request_delays_others_until_the_tick() {
         let barriers = Barriers::new(1);
         admit_wakes_host(&barriers);
-        take_due_count(&barriers, false);
+        take_due_count(&barriers, BETWEEN_TICKS);
         admit_wakes_host(&barriers);
-        assert!(matches!(barriers.admit(1), Admission::Done(Err(ReadError::Busy))));
-        assert_eq!(take_due_count(&barriers, true), 1);
+        assert!(matches!(
+            barriers.admit(GROUP),
+            Admission::Done(Err(ReadError::Busy))
+        ));
+        assert_eq!(take_due_count(&barriers, ON_TICK), 1);
     }
 
     #[test]
@@ -178,16 +188,17 @@ mod tests {
         let barriers = Barriers::new(10);
         let confirm = || {
             assert!(admit_wakes_host(&barriers));
-            take_due_count(&barriers, false);
-            barriers.complete_request(1, true);
-            assert!(matches!(barriers.admit(1), Admission::Done(Ok(()))));
+            take_due_count(&barriers, BETWEEN_TICKS);
+            let is_sole_member = true;
+            barriers.complete_request(GROUP, is_sole_member);
+            assert!(matches!(barriers.admit(GROUP), Admission::Done(Ok(()))));
         };
         confirm();
-        barriers.clear_single_member([1].into_iter());
+        barriers.clear_single_member([GROUP].into_iter());
         confirm();
         barriers.stop();
         assert!(matches!(
-            barriers.admit(1),
+            barriers.admit(GROUP),
             Admission::Done(Err(ReadError::Stopped))
         ));
     }

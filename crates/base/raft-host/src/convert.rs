@@ -106,6 +106,7 @@ pub(crate) fn from_wire(
     if is_read_index && entries.len() != 1 {
         return Err("a read-index message without its context");
     }
+    // `raft` forwards a read-index request without a term. Every other message from a peer has one.
     if kind == eraftpb::MessageType::MsgReadIndex && message.term != 0 {
         return Err("a read-index request with a term");
     }

@@ -257,11 +257,12 @@ impl<F: FileSystem> Host<F> {
 
     /// Handles [`Input::TrimLog`].
     fn trim_log(&mut self) -> Result<(), Fatal> {
-        // The queue of rewritten records always counts as one file.
+        // Allow one extra file, because raft-engine always counts one for its queue of rewritten records.
         let used_bytes = self.log.used_bytes();
         let is_large = used_bytes > self.config.log.purge_bytes + self.config.log.file_bytes;
         let mut batch = self.log.new_batch();
         for group in self.groups.values_mut().filter(|group| !group.has_ended()) {
+            // Called even for a small log, because it records the applied index for the next trim.
             let compact_index = group.next_trim_index(used_bytes, self.now);
             if is_large {
                 group.compact(&mut batch, compact_index)?;

@@ -14,6 +14,7 @@ const MAX_SEEN_PER_ORIGIN: usize = 65_536;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Origin {
     pub(crate) node: NodeId,
+    /// A random number for each start of the node's process, because `seq` restarts with it.
     pub(crate) incarnation: u64,
     pub(crate) seq: u64,
 }
@@ -167,6 +168,7 @@ impl Proposals {
 #[derive(Default)]
 pub(crate) struct ForwardDeduplicator {
     term: u64,
+    /// The sequence numbers seen from each node and incarnation.
     seen: BTreeMap<(NodeId, u64), BTreeSet<u64>>,
 }
 
@@ -191,6 +193,7 @@ impl ForwardDeduplicator {
             self.term = current_term;
             self.seen.clear();
         }
+        // Only the last term that this node led is tracked. `self.term` is 0 if it has led none since it started.
         if term != self.term || term == 0 {
             return ForwardAction::Ignore;
         }
@@ -231,6 +234,11 @@ pub(crate) fn refusal_error(busy: bool, leader: Option<NodeId>) -> ProposeError 
 mod tests {
     use super::*;
 
+    const TERM: u64 = 5;
+    const REQUEST: RequestId = 7;
+    const OTHER_REQUEST: RequestId = 8;
+    const DEADLINE: u64 = 100;
+
     fn origin(seq: u64) -> Origin {
         Origin {
             node: 2,
@@ -242,12 +250,19 @@ mod tests {
     #[test]
     fn a_forwarded_proposal_is_accepted_once_and_only_by_the_leader_of_its_term() {
         let mut deduplicator = ForwardDeduplicator::default();
+        // The last two arguments are the proposal's term and the term that this node leads, if any.
         assert_eq!(deduplicator.decide(origin(1), 0, None), ForwardAction::Ignore);
-        assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Accept);
-        assert_eq!(deduplicator.decide(origin(1), 5, Some(5)), ForwardAction::Ignore);
-        for term in [4, 6] {
+        assert_eq!(
+            deduplicator.decide(origin(1), TERM, Some(TERM)),
+            ForwardAction::Accept
+        );
+        assert_eq!(
+            deduplicator.decide(origin(1), TERM, Some(TERM)),
+            ForwardAction::Ignore
+        );
+        for term in [TERM - 1, TERM + 1] {
             assert_eq!(
-                deduplicator.decide(origin(2), term, Some(5)),
+                deduplicator.decide(origin(2), term, Some(TERM)),
                 ForwardAction::Ignore
             );
         }
@@ -256,13 +271,22 @@ mod tests {
             ..origin(1)
         };
         let other_node = Origin { node: 3, ..origin(1) };
-        assert_eq!(deduplicator.decide(restarted, 5, Some(5)), ForwardAction::Accept);
-        assert_eq!(deduplicator.decide(other_node, 5, Some(5)), ForwardAction::Accept);
+        assert_eq!(
+            deduplicator.decide(restarted, TERM, Some(TERM)),
+            ForwardAction::Accept
+        );
+        assert_eq!(
+            deduplicator.decide(other_node, TERM, Some(TERM)),
+            ForwardAction::Accept
+        );
 
         // A refusal promises that the proposal is never applied, so a deposed leader must not refuse one that it accepted.
-        assert_eq!(deduplicator.decide(origin(1), 5, None), ForwardAction::Ignore);
-        assert_eq!(deduplicator.decide(origin(2), 5, None), ForwardAction::Refuse);
-        assert_eq!(deduplicator.decide(origin(1), 5, Some(6)), ForwardAction::Ignore);
+        assert_eq!(deduplicator.decide(origin(1), TERM, None), ForwardAction::Ignore);
+        assert_eq!(deduplicator.decide(origin(2), TERM, None), ForwardAction::Refuse);
+        assert_eq!(
+            deduplicator.decide(origin(1), TERM, Some(TERM + 1)),
+            ForwardAction::Ignore
+        );
     }
 
     #[test]
@@ -270,13 +294,13 @@ mod tests {
         let mut deduplicator = ForwardDeduplicator::default();
         for seq in 1..=MAX_SEEN_PER_ORIGIN as u64 + 1 {
             assert_eq!(
-                deduplicator.decide(origin(seq), 5, Some(5)),
+                deduplicator.decide(origin(seq), TERM, Some(TERM)),
                 ForwardAction::Accept
             );
         }
         for seq in [1, 2] {
             assert_eq!(
-                deduplicator.decide(origin(seq), 5, Some(5)),
+                deduplicator.decide(origin(seq), TERM, Some(TERM)),
                 ForwardAction::Ignore
             );
         }
@@ -285,29 +309,32 @@ mod tests {
     #[test]
     fn a_proposal_is_resent_only_in_its_term() {
         let mut proposals = Proposals::default();
-        let seq = proposals.add(7, 5, 100);
-        proposals.resend_after(seq, Bytes::new(), 0, 2);
-        assert!(proposals.due_for_resend(5, 1).is_empty());
-        assert!(proposals.due_for_resend(6, 2).is_empty());
-        assert_eq!(proposals.due_for_resend(5, 2), [(seq, Bytes::new())]);
+        let seq = proposals.add(REQUEST, TERM, DEADLINE);
+        let now = 0;
+        let backoff_ticks = 2;
+        let due_at = now + backoff_ticks;
+        proposals.resend_after(seq, Bytes::new(), now, backoff_ticks);
+        assert!(proposals.due_for_resend(TERM, due_at - 1).is_empty());
+        assert!(proposals.due_for_resend(TERM + 1, due_at).is_empty());
+        assert_eq!(proposals.due_for_resend(TERM, due_at), [(seq, Bytes::new())]);
     }
 
     #[test]
     fn a_proposal_counts_as_dropped_only_after_an_entry_of_a_later_term() {
         let mut proposals = Proposals::default();
-        proposals.add(7, 5, 100);
-        assert!(proposals.on_entry_applied(5).is_empty());
-        assert_eq!(proposals.on_entry_applied(6), [7]);
+        proposals.add(REQUEST, TERM, DEADLINE);
+        assert!(proposals.on_entry_applied(TERM).is_empty());
+        assert_eq!(proposals.on_entry_applied(TERM + 1), [REQUEST]);
     }
 
     #[test]
     fn a_proposal_that_a_snapshot_may_contain_never_counts_as_dropped() {
         let mut proposals = Proposals::default();
-        proposals.add(7, 4, 100);
-        proposals.add(8, 5, 100);
-        assert_eq!(proposals.on_snapshot_installed(5), [7]);
-        assert!(proposals.on_entry_applied(6).is_empty());
-        assert!(proposals.take_expired(99).is_empty());
-        assert_eq!(proposals.take_expired(100), [8]);
+        proposals.add(REQUEST, TERM - 1, DEADLINE);
+        proposals.add(OTHER_REQUEST, TERM, DEADLINE);
+        assert_eq!(proposals.on_snapshot_installed(TERM), [REQUEST]);
+        assert!(proposals.on_entry_applied(TERM + 1).is_empty());
+        assert!(proposals.take_expired(DEADLINE - 1).is_empty());
+        assert_eq!(proposals.take_expired(DEADLINE), [OTHER_REQUEST]);
     }
 }

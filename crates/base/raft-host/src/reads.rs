@@ -1,4 +1,5 @@
 //! Tracks linearizable reads from their arrival until the state machine has applied their read index.
+//! A *context* is the number that matches the leader's confirmation to its read-index request.
 //!
 //! ```text
 //!   waiting --issue(context)--> in flight --confirm(index)--> confirmed --applied >= index--> done
@@ -49,7 +50,7 @@ impl Reads {
     }
 
     /// Moves all waiting reads into a new request and returns its context, or `None` if no read is waiting.
-    /// `reuse_context` is set only for a planted bug.
+    /// `reuse_context` is set only by a test that plants this bug for the simulator to find.
     pub(crate) fn issue(&mut self, now: u64, clock: Duration, reuse_context: bool) -> Option<u64> {
         if self.waiting.is_empty() {
             return None;
@@ -109,7 +110,7 @@ impl Reads {
         }
     }
 
-    /// Removes and returns the reads whose index has been applied.
+    /// Removes and returns the reads whose index has been applied, each with that index.
     pub(crate) fn take_completed(&mut self, applied: u64) -> Vec<(RequestId, u64)> {
         let mut completed = Vec::new();
         while let Some(first) = self.confirmed.first_entry() {
@@ -149,6 +150,8 @@ impl Reads {
 mod tests {
     use super::*;
 
+    const DEADLINE: u64 = 100;
+
     fn issue(reads: &mut Reads) -> u64 {
         reads.issue(0, Duration::ZERO, false).unwrap()
     }
@@ -156,15 +159,15 @@ mod tests {
     #[test]
     fn a_read_waits_for_its_own_confirmation_and_for_its_index() {
         let mut reads = Reads::default();
-        reads.add(1, 100);
+        reads.add(1, DEADLINE);
         let first = issue(&mut reads);
-        reads.add(2, 100);
+        reads.add(2, DEADLINE);
         let second = issue(&mut reads);
         assert!(reads.confirm(first, 10).is_some());
         assert!(reads.take_completed(9).is_empty());
         assert_eq!(reads.take_completed(10), [(1, 10)]);
 
-        reads.add(3, 100);
+        reads.add(3, DEADLINE);
         reads.confirm_locally(11);
         assert!(reads.take_completed(10).is_empty());
         assert_eq!(reads.take_completed(11), [(3, 11)]);
@@ -177,7 +180,7 @@ mod tests {
         let causes: [fn(&mut Reads); 2] = [Reads::reset, |reads| reads.retry(1)];
         for invalidate_contexts in causes {
             let mut reads = Reads::default();
-            reads.add(1, 100);
+            reads.add(1, DEADLINE);
             let old = issue(&mut reads);
             invalidate_contexts(&mut reads);
             let new = issue(&mut reads);

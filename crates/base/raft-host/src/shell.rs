@@ -109,6 +109,7 @@ enum SendError {
 enum Waiter {
     Propose(oneshot::Sender<Result<AppliedProposal, ProposeError>>),
     Read(oneshot::Sender<Result<u64, ReadError>>),
+    /// The callers of [`HostHandle::read_barrier`] that share one read-index request.
     Barrier(GroupId, Vec<Reader>),
     ConfChange(oneshot::Sender<Result<Membership, ConfChangeError>>),
     Transfer(oneshot::Sender<Result<(), TransferError>>),
@@ -483,7 +484,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
     }
 
     /// Waits for a request or the next tick, then drains the queue. Returns the round's inputs and whether
-    /// the host should stop.
+    /// the host should stop. `next_tick` is `None` while ticks are stopped; any new work restarts them.
     fn collect_inputs(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
         let mut inputs = Vec::new();
         let mut stop = false;
@@ -623,6 +624,7 @@ impl<T: Transport> OutputDispatcher<T> {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Read(tx)), Reply::Read(_, result)) => drop(tx.send(result)),
                 (Some(Waiter::Barrier(group, readers)), Reply::Read(_, result)) => {
+                    // Later reads may skip the barrier if this node is alone in the group and is contacting no peer.
                     let is_sole_member =
                         result.is_ok() && has_no_messages && self.leads_as_sole_member(group);
                     self.barriers.complete_request(group, is_sole_member);

@@ -267,6 +267,7 @@ impl SnapshotReceiver {
                 last_progress_at: now,
             });
         }
+        // Take the chunk's transfer out of `current`. It is put back below unless it has ended.
         let Some(mut incoming) = self
             .current
             .take_if(|i| i.transfer_id == transfer && i.from == from)
@@ -397,6 +398,7 @@ mod tests {
         }
     }
 
+    /// Returns the three chunks of the snapshot `onetwothree`, sent under the id `transfer`.
     fn chunks(transfer: u64) -> Vec<SnapshotChunk> {
         let head = RaftMessage {
             snapshot: Some(crate::wire::SnapshotMeta {
@@ -427,7 +429,7 @@ mod tests {
             }
         }
 
-        /// Delivers a chunk. Returns the acknowledged sequence number (or `REFUSED`) and, once it is
+        /// Delivers a chunk. Returns the next sequence number that is expected (or `REFUSED`) and, once it is
         /// complete, the snapshot's content.
         fn deliver(&mut self, from: NodeId, chunk: &SnapshotChunk) -> (Option<u64>, Option<String>) {
             let machine = &mut self.machine;
@@ -545,6 +547,7 @@ mod tests {
         let mut outgoing = OutgoingSnapshot::new(5, RaftMessage::default(), source, 10, 0).unwrap();
         assert_eq!(outgoing.handle_ack(&ack(5, 0), 0), TransferState::Running);
         assert_eq!(outgoing.fill_window().unwrap().len(), 2);
+        // This is transfer 5, so responses to transfer 4 are ignored.
         assert_eq!(outgoing.handle_ack(&ack(4, 2), 0), TransferState::Running);
         assert_eq!(outgoing.handle_ack(&refusal(4), 0), TransferState::Running);
         assert_eq!(outgoing.handle_ack(&ack(5, 1), 0), TransferState::Running);

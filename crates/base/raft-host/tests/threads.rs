@@ -25,7 +25,7 @@ const GROUP: u64 = 1;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
-/// inspect it and reuse it across restarts.
+/// inspect it and reuse it across restarts. The response to a command is the number of lines so far.
 #[derive(Clone, Default)]
 struct LineMachine {
     state: Arc<Mutex<LineState>>,
@@ -274,6 +274,7 @@ async fn every_member_accepts_proposals_and_reads() {
     assert_eq!(status.progress.len(), 2);
     assert_eq!(status.membership.voters().collect::<Vec<_>>(), [1, 2, 3]);
 
+    // One byte more than the default `max_proposal_bytes`.
     let big = vec![0u8; (2 << 20) + 1];
     let error = cluster.hosts[&leader]
         .propose(GROUP, big.into())
@@ -369,6 +370,7 @@ async fn a_lost_forward_is_sent_again_and_applied_once() {
         routes.lock().unwrap().insert(node, host.clone());
         host
     });
+    // Each host proposes twice. The response counts the lines, so it would reveal a duplicate.
     for (count, host) in (1..).zip(hosts.iter().chain(&hosts)) {
         assert_eq!(
             propose(host, "line".to_owned()).await.response,
@@ -595,6 +597,7 @@ async fn a_sole_member_needs_a_majority_for_reads_once_it_has_a_second_voter() {
     };
     let host = start_with_config(settings, &[peer(1)], &LineMachine::default(), &routes);
     propose(&host, "first".to_owned()).await;
+    // The first read confirms that the node is alone, and the second takes the shortcut for that case.
     for _ in 0..2 {
         host.read_barrier(GROUP).await.unwrap();
     }
@@ -698,6 +701,7 @@ async fn a_damaged_log_is_refused_with_its_directory_and_a_remedy() {
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(path, bytes).unwrap();
+    // The first attempt may truncate the damaged tail. The second must still refuse the log.
     for attempt in 0..2 {
         let error = open(dir.path(), LineMachine::default()).unwrap_err();
         assert!(
@@ -883,6 +887,7 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
             .unwrap();
         (!early.is_empty(), !late.messages.is_empty())
     };
+    // Set up a sole voter with a learner. After a restart, it wins a new term and appends in the same round.
     let mut host = open();
     round(&mut host, vec![Input::Campaign { group: GROUP }]);
     let change = ConfChange::AddLearner(peer(2));
@@ -903,10 +908,10 @@ fn appends_are_sent_before_the_sync_only_if_their_term_is_durable() {
         id,
         data: "x".into(),
     };
-    assert_eq!(
-        round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]),
-        (false, true)
-    );
+    let (sent_before_sync, sent_after_sync) =
+        round(&mut host, vec![Input::Campaign { group: GROUP }, propose(2)]);
+    assert!(!sent_before_sync, "the new term is not durable yet");
+    assert!(sent_after_sync);
     let status = host.status(GROUP).unwrap();
     // The learner acknowledges everything.
     let body = RaftMessage {
@@ -936,6 +941,7 @@ async fn a_log_of_few_large_entries_is_trimmed() {
         ..config(1, dir.path())
     };
     let host = start_with_config(config.clone(), &[peer(1)], &lines, &routes);
+    // A trim drops the entries that were applied before the previous trim, but only if the log is large.
     let trim = async || {
         host.trim_log().await;
         host.status(GROUP).await.unwrap()
@@ -956,6 +962,7 @@ async fn a_log_of_few_large_entries_is_trimmed() {
     assert!(status.log_bytes <= config.log.purge_bytes, "{status:?}");
     stop(host, &routes, 1).await;
     let host = start_with_config(config, &[peer(1)], &lines, &routes);
+    // One small line, 101 large ones, and this one.
     assert_eq!(propose(&host, "after".to_owned()).await.response, "103");
 }
 

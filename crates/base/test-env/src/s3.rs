@@ -10,6 +10,7 @@ use std::time::Duration;
 use crate::{PortLease, free_port, skip, wait};
 
 const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// The `weed` options that each need a port, in the order of `S3Server::ports`. The first is the S3 API.
 const PORT_OPTIONS: [&str; 8] = [
     "s3.port",
     "s3.port.grpc",
@@ -92,6 +93,7 @@ impl S3Server {
             }
             Err(error) => return Err(error),
         };
+        // Wait until the server responds or has exited.
         let started = wait::try_until("SeaweedFS starts", START_TIMEOUT, || {
             server.probe().is_ok() || !matches!(server.process.try_wait(), Ok(None))
         });
@@ -108,6 +110,7 @@ impl S3Server {
         format!("http://127.0.0.1:{}", self.ports[0].port())
     }
 
+    /// Succeeds once the S3 port sends the start of an HTTP response, whatever its status.
     fn probe(&self) -> io::Result<()> {
         let mut stream = TcpStream::connect(("127.0.0.1", self.ports[0].port()))?;
         stream.set_read_timeout(Some(Duration::from_secs(5)))?;

@@ -79,10 +79,12 @@ impl Caller {
     pub(crate) fn set_grants(&self, grants: &[Grant<'_>]) {
         assert!(grants.len() <= MAX_GRANTS);
         let mut changes = Vec::new();
+        // Each slot has a fixed id, so its binding from the previous call is overwritten or deleted.
         for slot in 0..MAX_GRANTS {
             let id = Uuid::from_u64_pair(1, slot as u64);
             let binding_key = binding_key(BindingId::from_uuid(id));
             let Some(grant) = grants.get(slot) else {
+                // A change without a value deletes the key.
                 changes.push((binding_key, None));
                 continue;
             };

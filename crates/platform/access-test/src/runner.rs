@@ -68,6 +68,7 @@ fn bearer(token: &str) -> (String, String) {
     ("authorization".to_owned(), format!("Bearer {token}"))
 }
 
+/// Returns one grant for each permission, in the same order, followed by [`MEMBERSHIP`].
 fn exact_grants(permissions: &[Permission]) -> Vec<Grant<'_>> {
     let grants = permissions.iter().map(|permission| Grant {
         action: &permission.action,
@@ -222,7 +223,9 @@ impl<'a> PermissionTest<'a> {
         let response = self.transport.send(request).await;
         // A 404 always counts as a refusal, because the 404 of a hidden project can match the row's expected
         // response.
-        if response.status != 404 && (response.status != status || case.expected.matches(&response)) {
+        let is_refused =
+            response.status == 404 || (response.status == status && !case.expected.matches(&response));
+        if !is_refused {
             self.record_failure(case, "another project's administrator is not refused", &response);
         }
         let request = case.with_certificate(UNPRIVILEGED_SERVICE);
@@ -246,6 +249,7 @@ impl<'a> PermissionTest<'a> {
             let caller_label = format!("a caller without `{}`", permission.action);
             self.expect_refusal(case, &caller_label, request.clone(), refusal)
                 .await;
+            // The row needs the built-in role itself, so an equivalent custom role must be refused.
             if permission.action == ADMIN_ROLE {
                 let mut grants = exact_grants(permissions);
                 grants[index].action = ALL_PERMISSIONS;
@@ -261,6 +265,8 @@ impl<'a> PermissionTest<'a> {
         }
     }
 
+    /// Expects `status`, and a response that differs from the permitted caller's. The status alone is not enough,
+    /// because a list may refuse by returning 200 without the item.
     async fn expect_refusal(&mut self, case: &Case, caller_label: &str, request: Request, status: u16) {
         let response = self.transport.send(request).await;
         if response.status != status || case.expected.matches(&response) {
@@ -311,6 +317,7 @@ impl<'a> PermissionTest<'a> {
                 Some(Value::String(text)) => self.set_variable(name, text),
                 Some(value) => self.set_variable(name, value),
                 None => {
+                    // A placeholder lets the later rows run.
                     self.set_variable(name, "missing");
                     self.record_failure(case, &format!("the response has no `{pointer}`"), response);
                 }
@@ -382,6 +389,7 @@ impl<'a> PermissionTest<'a> {
             rest = after.trim_start();
         }
 
+        // `@NAME` is a body that the test has set, `<TEXT` is plain text, and anything else is JSON.
         let body = match rest.split_at_checked(1) {
             Some(("@", name)) => self.bodies[name].clone(),
             Some(("<", text)) => text.replace("\\n", "\n").into_bytes(),
@@ -400,6 +408,7 @@ impl<'a> PermissionTest<'a> {
     }
 }
 
+/// Replaces each `{parameter}` in a path. One without a value becomes `ghost`, a resource that does not exist.
 fn fill_path(template: &str, parameters: &BTreeMap<String, String>) -> String {
     let segments = template
         .split('/')

@@ -90,6 +90,7 @@ fn https_client(issue: &dyn Fn(&str) -> TlsConfig, certificate: Option<&str>) ->
             .client_config()
             .as_ref()
             .clone(),
+        // A certificate is issued only to learn the path of the CA file.
         None => anonymous_client_config(&issue("service/unused").ca).unwrap(),
     };
     let builder = hearth_service::http_client::internet().no_proxy();

@@ -25,7 +25,7 @@ const METHODS: [Method; 6] = [
 pub(crate) struct Conventions {
     /// Path prefixes that need no bearer token.
     pub(crate) public: Vec<&'static str>,
-    /// Path prefixes that follow a foreign protocol.
+    /// Path prefixes that follow a foreign protocol, such as OAuth or the PowerDNS API.
     pub(crate) protocols: Vec<&'static str>,
     /// Path prefixes whose responses get no derived fields.
     pub(crate) verbatim: Vec<&'static str>,
@@ -78,7 +78,7 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let has_prefix_in = |prefixes: &[&str]| prefixes.iter().any(|prefix| path.starts_with(prefix));
     let is_public = has_prefix_in(&conventions.public);
     let is_foreign_protocol = has_prefix_in(&conventions.protocols);
-    let resource = precondition_for(&document["paths"], &path);
+    let resource_precondition = precondition_for(&document["paths"], &path);
     // A POST creates a resource if its path is a collection, that is, if a path `PATH/{id}` exists too.
     let member_prefix = format!("{path}/{{");
     let mut paths = document["paths"].as_object().into_iter().flatten();
@@ -94,7 +94,7 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
     let is_mutation = !(method.is_safe() || is_public || is_foreign_protocol);
     let accepts_idempotency_key = is_mutation && !declares_parameter(operation, "Idempotency-Key");
     let precondition = if is_mutation && !declares_parameter(operation, "If-Match") {
-        resource
+        resource_precondition
     } else {
         Precondition::Handler
     };
@@ -105,11 +105,13 @@ fn finish_operation(document: &mut Value, path: String, method: Method, conventi
         add_parameter(operation, if_match_parameter());
     }
 
+    // In a JSON pointer, `~1` stands for `/`.
     let is_upload = operation
         .pointer("/requestBody/content/application~1octet-stream")
         .is_some();
     let rules = conventions.overrides.apply(operation, &method, &path, is_upload);
 
+    // Plan the response fields that are computed from others, such as RFC 3339 timestamps.
     let mut derived = Vec::new();
     if !is_foreign_protocol {
         let statuses = finish_responses(&mut operation["responses"], &method);

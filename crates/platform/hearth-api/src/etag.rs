@@ -51,6 +51,7 @@ pub(crate) fn precondition_failure(request: &Parts, current: Response) -> Option
                 .into_response(),
         )
     };
+    // A PUT could create the resource, so its absence is a mismatch. Other methods get the read's own error.
     if current.status() == StatusCode::NOT_FOUND && request.method == Method::PUT {
         return mismatch("`If-Match` failed: the resource does not exist");
     }
@@ -65,9 +66,8 @@ pub(crate) fn precondition_failure(request: &Parts, current: Response) -> Option
         .filter_map(|value| value.to_str().ok());
     let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
     // A reverse proxy that compresses responses marks their ETags as weak.
-    if expected
-        .any(|candidate| candidate == "*" || tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/")))
-    {
+    let is_current = |candidate: &str| tag.is_some_and(|tag| tag == candidate.trim_start_matches("W/"));
+    if expected.any(|candidate| candidate == "*" || is_current(candidate)) {
         return None;
     }
     mismatch("`If-Match` failed: the resource has changed")

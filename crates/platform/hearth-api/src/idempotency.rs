@@ -314,6 +314,8 @@ impl Claim {
     /// Stores the request's outcome. Returns the response even if storing fails.
     pub(crate) async fn finish(self, response: Response) -> Response {
         let status = response.status();
+        // A 4xx changed nothing, so it gets no state and its record is deleted. A 5xx, or a response that is too
+        // large or streamed, cannot be replayed and is stored as `Unknown`.
         let (state, response) = if status.is_client_error() {
             (None, response)
         } else {
@@ -341,6 +343,7 @@ impl Claim {
 
     /// Writes the record's final state, or deletes the record if `state` is `None`.
     async fn store_outcome(&self, state: Option<State>) -> Result<(), TableError> {
+        // The request that created the record always has its lease. Revoking a lease deletes its record.
         let lease = self.lease.as_ref().map_or(0, Lease::id);
         let client = self.table.client();
         match state {
@@ -350,6 +353,7 @@ impl Claim {
                 } else {
                     0
                 };
+                // Each tenant's records have a size limit. Above it, the oldest are deleted early.
                 let evicted = self.budget.add(&self.tenant, lease, bytes);
                 let put = self.table.put_op(&self.name, &self.record(state), lease)?;
                 client.txn(Txn::new().then([put])).await?;
@@ -379,6 +383,7 @@ mod tests {
         sender.try_send(Ok("abcde")).unwrap();
         let body = Body::from_stream(futures::stream::poll_fn(move |context| chunks.poll_recv(context)));
         let (content, body) = fingerprint(body, 4).await.unwrap();
+        // The first four bytes, followed by the length, which a stream does not declare.
         assert_eq!(content, "abcdNone");
         sender.try_send(Ok("fg")).unwrap();
         drop(sender);

@@ -68,6 +68,7 @@ impl ApiMiddleware {
             return body_too_large_response(route);
         }
         if route.rules.is_dry_run_endpoint {
+            // The dry runner needs the store to write audit records for denied requests.
             request.extensions_mut().insert(self.requests.clone());
         }
 
@@ -121,6 +122,7 @@ impl ApiMiddleware {
         if !has_idempotency_key(route, request.headers()) {
             return self.serve_conditionally(route, request).await;
         }
+        // The limit on how much of the body identifies the request. An upload's own limit is too large to buffer.
         let limit = if route.is_upload {
             self.body_limit
         } else {
@@ -151,17 +153,18 @@ impl ApiMiddleware {
             Ok(lock) => lock,
             Err(error) => return error.into_response(),
         };
-        let response =
-            match etag::precondition_failure(&parts, read_resource(lock.read_request(&parts)).await) {
-                Some(failure) => failure,
-                None => self.handle(route, Request::from_parts(parts, body)).await,
-            };
+        let current = read_resource(lock.read_request(&parts)).await;
+        let response = match etag::precondition_failure(&parts, current) {
+            Some(failure) => failure,
+            None => self.handle(route, Request::from_parts(parts, body)).await,
+        };
         lock.release().await;
         response
     }
 
     /// Runs the handler, and adds the ETag and derived fields to a successful JSON response.
     async fn handle(&self, route: &Route, request: Request) -> Response {
+        // The methods differ only for a HEAD request that uses the GET route. Its response has no body.
         let is_verbatim = route.is_foreign_protocol || request.method() != route.method;
         // A stream's handler is cancelled when the caller's access is revoked. POST handlers are exempt,
         // because they start work that they must get the chance to clean up.
@@ -170,6 +173,7 @@ impl ApiMiddleware {
         } else {
             request.extensions().get::<OpenStream>().cloned()
         };
+        // An essential operation may write to the space that Chainfire reserves when it is nearly full.
         let call = chainfire_client::with_reserve(route.rules.is_essential, self.call_handlers(request));
         let response = match stream {
             None => call.await,

@@ -75,6 +75,7 @@ impl Pagination {
     /// Parses the paging parameters of a query string, and returns the remaining parameters as a URI.
     fn split(query: &str) -> Result<(Self, Uri), ApiError> {
         let mut page = Self::default();
+        // axum parses a query only as part of a URI, so the other parameters are appended to `/?`.
         let mut rest = form_urlencoded::Serializer::for_suffix("/?".to_owned(), "/?".len());
         for (name, value) in form_urlencoded::parse(query.as_bytes()) {
             let is_duplicate = match &*name {
@@ -163,6 +164,7 @@ mod tests {
 
     #[test]
     fn aliases_are_equivalent_and_other_parameters_are_preserved() {
+        // A token is its position in hexadecimal, so `61` is `a`.
         let (page, rest) = Pagination::split("limit=2&name=a%26b&page_token=61").unwrap();
         assert_eq!(page.limit, Some(2));
         assert_eq!(page.after(), Some("a"));

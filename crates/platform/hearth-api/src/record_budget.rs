@@ -1,5 +1,7 @@
 //! Limits the total size of each tenant's idempotency records. When a tenant exceeds the limit, its oldest
 //! records are deleted before they expire.
+//!
+//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -132,6 +132,7 @@ impl HttpBody for GuardedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         let this = &mut *self;
         let frame = if this.is_aborted() {
+            // Read no further. The error is returned below.
             Poll::Pending
         } else {
             Pin::new(&mut this.body).poll_frame(context)
@@ -144,10 +145,8 @@ impl HttpBody for GuardedBody {
             this.abort(AbortReason::Revoked(error));
         }
         if let Poll::Ready(Some(Ok(frame))) = &frame {
-            match this
-                .remaining_bytes
-                .checked_sub(frame.data_ref().map_or(0, |data| data.len() as u64))
-            {
+            let frame_bytes = frame.data_ref().map_or(0, |data| data.len() as u64);
+            match this.remaining_bytes.checked_sub(frame_bytes) {
                 Some(remaining) => this.remaining_bytes = remaining,
                 None => this.abort(AbortReason::TooLarge),
             }

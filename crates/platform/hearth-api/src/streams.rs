@@ -1,5 +1,7 @@
 //! Long-lived requests: WebSockets, event streams, uploads, downloads and commands. Their number is limited
 //! per tenant and per project, and they are closed when the caller's access is revoked.
+//!
+//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -83,6 +85,7 @@ impl StreamLimiter {
             && !access.is_administrator()
         {
             slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
+            // Only members count, so that an outsider cannot use up a project's slots.
             if let Some(project) = project.filter(|project| access.sees(project.id)) {
                 let holder = format!("project `{}` has", project.name);
                 slots.push(self.acquire_slot(
@@ -141,6 +144,7 @@ impl OpenStream {
             )
             .into_response();
         }
+        // A body of one chunk goes to the connection at once, which leaves nothing to abort.
         if response
             .body()
             .size_hint()

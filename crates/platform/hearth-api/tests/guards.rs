@@ -1,5 +1,7 @@
 //! Tests of the limits on the audit outbox and on idempotency records, and of requests that are interrupted
 //! by a revocation or a disconnect.
+//!
+//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 mod refusals;
 
@@ -91,6 +93,7 @@ impl Service {
         }
     }
 
+    /// Sends a request with the idempotency key `key`. The body of [`PUT_THING`] is the size of its response.
     async fn send(
         &self,
         user: usize,
@@ -112,6 +115,7 @@ impl Service {
         self.router.clone().oneshot(request.unwrap()).await.unwrap()
     }
 
+    /// Sends the request `count` times as Ada, and returns the statuses.
     async fn flood(&self, request_line: &str, count: usize) -> Vec<u16> {
         let requests = stream::iter(0..count).map(|_| self.send(ADA, request_line, None, "0"));
         requests
@@ -204,9 +208,12 @@ async fn interrupted_requests_fail_and_are_recorded() {
 
     service.world.disable(service.users[ADA].id, "ada").unwrap();
     assert_eq!(pending_request.await.status(), 401);
+    // The download must fail before it ends. The pause gives the revocation time to take effect.
     while file.next().await.unwrap().is_ok() {
         tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     }
+    // Records are written in order, so Ada's are stored once this request returns. They are those of the
+    // disconnected upload, the download, and the revoked upload.
     service.send(BOB, PUT_THING, None, "0").await;
     let events = service
         .events()

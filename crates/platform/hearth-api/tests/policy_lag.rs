@@ -100,6 +100,7 @@ impl Service {
         let config = ClientConfig::new([self.chainfire.address.clone()]);
         let writer = Client::connect(&config, Some(self.chainfire.identity.clone())).unwrap();
         let gate_guard = self.gate.write().await;
+        // Aegis writes this key with every change of the policy.
         let marker = (records::POLICY_KEY.to_owned(), json!({"v": records::VERSION}));
         for (key, value) in changes.iter().chain([&marker]) {
             writer.put(key, value.to_string()).await.unwrap();
@@ -143,7 +144,10 @@ async fn new_key_project_and_membership_take_effect_immediately() {
     let service = Service::start().await;
     let world = TestWorld::new().unwrap();
     let user = world.user("ada").unwrap();
-    let [(key, secret), (_, unknown_secret)] = [(); 2].map(|()| world.api_key(user, None, u64::MAX).unwrap());
+    let new_api_key = || world.api_key(user, None, u64::MAX).unwrap();
+    let (key, secret) = new_api_key();
+    // This key's record is never written to Chainfire.
+    let (_, unknown_secret) = new_api_key();
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let [shop, blog, foreign] = ["shop", "blog", "foreign"].map(|name| project(organisation, name));
     let v = records::VERSION;
@@ -167,6 +171,7 @@ async fn new_key_project_and_membership_take_effect_immediately() {
     let new_member = [binding(user, Node::Project(foreign.id))];
     assert_eq!(service.status_after(&new_key, &secret, "shop").await, 200);
     assert_eq!(service.status_after(&new_project, &secret, "blog").await, 200);
+    // A project stays hidden until the user is a member.
     assert_eq!(
         service.status_after(&[foreign.record], &secret, "foreign").await,
         404

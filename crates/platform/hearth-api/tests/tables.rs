@@ -23,6 +23,7 @@ async fn concurrent_updates_are_not_lost_and_pages_are_contiguous() {
             .map(|name| increment(&table, name)),
     )
     .await;
+    // `0` follows `/` in ASCII, so this is the first key after the table's range.
     chainfire.client.put("/counters0", "outside").await.unwrap();
 
     let (first, has_more) = table.page(None, 1).await.unwrap();
@@ -53,10 +54,12 @@ async fn a_cache_follows_changes_across_a_compaction_and_a_damaged_record() {
     // The cache has not opened its watch yet, so the watch will start at a compacted revision.
     client.delete("/counters/a").await.unwrap();
     increment(&table, "b").await;
-    client.compact(increment(&table, "b").await).await.unwrap();
+    let revision = increment(&table, "b").await;
+    client.compact(revision).await.unwrap();
     cache.refresh().await.unwrap();
     assert_eq!(contents(&cache), "b2");
 
+    // A damaged record fails the refresh until it is repaired.
     client.put("/counters/c", "{").await.unwrap();
     assert!(matches!(cache.refresh().await, Err(TableError::Invalid { key, .. }) if key == "/counters/c"));
     client.put("/counters/c", "7").await.unwrap();
@@ -65,6 +68,7 @@ async fn a_cache_follows_changes_across_a_compaction_and_a_damaged_record() {
     cache.refresh().await.unwrap();
     assert_eq!(contents(&cache), "c7");
 
+    // A record of a newer format version is refused.
     client.put("/records/x", r#"{"v":2}"#).await.unwrap();
     let versioned = Table::<Value>::new(client, "/records/").versioned(Format::new("the record", 1), "v");
     assert!(matches!(versioned.get("x").await, Err(TableError::Version(_))));

@@ -127,11 +127,11 @@ impl SmtpServer {
                 "the sender must be an address, such as `Example <id@example.org>`",
             ));
         }
-        let login = match [&settings.username, &settings.password]
-            .map(|text| text.clone().filter(|text| !text.is_empty()))
-        {
-            [None, None] => None,
-            [Some(username), Some(password)] => Some((username, password)),
+        let username = settings.username.clone().filter(|text| !text.is_empty());
+        let password = settings.password.clone().filter(|text| !text.is_empty());
+        let login = match (username, password) {
+            (None, None) => None,
+            (Some(username), Some(password)) => Some((username, password)),
             _ => return Err(invalid("`username` and its password must be given together")),
         };
         let exposes_password = login.is_some() && security == SmtpSecurity::Plaintext;
@@ -183,8 +183,10 @@ impl SmtpServer {
         let tls = match self.security {
             SmtpSecurity::Plaintext => Tls::None,
             SmtpSecurity::Tls => Tls::Wrapper(parameters()?),
+            // STARTTLS, without a fallback to plain text.
             _ => Tls::Required(parameters()?),
         };
+        // "Dangerous" only means that the builder starts without TLS, which is set here.
         let mut builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&self.host)
             .port(self.port)
             .tls(tls);

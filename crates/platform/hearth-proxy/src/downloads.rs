@@ -34,6 +34,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 #[derive(Clone)]
 struct Downloads {
     directory: Option<PathBuf>,
+    /// The transfer slots of each client group.
     transfers: Arc<[Arc<Semaphore>]>,
     hasher: RandomState,
 }
@@ -80,6 +81,7 @@ impl Downloads {
             if let Ok(metadata) = fs::metadata(&path).await
                 && metadata.is_file()
             {
+                // Both CLI paths have the same name, and the first that exists wins.
                 files.entry(name).or_insert((path, metadata.len()));
             }
         }

@@ -60,6 +60,7 @@ struct MergedDocument {
 }
 
 impl MergedDocument {
+    /// Adds a service's components, tags and paths, except for the paths in `skipped`.
     fn add(&mut self, service: &str, document: &Value, skipped: &[&str]) {
         let components = components(document);
         let renames = self.renames(service, &components);
@@ -77,7 +78,8 @@ impl MergedDocument {
                     inline_security(operation, document, &renames);
                 }
             }
-            if self.shapes.insert(shape(path)) {
+            let is_unclaimed = self.shapes.insert(shape(path));
+            if is_unclaimed {
                 self.paths.insert(path.clone(), item);
             } else {
                 self.paths
@@ -289,6 +291,7 @@ mod tests {
             merged["paths"]["/v1/keys"]["get"]["security"],
             json!([{"token": []}])
         );
+        // `Key` differs, so `AList`, which refers to it, is renamed too. `Error` is the same in both services.
         let schemas = &merged["components"]["schemas"];
         assert_eq!(schemas["BCAList"]["items"]["$ref"], "#/components/schemas/BCKey");
         assert_eq!(schemas["Key"]["type"], "string");

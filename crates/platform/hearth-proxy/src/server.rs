@@ -54,9 +54,11 @@ pub enum ServerError {
 struct Proxy {
     api: Api,
     identity: Identity,
+    /// The operator's own certificate for the cluster's public name.
     public: Option<Arc<PublicCertificate>>,
     backends: Vec<Backend>,
     console: &'static [Asset],
+    /// The services' OpenAPI documents, from which the routes are learned.
     catalog: Catalog,
     cluster: Cluster,
     forwarder: Forwarder,
@@ -171,6 +173,7 @@ async fn metrics(
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
 ) -> Response {
+    // A reverse proxy on this host also connects from loopback, but sets `X-Forwarded-For`.
     if !peer.ip().to_canonical().is_loopback() || headers.contains_key(FORWARDED_FOR) {
         return no_metrics().into_response();
     }
@@ -186,6 +189,7 @@ fn no_metrics() -> ApiError {
     .hint("scrape each service's own port, or use `hearth metrics`")
 }
 
+/// Tells a client the cluster's URL, CA certificate, services and control-plane nodes.
 async fn discovery(State(proxy): ProxyState) -> Result<Json<Value>, ApiError> {
     let status = proxy.status().await;
     let port = proxy.api.listen.port();

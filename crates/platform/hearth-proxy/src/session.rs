@@ -73,6 +73,8 @@ impl Session {
     ) -> Result<(), ApiError> {
         let mut exchange = Request::new(Body::empty());
         *exchange.method_mut() = Method::POST;
+        // Aegis itself and the creation of a TSIG key need more privileged tokens. Everything else gets an
+        // ordinary one.
         *exchange.uri_mut() = Uri::from_static(match (service, method.as_str(), path) {
             (AEGIS, ..) => "/session/token?for_aegis=true",
             ("flashdns", "POST", "/v1/keys") => "/session/token?for_dns_keys=true",
@@ -149,8 +151,10 @@ fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
         let is_read =
             matches!(*request.method(), Method::GET | Method::HEAD) && !headers.contains_key(header::UPGRADE);
         let site = headers.get("sec-fetch-site");
+        // `none` means that the user started the request, for example from the address bar.
         return is_read && site.is_none_or(|site| site == "same-origin" || site == "none");
     };
+    // HTTP/2 has the host in the URI, and HTTP/1 in a header.
     let host = request.uri().authority().map(http::uri::Authority::as_str);
     let host = host.or_else(|| headers.get(header::HOST)?.to_str().ok());
     let public = public_url.and_then(|url| url.trim_end_matches('/').strip_prefix("https://"));
@@ -159,6 +163,7 @@ fn is_same_origin(request: &Request, public_url: Option<&str>) -> bool {
         .ok()
         .and_then(|origin| origin.strip_prefix("https://"));
     let mut allowed_hosts = host.into_iter().chain(public);
+    // Browsers omit the default port from `Origin`.
     origin.is_some_and(|origin| {
         allowed_hosts.any(|allowed| allowed.trim_end_matches(":443").eq_ignore_ascii_case(origin))
     })

@@ -154,6 +154,7 @@ async fn a_service_sees_the_clients_address_and_not_the_proxys_identity() {
                 .unwrap()
         };
         let (body, _) = tokio::join!(calls, connection);
+        // The service reports the client's address, no peer identity, and the cookies joined into one header.
         assert_eq!(body, format!("{client} None \"a=1; b=2\""));
     }
 }
@@ -171,6 +172,7 @@ async fn identities_are_checked_on_both_sides() {
         "{error}"
     );
 
+    // Another service listens at Aegis's address.
     fixture
         .start_service("metrics", aegis, &["/a"], echo_router("metrics", "/a"))
         .await;

@@ -87,6 +87,7 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
     }
     for (request_line, session, origin, status) in [
         ("POST /services/aegis/v1/users", "ended", own_origin.as_str(), 401),
+        // The mock answers 429 for this session, so the proxy cannot check it.
         ("POST /services/aegis/v1/users", "unchecked", &own_origin, 503),
         (
             "POST /services/aegis/v1/users",
@@ -94,6 +95,7 @@ async fn a_session_is_exchanged_for_the_least_privileged_token() {
             "https://other.example",
             403,
         ),
+        // A session must not obtain an access token that scripts could read.
         ("POST /services/aegis/v1/whoami/tokens", "live", &own_origin, 403),
     ] {
         assert_eq!(

@@ -88,6 +88,7 @@ async fn nothing_is_collected_while_any_manifest_or_index_is_unreadable() {
     truncate(&directory.path().join(only_backup.object_name()));
     repository.collect_garbage("other").await.unwrap_err();
 
+    // Only the deleted backup's data chunk and index chunk are collected. A file that is not a chunk stays.
     let foreign = directory.path().join("chunks").join(PROJECT).join("notes");
     fs::write(&foreign, "not a chunk").unwrap();
     assert_eq!(repository.collect_garbage(PROJECT).await.unwrap().objects, 2);
@@ -133,6 +134,7 @@ async fn every_chunk_of_a_base_must_have_its_recorded_size() {
     truncate(&directory.path().join(base_chunk));
     let mut file = next.file("root", size_bytes, base.file("root")).await.unwrap();
     file.write(1, b"x").await.unwrap_err();
+    // After one failed write, every later step fails too.
     file.write(CHUNK_BYTES as u64, b"x").await.unwrap_err();
     file.finish().await.unwrap_err();
     assert!(next.file("volume", size_bytes, None).await.is_err());
@@ -170,6 +172,7 @@ async fn verification_distinguishes_damage_from_io_errors_and_destroys_no_chunk(
     let report = repository.verify_replacement(&new, &[&new]).await.unwrap();
     assert_eq!(report.damaged_chunks, 1, "indexes are always read");
 
+    // A missing key file is what an unmounted repository looks like.
     remove(&directory.path().join("repository.json"));
     let unmounted = repository.verify(&new).await;
     assert!(matches!(unmounted, Err(BackupError::NoRepository(_))));
@@ -237,12 +240,14 @@ async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
             );
         }
     }
-    repository.stored_bytes(&too_long[1..]).await.unwrap();
+    let longest_valid = &too_long[1..];
+    repository.stored_bytes(longest_valid).await.unwrap();
 
     let short = repository.change_passphrase("1234567").await;
     assert!(matches!(short, Err(BackupError::Invalid(_))));
     let relative = Location::Directory("backups".into()).repository_id().await;
     assert!(matches!(relative, Err(BackupError::Invalid(_))));
+    // The same data has different chunk ids in different namespaces.
     assert_ne!(
         repository.key().hash(PROJECT, b"one"),
         repository.key().hash("other", b"one")

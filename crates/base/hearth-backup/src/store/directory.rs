@@ -78,6 +78,7 @@ impl Directory {
         run_blocking(move || work(&directory, &name)).await
     }
 
+    /// Writes the key file, unless one exists.
     pub(super) fn create(&self, key_file: &[u8]) -> Result<()> {
         let path = self.0.join(KEY_FILE);
         if path.exists() {
@@ -109,6 +110,7 @@ impl Directory {
         let Ok(key_file) = self.0.join(KEY_FILE).metadata() else {
             return Err(BackupError::NoRepository(self.to_string()));
         };
+        // Only chunks are refused on a nearly full disk. Garbage collection must still be able to write its lock.
         if name.starts_with("chunks/") {
             self.check_free_space(contents.len() as u64)?;
         }
@@ -129,6 +131,7 @@ impl Directory {
         )))
     }
 
+    /// Sets the sticky bit on all backup data, if the directory is one that systemd-tmpfiles cleans.
     pub(super) fn exempt_from_cleaning(&self) -> Result<()> {
         if !matches!(
             Volatility::of(&self.0),

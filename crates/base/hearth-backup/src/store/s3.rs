@@ -181,6 +181,7 @@ fn describe(error: reqwest::Error) -> String {
     causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
+/// Sends a request without retrying. Stops reading once the body is larger than any valid object.
 async fn send_once(request: RequestBuilder) -> reqwest::Result<Response> {
     let mut response = request.send().await?;
     let mut body = Vec::new();
@@ -258,6 +259,7 @@ impl S3 {
             "AuthorizationQueryParametersError" | "PermanentRedirect" => {
                 "; check the region and the endpoint"
             }
+            // The body is not an S3 error document.
             "" => "; check that the endpoint is an S3 server",
             _ => "",
         };
@@ -274,6 +276,7 @@ impl S3 {
         })
     }
 
+    /// Creates the bucket if the server says that it does not exist. Later requests report any other refusal.
     pub(super) async fn ensure_bucket(&self) -> Result<()> {
         let url = self
             .bucket
@@ -317,7 +320,9 @@ impl S3 {
         if if_exists == IfExists::Keep {
             let response = self.send(&|| request().header(IF_NONE_MATCH, "*")).await?;
             match response.status {
+                // The object exists and was kept.
                 StatusCode::PRECONDITION_FAILED => return Ok(()),
+                // The server has no conditional writes, so fall back to a plain write.
                 StatusCode::NOT_IMPLEMENTED => {}
                 _ => return self.expect_success("write", name, response).map(drop),
             }

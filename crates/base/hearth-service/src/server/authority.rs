@@ -44,6 +44,7 @@ enum State {
     PassThrough,
 }
 
+/// Copies a client's bytes from `input` to `output` frame by frame, and repairs HEADERS frames on the way.
 #[derive(Debug, Default)]
 struct Filter {
     state: State,
@@ -70,6 +71,7 @@ impl Filter {
                 return Some(());
             }
             State::Preface => {
+                // Wait for the rest of a partial preface. Anything else is not HTTP/2.
                 if !PREFACE.starts_with(&self.input) {
                     self.state = State::PassThrough;
                 }
@@ -247,9 +249,11 @@ impl AsyncRead for AuthorityRepairStream {
             if filter.state == State::PassThrough {
                 return Pin::new(stream).poll_read(context, buffer);
             }
+            // Use the caller's buffer as scratch space: read into it, feed the filter, and take the bytes back.
             let filled_before = buffer.filled().len();
             ready!(Pin::new(&mut *stream).poll_read(context, buffer))?;
-            if buffer.filled().len() == filled_before {
+            let is_eof = buffer.filled().len() == filled_before;
+            if is_eof {
                 return Poll::Ready(Ok(()));
             }
             filter.feed(&buffer.filled()[filled_before..]);
@@ -295,8 +299,10 @@ impl AsyncWrite for AuthorityRepairStream {
 mod tests {
     use super::*;
 
+    /// An empty SETTINGS frame.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
 
+    /// Wraps a header block in a HEADERS frame for stream 1, with the flag END_HEADERS (4).
     fn headers(block: &[u8]) -> Vec<u8> {
         let length = u32::try_from(block.len()).unwrap().to_be_bytes();
         [&length[1..], &[FRAME_TYPE_HEADERS, 4, 0, 0, 0, 1], block].concat()
@@ -306,6 +312,7 @@ mod tests {
     /// header.
     fn request(authority: &str) -> Vec<u8> {
         let length = encode_integer(authority.len(), 7);
+        // 0x83 is `:method: POST`, 0x41 starts the `:authority` literal, and the last part is `te: x`.
         headers(
             &[
                 &[0x83, 0x41],
@@ -317,6 +324,7 @@ mod tests {
         )
     }
 
+    /// Feeds `input` to a new filter, `piece` bytes at a time.
     fn filtered(input: &[u8], piece: usize) -> (Vec<u8>, State) {
         let mut filter = Filter::default();
         input.chunks(piece).for_each(|piece| filter.feed(piece));
@@ -339,6 +347,7 @@ mod tests {
             let frames = &output[PREFACE.len() + SETTINGS.len()..];
             let (first, second) = frames.split_at(frames.len() / 2);
             assert_eq!(first, second);
+            // The frame's header has the repaired block's length.
             assert_eq!(first, headers(&first[FRAME_HEADER_BYTES..]));
             let decoded = loona_hpack::Decoder::new()
                 .decode(&first[FRAME_HEADER_BYTES..])

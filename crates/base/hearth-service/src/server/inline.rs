@@ -26,9 +26,12 @@ const MAX_IDLE_CAPACITY_BYTES: usize = 16 << 10;
 /// Maximum number of polling rounds before the task yields to other tasks.
 const MAX_ROUNDS: usize = 16;
 
-/// Bits of [`Wakeups::state`].
+// The bits of `Wakeups::state`.
+/// The connection needs to be polled.
 const CONNECTION: u8 = 1;
+/// The streams need to be polled.
 const STREAMS: u8 = 2;
+/// The task is inside [`Driver::poll`].
 const RUNNING: u8 = 4;
 
 /// Hands hyper's stream futures to a [`Driver`]. The default value spawns them on the runtime instead.
@@ -39,6 +42,7 @@ impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Executo
     fn execute(&self, stream: F) {
         match &self.0 {
             Some(shared) => {
+                // hyper uses the executor only for HTTP/2.
                 shared.is_http2.store(true, Ordering::Relaxed);
                 lock(&shared.new_streams).push(Box::pin(stream));
             }
@@ -62,6 +66,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 struct Socket {
     stream: Box<dyn Stream>,
     buffer: Vec<u8>,
+    /// Number of bytes at the start of `buffer` that were already written to `stream`.
     written: usize,
 }
 
@@ -121,6 +126,7 @@ impl AsyncWrite for BufferedSocket {
         let mut bytes_buffered = 0;
         for slice in slices {
             let count = slice.len().min(MAX_BUFFERED_BYTES - buffer.len());
+            // Grow a large buffer to its limit in one step, so that doubling cannot exceed the limit.
             if buffer.len() + count > MAX_IDLE_CAPACITY_BYTES {
                 buffer.reserve_exact(MAX_BUFFERED_BYTES - buffer.len());
             }
@@ -136,6 +142,7 @@ impl AsyncWrite for BufferedSocket {
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.0.is_http2.load(Ordering::Relaxed) {
+            // The driver flushes once, after all rounds.
             return Poll::Ready(Ok(()));
         }
         lock(&self.0.socket).poll_flush(context)

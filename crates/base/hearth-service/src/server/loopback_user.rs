@@ -1,4 +1,6 @@
 //! Determines whether a plain-text loopback client is the cluster's owner or another user of the host.
+//!
+//! The owner is root, the user that runs the server, or the user that owns its data directory.
 
 use std::fs;
 use std::io;
@@ -188,9 +190,11 @@ mod tests {
         let process = tempfile::tempdir().unwrap();
         for (name, state, uid, arguments, is_relay) in [
             ("qemu-system-x86", "S", 1000, UNRESTRICTED_CMDLINE, true),
+            // An exiting QEMU has no command line, but may still have sockets.
             ("qemu-system-x86", "S", 1000, "", true),
             ("qemu-system-x86", "S", 1000, "user,id=net0,restrict=on", false),
             ("qemu-system-x86", "S", 1001, UNRESTRICTED_CMDLINE, false),
+            // A zombie has closed its sockets.
             ("qemu-system-x86", "Z", 1000, "", false),
             ("curl", "S", 1000, UNRESTRICTED_CMDLINE, false),
         ] {

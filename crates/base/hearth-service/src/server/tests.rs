@@ -58,6 +58,7 @@ async fn connect(tasks: &Tasks) -> h2::client::SendRequest<Bytes> {
     client
 }
 
+/// Adds gRPC's five-byte prefix: the compression flag and the length.
 fn framed(message: &[u8]) -> Vec<u8> {
     [&[0], &(message.len() as u32).to_be_bytes()[..], message].concat()
 }
@@ -92,6 +93,7 @@ async fn only_one_whole_message_takes_the_direct_path() {
     let tasks = Tasks::new();
     let client = connect(&tasks).await;
     let message = framed(b"a");
+    // gRPC status 0 is OK, and 5 is NOT_FOUND.
     let direct_response = (framed(b"direct:a"), Some(HeaderValue::from_static("0")));
     assert_eq!(call(&client, &[&message]).await, direct_response);
     assert_eq!(call(&client, &[&message, b""]).await, direct_response);
@@ -170,6 +172,7 @@ async fn connection_ends_when_the_user_certificate_expires() {
 
     for (certificate, should_end) in [(&valid, false), (&expired, true)] {
         let chain = [CertificateDer::from_pem_slice(certificate.cert_pem.as_bytes()).unwrap()];
+        // With a timeout of zero, only a future that is ready at once succeeds.
         let result = tokio::time::timeout(
             Duration::ZERO,
             wait_for_revocation(&identity, Some("grant"), &chain),

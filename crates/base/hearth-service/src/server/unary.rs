@@ -49,6 +49,7 @@ impl UnaryReply {
         let too_large = |_| Status::resource_exhausted(format!("a response of {length} bytes exceeds 4 GiB"));
         let prefix = u32::try_from(length).map_err(too_large)?;
         let mut bytes = Vec::with_capacity(MESSAGE_PREFIX_BYTES + length);
+        // The compression flag: uncompressed.
         bytes.put_u8(0);
         bytes.put_u32(prefix);
         encode(&mut bytes);
@@ -69,6 +70,7 @@ pub(super) struct DirectDispatcher {
 }
 
 impl DirectDispatcher {
+    /// Returns whether a request may take the fast path, which neither echoes a request id nor decompresses.
     pub(super) fn accepts(&self, request: &Request<Incoming>) -> bool {
         let headers = request.headers();
         self.service.serves(request.uri().path())
@@ -89,7 +91,8 @@ impl DirectDispatcher {
             .as_ref()
             .and_then(|frame| frame.as_ref().ok()?.data_ref());
         let message = data.and_then(whole_message);
-        // Some clients end the stream with a separate empty DATA frame.
+        // Some clients end the stream with a separate empty DATA frame. Skip those. Any other frame is kept in
+        // `extra_frame`, and sends the request to the router.
         let mut extra_frame = None;
         while message.is_some() && !body.is_end_stream() {
             extra_frame = body.frame().await;
@@ -159,9 +162,10 @@ impl hyper::body::Body for ReplyBody {
         if let Some(message) = self.message.take() {
             return Poll::Ready(Some(Ok(Frame::data(message))));
         }
-        if std::mem::replace(&mut self.trailers_sent, true) {
+        if self.trailers_sent {
             return Poll::Ready(None);
         }
+        self.trailers_sent = true;
         let mut trailers = HeaderMap::with_capacity(1);
         trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))

@@ -1,5 +1,8 @@
 //! Tests of client certificate checks. Each rejected certificate has exactly one defect, and every client
 //! trusts the server.
+//!
+//! A process's certificate names its machine, which can be removed from the cluster. A user's certificate names
+//! its grant (the credential and permissions that it was issued under), which can be revoked.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

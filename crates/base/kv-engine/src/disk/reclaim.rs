@@ -7,6 +7,9 @@
 //! | a sealed journal | flushing every keyspace that has writes in it |
 //! | dead values in tables | compacting them together with their tombstones |
 //! | tables that a compaction replaced | the next memtable rotation after their last snapshot is dropped |
+//!
+//! A pass scans each keyspace to measure its live data, and compacts those that are *sparse*: at least a third
+//! of their data is dead. [`ReclaimMode::Now`] treats every keyspace that is not empty as sparse.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -102,7 +105,7 @@ impl Disk {
             ReclaimMode::Background => {
                 (total_written - written_before) as f64 / last_pass_at.elapsed().as_secs_f64()
             }
-            // The operator may just have stopped the writers.
+            // The past write rate is ignored, because the operator may just have stopped the writers.
             ReclaimMode::Now => 0.0,
         };
 
@@ -170,6 +173,7 @@ impl Disk {
     /// Frees the sealed journals by flushing every keyspace.
     fn evict_journals(&self) -> Result<(), EngineError> {
         let db = &self.inner.db;
+        // Up to this size there is only the active journal, which cannot be freed.
         if db.journal_disk_space().map_err(|e| self.error(e))? <= JOURNAL_BYTES {
             return Ok(());
         }
@@ -188,6 +192,7 @@ impl Disk {
             .try_for_each(|keyspace| self.flush(keyspace, MAX_MERGE_BYTES))
     }
 
+    /// Measures a keyspace's live data, to decide whether it is sparse.
     fn scan(
         &self,
         keyspace: &fjall::Keyspace,
@@ -227,6 +232,7 @@ impl Disk {
         Ok(Some(live))
     }
 
+    /// Flushes and fully compacts a keyspace. `scanned_seqno` is the newest write when its scan started.
     fn compact(
         &self,
         keyspace: &fjall::Keyspace,
@@ -279,6 +285,7 @@ impl Disk {
         Ok(())
     }
 
+    /// Fails unless the disk has room for `bytes` plus [`HEADROOM_BYTES`].
     pub(crate) fn require_space(&self, bytes: u64) -> Result<(), EngineError> {
         let path = &self.inner.path;
         let stat =

@@ -59,6 +59,7 @@ impl Cancellation {
     }
 }
 
+/// Keeps every entry, and periodically checks whether to cancel. Holds `None` in fjall's own compactions.
 struct CancellationFilter(Option<Cancellation>);
 
 impl CompactionFilter for CancellationFilter {
@@ -149,6 +150,7 @@ mod tests {
         let writer = disk.clone();
         let hot_keyspace = keyspace.clone();
         let partial_output = output.clone();
+        // Each check flushes one more memtable, like a busy writer, until the backlog cancels the compaction.
         let outcome = disk.rewrite(&keyspace, move || {
             assert!(partial_output.exists());
             assert!(hot_keyspace.tree.l0_run_count() < 20, "fjall slows writers down");
@@ -163,6 +165,6 @@ mod tests {
         let (disk, keyspace) = open();
         disk.rewrite(&keyspace, || Ok(())).unwrap();
         assert_eq!(keyspace.table_count(), 1);
-        assert_eq!(keyspace.len().unwrap(), 26);
+        assert_eq!(keyspace.len().unwrap(), 26, "the 25 large keys and `hot`");
     }
 }

@@ -30,8 +30,10 @@ fn an_import_refuses_a_missing_repeated_or_trailing_frame_and_any_changed_byte()
         import.finish()
     };
 
+    // Frames 0 and 1 hold one pair each, and frame 2 ends the export.
     let intact = concat_frames(&[0, 1, 2]);
     import(&intact)?;
+    // A missing pair, a repeated pair, a missing end, and a frame after the end.
     for order in [&[0, 2][..], &[0, 1, 1, 2], &[0, 1], &[0, 1, 2, 0]] {
         assert!(import(&concat_frames(order)).is_err(), "{order:?}");
     }

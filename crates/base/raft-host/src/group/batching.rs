@@ -37,6 +37,7 @@ impl<F: FileSystem> Group<F> {
         self.batch.proposals.push((origin, data));
     }
 
+    /// Submits the batch, unless earlier proposals are still in flight.
     pub(super) fn submit_batch_if_idle(&mut self, out: &mut Output) {
         let log = &self.node.raft.raft_log;
         let is_busy = if self.is_leader() {
@@ -115,6 +116,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
+    /// Tells the proposer, on this node or another, that its proposal will not be appended.
     fn reject(&mut self, origin: Origin, reason: RefusalReason, out: &mut Output) {
         if !self.is_own(origin) {
             self.send_refusal(origin, reason, out);

@@ -24,8 +24,9 @@ impl<F: FileSystem> Group<F> {
         let informed = members
             .iter()
             .filter(|(_, progress)| progress.committed_index >= change.index);
-        // Once this set is a quorum, every majority of the remaining voters includes one that knows of the
-        // commit, and the others learn of it from that voter's vote messages.
+        // Count the members that know of the commit, this leader, and the removed voters. Once they form a quorum,
+        // every majority of the remaining voters includes one that knows of the commit. The others then learn of
+        // it from that voter's vote messages.
         let counted = informed
             .map(|(id, _)| *id)
             .chain(removed)

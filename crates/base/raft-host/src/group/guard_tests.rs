@@ -16,7 +16,9 @@ use crate::{
     Reply, SnapshotSink, SnapshotSource, StateMachine,
 };
 
+/// Identifies the current start of the process.
 const INCARNATION: u64 = 5;
+const REQUEST: u64 = 7;
 const LEASE_TICKS: u64 = 3;
 const TICK: Duration = Duration::from_secs(1);
 
@@ -161,6 +163,7 @@ fn a_restarted_member_ignores_elections_for_one_timeout() {
     let mut fixture = Fixture::new();
     let timeout = fixture.config.election_ticks as u64;
     let fresh = fixture.follower();
+    // The first call created the group in the log, so opening it again counts as a restart.
     let restarted = fixture.follower();
     for kind in [MessageType::MsgRequestVote, MessageType::MsgRequestPreVote] {
         let mut message = Message::default();
@@ -168,6 +171,7 @@ fn a_restarted_member_ignores_elections_for_one_timeout() {
         assert!(!fresh.must_ignore_vote_request(&message, timeout));
         assert!(restarted.must_ignore_vote_request(&message, timeout));
         assert!(!restarted.must_ignore_vote_request(&message, timeout + 1));
+        // A context marks the vote request of a leadership transfer.
         message.context = b"handover".to_vec().into();
         assert!(!restarted.must_ignore_vote_request(&message, timeout));
     }
@@ -180,7 +184,9 @@ fn a_restarted_member_ignores_elections_for_one_timeout() {
 fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
     let mut fixture = Fixture::new();
     let mut group = fixture.follower();
-    let seq = group.proposals.add(7, 1, 100);
+    let term = 1;
+    let deadline = 100;
+    let seq = group.proposals.add(REQUEST, term, deadline);
     let refuse = |incarnation| Refuse {
         incarnation,
         seq,
@@ -190,12 +196,13 @@ fn a_refusal_for_an_earlier_incarnation_fails_no_proposal() {
     group.handle_refusal(&refuse(INCARNATION - 1), &mut out);
     assert!(out.replies.is_empty());
     group.handle_refusal(&refuse(INCARNATION), &mut out);
-    assert!(matches!(out.replies[..], [Reply::Proposed(7, Err(_))]));
+    assert!(matches!(out.replies[..], [Reply::Proposed(REQUEST, Err(_))]));
 }
 
 fn conf_change_error(group: &mut Group<DefaultFileSystem>, change: &ConfChange) -> Option<ConfChangeError> {
     let mut out = Output::default();
-    group.conf_change(1, change, 0, &mut out);
+    let now = 0;
+    group.conf_change(1, change, now, &mut out);
     match out.replies.pop() {
         Some(Reply::ConfChanged(_, outcome)) => outcome.err(),
         _ => None,
@@ -210,8 +217,10 @@ fn only_one_valid_membership_change_at_a_time_is_proposed() {
     assert!(matches!(on_follower, Some(ConfChangeError::NotLeader { .. })));
 
     let mut group = fixture.leader();
+    // A new leader assumes that its log may hold an unapplied change. Rule that out.
     group.node.raft.pending_conf_index = 0;
     for change in [
+        // Id 0 is not allowed, node 2 already is a voter, and nodes 4 and 5 are not members.
         ConfChange::AddVoter(peer(0)),
         ConfChange::AddVoter(peer(2)),
         ConfChange::AddLearner(peer(2)),
@@ -219,6 +228,7 @@ fn only_one_valid_membership_change_at_a_time_is_proposed() {
         ConfChange::Promote(2),
         ConfChange::Promote(4),
         ConfChange::Remove(4),
+        // A joint change must not be empty, nested or partly invalid.
         ConfChange::Joint(Vec::new()),
         ConfChange::Joint(vec![ConfChange::Joint(vec![valid.clone()])]),
         ConfChange::Joint(vec![valid.clone(), ConfChange::Remove(5)]),

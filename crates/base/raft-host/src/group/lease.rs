@@ -74,6 +74,7 @@ impl<F: FileSystem> Group<F> {
     /// Whether the lease is valid at `clock`, so that no other node can be the leader.
     pub(super) fn holds_lease(&mut self, clock: Option<Duration>) -> bool {
         let raft = &self.node.raft;
+        // Remember a transfer even after `raft` abandons it, because its message may still arrive.
         if raft.lead_transferee.is_some() {
             self.lease.last_transfer_term = raft.term;
         }
@@ -85,6 +86,7 @@ impl<F: FileSystem> Group<F> {
         self.is_leader() && is_unexpired && term > self.lease.last_transfer_term
     }
 
+    /// True only in a test that plants this bug, to prove that the simulator detects it.
     fn ignores_lease_expiry(&self) -> bool {
         #[cfg(feature = "planted-bugs")]
         return self.config.planted == Some(crate::PlantedBug::EndlessLease);

@@ -19,6 +19,7 @@ impl<F: FileSystem> Group<F> {
         out: &mut Output,
     ) -> Result<(), Fatal> {
         let from = message.from;
+        // Any message lets a follower forward its next batch of proposals.
         self.batch.awaits_leader = false;
         if self.membership().get(from).is_some() {
             self.last_seen.insert(from, now);
@@ -27,6 +28,7 @@ impl<F: FileSystem> Group<F> {
         // Update the hibernation state first. Heartbeats do not count as activity.
         match &message.body {
             Some(Body::Sleep(sleep)) => {
+                // The leader asks this idle group to hibernate. `try_sleep` decides at the end of the round.
                 self.sleep_request = if self.asleep { None } else { Some((from, *sleep)) };
                 return Ok(());
             }
@@ -186,6 +188,8 @@ impl<F: FileSystem> Group<F> {
         Ok(())
     }
 
+    /// Reports a transfer's outcome to `raft`. After a success, the leader retains the entries that the member
+    /// needs to catch up.
     fn end_snapshot_transfer(&mut self, to: NodeId, state: TransferState, now: u64) {
         let transfer = self.outgoing_snapshots.remove(&to);
         let finished = state == TransferState::Finished;
@@ -204,6 +208,7 @@ impl<F: FileSystem> Group<F> {
         self.node.report_snapshot(to, status);
     }
 
+    /// Retransmits unacknowledged chunks, and abandons stalled transfers in both directions.
     pub(super) fn tick_snapshots(&mut self, now: u64, out: &mut Output) -> Result<(), Fatal> {
         self.snapshot_receiver.tick(now);
         if !self.is_leader() {

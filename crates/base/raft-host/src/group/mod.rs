@@ -3,6 +3,9 @@
 //!
 //! `now` and all deadlines are in ticks. The methods that check for a planted bug return true only in tests
 //! of the simulator, which enable a deliberate bug to prove that it is detected.
+//!
+//! The log shrinks in two ways. It is compacted whenever it holds too many entries. The service can also request
+//! a *trim* ([`crate::Input::TrimLog`]), which frees the space of old entries however few they are.
 
 mod batching;
 mod deferred;
@@ -97,6 +100,7 @@ pub(crate) struct Group<F: FileSystem> {
     catching_up: BTreeMap<NodeId, CatchUp>,
     /// A snapshot that was passed to `raft` and is waiting to be installed.
     pending_snapshot: Option<(ReceivedSnapshot, Membership)>,
+    /// Counts outgoing snapshots, to give each a new transfer id.
     next_transfer: u64,
     lease: lease::Lease,
     /// Whether the group is hibernating; see `sleep.rs`.
@@ -302,6 +306,7 @@ impl<F: FileSystem> Group<F> {
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
         }
+        // Members that are catching up may lower the index, so check again that enough is left to compact.
         let compact_index = compact_index.min(self.catch_up_retention_index(log.used_bytes(), now));
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
             return Ok(false);
@@ -332,8 +337,8 @@ impl<F: FileSystem> Group<F> {
     /// retain the entries that a follower lacks. An unresponsive follower counts for at most `LAGGING_GRACE_TRIMS`
     /// trims.
     pub(crate) fn next_trim_index(&mut self, log_bytes: u64, now: u64) -> u64 {
-        let trim_index = std::mem::replace(&mut self.applied_at_trim, self.applied)
-            .min(self.catch_up_retention_index(log_bytes, now));
+        let applied_at_last_trim = std::mem::replace(&mut self.applied_at_trim, self.applied);
+        let trim_index = applied_at_last_trim.min(self.catch_up_retention_index(log_bytes, now));
         let mut lagging = self.status(now).progress;
         lagging.retain(|follower| follower.matched < trim_index);
         self.lagging_trims = if lagging.is_empty() {
@@ -424,12 +429,15 @@ impl<F: FileSystem> Group<F> {
         self.has_ended() || self.known_leader().is_none() || (self.asleep && !self.is_leader())
     }
 
+    /// Whether another group on this node has taken over this group's state.
     pub(crate) fn has_ended(&self) -> bool {
         self.machine.has_ended()
     }
 
     /// Deletes the state machine's data and fails all pending requests.
     pub(crate) fn remove(mut self) -> Result<Vec<Reply>, Fatal> {
+        // An ended group applies nothing more on any member. Otherwise the other members may still apply a
+        // pending proposal.
         let proposal_error = if self.has_ended() {
             ProposeError::Dropped
         } else {

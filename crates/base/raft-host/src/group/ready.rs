@@ -77,6 +77,7 @@ impl<F: FileSystem> Group<F> {
         self.apply(log, ready.take_committed_entries(), out)?;
         self.complete_reads(out);
 
+        // True only in a test that plants this bug for the simulator to find.
         let skip_hard_state = self.forgets_hard_state();
         let entries = ready.take_entries();
         let hard_state = ready.hs().cloned();
@@ -151,6 +152,7 @@ impl<F: FileSystem> Group<F> {
     ) -> Result<(), Fatal> {
         let mut normal_entries: Vec<Entry> = Vec::new();
         for entry in entries {
+            // The removal of a voter may have to wait (see `deferred.rs`), and all later entries wait with it.
             if !self.deferred.is_empty() {
                 self.deferred.push(entry);
                 continue;
@@ -230,6 +232,7 @@ impl<F: FileSystem> Group<F> {
                 Ok(after)
             }
         };
+        // The state machine gets the entry even if the change was rejected, so that its index has no gap.
         let membership = self.membership().clone();
         let payload = Payload::Membership(&membership);
         self.apply_to_machine(&[Committed {
@@ -304,6 +307,7 @@ impl<F: FileSystem> Group<F> {
         }
     }
 
+    /// Whether the request was made on this node, since the process last started.
     pub(super) fn is_own(&self, origin: Origin) -> bool {
         origin.node == self.config.node && origin.incarnation == self.config.incarnation
     }
@@ -311,6 +315,7 @@ impl<F: FileSystem> Group<F> {
 
 /// Converts a decoded change to the `raft` crate's type, and extracts the peer addresses from its context.
 fn to_raft_conf_change(record: &ConfChangeRecord) -> (ConfChangeV2, Vec<Peer>) {
+    // The numbers below are the enum values in the `raft` crate's `eraftpb.proto`.
     let mut change = ConfChangeV2::default();
     change.set_transition(match record.transition {
         1 => ConfChangeTransition::Implicit,

@@ -89,6 +89,7 @@ impl<F: FileSystem> Group<F> {
         match self.forwarded.decide(origin, forward.term, leader_term) {
             ForwardAction::Ignore => {}
             ForwardAction::Refuse => self.send_refusal(origin, RefusalReason::NotLeader, out),
+            // The wire format has no reason for "too big", so that is reported as `Busy`.
             ForwardAction::Accept if forward.data.len() > self.config.max_proposal_bytes => {
                 self.send_refusal(origin, RefusalReason::Busy, out)
             }
@@ -108,6 +109,7 @@ impl<F: FileSystem> Group<F> {
 
     /// Handles the leader's refusal of a proposal from this node.
     pub(super) fn handle_refusal(&mut self, refuse: &Refuse, out: &mut Output) {
+        // Sequence numbers restart with the process, so a refusal from before a restart would hit another proposal.
         if refuse.incarnation != self.config.incarnation {
             return;
         }
@@ -197,6 +199,7 @@ impl<F: FileSystem> Group<F> {
         self.check_change(change, &mut singles, &mut peers)?;
         let mut message = ConfChangeV2::default();
         message.set_changes(singles.into());
+        // `raft` knows only node ids, so the addresses travel in the change's context. `learner` is unused there.
         let record = MembershipRecord {
             members: peers
                 .into_iter()

@@ -158,6 +158,7 @@ impl<F: FileSystem> GroupLog<F> {
         Ok(log)
     }
 
+    /// Stores a new group. `initial` is empty on a node that joins a running group; its log starts at index 0.
     fn create(&mut self, initial: &Membership, batch: &mut Batch) -> Result<(), String> {
         if !initial.members.is_empty() {
             self.record.truncated_index = INITIAL_INDEX_AND_TERM;
@@ -241,7 +242,7 @@ impl<F: FileSystem> GroupLog<F> {
     }
 
     /// Adds entries and the hard state to a batch. A change of the commit index alone is not written, because
-    /// it can be recovered from the leader.
+    /// it can be recovered from the leader. `forget_hard_state` is set only by a test that plants this bug.
     pub(crate) fn append(
         &mut self,
         batch: &mut Batch,
@@ -320,6 +321,7 @@ impl<F: FileSystem> GroupLog<F> {
         let term = self.term(index).map_err(|e| format!("entry {index}: {e}"))?;
         self.record.truncated_index = index;
         self.record.truncated_term = term;
+        // Keep the membership that is in effect at `index`, and all later ones.
         let keep_from = self
             .record
             .memberships
@@ -468,6 +470,7 @@ impl<F: FileSystem> Storage for GroupLog<F> {
                 },
             };
             bytes += entry_size(&entry) as u64;
+            // `raft` expects at least one entry, however large it is.
             if bytes > max && !entries.is_empty() {
                 break;
             }
@@ -486,6 +489,7 @@ impl<F: FileSystem> Storage for GroupLog<F> {
         if index > self.last_index {
             return Err(raft::Error::Store(StorageError::Unavailable));
         }
+        // `last_term` is still 0 while `open` calls this to look it up.
         if index == self.last_index && self.last_term > 0 {
             return Ok(self.last_term);
         }

@@ -46,9 +46,10 @@ fn reopen_after(tamper: impl FnOnce(&mut OpenLog)) -> Result<u64, OpenError> {
     };
     let mut batch = opened.log.new_batch();
     let entries = (1..=5).map(entry).collect();
+    let forget_hard_state = false;
     opened
         .group
-        .append(&mut batch, entries, Some(&hard_state), false)
+        .append(&mut batch, entries, Some(&hard_state), forget_hard_state)
         .unwrap();
     opened.log.commit(batch).unwrap();
     tamper(&mut opened);
@@ -95,6 +96,7 @@ fn a_log_that_lost_entries_at_either_end_is_refused() {
 
     let outcome = reopen_after(|opened| {
         let mut batch = opened.log.new_batch();
+        // A commit index beyond the last entry is what a lost tail looks like.
         opened.group.set_committed(&mut batch, 6).unwrap();
         opened.log.commit(batch).unwrap();
     });
@@ -105,17 +107,20 @@ fn a_log_that_lost_entries_at_either_end_is_refused() {
 fn a_torn_mark_slot_falls_back_to_the_previous_number() {
     let dir = tempfile::tempdir().unwrap();
     let open = || Mark::open(dir.path(), &Arc::new(DefaultFileSystem)).unwrap();
+    // `MARK` holds the number of the last durable batch. Writes alternate between its two slots.
+    let stored_number = || open().1;
     let (mut mark, _) = open();
     mark.write(1).unwrap();
     mark.write(2).unwrap();
     drop(mark);
-    assert_eq!(open().1, 2);
+    assert_eq!(stored_number(), 2);
 
     let path = dir.path().join("MARK");
     let mut bytes = std::fs::read(&path).unwrap();
+    // Damage the first slot, which holds the number 2.
     bytes[1] ^= 1;
     std::fs::write(&path, bytes).unwrap();
-    assert_eq!(open().1, 1);
+    assert_eq!(stored_number(), 1);
 }
 
 #[test]

@@ -81,8 +81,10 @@ mod tests {
             }
             latency.current(now).as_millis()
         };
+        // One sample is too few for a median.
         assert_eq!(latency_after(&[3000]), 0);
         assert_eq!(latency_after(&[1; 20]), 1);
+        // The median changes once five of the last nine syncs are slow.
         assert_eq!(latency_after(&[700; 4]), 1);
         assert_eq!(latency_after(&[700]), 700);
         assert_eq!(latency.current(now + 2 * MAX_SAMPLE_AGE), Duration::ZERO);

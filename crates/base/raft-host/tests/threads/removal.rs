@@ -78,9 +78,11 @@ impl Cluster {
 fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter() {
     let dir = tempfile::tempdir().unwrap();
     let mut cluster = Cluster::during_removal(dir.path());
+    // The leader neither applies nor acknowledges the removal while no other remaining voter knows of the commit.
     assert_eq!(cluster.replies, []);
     assert_eq!(cluster.voters(1), [1, 2, 3, 4]);
 
+    // Once node 2 knows, the removal is acknowledged. Node 3 still hears nothing.
     for message in std::mem::take(&mut cluster.withheld)
         .into_iter()
         .filter(|m| m.to == 2)
@@ -90,6 +92,7 @@ fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter
     assert!(matches!(cluster.replies[..], [Reply::ConfChanged(1, Ok(_))]));
     assert_eq!(cluster.voters(3), [1, 2, 3, 4]);
 
+    // Nodes 1 and 4 fail. The other two must still be able to elect a leader.
     cluster.hosts.retain(|node, _| [2, 3].contains(node));
     for node in [2, 3].repeat(100) {
         cluster.run(node, Input::Tick, |_| false);

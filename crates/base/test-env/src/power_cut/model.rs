@@ -1,5 +1,5 @@
 //! A file system model that tracks which changes a power cut could undo. It assumes only the guarantees of
-//! POSIX.
+//! POSIX. An operation returns `None` if the model does not know its path.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
@@ -151,6 +151,7 @@ impl FileSystem {
         paths
     }
 
+    /// Returns the parent directory of `path`, and the name of `path` in it.
     fn entry<'a>(&mut self, path: &'a Path) -> Option<(&mut Inode, &'a OsStr)> {
         let dir = self.find(path.parent()?)?;
         Some((&mut self.inodes[dir], path.file_name()?))

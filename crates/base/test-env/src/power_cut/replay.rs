@@ -9,6 +9,8 @@ use super::trace::Call;
 /// Patterns of temporary files. Nothing refers to such a file yet, so it may be renamed into place or removed
 /// in any order.
 const TEMPORARY_PATTERNS: [&str; 3] = ["*.new", "*.part", "*.tmp"];
+/// The scenario's directory, to which all paths are relative.
+const ROOT_DIR: &str = "";
 
 /// An annotation that a scenario records between system calls.
 #[derive(Clone, Copy, Debug)]
@@ -139,6 +141,7 @@ impl<'a> Replay<'a> {
         }
     }
 
+    /// Checks the rules that depend on the state before `call`, and notes whether the step has changed anything.
     fn check_before(&mut self, call: &Call) {
         let changed_path = match call {
             Call::Mark | Call::Sync(_) => return,
@@ -190,7 +193,7 @@ impl<'a> Replay<'a> {
         if !self.is_ordered(target) {
             return;
         }
-        for change in self.unsynced(Path::new("")) {
+        for change in self.unsynced(Path::new(ROOT_DIR)) {
             let is_exempt = change.kind == ChangeKind::Removal || change.path.starts_with(source);
             if !is_exempt {
                 self.report(format!("`{}` {action} while {change}", target.display()));
@@ -198,6 +201,7 @@ impl<'a> Replay<'a> {
         }
     }
 
+    /// Notes that a durable file is removed or truncated. Rule 4 forbids the same step to recreate it.
     fn record_destruction(&mut self, path: &Path) {
         if self.is_ordered(path) && self.files.find_synced(path).is_some() {
             self.step.destroyed.insert(path.to_owned());
@@ -207,7 +211,7 @@ impl<'a> Replay<'a> {
     /// Checks rule 5: for each protected pattern, a matching file must survive a power cut.
     fn check_protected(&mut self) {
         for pattern in self.step.protected.clone() {
-            let paths = self.files.tree(Path::new(""));
+            let paths = self.files.tree(Path::new(ROOT_DIR));
             let is_durable_match =
                 |path: &PathBuf| matches_any(&[pattern], path) && self.files.survives(path);
             if !paths.iter().any(is_durable_match) {
@@ -219,7 +223,7 @@ impl<'a> Replay<'a> {
     /// Ends a step and checks rules 1, 4 and 6: everything is durable, no file was destroyed and then
     /// recreated, and something changed.
     fn acknowledge(&mut self, name: &str) {
-        for change in self.unsynced(Path::new("")) {
+        for change in self.unsynced(Path::new(ROOT_DIR)) {
             self.report(format!("acknowledged while {change}"));
         }
         for path in self.step.destroyed.clone() {
@@ -253,6 +257,7 @@ impl<'a> Replay<'a> {
         matches_any(&self.ignored, path)
     }
 
+    /// Returns whether the ordering rules, 3 and 4, apply to `path`.
     fn is_ordered(&self, path: &Path) -> bool {
         !self.is_ignored(path)
             && !matches_any(&self.any_order, path)
@@ -260,6 +265,7 @@ impl<'a> Replay<'a> {
     }
 }
 
+/// Returns whether a pattern matches `path`, or a suffix of it that starts after a `/`.
 fn matches_any(patterns: &[&str], path: &Path) -> bool {
     let text = path.to_string_lossy();
     let tails = text.match_indices('/').map(|(index, _)| &text[index + 1..]);

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use super::{Scenario, trace_this_test};
 
+/// Runs the calling test again under `strace`, where it executes `run`, and compares the reported violations.
 #[track_caller]
 fn assert_violations(violations: &[&str], run: impl FnOnce(&Scenario, &Path)) {
     match Scenario::for_traced_process().unwrap() {

@@ -88,6 +88,7 @@ impl<'a> Line<'a> {
     /// Returns the calls that this line stands for, or `None` if it is not understood. The numbers are the
     /// positions of the arguments that name the affected file.
     fn calls(&self) -> Option<Vec<Call>> {
+        // `call` is `None` if the line is understood but changes nothing in the scenario's directory.
         let call = match self.name {
             "open" | "openat" | "creat" => return Some(self.open()),
             "write" if descriptor_path(self.arguments.first()?) == Some(self.work_dir.join(MARKS_FILE)) => {

@@ -51,7 +51,7 @@ struct State {
     sync_delay: Duration,
     /// Simulated time spent in syncs since it was last taken.
     sync_time: Duration,
-    /// Planted bug: syncs report success but do nothing.
+    /// A deliberate bug that the simulator must detect: syncs report success but do nothing.
     skip_sync: bool,
 }
 
@@ -145,6 +145,7 @@ impl Disk {
                 apply(&mut file.durable, &pending);
             }
             damage.lost_writes += total - surviving_count;
+            // In half of the cases, a prefix of the first lost write reaches the disk.
             if let Some(PendingChange::Write(offset, bytes)) = changes.next()
                 && rng.chance(500)
                 && bytes.len() > 1
@@ -247,6 +248,7 @@ impl SimHandle {
             return Ok(());
         };
         let mut file = lock(&self.file);
+        // A full disk can still overwrite the synced part of a file.
         if state.full
             && let PendingChange::Write(offset, bytes) = &pending
             && offset + bytes.len() > file.durable.len()

@@ -1,5 +1,8 @@
 //! Fault injection (the nemesis, in Jepsen's terms), and the simulated administrator who changes the
 //! membership meanwhile.
+//!
+//! Times are in microseconds, and the argument of `chance` is per mille. A *dead* node has found its log corrupt,
+//! and must be replaced.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -136,7 +139,8 @@ impl<S: Service> World<'_, S> {
         } else {
             self.with_node(id, |node| {
                 node.disk.flush_all();
-                node.state_disk.crash(usize::MAX);
+                let keep_all_writes = usize::MAX;
+                node.state_disk.crash(keep_all_writes);
             });
         }
         let generation = self.generation(id);
@@ -165,6 +169,7 @@ impl<S: Service> World<'_, S> {
             }
             _ => {
                 self.faults.add(Fault::PartitionSplit, 1);
+                // Put each node on a random side, and block all links between the sides.
                 let left: BTreeSet<u64> = node_ids
                     .iter()
                     .copied()
@@ -246,6 +251,7 @@ impl<S: Service> World<'_, S> {
         self.start_admin_action(action, leader, &members, dead);
     }
 
+    /// Sends `action` to the leader, or does nothing if the membership does not allow it.
     fn start_admin_action(
         &mut self,
         action: AdminAction,
@@ -281,6 +287,7 @@ impl<S: Service> World<'_, S> {
             }
             AdminAction::Remove => {
                 let victim = dead.or_else(|| rng.pick(&voters).copied());
+                // Keep at least three voters, or two if a dead voter is removed. A dead learner can always go.
                 let has_enough_voters =
                     voters.len() > 3 || dead.is_some_and(|d| !voters.contains(&d) || voters.len() > 2);
                 if let Some(victim) = victim.filter(|v| *v != leader && has_enough_voters) {

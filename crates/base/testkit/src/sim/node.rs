@@ -84,8 +84,11 @@ pub(crate) struct Node<S: Service> {
     pub(crate) id: u64,
     pub(crate) state: State,
     pub(crate) host: Option<Host<SimFileSystem>>,
+    /// The service's handle for inspecting this member's state while it runs.
     pub(crate) view: Option<S::View>,
+    /// Holds the Raft log.
     pub(crate) disk: Disk,
+    /// Holds the state machine's data.
     pub(crate) state_disk: MemoryDisk,
     dir: PathBuf,
     initial_peers: Vec<Peer>,
@@ -94,6 +97,7 @@ pub(crate) struct Node<S: Service> {
     pub(crate) inbox: Vec<Input>,
     /// The time at which the inbox is scheduled to be processed, if any.
     pub(crate) wake_at: Option<u64>,
+    /// The time at which the last round ends, including its syncs.
     pub(crate) busy_until: u64,
     pub(crate) paused_until: u64,
     pub(crate) tick_us: u64,
@@ -162,6 +166,7 @@ impl<S: Service> Node<S> {
             sleep_ticks: service.sleep_ticks(),
             lease_ticks: service.lease_ticks(),
             request_timeout_ticks: 20,
+            // Tiny limits, so that even a short run compacts the log, sends snapshots and switches log files.
             compact_entries: 60,
             keep_entries: 15,
             snapshot_chunk_bytes: 200,

@@ -61,7 +61,9 @@ pub struct Options {
 impl Options {
     /// Derives the options from `seed`.
     pub fn from_seed(seed: u64, members: u64) -> Options {
+        // The arbitrary constant makes this sequence differ from the run's own, which starts from `seed`.
         let mut rng = SimRng::new(seed ^ 0x0071_0715);
+        // The argument of `chance` is per mille.
         let is_network_reliable = rng.chance(150);
         let rate = |rng: &mut SimRng, max: u64| {
             if is_network_reliable {

@@ -1,4 +1,7 @@
 //! The simulation's event loop, with its members, network and virtual clock.
+//!
+//! Times are in microseconds, and the argument of `chance` is per mille. A member's *generation* changes whenever
+//! its process starts or stops, so that events for an earlier process are ignored. The *nemesis* injects faults.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -292,6 +295,7 @@ impl<'a, S: Service> World<'a, S> {
                 let first_tick = self.now + self.rng.below(tick_interval_us);
                 self.enqueue(first_tick, Event::Tick { node: id, generation });
             }
+            // The log was corrupted on purpose, so refusing to start is correct.
             Err(reason) if node.has_flipped_bit => {
                 node.stop(State::Dead);
                 self.faults.add(Fault::DamageDetected, 1);
@@ -449,7 +453,9 @@ impl<'a, S: Service> World<'a, S> {
         let Some(status) = node.host.as_ref().and_then(|h| h.status(GROUP)) else {
             return;
         };
+        // `first_index` is 0 in the first round after a start, when there is nothing to compare with.
         if node.first_index > 0 && status.first_index > node.first_index {
+            // Compaction keeps the newest applied entries. If those are gone too, a snapshot replaced the log.
             let installed = status.first_index == status.applied + 1 || status.first_index > node.applied + 1;
             let kind = if installed {
                 Fault::SnapshotInstalled
@@ -462,6 +468,8 @@ impl<'a, S: Service> World<'a, S> {
         node.applied = status.applied;
     }
 
+    /// Schedules the delivery of a message that leaves at time `at`. Until healing, it may be lost, duplicated
+    /// or late.
     fn send(&mut self, message: PeerMessage, at: u64) {
         let link = (message.from, message.to);
         let faulty = !self.healed;

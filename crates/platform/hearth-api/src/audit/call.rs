@@ -1,5 +1,7 @@
 //! Builds the audit record of one request while it runs, and submits it to the outbox when the request ends.
 //! The outbox is a queue in Chainfire, from which Aegis moves records to the audit log.
+//!
+//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -72,6 +74,7 @@ pub async fn admit() -> Result<(), ApiError> {
         .outbox
         .admit(&call.0.access, call.0.metadata.is_deletion)
         .await;
+    // The outbox has no room for this caller, so the refusal is not recorded either.
     admitted.inspect_err(|_| call.0.is_finished.store(true, Relaxed))
 }
 
@@ -113,6 +116,7 @@ fn credential_label(actor: &Actor) -> String {
     if actor.workload().is_some() {
         "certificate".to_owned()
     } else if actor.expires_s().is_none() {
+        // Apart from a certificate, only a TSIG key (for DNS updates) has no expiry time.
         "tsig-key".to_owned()
     } else if let Some(key) = actor.api_key() {
         format!("key/{key}")
@@ -181,6 +185,7 @@ impl AuditedCall {
             ..
         } = &*self.0;
         let actor = access.actor();
+        // The write permission that was used and the last one that was denied, each as (action, project).
         let granted = access.granted();
         let denied = access.denied();
         let status = status.map(|status| status.as_u16());
@@ -190,6 +195,7 @@ impl AuditedCall {
             // A resource that the caller may not see is reported as 404, but the request was in fact denied.
             Some(404) if granted.is_none() && denied.is_some() => (AuditResult::Denied, denied),
             Some(400..500) => (AuditResult::Failure, granted),
+            // After a server error or a disconnect, the change may or may not have been made.
             _ => (AuditResult::Unknown, granted),
         };
         let target = match created.get() {
@@ -221,6 +227,7 @@ impl AuditedCall {
             status,
             ..Event::default()
         };
+        // A handler's own description takes precedence over what was derived from the request.
         if let Some(description) = access.description() {
             event.action = description.action.to_owned();
             event.target = description.target;
@@ -251,6 +258,8 @@ impl AuditedCall {
             None if succeeded => ANONYMOUS.to_owned(),
             None => return None,
         };
+        // A failed request that passed no write check cannot have changed anything. The outbox records only a
+        // limited number of those.
         let had_no_effect = status == Some(StatusCode::TOO_MANY_REQUESTS)
             || (!succeeded && self.0.access.granted().is_none());
         self.0.outbox.enqueue(tenant, self.event(status), had_no_effect)
@@ -263,9 +272,10 @@ impl AuditedCall {
             detail: "dry run".to_owned(),
             ..self.event(Some(status))
         };
+        let had_no_effect = true;
         if matches!(event.result, AuditResult::Denied)
             && let Some(tenant) = self.0.access.tenant()
-            && let Some(receipt) = self.0.outbox.enqueue(tenant, event, true)
+            && let Some(receipt) = self.0.outbox.enqueue(tenant, event, had_no_effect)
         {
             receipt.wait_briefly().await;
         }
@@ -284,6 +294,7 @@ impl AuditedCall {
                 receipt.wait_briefly().await;
                 true
             }
+            // There is nothing to record, or the response is a server error and does not wait.
             _ => true,
         }
     }

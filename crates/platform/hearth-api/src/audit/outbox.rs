@@ -4,6 +4,8 @@
 //! Records are queued in memory until they are written, so a crash loses them. A successful request therefore
 //! waits for its `Receipt` before it is acknowledged. The exception is a full Chainfire, which releases all
 //! waiting requests.
+//!
+//! A *tenant* is whoever a limit applies to: one caller, or all service accounts of a project together.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -53,6 +55,7 @@ struct State {
     queue: VecDeque<QueuedEvent>,
     /// Whether a writer task is running. There is at most one.
     is_writing: bool,
+    /// The error of the last write, until one succeeds. `ResourceExhausted` means that Chainfire is full.
     last_failure: Option<ErrorKind>,
     tenants: HashMap<String, TenantUsage>,
 }
@@ -80,6 +83,7 @@ impl State {
 }
 
 impl TenantUsage {
+    /// Counts a refused request, and returns the total in the current [`REFUSAL_PERIOD`].
     fn count_refusal(&mut self) -> u32 {
         if self
             .first_refusal_at
@@ -178,6 +182,7 @@ impl Outbox {
             .hint("retry later; `hearth status` shows whether Aegis and FlareDB are running"))
     }
 
+    /// Returns the writes that store `(tenant, event)` pairs, and adds their size to each tenant's usage.
     pub(super) fn put_ops<'a>(&self, events: impl Iterator<Item = (&'a str, &'a Event)>) -> Vec<Op> {
         let mut by_tenant: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for (tenant, event) in events {
@@ -203,7 +208,7 @@ impl Outbox {
     }
 
     /// Queues an event, and starts the writer task if it is not running. Returns `None` if the event is
-    /// skipped because the tenant has exceeded `MAX_REFUSALS`.
+    /// skipped because the tenant has exceeded `MAX_REFUSALS`. Only events that `had_no_effect` count towards it.
     pub(super) fn enqueue(&self, tenant: String, mut event: Event, had_no_effect: bool) -> Option<Receipt> {
         if had_no_effect {
             match self.with_usage(&tenant, TenantUsage::count_refusal) {
@@ -282,7 +287,8 @@ impl Outbox {
     /// acknowledgement creates no duplicates.
     async fn commit(&self, puts: Vec<Op>, batch: &mut [QueuedEvent]) {
         while let Err(error) = self.0.client.txn(Txn::new().then(puts.clone())).await {
-            if self.state().last_failure.replace(error.kind()).is_none() {
+            let previous_failure = self.state().last_failure.replace(error.kind());
+            if previous_failure.is_none() {
                 tracing::warn!(%error, "cannot store audit records; retrying");
             }
             // If Chainfire is full, release the waiting requests, so that the deletions that free space are

@@ -10,7 +10,7 @@ const MAX_NAME_BYTES: usize = 253;
 const MIN_SECRET_BYTES: usize = 32;
 
 /// Returns the value of each path parameter, paired with the preceding template segment, which names its
-/// collection.
+/// collection. For `/vms/{vm}` and `/vms/web`, that is `("vms", "web")`.
 fn parameters<'a>(template: &'a str, path: &'a str) -> impl Iterator<Item = (&'a str, String)> {
     let pairs = template.split('/').zip(template.split('/').skip(1));
     pairs
@@ -30,6 +30,7 @@ fn sanitize(name: &str) -> String {
     if is_credential(name) {
         return "REDACTED".to_owned();
     }
+    // A DNS name is logged the same with or without its trailing dot.
     let truncated = name
         .trim_end_matches('.')
         .char_indices()
@@ -65,9 +66,11 @@ pub(crate) fn project(template: &str, path: &str) -> Option<String> {
 /// in the resource kind, and the new name is appended later.
 pub(crate) fn resource(template: &str, path: &str, is_create: bool) -> String {
     let last = template.rsplit('/').next().unwrap_or_default();
+    // The project has its own field in the record, and the PowerDNS API's `/servers/localhost` says nothing.
     let mut parts: Vec<String> = parameters(template, path)
         .filter(|(collection, _)| !matches!(*collection, "projects" | "servers"))
         .map(|(collection, name)| {
+            // A parameter that directly follows another one has no collection.
             if is_parameter(collection) {
                 name
             } else {

@@ -27,6 +27,7 @@ async fn a_response_is_replayed_only_for_the_same_request_of_a_valid_caller() {
 async fn tenant_at_its_stream_limit_does_not_block_other_tenants() {
     let service = Service::start().await;
     let open = async |user| service.send(user, "GET /v1/file", None, "").await;
+    // The limit is 256 streams, and the administrator is exempt.
     for (user, status_at_limit) in [(ADA, 429), (ROOT, 200)] {
         let open_responses = futures::future::join_all((0..256).map(|_| open(user))).await;
         assert!(open_responses.iter().all(|response| response.status() == 200));

@@ -1,4 +1,6 @@
 //! Decodes a response into a strict type by removing or replacing whatever the type rejects as unknown.
+//!
+//! The deserializer borrows its strings from the document, and reports an unknown one by its memory address.
 
 use serde::de::{DeserializeOwned, Error as _};
 use serde_json::Value;
@@ -58,6 +60,7 @@ impl Document {
             expected,
         } = error
         else {
+            // A map entry of an unknown type causes an ordinary type error, which has no position.
             let is_repaired = remove_unknown_entries(&mut self.json);
             return if is_repaired { Ok(()) } else { Err(decode_error()) };
         };
@@ -84,6 +87,7 @@ impl Document {
                 *value = fallback.into();
             }
         });
+        // Report the value under the name of the innermost field that contains it.
         let field = location.path.into_iter().rev().find_map(|step| match step {
             PathSegment::Field(name) => Some(name),
             PathSegment::Items => None,
@@ -97,7 +101,8 @@ impl Document {
     }
 }
 
-/// Removes the entries that have the wrong type from every map, and returns whether there were any.
+/// Removes the entries that have the wrong type from the maps named in [`TEXT_MAPS`] and [`LIST_MAPS`].
+/// Returns whether there were any.
 fn remove_unknown_entries(json: &mut Value) -> bool {
     let mut is_changed = false;
     match json {

@@ -163,6 +163,7 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
     let mut config = read(&newer_response()).basic.config;
     assert_eq!(request_body(&config), newer_response()["config"]);
 
+    // The caller's changes win. The moved rule gets its unknown protocol back, but the edited rule counts as new.
     config.limit = None;
     config.default = Protocol::Udp;
     config.rules[0].port = 3;
@@ -179,7 +180,8 @@ fn a_write_keeps_the_unknown_parts_of_its_own_resource() {
     );
 
     // Another client has removed the unknown parts.
-    read(&json!(read(&newer_response())));
+    let known_parts_only = json!(read(&newer_response()));
+    read(&known_parts_only);
     assert_eq!(
         decoder.restore_unknown_parts("PUT", "/things/a", &bytes(&config)),
         None

@@ -21,6 +21,7 @@ const REQUEST_TIMEOUT_US: u64 = 3_500 * MS;
 /// unknown outcome may take effect at any later time and would otherwise slow down the linearizability search
 /// for the rest of the run.
 const ACTIVE_KEYS: u64 = 3;
+/// How long one set of registers stays in use.
 const KEY_EPOCH_US: u64 = 4_000 * MS;
 /// The extra time that a client waits after an operation that did not succeed.
 const FAILURE_PAUSE_US: u64 = 50 * MS;
@@ -43,6 +44,7 @@ struct InFlightOp {
 #[derive(Debug)]
 pub(crate) struct Clients {
     rng: SimRng,
+    /// The operation in flight of each client.
     running: Vec<Option<InFlightOp>>,
     next_op: u64,
     /// The last value that any client tried to write to each active key. It is used as the expected value, so
@@ -69,6 +71,7 @@ impl Clients {
         }
     }
 
+    /// Removes the client's operation number `op`. Returns `None` if it has already completed or timed out.
     fn take(&mut self, client: u32, op: u64) -> Option<InFlightOp> {
         self.running.get_mut(client as usize)?.take_if(|r| r.op == op)
     }
@@ -223,6 +226,7 @@ impl World<'_, Registers> {
                 let Some(running) = self.service.clients.take(client, op) else {
                     return;
                 };
+                // The response is one byte, which is 1 if the command took effect.
                 let exchanged = applied.response.first().map(|byte| *byte == 1);
                 let observed = match running.request {
                     OpRequest::Put(value) => Op::Put(value),
@@ -235,11 +239,13 @@ impl World<'_, Registers> {
             Reply::Proposed(_, Err(ProposeError::Unknown | ProposeError::Stopped)) => {
                 self.on_unknown_outcome(client, op);
             }
+            // Every other error promises that the proposal is never applied.
             Reply::Proposed(_, Err(_)) => {
                 self.service.clients.rejected.insert(op);
                 self.service.clients.take(client, op);
                 self.schedule_next_operation(client, at + FAILURE_PAUSE_US);
             }
+            // A failed read has no effect, so it is not recorded.
             _ => {
                 self.service.clients.take(client, op);
                 self.schedule_next_operation(client, at + FAILURE_PAUSE_US);

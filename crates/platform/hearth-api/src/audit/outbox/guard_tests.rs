@@ -55,6 +55,7 @@ async fn deletions_and_administrators_have_higher_limits() {
         assert!(is_admitted(access, is_deletion, limit - 1).await, "{limit}");
         assert!(!is_admitted(access, is_deletion, limit).await, "{limit}");
     }
+    // An administrator's deletions have no limit.
     assert!(is_admitted(&administrator, true, 2 * MAX_ADMINISTRATOR_BYTES).await);
 }
 
@@ -63,8 +64,9 @@ async fn records_are_dropped_only_during_an_outage_and_for_a_tenant_at_its_limit
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let outbox = idle_outbox(&listener);
     let enqueue = |tenant: &str| {
+        let had_no_effect = false;
         outbox
-            .enqueue(tenant.to_owned(), Event::default(), false)
+            .enqueue(tenant.to_owned(), Event::default(), had_no_effect)
             .unwrap()
     };
     let queue_len = || outbox.state().queue.len();
@@ -72,6 +74,7 @@ async fn records_are_dropped_only_during_an_outage_and_for_a_tenant_at_its_limit
         enqueue("ada");
     }
 
+    // Ada is one below her limit. During the outage her next record is queued, and the one after it is dropped.
     outbox.state().last_failure = Some(ErrorKind::Unavailable);
     enqueue("ada");
     assert!(!enqueue("ada").wait_until_stored().await);
@@ -94,7 +97,10 @@ async fn a_request_waits_for_its_record_unless_the_store_is_full() {
         (Some(ErrorKind::ResourceExhausted), true),
     ] {
         outbox.state().last_failure = failure;
-        let mut receipt = outbox.enqueue("ada".to_owned(), Event::default(), false).unwrap();
+        let had_no_effect = false;
+        let mut receipt = outbox
+            .enqueue("ada".to_owned(), Event::default(), had_no_effect)
+            .unwrap();
         assert_eq!(receipt.0.try_recv().is_ok(), is_released, "{failure:?}");
     }
     assert_eq!(outbox.state().queue.len(), 3);
