@@ -221,19 +221,20 @@ impl RequestAccess {
     /// Whether the caller administers the cluster, or is one of its processes.
     #[must_use]
     pub fn is_administrator(&self) -> bool {
-        self.caller().is_some_and(
-            |Caller {
-                 actor, authorizer, ..
-             }| {
-                let request = AuthzRequest::new(
-                    actor.subject(),
-                    "iam.user.update",
-                    &ResourceRef::Root,
-                    actor.context(),
-                );
-                actor.workload().is_some() || decide(authorizer.snapshot().world(), &request).allowed
-            },
-        )
+        let Some(Caller {
+            actor, authorizer, ..
+        }) = self.caller()
+        else {
+            return false;
+        };
+        // Whoever may update any user counts as an administrator.
+        let request = AuthzRequest::new(
+            actor.subject(),
+            "iam.user.update",
+            &ResourceRef::Root,
+            actor.context(),
+        );
+        actor.workload().is_some() || decide(authorizer.snapshot().world(), &request).allowed
     }
 
     /// Looks up a project by name. Returns `None` until the caller is authenticated.
@@ -245,17 +246,17 @@ impl RequestAccess {
     /// Whether the caller has any access to a project.
     #[must_use]
     pub fn can_see_project(&self, project: ProjectId) -> bool {
-        self.caller().is_some_and(
-            |Caller {
-                 actor, authorizer, ..
-             }| {
-                is_scope_visible(
-                    authorizer.snapshot().world(),
-                    actor.subject(),
-                    &ResourceRef::Project(project),
-                    actor.context(),
-                )
-            },
+        let Some(Caller {
+            actor, authorizer, ..
+        }) = self.caller()
+        else {
+            return false;
+        };
+        is_scope_visible(
+            authorizer.snapshot().world(),
+            actor.subject(),
+            &ResourceRef::Project(project),
+            actor.context(),
         )
     }
 
@@ -292,10 +293,9 @@ impl RequestAccess {
     pub fn granted(&self) -> Option<(&'static str, Option<ProjectId>)> {
         let state = self.state();
         let mut write_checks = state.passed.iter().filter(|check| check.mutates());
-        let project = write_checks.clone().rev().find_map(Check::project);
-        write_checks
-            .find(|check| check.project() == project)
-            .map(|check| (check.action, project))
+        let last_project = write_checks.clone().rev().find_map(Check::project);
+        let first_check = write_checks.find(|check| check.project() == last_project)?;
+        Some((first_check.action, last_project))
     }
 
     /// The last permission that was denied, with its project.
@@ -318,6 +318,7 @@ impl RequestAccess {
                 actor, authorizer, ..
             }) = self.caller()
             else {
+                // The request has not been authenticated yet.
                 tokio::time::sleep(RECHECK_PERIOD).await;
                 continue;
             };
@@ -330,7 +331,8 @@ impl RequestAccess {
                 let message = format!("you no longer have the permission `{}`", failed_check.action);
                 return ApiError::new(ErrorKind::PermissionDenied, message);
             }
-            let _ = tokio::time::timeout(RECHECK_PERIOD, authorizer.changed_since(snapshot.revision())).await;
+            let policy_changed = authorizer.changed_since(snapshot.revision());
+            let _ = tokio::time::timeout(RECHECK_PERIOD, policy_changed).await;
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -98,7 +98,7 @@ pub(crate) struct Inner {
     config: AuthorizerConfig,
     snapshot: ArcSwap<Snapshot>,
     pub(crate) progress: tokio::sync::watch::Sender<SyncProgress>,
-    age: Mutex<Freshness>,
+    freshness: Mutex<Freshness>,
     /// Requests an immediate freshness check.
     pub(crate) check_now: tokio::sync::Notify,
     /// Requests a rate-limited freshness check. Used for requests that unauthenticated clients can trigger.
@@ -242,7 +242,7 @@ impl Authorizer {
         Self::build(config, snapshot, Freshness::Fixed(staleness))
     }
 
-    fn build(config: AuthorizerConfig, snapshot: Snapshot, age: Freshness) -> Self {
+    fn build(config: AuthorizerConfig, snapshot: Snapshot, freshness: Freshness) -> Self {
         let progress = SyncProgress {
             applied: snapshot.revision(),
             verified: snapshot.revision(),
@@ -252,7 +252,7 @@ impl Authorizer {
                 config,
                 snapshot: ArcSwap::from_pointee(snapshot),
                 progress: tokio::sync::watch::Sender::new(progress),
-                age: Mutex::new(age),
+                freshness: Mutex::new(freshness),
                 check_now: tokio::sync::Notify::new(),
                 refresh: tokio::sync::Notify::new(),
                 used: AtomicBool::new(true),
@@ -282,14 +282,21 @@ impl Authorizer {
             .send_modify(|progress| progress.applied = progress.applied.max(revision));
     }
 
+    fn freshness(&self) -> MutexGuard<'_, Freshness> {
+        self.inner
+            .freshness
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Records that the snapshot was complete at the instant `at`, when Chainfire was at `revision`.
     pub(crate) fn mark_verified(&self, at: Instant, revision: i64) {
-        let mut age = self.inner.age.lock().unwrap_or_else(PoisonError::into_inner);
-        *age = match *age {
+        let mut freshness = self.freshness();
+        *freshness = match *freshness {
             Freshness::VerifiedAt(earlier) => Freshness::VerifiedAt(earlier.max(at)),
             Freshness::NotLoaded | Freshness::Fixed(_) => Freshness::VerifiedAt(at),
         };
-        drop(age);
+        drop(freshness);
         self.inner
             .progress
             .send_modify(|progress| progress.verified = progress.verified.max(revision));
@@ -298,7 +305,7 @@ impl Authorizer {
     /// Returns an upper bound on the snapshot's age, or `None` before the first load.
     #[must_use]
     pub fn staleness(&self) -> Option<Duration> {
-        match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
+        match *self.freshness() {
             Freshness::NotLoaded => None,
             Freshness::VerifiedAt(at) => Some(at.elapsed()),
             Freshness::Fixed(age) => Some(age),
@@ -307,7 +314,7 @@ impl Authorizer {
 
     /// Returns when the last successful freshness check was sent; `None` without a watch or a snapshot.
     pub(crate) fn verified_at(&self) -> Option<Instant> {
-        match *self.inner.age.lock().unwrap_or_else(PoisonError::into_inner) {
+        match *self.freshness() {
             Freshness::VerifiedAt(at) => Some(at),
             Freshness::NotLoaded | Freshness::Fixed(_) => None,
         }
@@ -454,6 +461,7 @@ impl Authorizer {
     /// # Errors
     /// [`AuthnError::Revoked`] or [`AuthnError::Key`].
     pub fn check_credential(&self, credential: &Credential) -> Result<(), AuthnError> {
+        // Only a certificate has no principal, and the policy cannot revoke certificates.
         if credential.principal.is_none() {
             return Ok(());
         }
@@ -594,6 +602,7 @@ impl Authorizer {
         action: &'static str,
         name: &Name,
     ) -> Result<(ProjectRef, Allowed), ApiError> {
+        // Before the first load, every project would be reported as missing.
         if self.staleness().is_none() {
             return Err(Denied::Stale.into());
         }
@@ -665,10 +674,10 @@ fn authenticate_api_key(snapshot: &Snapshot, secret: &Secret, now_s: u64) -> Res
         .api_key(id)
         .filter(|key| key.digest.matches(&secret.hash()))
         .ok_or(AuthnError::Key)?;
-    let holder = snapshot.api_key_owner(key, now_s).ok_or(AuthnError::Key)?;
+    let owner = snapshot.api_key_owner(key, now_s).ok_or(AuthnError::Key)?;
     Ok(Actor {
-        subject: subject(holder.kind, key.principal),
-        name: holder.name.as_str().into(),
+        subject: subject(owner.kind, key.principal),
+        name: owner.name.as_str().into(),
         authenticated_by: AuthenticatedBy::Token,
         workload: None,
         cap: key.cap,

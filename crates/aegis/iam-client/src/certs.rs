@@ -70,7 +70,8 @@ enum CaRotation {
 async fn renew_forever(identity: &Identity, process: &str, url: &str) {
     let mut has_failed = false;
     loop {
-        // The list of trusted CAs also carries this build's feature level.
+        // The list of trusted CAs also carries this build's feature level (the formats that it supports),
+        // which tells Aegis whether this process has been upgraded.
         let mut trusted = identity.trusted_ca_names();
         trusted.push(feature_tables::FeatureLevel::NEWEST.label());
         let status = CertificateStatus {
@@ -87,6 +88,7 @@ async fn renew_forever(identity: &Identity, process: &str, url: &str) {
             Err(error) if !has_failed => {
                 tracing::warn!(error = %chain(error), "cannot check or renew the certificate; retrying")
             }
+            // Poll again soon: the only pause is the wait for the reload above.
             Ok(CaRotation::InProgress) | Err(_) => {}
         }
         has_failed = outcome.is_err();
@@ -104,7 +106,8 @@ async fn sync_with_aegis(
         .report_certificate_status(status)
         .await?;
     let issuer = identity.issuer();
-    if issuer != bundle.signing && Some(&issuer) != bundle.previous.as_ref() {
+    let is_known_issuer = issuer == bundle.signing || Some(&issuer) == bundle.previous.as_ref();
+    if !is_known_issuer {
         return Err(RenewError::UnknownIssuer(issuer));
     }
     write_trusted_cas(identity.files(), &bundle.certificates)?;

@@ -76,10 +76,11 @@ impl Authorizer {
         let decision = self
             .explain(&creator.subject, action, &ResourceRef::Root, creator.context())
             .decision;
-        Ok(decision.allowed
-            && self
-                .last_known_delegate(&creator.subject, &creator.delegation)
-                .is_ok())
+        if !decision.allowed {
+            return Ok(false);
+        }
+        let actor = self.last_known_delegate(&creator.subject, &creator.delegation);
+        Ok(actor.is_ok())
     }
 
     /// What a credential inherits if this caller creates it now.
@@ -87,6 +88,7 @@ impl Authorizer {
     pub fn delegation_of(&self, actor: &Actor) -> Delegation {
         let credential = actor.credential;
         Delegation {
+            // A certificate has no principal, and therefore no epoch.
             epoch: credential.principal.map(|_| credential.epoch),
             api_key: match credential.source {
                 Some(TokenSource::ApiKey(id)) => Some(id),
@@ -133,6 +135,7 @@ impl Authorizer {
         let current = snapshot.world().principal(*id).ok_or(AuthnError::Revoked)?;
         let credential = Credential {
             principal: Some(*id),
+            // A delegation without an epoch survives the revocation of its owner's credentials.
             epoch: delegation.epoch.unwrap_or(current.epoch),
             source: delegation.api_key.map(TokenSource::ApiKey),
             // The issue time matters only for tokens that come from a session.

@@ -3,6 +3,8 @@
 //! An access token carries its source (a session or an API key) inside the `jti` claim, because older servers
 //! reject tokens with unknown claims. Aegis publishes each ended session for as long as its tokens could
 //! still be valid.
+//!
+//! Each principal also has an *epoch*. Raising it revokes all credentials that were issued before.
 
 use hearth_types::PrincipalId;
 use iam_authn::token::MAX_LIFETIME_S;
@@ -42,7 +44,8 @@ impl TokenSource {
     }
 
     pub(crate) fn from_token_id(jti: &str) -> Option<Self> {
-        match jti.split_once('.')?.1.split_once('.')? {
+        let (_unique, source) = jti.split_once('.')?;
+        match source.split_once('.')? {
             ("session", id) => id.parse().ok().map(Self::Session),
             ("key", id) => id.parse().ok().map(Self::ApiKey),
             _ => None,
@@ -81,11 +84,9 @@ impl Credential {
         }
         match self.source {
             None => Ok(owner),
-            Some(TokenSource::ApiKey(key)) => {
-                let holder = snapshot
-                    .api_key(key)
-                    .and_then(|key| snapshot.api_key_owner(key, now_s));
-                holder.ok_or(AuthnError::Key)
+            Some(TokenSource::ApiKey(key_id)) => {
+                let key = snapshot.api_key(key_id).ok_or(AuthnError::Key)?;
+                snapshot.api_key_owner(key, now_s).ok_or(AuthnError::Key)
             }
             Some(TokenSource::Session(session)) => match snapshot.revocations(id) {
                 Some(list) if list.revokes(session, self.issued_s) => Err(AuthnError::Revoked),

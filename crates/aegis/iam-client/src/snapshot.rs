@@ -102,6 +102,7 @@ impl Snapshot {
         Some(name.unwrap_or(label.as_str()))
     }
 
+    /// Returns the DNS-safe form of a principal's or group's name.
     pub(crate) fn label_of(&self, id: PrincipalId) -> Option<&hearth_types::Name> {
         let principal = self.world.principal(id).map(|principal| &principal.name);
         principal.or_else(|| self.world.group(id).map(|group| &group.name))
@@ -146,9 +147,9 @@ impl Snapshot {
     /// (Unix seconds).
     #[must_use]
     pub fn api_key_owner(&self, key: &ApiKeyRecord, now_s: u64) -> Option<&Principal> {
-        let holder = self.world.principal(key.principal)?;
-        let is_valid = !holder.disabled && holder.epoch <= key.epoch && now_s < key.expires_s;
-        is_valid.then_some(holder)
+        let owner = self.world.principal(key.principal)?;
+        let is_valid = !owner.disabled && owner.epoch <= key.epoch && now_s < key.expires_s;
+        is_valid.then_some(owner)
     }
 
     /// The Chainfire revision that the snapshot reflects; 0 before the first load.
@@ -171,6 +172,7 @@ impl Snapshot {
         else {
             return;
         };
+        // This only selects the log message below. `read` enforces the version.
         let version_check = value.map_or(Ok(()), |value| FORMAT.check_json(key, "v", value));
         // If the index is built, note the entry's old hashes, so that it can be updated after the change.
         let mut index_entry = None;
@@ -193,7 +195,7 @@ impl Snapshot {
                 self.apply_binding(id, value, conditional)
             }
             "denies" => self.apply_deny(id, value),
-            "keys" => self.apply_key(id, value),
+            "keys" => self.apply_signing_key(id, value),
             "api-keys" => self.apply_api_key(id, value),
             "applications" => self.apply_application(id, value),
             "issuers" => self.apply_issuer(id, value),
@@ -204,7 +206,7 @@ impl Snapshot {
         };
         // Deny policies apply to principals through groups, and to projects through folders and
         // organisations. Dropping an unreadable one could lift a deny policy, so deny everything until the
-        // record is fixed.
+        // record is fixed. The deny policy that does so borrows the record's ID.
         if matches!(kind, "groups" | "folders" | "organisations")
             && let Ok(id) = parse_id::<DenyId>(id)
         {
@@ -213,6 +215,7 @@ impl Snapshot {
                 self.deny_everything(id);
             }
         }
+        // The index is taken out during the update, which needs to borrow the whole snapshot.
         if let Some((id, old)) = index_entry
             && let Some(mut index) = self.index.take()
         {
@@ -383,6 +386,7 @@ impl Snapshot {
             condition,
             ..
         } = read(value)?;
+        // The record must match its key: only `conditional-bindings` have a condition, and all of them do.
         if conditional != condition.is_some() {
             return Err(UnreadableRecord);
         }
@@ -446,6 +450,7 @@ impl Snapshot {
 
     fn apply_application(&mut self, name: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.applications.remove(name);
+        // An empty list removes the application's actions.
         self.world.put_application(name, []);
         let Some(value) = value else { return Ok(()) };
         let record: ApplicationRecord = read(value)?;
@@ -461,7 +466,7 @@ impl Snapshot {
         Ok(())
     }
 
-    fn apply_key(&mut self, kid: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
+    fn apply_signing_key(&mut self, kid: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
         self.keys.remove(kid);
         let Some(value) = value else { return Ok(()) };
         let record: SigningKeyRecord = read(value)?;
@@ -480,7 +485,10 @@ fn parse_id<T: FromStr>(text: &str) -> Result<T, UnreadableRecord> {
 }
 
 fn read<T: DeserializeOwned>(value: &[u8]) -> Result<T, UnreadableRecord> {
-    FORMAT.check_json("", "v", value).map_err(|_| UnreadableRecord)?;
+    let no_location = "";
+    FORMAT
+        .check_json(no_location, "v", value)
+        .map_err(|_| UnreadableRecord)?;
     serde_json::from_slice(value).map_err(|_| UnreadableRecord)
 }
 

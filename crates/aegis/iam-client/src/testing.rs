@@ -168,8 +168,8 @@ impl TestWorld {
         expires_s: u64,
     ) -> Result<(Uuid, String), TestWorldError> {
         let snapshot = self.authorizer.snapshot();
-        let holder = snapshot.world().principal(user);
-        let holder = holder.ok_or_else(|| TestWorldError("there is no such user".to_owned()))?;
+        let owner = snapshot.world().principal(user);
+        let owner = owner.ok_or_else(|| TestWorldError("there is no such user".to_owned()))?;
         let id = Uuid::now_v7();
         let mut bytes = [0; 32];
         // Tests do not need a random secret, so it is derived from the ID.
@@ -179,7 +179,7 @@ impl TestWorld {
             v: VERSION,
             name: parse_name("test")?,
             principal: user,
-            epoch: holder.epoch,
+            epoch: owner.epoch,
             digest: secret.hash(),
             created_ms: 0,
             expires_s,

@@ -7,7 +7,11 @@ use hearth_service::rest::tolerance::{Tolerance, WriteBack};
 /// its unknown fields. Public only for the test that compares it with the OpenAPI document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
+    // An unknown value is decoded as the first of these that its enum has. `resealing` keeps an unknown phase of
+    // a key rotation from being read as `idle`.
     fallback_values: &["unknown", "resealing"],
+    // Each entry has a route and a JSON pointer into its response (`""` is all of it). A request sends that
+    // part back, either in the same `field` or as its whole `body`.
     write_backs: &[
         WriteBack::field("/v1/applications/{application}", "/resources"),
         WriteBack::field("/v1/clients/{client}", "/settings"),

@@ -30,6 +30,8 @@ const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(10);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the watch may lag behind a freshness check before the snapshot is reloaded.
 const MAX_LAG: Duration = Duration::from_secs(3);
+/// The revision that makes a Chainfire read return the current value.
+const LATEST_REVISION: i64 = 0;
 /// Pause after a failed load.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -117,7 +119,7 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
     };
     loop {
         let sent_at = Instant::now();
-        match client.get_at(POLICY_KEY, 0).await {
+        match client.get_at(POLICY_KEY, LATEST_REVISION).await {
             Ok(outcome) => {
                 let required_revision = outcome.kv.map_or(0, |kv| kv.mod_revision);
                 // `verified > 0` means that the first load has completed.
@@ -127,6 +129,7 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
                 if in_time {
                     authorizer.mark_verified(sent_at, outcome.revision);
                 } else if authorizer.staleness().is_some() {
+                    // A snapshot was loaded, so the watch has stalled.
                     authorizer.inner.reload.notify_one();
                 }
             }
@@ -150,10 +153,10 @@ async fn check_freshness(client: &Client, authorizer: &Authorizer) {
 /// the snapshot stale.
 pub(crate) async fn refresh(authorizer: &Authorizer) -> bool {
     let called_at = Instant::now();
-    if authorizer
+    let is_stale = authorizer
         .verified_at()
-        .is_none_or(|at| at.elapsed() > MAX_STALE_MUTATION)
-    {
+        .is_none_or(|at| at.elapsed() > MAX_STALE_MUTATION);
+    if is_stale {
         return false;
     }
     let mut progress = authorizer.inner.progress.subscribe();
@@ -173,6 +176,7 @@ impl CheckSchedule {
     /// full second, so that their reads share one round of Raft messages.
     fn next_pause(&mut self, now: Instant, wall_clock: Duration, used: bool, age: Duration) -> Duration {
         let was_idle = now - self.busy_at >= IDLE_AFTER;
+        // A check has just ended, so the snapshot is this old only if that check was slow or failed.
         let is_late = age > MIN_CHECK_PAUSE;
         if used || is_late {
             self.busy_at = now;
@@ -220,10 +224,13 @@ mod tests {
         let mut schedule = CheckSchedule { busy_at: start };
         for (at_s, used, age_s, pause_s) in [
             (8, false, 0, 1),
+            // Idle after ten seconds.
             (10, false, 0, 2),
+            // A request makes the service busy for another ten.
             (12, true, 0, 1),
             (20, false, 0, 1),
             (22, false, 0, 2),
+            // A failed check is retried at once, and also makes the service busy.
             (26, false, 4, 0),
             (26, false, 4, 1),
             (28, false, 0, 1),

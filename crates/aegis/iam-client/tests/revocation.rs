@@ -1,5 +1,8 @@
 //! Tests that anything that outlives a request (an open stream, a stored response, a delegation) is revoked
 //! when the caller loses access.
+//!
+//! A delegation is a credential that a service issues on a user's behalf, such as a TSIG key. It may record the
+//! user's epoch, a counter that rises when the user's credentials are revoked.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -14,6 +17,8 @@ use iam_client::{
     AuthnError, Authorizer, AuthorizerConfig, Cap, Delegation, MAX_STALE_READ, Node, OpContext, ResourceRef,
     Role, Snapshot, Subject,
 };
+
+const NEVER_EXPIRES: u64 = u64::MAX;
 
 /// Simulates an open console request that has passed its permission check.
 async fn open_stream(world: &TestWorld, token: &str, resource: &ResourceRef) -> RequestAccess {
@@ -40,7 +45,7 @@ async fn a_stream_closes_when_its_permission_credential_or_project_is_removed() 
     let resource = ResourceRef::Project(project);
     let ada = world.user("ada").unwrap();
     let binding = world.bind(ada, Role::Admin, Node::Root);
-    let (key_id, key) = world.api_key(ada, None, u64::MAX).unwrap();
+    let (key_id, key) = world.api_key(ada, None, NEVER_EXPIRES).unwrap();
     let key_stream = open_stream(&world, &key, &resource).await;
     let token_stream = open_stream(&world, &world.token(ada).unwrap(), &resource).await;
     assert_eq!(close_reason(&key_stream).await, None);
@@ -77,12 +82,14 @@ fn only_equal_credentials_share_idempotency_records() {
         world.authorizer().caller_scope(&parts).unwrap()
     };
     assert_eq!(scope(world.token(ada).unwrap()), scope(world.token(ada).unwrap()));
+    let (_, first_key) = world.api_key(ada, None, NEVER_EXPIRES).unwrap();
+    let (_, second_key) = world.api_key(ada, None, NEVER_EXPIRES).unwrap();
     let tokens = [
         world.token(ada).unwrap(),
         world.token(bob).unwrap(),
         world.dns_keys_token(ada).unwrap(),
-        world.api_key(ada, None, u64::MAX).unwrap().1,
-        world.api_key(ada, None, u64::MAX).unwrap().1,
+        first_key,
+        second_key,
     ];
     let count = tokens.len();
     assert_eq!(BTreeSet::from(tokens.map(scope)).len(), count);
@@ -99,7 +106,7 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
             role: role.into(),
             node: Node::Root,
         };
-        let (id, key) = world.api_key(ada, Some(cap), u64::MAX).unwrap();
+        let (id, key) = world.api_key(ada, Some(cap), NEVER_EXPIRES).unwrap();
         let actor = authorizer.authenticate(&key, SystemTime::now()).unwrap();
         let creator = authorizer.creator_of(&actor).unwrap();
         assert_eq!(

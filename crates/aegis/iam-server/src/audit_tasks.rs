@@ -1,4 +1,6 @@
 //! Collects the services' audit records, and archives and expires old ones.
+//!
+//! Each service writes its records to its *outbox*, a prefix in Chainfire. Aegis moves them into the audit log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +75,11 @@ async fn collect(aegis: Aegis, new_records: Arc<Notify>) {
     loop {
         new_records.notified().await;
         sleep(BATCH_DELAY).await;
-        while !aegis.collect_audit_records().await {
+        loop {
+            let is_complete = aegis.collect_audit_records().await;
+            if is_complete {
+                break;
+            }
             sleep(RETRY_INTERVAL).await;
         }
     }
@@ -92,6 +98,7 @@ async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) 
             in_chainfire,
         };
     }
+    // Without an archive database, the whole log stays in Chainfire.
     let total = max_records.unwrap_or(in_chainfire);
     AuditLimits {
         total,
@@ -114,6 +121,8 @@ fn log_progress(outcome: Result<u64, StoreError>) -> bool {
     }
 }
 
+/// Trims the log to its size limit, and archives and expires old records. Each round trims only some records,
+/// so there is no pause while trimming makes progress.
 async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
     let is_unlimited = max_records == Some(0);
     loop {

@@ -1,5 +1,8 @@
 //! Background tasks that advance key rotations and update the node's file of revoked grants when the policy
 //! changes.
+//!
+//! A *grant* is the credential and the permissions under which a user's client certificate was issued. Servers
+//! that do not read the policy learn from the file which certificates to reject.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -12,13 +15,27 @@ use iam_app::Aegis;
 /// The pause between two rounds, which also bounds the work that a burst of policy changes causes.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 
+/// When a task needs its next round.
+enum NextRound {
+    AfterInterval,
+    AfterPolicyChange,
+}
+
 pub(crate) fn spawn(aegis: &Aegis, revoked_grants: PathBuf, tasks: &Tasks) {
     on_policy_change("aegis-key-rotation", aegis, tasks, |aegis| async move {
-        aegis.advance_key_rotation().await
+        let is_in_progress = aegis.advance_key_rotation().await?;
+        if is_in_progress {
+            Ok(NextRound::AfterInterval)
+        } else {
+            Ok(NextRound::AfterPolicyChange)
+        }
     });
     on_policy_change("aegis-grants", aegis, tasks, move |aegis| {
         let file = revoked_grants.clone();
-        async move { write_revoked_grants(&aegis, &file).await.map(|()| false) }
+        async move {
+            write_revoked_grants(&aegis, &file).await?;
+            Ok(NextRound::AfterPolicyChange)
+        }
     });
 }
 
@@ -31,14 +48,14 @@ async fn write_revoked_grants(aegis: &Aegis, file: &Path) -> Result<(), ApiError
         .map_err(|error| ApiError::internal("writing the revoked grants", error))
 }
 
-/// Runs `round` at the start and after policy changes, and repeats it while it fails or returns true.
+/// Runs `round` at the start and then whenever its result asks for it. A failed round is retried.
 fn on_policy_change<F>(
     name: &'static str,
     aegis: &Aegis,
     tasks: &Tasks,
     round: impl Fn(Aegis) -> F + Send + 'static,
 ) where
-    F: Future<Output = Result<bool, ApiError>> + Send + 'static,
+    F: Future<Output = Result<NextRound, ApiError>> + Send + 'static,
 {
     let aegis = aegis.clone();
     let stop = tasks.clone();
@@ -58,7 +75,7 @@ fn on_policy_change<F>(
             }
             has_failed = failure.is_some();
             tokio::time::sleep(ROUND_INTERVAL).await;
-            if matches!(outcome, Ok(false)) {
+            if matches!(outcome, Ok(NextRound::AfterPolicyChange)) {
                 aegis.authorizer().changed_since(revision).await;
             }
         }

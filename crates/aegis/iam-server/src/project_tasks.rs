@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use hearth_service::clock::next_tick;
+use hearth_service::error::ApiError;
 use hearth_service::tasks::{Kind, Tasks, chain};
 use hearth_service::tls::Identity;
 use iam_app::Aegis;
@@ -32,10 +33,17 @@ pub(crate) fn spawn(
     });
 }
 
+/// Runs both steps, even if the first fails.
+async fn sync_once(aegis: &Aegis) -> Result<(), ApiError> {
+    let names_result = aegis.sync_project_names().await;
+    let quotas_result = aegis.migrate_quotas().await;
+    names_result.and(quotas_result)
+}
+
 async fn sync_forever(aegis: &Aegis) {
     loop {
         let mut backoff = MIN_BACKOFF;
-        while let Err(error) = aegis.sync_project_names().await.and(aegis.migrate_quotas().await) {
+        while let Err(error) = sync_once(aegis).await {
             // The other services start after Aegis, so the first failures are normal.
             if backoff == MAX_BACKOFF {
                 tracing::warn!(error = %chain(&error), "cannot synchronize projects with all services; retrying");
@@ -43,10 +51,12 @@ async fn sync_forever(aegis: &Aegis) {
             tokio::time::sleep(backoff).await;
             backoff = MAX_BACKOFF.min(backoff * 5 / 4);
         }
+        // Wait until a service has missed a change.
         aegis.project_names_out_of_sync().await;
     }
 }
 
+/// A deletion first closes its project to new resources. If it is interrupted, this opens the project again.
 async fn reopen_forever(aegis: &Aegis) {
     loop {
         if let Err(error) = aegis.reopen_projects().await {

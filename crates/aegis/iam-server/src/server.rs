@@ -1,5 +1,8 @@
 //! Startup of the Aegis process: binds the port, opens the store, spawns the background tasks and then serves
 //! requests.
+//!
+//! The *revocation snapshot* is a local file from which Aegis learns, after a restore of the store, what has been
+//! revoked since the backup. The *seal key* encrypts the secrets in the store.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -135,8 +138,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 
         // Open the store.
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let issuer = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
-        let authorizer = Authorizer::start(client.clone(), issuer, &tasks).await?;
+        let authorizer_config = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
+        let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
         let caller_authorizer = authorizer.clone();
         let requests = RequestStore::new(&client, REQUEST_STORE_PREFIX, &tasks, move |parts| {
             caller_authorizer.caller_scope(parts)
@@ -251,6 +254,7 @@ async fn open_with_retry(
     }
 }
 
+/// Reports the server as ready while its policy snapshot is fresh enough to authorize writes.
 fn watch_readiness(aegis: &Aegis, health: &Health, tasks: &Tasks) {
     let aegis = aegis.clone();
     let health = health.clone();
@@ -355,10 +359,12 @@ fn spawn_refresh_task(
             // revocation snapshot.
             let is_last = tokio::time::timeout(REFRESH_PERIOD, stop.stopping()).await.is_ok();
             if is_last {
+                // A large snapshot is written less often. This write must not be put off.
                 revocation_snapshot.end_pause();
             }
             let refresh_result = refresh_state(&aegis, &mut revocation_snapshot, None).await;
-            if let Err(error) = refresh_result.and(update_ca_key_file(&aegis, &ca_key).await) {
+            let ca_key_result = update_ca_key_file(&aegis, &ca_key).await;
+            if let Err(error) = refresh_result.and(ca_key_result) {
                 tracing::warn!(error = %chain(&error), "cannot refresh keys, issuers or the revocation snapshot; retrying later");
             }
             if is_last {

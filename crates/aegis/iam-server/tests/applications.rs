@@ -124,17 +124,20 @@ async fn certification_basic_and_batch() {
         (&alice, &write, &record_1, true),
         (&bob, &read, &record_1, true),
         (&bob, &write, &record_1, false),
+        // Alice may write an archived record only with the property `role: admin`.
         (&alice, &write, &archived, false),
         (&admin(&bob), &write, &archived, true),
         (&admin(&alice), &write, &archived, true),
         (&alice, &delete(true), &record_1, true),
         (&alice, &delete(false), &record_1, false),
+        // A property in the request overrides the registered tag.
         (
             &alice,
             &write,
             &with_properties(record_1.clone(), json!({"status": "archived"})),
             false,
         ),
+        // A resource's property cannot pose as the subject's.
         (
             &alice,
             &write,
@@ -224,6 +227,7 @@ async fn certification_search() {
             request(&users, &read, &record_1),
             json!(["alice", "bob", "root"]),
         ),
+        // The ID of the entity that is searched for is ignored.
         (
             "subject",
             request(&alice, &read, &record_1),
@@ -258,6 +262,7 @@ async fn certification_search() {
         ),
         ("action", request(&user("nobody"), &none, &record_1), json!([])),
     ] {
+        // Searches are not paginated, so the limit has no effect.
         body["page"] = json!({"limit": 1});
         let response = fixture.access(&format!("search/{search}"), body.clone()).await;
         let id_field = if search == "action" { "name" } else { "id" };
@@ -368,10 +373,13 @@ async fn application_permissions_behave_like_built_in_ones() {
 
     // Invalid definitions are rejected.
     for (name, body) in [
+        // The name of one of Hearth's services.
         ("iam", json!({"actions": ["user.create"]})),
         ("wiki", json!({"actions": []})),
+        // Actions that are not `TYPE.VERB`.
         ("wiki", json!({"actions": ["wiki.page.edit"]})),
         ("wiki", json!({"actions": ["page.*"]})),
+        // A resource of a type that has no actions.
         (
             "wiki",
             json!({"actions": ["page.edit"], "resources": [{"type": "blog", "id": "a"}]}),

@@ -17,9 +17,11 @@ struct AttackGroup {
     name: &'static str,
     /// Each entry is `FILE FUNCTION`, with the file relative to `crates/aegis`.
     tests: &'static [&'static str],
-    /// The part of the attack that no test covers, or an empty string.
+    /// The part of the attack that no test covers, or `FULLY_TESTED`.
     untested: &'static str,
 }
+
+const FULLY_TESTED: &str = "";
 
 const fn group(name: &'static str, tests: &'static [&'static str], untested: &'static str) -> AttackGroup {
     AttackGroup {
@@ -33,7 +35,7 @@ const GROUPS: [AttackGroup; 55] = [
     group(
         "1 tokens with no algorithm or an attacker-chosen one",
         &["iam-authn/tests/negative_tokens.rs algorithms_other_than_es256_are_rejected"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "2 the public key used as an HMAC secret; keys embedded in a token",
@@ -41,7 +43,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-authn/tests/negative_tokens.rs hmac_with_the_public_key_as_secret_is_rejected",
             "iam-authn/tests/negative_tokens.rs token_cannot_embed_or_link_to_its_own_key",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "3 token type confusion",
@@ -49,7 +51,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-authn/tests/negative_tokens.rs other_types_of_token_are_refused",
             "iam-server/tests/openid.rs algorithms_and_kinds_of_tokens_cannot_be_confused",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "4 wrong audiences and issuers; duplicate or mistyped claims",
@@ -57,7 +59,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-authn/tests/negative_tokens.rs wrong_claims_are_refused",
             "iam-authn/tests/negative_tokens.rs duplicate_members_are_refused",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "5 redirect URIs that almost match a registered one",
@@ -65,17 +67,17 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-authn/src/redirect.rs matching_is_exact_except_for_loopback_ports",
             "iam-server/tests/openid.rs browsers_are_redirected_only_to_registered_uris",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "6 authorization codes without a PKCE verifier, of another client, or replayed",
         &["iam-server/tests/openid.rs code_is_single_use_and_bound_to_its_client_and_verifier"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "7 re-enabling unsupported OAuth features with a parameter",
         &["iam-server/tests/openid.rs unsupported_requests_return_an_error_to_the_client"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "8 races on single-use credentials",
@@ -84,7 +86,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/flows.rs concurrent_refreshes_get_the_same_successor",
             "iam-server/tests/openid.rs parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "9 tokens that outlive a sign-out, a disabled user or a lost group",
@@ -93,7 +95,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/flows.rs disabling_a_user_revokes_tokens_and_sessions_immediately",
             "iam-server/tests/openid.rs disabled_user_is_signed_out_everywhere_immediately",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "10 extending a token's lifetime by token exchange",
@@ -101,7 +103,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/exchange.rs exchange_never_extends_permissions_or_lifetime",
             "iam-server/tests/gains.rs restricted_token_can_never_be_widened",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "11 request bodies that assert facts which the server must determine",
@@ -109,7 +111,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/attacks.rs conditions_cannot_be_met_by_request_body_or_bypassed_by_search",
             "iam-server/tests/endpoints.rs bad_paths_methods_and_bodies_get_api_errors",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "12 creating a credential for another project, with more permissions or a longer lifetime",
@@ -118,7 +120,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/keys.rs service_account_keys_need_the_same_permissions_as_secrets",
             "iam-server/tests/authorization.rs creating_a_secret_for_a_more_privileged_account_is_refused",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "13 using the IDs of other tenants",
@@ -126,7 +128,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
             "iam-server/tests/endpoints.rs invisible_and_missing_look_the_same",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "14 privilege escalation by editing the policy",
@@ -134,17 +136,17 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/gains.rs every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root",
             "iam-authz/src/tests/walk.rs a_limited_administrator_gains_nothing",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "15 identity headers; invalid credentials treated as anonymous",
         &["iam-client/tests/authorizer.rs invalid_credentials_are_rejected_with_401"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "16 lenient parsing of authorization headers",
         &["iam-client/tests/authorizer.rs invalid_credentials_are_rejected_with_401"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "17 username enumeration",
@@ -152,7 +154,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/flows.rs password_guessing_is_throttled_and_reveals_nothing",
             "iam-server/tests/attacks.rs an_unknown_name_takes_as_long_as_a_known_one",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "18 accounts of other providers that are linked wrongly",
@@ -160,7 +162,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/federation.rs identities_are_not_linked_by_username_or_another_issuers_sub",
             "iam-server/tests/federation.rs a_job_acts_as_the_account_that_it_is_linked_to",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "19 passkey assertions for another origin, user or challenge",
@@ -169,7 +171,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/passkeys.rs replayed_unverified_and_cloned_passkeys_are_refused",
             "iam-server/tests/passkeys.rs a_passkey_does_not_sign_in_another_user",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "20 brute force, and locking the victim out with it",
@@ -186,7 +188,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/attacks.rs conditions_cannot_be_met_by_request_body_or_bypassed_by_search",
             "iam-authz/src/tests/searches.rs searches_equal_brute_force",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "22 resource exhaustion by requests and policies",
@@ -195,7 +197,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-authz/src/condition.rs invalid_and_unsafe_conditions_are_rejected",
             "iam-authz/src/tests/fixed.rs group_cycles_and_deep_nesting_are_rejected",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "23 certificates that are expired, self-issued, or of another CA or domain",
@@ -203,7 +205,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/processes.rs untrusted_certificates_are_refused",
             "iam-client/tests/authorizer.rs certificates_authenticate_by_trust_domain_and_workload_kind",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "24 server-side request forgery",
@@ -211,7 +213,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/federation.rs discovery_rejects_redirects_issuer_mismatch_and_untrusted_certificates",
             "iam-server/tests/openid.rs unsupported_requests_return_an_error_to_the_client",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "25 CSRF, session fixation and open redirects at sign-out",
@@ -220,7 +222,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/openid.rs login_csrf_session_fixation_and_forged_consent_are_rejected",
             "iam-server/tests/openid.rs a_sign_out_leads_only_to_registered_addresses",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "26 bootstrapping twice; restoring old backups",
@@ -229,7 +231,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/races.rs single_use_operations_succeed_at_most_once_during_leader_failover",
             "iam-server/tests/rotation.rs a_restored_backup_does_not_revive_revoked_credentials",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "27 secrets in the store, the log and responses",
@@ -237,7 +239,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/authorization.rs no_secret_is_in_the_store",
             "iam-server/tests/attacks.rs no_secret_is_in_the_log",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "28 a service as a confused deputy",
@@ -245,12 +247,12 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/attacks.rs a_service_that_forwards_a_request_acts_as_its_user",
             "iam-server/tests/permissions.rs every_request_needs_exactly_its_permissions",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "29 PKCE downgrade",
         &["iam-server/tests/oauth_clients.rs pkce_is_optional_with_a_secret_and_cannot_be_stripped"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "30 stolen refresh tokens, used after the grace period",
@@ -261,7 +263,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/refresh.rs the_third_late_retry_ends_the_session",
             "iam-server/tests/refresh.rs a_retry_does_not_extend_the_retry_window",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "31 ways around a client's allowed groups or required MFA",
@@ -269,12 +271,12 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/oauth_clients.rs allowed_groups_apply_to_every_grant",
             "iam-server/tests/sign_out.rs a_client_that_requires_mfa_gets_no_code_without_it",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "32 device codes of other clients; approvals of an unnamed client",
         &["iam-server/tests/oauth_clients.rs a_device_code_gives_its_own_client_tokens_once_and_no_session"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "33 scripts of other origins; markup in a form_post response",
@@ -282,7 +284,7 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/oauth_clients.rs only_registered_origins_read_responses",
             "iam-server/tests/oauth_clients.rs form_post_carries_the_response_as_text",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "34 forged sign-outs; sessions that are kept for the wrong user",
@@ -291,116 +293,116 @@ const GROUPS: [AttackGroup; 55] = [
             "iam-server/tests/sign_out.rs signing_in_again_keeps_the_other_applications_signed_in",
             "iam-server/tests/sign_out.rs clients_get_a_logout_token_whenever_a_session_is_ended",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "35 a provider's userinfo, email addresses and groups that grant too much",
         &["iam-server/tests/federation.rs provider_claims_grant_no_more_than_is_configured"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "36 applications' permissions that are granted without being held",
         &["iam-server/tests/applications.rs granting_an_application_permission_requires_holding_it"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "37 look-alike usernames",
         &["iam-server/tests/people/users.rs look_alikes_and_forged_text_are_refused"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "38 taking over a more privileged user with a link, an email address or a key",
         &["iam-server/tests/people/users.rs a_help_desk_cannot_take_over_an_administrator"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "39 diverting links and passwords to another SMTP or LDAP server",
         &[
             "iam-server/tests/people/users.rs only_an_administrator_changes_smtp_directory_and_sign_in_settings",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "40 recovering an administrator without the operator's key",
         &["iam-server/tests/people/users.rs only_the_operator_recovers_an_administrator"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "41 what a deleted user leaves behind",
         &["iam-server/tests/people/users.rs a_deleted_user_leaves_nothing_to_a_successor"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "42 a link that is used twice",
         &["iam-server/tests/people/links.rs a_link_works_once_and_ends_the_sessions"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "43 expired and invalidated links",
         &["iam-server/tests/people/links.rs forged_expired_and_invalidated_links_get_the_same_response"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "44 forged links",
         &["iam-server/tests/people/links.rs forged_expired_and_invalidated_links_get_the_same_response"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "45 probing for accounts and flooding mailboxes by forgotten passwords",
         &["iam-server/tests/people/links.rs password_reset_hides_which_accounts_exist_and_limits_emails"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "46 changing the email address in an unattended browser session",
         &["iam-server/tests/people/links.rs invitations_and_address_confirmations_are_sent_by_email"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "47 signing in without a required second factor",
         &["iam-server/tests/people/mfa.rs a_password_alone_is_refused_once_mfa_is_required"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "48 enrolling a second factor beside the owner's passkey",
         &["iam-server/tests/people/mfa.rs a_stolen_password_cannot_enrol_a_factor_once_a_passkey_exists"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "49 another user's keys and sessions on the account page",
         &["iam-server/tests/people/account.rs users_manage_their_own_account_and_no_other"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "50 planting an SSH key with a stolen token",
         &[
             "iam-server/tests/people/account.rs a_stolen_token_cannot_add_an_ssh_key_or_change_the_email_address",
         ],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "51 markup in the organisation's name or logo",
         &["iam-server/tests/people/account.rs every_page_shows_the_escaped_organisation_name_and_the_logo"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "52 privilege escalation by a CSV file",
         &["iam-server/tests/people/import.rs a_file_with_a_mistake_or_an_escalation_changes_nothing"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "53 privilege escalation by SCIM",
         &["iam-server/tests/people/scim.rs scim_requires_the_same_permissions_as_the_rest_api"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "54 an empty password at the directory",
         &["iam-server/tests/people/ldap.rs only_the_right_password_of_the_right_entry_signs_in"],
-        "",
+        FULLY_TESTED,
     ),
     group(
         "55 LDAP filter injection, and entries named like local users",
         &["iam-server/tests/people/ldap.rs only_the_right_password_of_the_right_entry_signs_in"],
-        "",
+        FULLY_TESTED,
     ),
 ];
 

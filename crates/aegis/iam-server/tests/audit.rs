@@ -1,5 +1,7 @@
 //! The audit log: each action gets one record, even with concurrent writers, and tampering in the store is
 //! detected by both the Rust verifier and the independent Python one.
+//!
+//! The records form a Merkle tree. A *checkpoint* is its signed size and root hash. Store keys call the log `trail`.
 
 use std::path::Path;
 use std::process::Command;
@@ -40,7 +42,7 @@ async fn export(server: &Server, root: &str) -> (String, String, String) {
 }
 
 /// Runs the Rust and Python verifiers and asserts that they agree. Returns their error messages if the log is
-/// invalid.
+/// invalid. `since` is an earlier checkpoint that the log must extend.
 fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
     let public: LogKey = key.parse().unwrap();
     let earlier = since
@@ -74,7 +76,7 @@ fn verify(log: &str, key: &str, since: Option<&str>) -> Result<(), String> {
         .map_err(|error| format!("{error}; {stderr}"))
 }
 
-/// Performs one audited action.
+/// Performs one audited action. Consecutive values of `n` give the role different permissions.
 async fn update_role(server: &Server, root: &str, n: usize) {
     let alternating_action = if n.is_multiple_of(2) {
         "vmc.vm.start"
@@ -112,8 +114,8 @@ async fn both_verifiers_detect_tampering() {
     // Each modification of the stored records causes its own error, and is then undone.
     let store = memory_store(&server);
     let record = async |n: usize| store.list(RECORDS).await.unwrap()[n].clone();
-    let third = record(3).await;
-    let fourth = record(4).await;
+    let record_3 = record(3).await;
+    let record_4 = record(4).await;
     let last = store.list(RECORDS).await.unwrap().pop().unwrap();
     let text = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
     let raw_commit = |puts: Vec<(&String, String)>| Commit {
@@ -128,14 +130,14 @@ async fn both_verifiers_detect_tampering() {
     let tamperings = [
         (
             "record 3 was changed",
-            raw_commit(vec![(&third.key, forge(&third.value))]),
+            raw_commit(vec![(&record_3.key, forge(&record_3.value))]),
         ),
-        ("found record 4", Commit::default().delete(&third.key)),
+        ("found record 4", Commit::default().delete(&record_3.key)),
         (
             "record 3 is missing or out of order",
             raw_commit(vec![
-                (&third.key, text(&fourth.value)),
-                (&fourth.key, text(&third.value)),
+                (&record_3.key, text(&record_4.value)),
+                (&record_4.key, text(&record_3.value)),
             ]),
         ),
         ("were signed", Commit::default().delete(&last.key)),
@@ -259,6 +261,7 @@ async fn record_has_actor_address_changes_and_authorizing_binding() {
             "{query}: {matching}"
         );
     }
+    // These match nothing: another actor, a prefix without `*`, and times outside the log.
     for query in [
         "&actor=zoe&action=iam.user.update",
         "&action=iam.user",
@@ -380,14 +383,14 @@ async fn old_records_expire_and_the_rest_still_verifies() {
 
     // A tampered record does not expire, however old its timestamp is.
     let records = memory_store(&server);
-    let third = records.list(RECORDS).await.unwrap().swap_remove(3);
-    let mut changed: Value = third.read().unwrap();
+    let record_3 = records.list(RECORDS).await.unwrap().swap_remove(3);
+    let mut changed: Value = record_3.read().unwrap();
     changed["time_ms"] = json!(1);
-    let tampering = Commit::default().put(&third.key, &changed);
+    let tampering = Commit::default().put(&record_3.key, &changed);
     records.commit(tampering).await.unwrap();
     assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
     let mut rollback = Commit::default();
-    rollback.puts.push((third.key, third.value));
+    rollback.puts.push((record_3.key, record_3.value));
     records.commit(rollback).await.unwrap();
 
     // With the record restored, the expiry succeeds and is itself recorded.
@@ -453,6 +456,7 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
         assert_eq!(recent.str("/items/0/actor_name"), "root");
         let retained = server.get("/v1/audit?actor=ada", &root).await.json();
         assert_eq!(retained["items"].as_array().unwrap().len(), 5);
+        // Ada's records were among the first, and survived by being appended again.
         assert!(retained["items"][0]["original_id"].as_u64().unwrap() < 20);
         let (log, key, _) = export(&server, &root).await;
         assert_eq!(verify(&log, &key, None), Ok(()));
@@ -467,6 +471,7 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
         in_chainfire: 10,
     };
     server.aegis.trim_audit(limits).await.unwrap();
+    // This server has no archive, so eve's flood leaves Chainfire far above its limit.
     assert!(submit_records(&server, "eve", 2100).await);
     server.aegis.trim_audit(limits).await.unwrap();
 

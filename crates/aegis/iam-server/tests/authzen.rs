@@ -29,6 +29,7 @@ async fn setup() -> (Server, String) {
 #[tokio::test]
 async fn evaluation_returns_a_decision_and_its_reason() {
     let (server, root) = setup().await;
+    // The server must ignore the field `unknown`.
     let evaluation = |subject: Value, action: &str, resource: Value| json!({"subject": subject, "action": {"name": action}, "resource": resource, "unknown": 1});
     for (subject, action, resource, expected) in [
         (
@@ -80,6 +81,7 @@ async fn evaluation_returns_a_decision_and_its_reason() {
             entity("project", "nowhere"),
             false,
         ),
+        // A VM is allowed only if the request names its project.
         (entity("user", "ada"), "vmc.vm.start", entity("vm", "web"), false),
         (
             entity("user", "ada"),
@@ -233,9 +235,11 @@ async fn checks_work_over_grpc() {
         (ada.as_str(), "", "vmc.vm.get", revision, Ok(true)),
         (&ada, "", "vmc.vm.delete", 0, Ok(false)),
         (&root, "user/ada", "vmc.vm.get", 0, Ok(true)),
+        // The stranger cannot see the project.
         (&stranger, "user/ada", "vmc.vm.get", 0, Err(Code::NotFound)),
         ("nonsense", "", "vmc.vm.get", 0, Err(Code::Unauthenticated)),
         (&ada, "", "fly", 0, Err(Code::InvalidArgument)),
+        // The server never reaches this revision.
         (&ada, "", "vmc.vm.get", revision + 100, Err(Code::Unavailable)),
     ] {
         let request = iam_client::grpc::CheckRequest {

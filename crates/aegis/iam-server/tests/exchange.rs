@@ -23,7 +23,11 @@ async fn exchange_never_extends_permissions_or_lifetime() {
     // A token that has used 500 of its 600 seconds gains no time.
     let id = server.get("/v1/whoami", &root).await.str("/id").parse().unwrap();
     let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
-    let old = server.aegis.access_token_at(id, 1, "test", earlier).unwrap();
+    let credential_epoch = 1;
+    let old = server
+        .aegis
+        .access_token_at(id, credential_epoch, "test", earlier)
+        .unwrap();
     let remaining_s = exchange(&server, &old, "").await.json()["expires_in"]
         .as_u64()
         .unwrap();
@@ -63,8 +67,10 @@ async fn exchange_never_extends_permissions_or_lifetime() {
             "invalid_scope",
         ),
         (&token, "&scope=admin%40root", "invalid_scope"),
+        // A scope is `ROLE@PATH`, with a role that exists.
         (&token, "&scope=viewer", "invalid_scope"),
         (&token, "&scope=nobody%40root", "invalid_scope"),
+        // Other audiences, resources and delegation are not supported.
         (&token, "&audience=https%3A%2F%2Fevil.test", "invalid_target"),
         (&token, "&resource=https%3A%2F%2Fevil.test", "invalid_target"),
         (&token, "&actor_token=x", "invalid_request"),

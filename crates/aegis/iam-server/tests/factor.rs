@@ -12,6 +12,9 @@ use iam_authn::totp;
 use iam_server::store::Commit;
 use serde_json::{Value, json};
 
+/// A TOTP code has six digits, so this one is never right by chance.
+const WRONG_CODE: &str = "12345";
+
 /// Returns the key and value of the only stored factor record.
 async fn factor_record(server: &Server) -> (String, Value) {
     let mut records = common::memory_store(server)
@@ -69,7 +72,7 @@ async fn enable_totp(server: &Server, name: &str) -> (Browser, Vec<String>) {
         setup_page.text
     );
 
-    let wrong = submit_account_action(server, &mut browser, "confirm", "12345").await;
+    let wrong = submit_account_action(server, &mut browser, "confirm", WRONG_CODE).await;
     assert_eq!(wrong.status, StatusCode::UNAUTHORIZED);
     let first = current_code(server).await;
     let response = submit_account_action(server, &mut browser, "confirm", &first).await;
@@ -134,7 +137,7 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
         );
     }
     assert_eq!(
-        submit_code(&server, &mut browser, "12345").await.status,
+        submit_code(&server, &mut browser, WRONG_CODE).await.status,
         StatusCode::UNAUTHORIZED
     );
     let totp_code = current_code(&server).await;
@@ -202,7 +205,7 @@ async fn code_guessing_is_throttled() {
     let mut throttled = 0;
     for _ in 0..12 {
         let mut browser_copy = browser.clone();
-        match submit_code(&server, &mut browser_copy, "12345").await.status {
+        match submit_code(&server, &mut browser_copy, WRONG_CODE).await.status {
             StatusCode::UNAUTHORIZED => rejected += 1,
             StatusCode::TOO_MANY_REQUESTS => throttled += 1,
             other => panic!("{other}"),
@@ -249,7 +252,7 @@ async fn factor_can_be_removed_by_its_user_or_an_administrator() {
     assert_eq!(response.status, StatusCode::PRECONDITION_FAILED);
 
     // The user needs a valid code to remove the factor.
-    let response = submit_account_action(&server, &mut browser, "remove", "12345").await;
+    let response = submit_account_action(&server, &mut browser, "remove", WRONG_CODE).await;
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
     let response = submit_account_action(&server, &mut browser, "remove", &recovery_codes[0]).await;
     assert_eq!(response.status, StatusCode::OK);

@@ -104,6 +104,7 @@ impl FakeProvider {
                 userinfo,
             } = &*guard;
             let url = format!("https://{address}");
+            // Discovery for the issuer `/moved` would succeed if Aegis followed the redirect.
             let issuer = match uri.path() {
                 "/moved/.well-known/openid-configuration" => return Redirect::to("/inside").into_response(),
                 "/userinfo" => return axum::Json(userinfo.clone()).into_response(),
@@ -113,6 +114,7 @@ impl FakeProvider {
             let jwk = PublicKey::from_point("k", key.der_bytes()).unwrap().to_jwk();
 
             // One JSON object serves as the discovery document, the key set and the token response.
+            // The key set also publishes the HMAC key "secret", which Aegis must ignore.
             let document = json!({
                 "issuer": issuer,
                 "jwks_uri": url,
@@ -289,7 +291,9 @@ async fn identities_are_not_linked_by_username_or_another_issuers_sub() {
     let evil = FakeProvider::start_registered("evil", &server, &root).await;
     for (fake, provider, sub, claimed_name, expected_user) in [
         (&corp, "corp", "1", "Ada@corp.example", Some("Ada@corp.example")),
+        // A known identity keeps its user, whatever name it claims.
         (&corp, "corp", "1", "root", Some("Ada@corp.example")),
+        // A new identity cannot claim an existing user, even with the same `sub` at another issuer.
         (&corp, "corp", "2", "root", None),
         (&evil, "evil", "1", "Ada@corp.example", None),
     ] {
@@ -352,6 +356,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
     let (server, root) = server_with_accounts().await;
     let ci = FakeProvider::start_registered("ci", &server, &root).await;
     let unknown = FakeProvider::start().await;
+    // A linked `sub` cannot contain wildcards or control characters.
     assert_eq!(link(&server, &root, ROBOT, "ci", "repo:acme/*").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", "x\n999  admin").await, 400);
     assert_eq!(link(&server, &root, ROBOT, "ci", JOB).await, 204);
@@ -359,6 +364,7 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         .await
         .str("/access_token");
     assert_eq!(server.get("/v1/whoami", &access).await.str("/subject"), ROBOT);
+    // The job cannot turn its token into a lasting credential.
     let response = server
         .post("/v1/keys", Some(&access), &json!({"name": "stays"}))
         .await;
@@ -592,7 +598,9 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     );
 
     assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
-    assert_eq!(sign_in(updated_userinfo, json!(["mfa"])).await[3], "1");
+    let profile = sign_in(updated_userinfo, json!(["mfa"])).await;
+    let acr = &profile[3];
+    assert_eq!(*acr, "1");
 }
 
 #[tokio::test]
@@ -714,6 +722,7 @@ async fn entra_id_links_by_its_object_id_or_a_trusted_address() {
             "ada",
             json!({"trust_email": true}),
             json!({"email": "ada@corp.example"}),
+            // With `xms_edov`, Entra ID says whether the address's domain is verified.
             json!({"email": "ada@corp.example", "xms_edov": false}),
         ),
     ] {

@@ -72,6 +72,8 @@ async fn authlib_signs_users_in() {
         .await
         .unwrap();
     tasks.stop("the test is over");
+    // Each client reports the username, and the status that its token gets once revoked. The exchange reports
+    // its scope, and the statuses of a read and of a write.
     assert_eq!(
         results,
         json!({
@@ -219,13 +221,14 @@ async fn visit(server: &Server, browser: &mut Browser, path: &str) -> String {
 }
 
 fn build_openidconnect_client() -> std::path::PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
+    let repository = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     let test_binary = std::env::current_exe().unwrap();
+    // The test binary is `TARGET/PROFILE/deps/NAME`.
     let target = test_binary.ancestors().nth(3).unwrap().join("compat");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let exit_status = Command::new(cargo)
         .args(["build", "--locked", "--quiet", "--manifest-path"])
-        .arg(root.join("tests/compat/openidconnect/Cargo.toml"))
+        .arg(repository.join("tests/compat/openidconnect/Cargo.toml"))
         .env("CARGO_TARGET_DIR", &target)
         .status()
         .unwrap();

@@ -126,6 +126,7 @@ async fn an_issuer_expires_90_days_after_its_last_use() {
     let revision = new.aegis.authorizer().revision();
     new.aegis.publish_issuer(None, now_s() + 3600).await.unwrap();
     assert_eq!(new.aegis.authorizer().revision(), revision, "renewed only daily");
+    // Two days on, the old issuer was last used 91 days ago.
     new.aegis.publish_issuer(None, now_s() + 2 * DAY_S).await.unwrap();
     assert_eq!(published_issuers(&new, &root).await, [NEW]);
 }
@@ -196,7 +197,8 @@ async fn oidc_client_gets_the_issuer_of_the_host_that_it_uses() {
 #[tokio::test]
 async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
     let (old, _) = bootstrapped().await;
-    let new = with_published_issuer(with_published_issuer(old).await.replica(NEW).await).await;
+    let old = with_published_issuer(old).await;
+    let new = with_published_issuer(old.replica(NEW).await).await;
     let sign_in = form(&[("then", "/account"), ("username", "root"), ("password", PASSWORD)]);
     for (host, origin, status) in [
         ("cloud.test:8440", NEW, 303),
@@ -204,6 +206,7 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
         ("10.0.0.2:8440", "https://10.0.0.2:8440", 303),
         // A reverse proxy has rewritten the host.
         ("10.0.0.2:8440", NEW, 303),
+        // The origin has another name, port, scheme or address than the host.
         ("cloud.test:8440", OLD, 403),
         ("cloud.test:8440", "https://cloud.test", 403),
         ("10.0.0.2:8440", "http://10.0.0.2:8440", 403),
@@ -216,7 +219,8 @@ async fn forms_are_accepted_on_any_node_but_only_from_their_own_origin() {
             .await;
         assert_eq!(page.status, status, "{origin} at {host}");
         let account = browser.get(&server, "/account").await;
-        assert_eq!(field(&account.text, "token").is_some(), status == 303);
+        let is_signed_in = field(&account.text, "token").is_some();
+        assert_eq!(is_signed_in, status == 303);
     }
 }
 

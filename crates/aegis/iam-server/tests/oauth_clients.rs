@@ -63,7 +63,8 @@ async fn is_valid_id_token(server: &Server, token: &str) -> bool {
         issuer: URL,
         audience: "wiki",
     };
-    iam_authn::federation::verify(token, &keys, expect, 0).is_ok()
+    let now_s = 0; // No token has expired at this time.
+    iam_authn::federation::verify(token, &keys, expect, now_s).is_ok()
 }
 
 fn client_record_version(server: &Server) -> Value {
@@ -94,9 +95,11 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
         assert!(rotated.status.is_success(), "{}", rotated.text);
         server.get("/jwks.json", "").await.text.matches("\"RSA\"").count()
     };
-    assert_eq!(rotate(&root, false).await, 2);
+    let rsa_keys_after_gradual_rotation = rotate(&root, false).await;
+    assert_eq!(rsa_keys_after_gradual_rotation, 2);
     assert!(is_valid_id_token(&server, &first).await);
-    assert_eq!(rotate(&root, true).await, 1);
+    let rsa_keys_after_immediate_rotation = rotate(&root, true).await;
+    assert_eq!(rsa_keys_after_immediate_rotation, 1);
     assert!(!is_valid_id_token(&server, &first).await);
     assert!(
         is_valid_id_token(
@@ -232,6 +235,7 @@ async fn basic_credentials_are_form_decoded() {
     let encoded = secret.replace('-', "%2D").replace('.', "%2E").replace('_', "%5F");
     for (pair, extra_params, status) in [
         (format!("my%2Dwiki:{encoded}"), String::new(), 200),
+        // The form may repeat the credentials or leave them empty, but not contradict them.
         (
             format!("my-wiki:{secret}"),
             format!("&client_id=my-wiki&client_secret={secret}"),
@@ -247,6 +251,7 @@ async fn basic_credentials_are_form_decoded() {
             "&client_secret=other".to_owned(),
             400,
         ),
+        // The decoded secret is not UTF-8.
         (format!("my-wiki:{secret}%FF"), String::new(), 401),
     ] {
         let basic = format!("Basic {}", STANDARD.encode(&pair));
@@ -523,6 +528,7 @@ async fn client_updates_are_validated_and_atomic() {
     // An invalid setting also prevents the valid change of `logout_uris` in the same request.
     let before = server.get("/v1/clients", &root).await.text;
     for (name, settings, status) in [
+        // A public client always needs PKCE.
         ("app", json!({"require_pkce": false}), 400),
         ("wiki", json!({"allowed_groups": ["nobody"]}), 404),
         (
@@ -539,6 +545,7 @@ async fn client_updates_are_validated_and_atomic() {
             json!({"backchannel_logout_uri": "http://wiki.example/"}),
             400,
         ),
+        // A misspelt setting.
         ("wiki", json!({"require_mfaa": true}), 400),
     ] {
         let response = update(name, json!({"logout_uris": [], "settings": settings})).await;

@@ -6,6 +6,7 @@ use expect_test::expect_file;
 #[test]
 fn the_committed_document_is_current_and_has_no_defects() {
     let text = iam_server::api::openapi();
-    assert_eq!(hearth_api::lint(&serde_json::from_str(&text).unwrap()), [""; 0]);
+    let defects = hearth_api::lint(&serde_json::from_str(&text).unwrap());
+    assert!(defects.is_empty(), "{defects:?}");
     expect_file!["../../../../openapi/aegis.json"].assert_eq(&text);
 }

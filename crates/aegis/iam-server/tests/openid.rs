@@ -78,14 +78,13 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     let id = claims(&minimal_tokens.str("/id_token"));
     assert!(id.get("preferred_username").is_none(), "{id}");
     assert!(id.get("groups").is_none(), "{id}");
+    let minimal_info = user_info(&server, &minimal_tokens.str("/access_token"))
+        .await
+        .json();
     assert_eq!(
-        user_info(&server, &minimal_tokens.str("/access_token"))
-            .await
-            .json()
-            .as_object()
-            .unwrap()
-            .len(),
-        1
+        minimal_info.as_object().unwrap().len(),
+        1,
+        "only `sub` is released"
     );
 }
 
@@ -287,9 +286,9 @@ async fn code_is_single_use_and_bound_to_its_client_and_verifier() {
 
 /// Ends the period in which a replaced refresh token may still be used, in all token families.
 async fn end_grace_period(server: &Server) {
-    edit_records(server, "chains/", |chain| {
-        chain["rotation"]["until_ms"] = json!(0);
-        chain["rotation"]["retry_until_ms"] = json!(0);
+    edit_records(server, "chains/", |family| {
+        family["rotation"]["until_ms"] = json!(0);
+        family["rotation"]["retry_until_ms"] = json!(0);
     })
     .await;
 }
@@ -320,7 +319,7 @@ async fn race(server: &Server, body: &str) -> usize {
 async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     let (server, root) = bootstrapped().await;
     let app = RelyingParty::public(&server, &root, "app").await;
-    let chains = || {
+    let family_count = || {
         let records = server.store.dump();
         records
             .iter()
@@ -330,18 +329,18 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
     for _ in 0..5 {
         let mut browser = Browser::default();
         let refresh = app.sign_in(&server, &mut browser).await.str("/refresh_token");
-        assert_eq!(chains(), 1);
+        assert_eq!(family_count(), 1);
         let fields = [
             ("grant_type", "refresh_token"),
             ("client_id", "app"),
             ("refresh_token", &refresh),
         ];
         assert_eq!(race(&server, &form(&fields)).await, 64);
-        assert_eq!(chains(), 1);
+        assert_eq!(family_count(), 1);
 
         end_grace_period(&server).await;
         assert_eq!(race(&server, &form(&fields)).await, 0);
-        assert_eq!(chains(), 0, "a late reuse has ended the chain");
+        assert_eq!(family_count(), 0, "a late reuse has ended the family");
 
         let code = app.authorization_code(&server, &mut browser, &[]).await;
         let fields = [
@@ -352,7 +351,7 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             ("code_verifier", VERIFIER),
         ];
         assert_eq!(race(&server, &form(&fields)).await, 1);
-        assert_eq!(chains(), 0, "reusing the code must end its chain");
+        assert_eq!(family_count(), 0, "reusing the code must end its family");
     }
 }
 
@@ -379,9 +378,9 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     assert_eq!(before["sub"], after["sub"]);
     assert!(after.get("nonce").is_none());
 
-    // Within the grace period the old token returns the same successor, so the chain never forks.
-    edit_records(&server, "chains/", |chain| {
-        chain["rotation"]["until_ms"] = json!(u64::MAX)
+    // Within the grace period the old token returns the same successor, so the family never forks.
+    edit_records(&server, "chains/", |family| {
+        family["rotation"]["until_ms"] = json!(u64::MAX)
     })
     .await;
     assert_eq!(
@@ -389,7 +388,7 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         second.str("/refresh_token")
     );
 
-    // After the grace period, reusing the old token ends the whole chain.
+    // After the grace period, reusing the old token ends the whole family.
     end_grace_period(&server).await;
     assert_eq!(
         wiki.refresh(&server, &refresh).await.str("/error"),
@@ -398,7 +397,7 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     let response = wiki.refresh(&server, &second.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_grant");
 
-    // After the browser signs out, only the chain with `offline_access` stays valid.
+    // After the browser signs out, only the family with `offline_access` stays valid.
     let online_tokens = wiki.sign_in(&server, &mut browser).await;
     let offline = [("scope", Some("openid offline_access"))];
     let code = wiki.authorization_code(&server, &mut browser, &offline).await;
@@ -583,13 +582,16 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         )
     };
     for request in [
+        // The client is missing or unknown.
         logout_url(POST_LOGOUT_URI, ""),
         logout_url(POST_LOGOUT_URI, "&client_id=nobody"),
+        // The URI is not one of the client's logout URIs.
         logout_url("https://evil.example/", "&client_id=wiki"),
         logout_url("https://evil.example/", &format!("&id_token_hint={id}")),
         logout_url(CALLBACK, "&client_id=wiki"),
         logout_url("https://wiki.example/bye/../x", "&client_id=wiki"),
         logout_url("//evil.example", "&client_id=wiki"),
+        // The ID token was issued to another client.
         logout_url(POST_LOGOUT_URI, &format!("&client_id=other&id_token_hint={id}")),
     ] {
         let response = browser.get(&server, &request).await;
@@ -703,6 +705,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         "the planted session must have ended"
     );
 
+    // A secret's prefix names its kind. Only `hearth-bs` is a browser session.
     for forged_cookie in [
         "x",
         "hearth-bs.a.b",
@@ -809,6 +812,7 @@ async fn users_list_and_end_their_sessions() {
             .unwrap_or_else(|| panic!("no {kind} in {listed}"))
             .clone()
     };
+    // The API calls the CLI's session `cluster`, and that of an OAuth client `program`.
     assert_eq!(of_kind("cluster")["program"], "hearth-cli");
     let id = of_kind("program")["id"].as_str().unwrap().to_owned();
     let end = async |path: String, token: &str| {

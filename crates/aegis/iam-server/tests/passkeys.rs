@@ -1,5 +1,7 @@
 //! Passkey registration and sign-in through the HTML pages, using a software authenticator. Covers both
 //! normal use and attacks. Tests with a real browser are in `chromium.rs`.
+//!
+//! A successful sign-in responds with a redirect (303), and a refused one with 401.
 
 mod refusals;
 
@@ -86,19 +88,21 @@ impl Device {
 
         // An uncompressed P-256 point is a tag byte and two 32-byte coordinates.
         let (x, y) = self.key_pair.public_key().as_ref()[1..].split_at(32);
-        let length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
+        let id_length = u16::try_from(self.id.len()).unwrap().to_be_bytes();
         let header = self.authenticator_data(FLAGS_USER_VERIFIED | FLAG_HAS_CREDENTIAL_DATA);
 
-        // After the header come the AAGUID, the credential ID with its length, and the ES256 public key in
-        // COSE format.
+        let aaguid = [0_u8; 16];
+        // The CBOR of the COSE key `{kty: EC2, alg: ES256, crv: P-256, x, y}`, around its two coordinates.
+        let cose_before_x = b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20";
+        let cose_before_y = b"\x22\x58\x20";
         let data = [
             header.as_slice(),
-            &[0; 16],
-            &length,
+            &aaguid,
+            &id_length,
             self.id.as_bytes(),
-            b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20",
+            cose_before_x,
             x,
-            b"\x22\x58\x20",
+            cose_before_y,
             y,
         ];
 
@@ -367,6 +371,7 @@ async fn a_challenge_expires() {
     let (mut device, _) = Device::register(&server, &mut browser, "one").await;
     let now_ms = iam_server::app::now_ms();
     for (expires_ms, status) in [(now_ms - 1, 401), (now_ms + 600_000, 303)] {
+        // Build the challenge as the server does, by encrypting its expiry time and its purpose.
         let payload = format!("{expires_ms} sign-in");
         let challenge = crate::common::sealer().seal(b"passkey challenge", payload.as_bytes());
         let fields = device.sign(&encode(challenge.unwrap()), FLAGS_USER_VERIFIED);

@@ -21,6 +21,7 @@ async fn every_request_needs_exactly_its_permissions() {
     let token = server.create_user(&root, "caller").await;
     let hour_ago = SystemTime::now() - Duration::from_secs(3600);
     let root_id = user_id(&server, &root).await;
+    let credential_epoch = 1;
     let caller = Caller {
         authorizer: server.aegis.authorizer().clone(),
         user: user_id(&server, &token).await,
@@ -29,9 +30,10 @@ async fn every_request_needs_exactly_its_permissions() {
         admin_token: root,
         expired_token: server
             .aegis
-            .access_token_at(root_id, 1, "test", hour_ago)
+            .access_token_at(root_id, credential_epoch, "test", hour_ago)
             .unwrap(),
     };
+    // A second Aegis serves as the external identity provider that some requests register.
     let directory = tempfile::tempdir().unwrap();
     let (provider, issuer) = tls::serve(directory.path(), "127.0.0.1", &Tasks::new()).await;
 

@@ -8,6 +8,9 @@ use serde_json::json;
 use crate::common::relying_party::edit_records;
 use crate::common::{Server, bootstrapped};
 
+/// Long enough for a retry to count as late.
+const PAST_GRACE_PERIOD_S: i64 = 11;
+
 /// Redeems a refresh token. Returns its successor, or `None` if the session has ended.
 async fn refresh(server: &Server, token: &str) -> Option<String> {
     let form = format!("grant_type=refresh_token&refresh_token={token}");
@@ -48,7 +51,7 @@ async fn assert_reuse_ends_session(server: &Server, reused: &str, current: &str)
 async fn a_session_survives_a_lost_response_in_every_rotation() {
     let (server, _, mut token) = rotated_session().await;
     for _ in 0..4 {
-        refresh(&server, &token).await.unwrap();
+        let _lost_successor = refresh(&server, &token).await.unwrap();
         advance_time(&server, 200).await;
         token = refresh(&server, &token).await.unwrap();
     }
@@ -57,7 +60,7 @@ async fn a_session_survives_a_lost_response_in_every_rotation() {
 #[tokio::test]
 async fn a_superseded_successor_ends_the_session() {
     let (server, first, owner_token) = rotated_session().await;
-    advance_time(&server, 11).await;
+    advance_time(&server, PAST_GRACE_PERIOD_S).await;
     let thief_token = refresh(&server, &first).await.unwrap();
     assert_reuse_ends_session(&server, &owner_token, &thief_token).await;
 }
@@ -66,10 +69,10 @@ async fn a_superseded_successor_ends_the_session() {
 async fn the_third_late_retry_ends_the_session() {
     let (server, first, mut current) = rotated_session().await;
     for _ in 0..2 {
-        advance_time(&server, 11).await;
+        advance_time(&server, PAST_GRACE_PERIOD_S).await;
         current = refresh(&server, &first).await.unwrap();
     }
-    advance_time(&server, 11).await;
+    advance_time(&server, PAST_GRACE_PERIOD_S).await;
     assert_reuse_ends_session(&server, &first, &current).await;
 }
 
@@ -78,6 +81,7 @@ async fn a_retry_does_not_extend_the_retry_window() {
     let (server, first, _) = rotated_session().await;
     advance_time(&server, 200).await;
     let current = refresh(&server, &first).await.unwrap();
+    // The rotation is now 301 seconds old, and the retry only 101.
     advance_time(&server, 101).await;
     assert_reuse_ends_session(&server, &first, &current).await;
 }
@@ -94,7 +98,7 @@ async fn a_client_that_lost_the_response_can_sign_out() {
 #[tokio::test]
 async fn signing_out_with_a_superseded_token_ends_the_thiefs_session() {
     let (server, first, owner_token) = rotated_session().await;
-    advance_time(&server, 11).await;
+    advance_time(&server, PAST_GRACE_PERIOD_S).await;
     let thief_token = refresh(&server, &first).await.unwrap();
     server
         .post_form("/oauth2/revoke", &format!("token={owner_token}"))

@@ -1,4 +1,6 @@
 //! Browser session lifecycle: re-authentication, step-up, logout, back-channel logout and revocation.
+//!
+//! The `acr` value `2` means two factors. The form field `then` is the path to continue at after signing in.
 
 use std::sync::{Arc, Mutex};
 
@@ -49,6 +51,7 @@ async fn signing_in_again_keeps_the_other_applications_signed_in() {
     let mut browser = Browser::default();
     let first = wiki.sign_in(&server, &mut browser).await;
     for changes in [PROMPT_LOGIN, [("max_age", Some("0"))]] {
+        // Backdate the last sign-in, so that a new `auth_time` can be told from it.
         edit_records(&server, "browsers/", |session| {
             session["proof"]["at_s"] = json!(now_s() - 100)
         })
@@ -116,6 +119,7 @@ async fn a_client_that_requires_mfa_gets_no_code_without_it() {
         let page = browser.get(&server, &request).await;
         let page = browser.sign_in(&server, &page, "root").await;
         assert!(redirect_target(&page).is_none(), "{}", page.text);
+        // Matches both "Two-factor" and "two-factor".
         assert!(page.text.contains("wo-factor"), "{}", page.text);
     }
 
@@ -250,6 +254,7 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
         (&wiki, key, "unsupported_token_type"),
         (&cli, session.str("/access_token"), "unsupported_token_type"),
         (&wiki, tokens.str("/id_token"), "unsupported_token_type"),
+        // Each of these refresh tokens belongs to the other client.
         (&wiki, session.str("/refresh_token"), "invalid_grant"),
         (&cli, tokens.str("/refresh_token"), "invalid_grant"),
     ] {
@@ -259,6 +264,7 @@ async fn revocation_fails_for_tokens_that_it_cannot_revoke() {
 
     // A refresh token that was just rotated is still usable, so revoking it must end the session.
     let refreshed = wiki.refresh(&server, &tokens.str("/refresh_token")).await;
+    // Keep the old token's grace period from ending during the test.
     edit_records(&server, "chains/", |chain| {
         chain["rotation"]["until_ms"] = json!(u64::MAX)
     })

@@ -66,7 +66,8 @@ impl Grants {
 #[must_use]
 pub const fn interface_id(mac: MacAddress) -> u64 {
     let [a, b, c, d, e, f] = mac.octets();
-    u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f])
+    let universal_local_bit = 0b10;
+    u64::from_be_bytes([a ^ universal_local_bit, b, c, 0xff, 0xfe, d, e, f])
 }
 
 /// The text is not a valid [`Ipv6Prefix`].
@@ -90,9 +91,11 @@ impl FromStr for Ipv6Prefix {
     type Err = Ipv6PrefixError;
 
     fn from_str(text: &str) -> Result<Self, Ipv6PrefixError> {
+        // Global addresses are in `2000::/3`, and unique local ones in `fc00::/7`.
         let is_unicast = |address: Ipv6Addr| matches!(address.octets(), [0x20..=0x3f | 0xfc | 0xfd, ..]);
         let is_valid = |net: &Ipv6Net| {
-            *net == net.trunc()
+            let has_host_bits = *net != net.trunc();
+            !has_host_bits
                 && net.prefix_len() <= 64
                 && is_unicast(net.network())
                 && is_unicast(net.broadcast())

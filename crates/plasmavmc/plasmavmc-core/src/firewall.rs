@@ -178,13 +178,15 @@ impl Traffic {
 
         let mut items: Vec<_> = text.split(',').map(split_traffic).collect();
         // A bare port takes the protocol before it in `tcp:80,443`, and the one after it in `80,443/tcp`.
-        if !text.trim_start().starts_with(char::is_alphabetic) {
+        let protocol_comes_last = !text.trim_start().starts_with(char::is_alphabetic);
+        if protocol_comes_last {
             items.reverse();
         }
         let mut list = Vec::new();
         let mut inherited = None;
         for (protocol, ports) in items {
             let protocol = protocol.or(inherited);
+            // Only an item with ports passes its protocol on, so `tcp,80` is invalid.
             inherited = if ports.is_some() { protocol } else { None };
             let traffic = protocol.and_then(|protocol| Self::from_parts(protocol, ports));
             list.push(traffic.ok_or_else(|| InvalidRule::Traffic(text.to_owned()))?);
@@ -208,6 +210,7 @@ impl Traffic {
         Some(list)
     }
 
+    /// Parses the result of [`split_traffic`]. For `proto:47`, `ports` holds the protocol number.
     fn from_parts(name: &str, ports: Option<&str>) -> Option<Self> {
         let ports = match (name.to_ascii_lowercase().as_str(), ports) {
             ("any" | "all", None) => return Some(Self::Any),
@@ -218,9 +221,11 @@ impl Traffic {
         let (first, last) = ports.split_once(['-', ':']).unwrap_or((ports, ports));
         // Port 0 is not usable, but ranges are often written from it.
         let first = first.trim().parse::<u16>().ok()?.max(1);
-        let last = last.trim().parse().ok()?;
+        let last: u16 = last.trim().parse().ok()?;
+        if first > last {
+            return None;
+        }
         match protocol::by_name(name)? {
-            _ if first > last => None,
             protocol::TCP => Some(Self::Tcp(first, last)),
             protocol::UDP => Some(Self::Udp(first, last)),
             protocol::SCTP => Some(Self::Sctp(first, last)),

@@ -148,6 +148,7 @@ pub fn progress(goal: &Goal, observation: &VmObservation<'_>) -> Progress {
     };
     match (goal.desired, observation.phase) {
         (_, Phase::Scheduled) => Progress::Pending,
+        // Even `Gone` does not complete a deletion: the VM's records still have to be released.
         (Desired::Deleted, phase) => Progress::Running(phase, failure_reason(observation)),
         (_, Phase::Gone) => Progress::Failed(with_reason("the VM no longer exists on its node")),
         (Desired::Running, Phase::Running)
@@ -211,6 +212,7 @@ mod tests {
             generation,
         };
         let mut table = String::new();
+        // The node reports generation 3, so it has not seen the goal "later" yet.
         for (label, goal) in [
             ("run", goal(Desired::Running, false, 0, 3)),
             ("pause", goal(Desired::Running, true, 0, 3)),

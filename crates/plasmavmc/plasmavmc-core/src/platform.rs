@@ -67,6 +67,7 @@ pub struct GuestPlatform {
 /// What a VM requires of a node's QEMU and CPU. The default requires nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requirement {
+    /// `None` for [`HOST_CPU`], with which a VM can boot on any node.
     cpu_model: Option<String>,
     machine_type: Option<String>,
     /// QEMU does not promise that an older version can load the state of a newer one.
@@ -135,9 +136,11 @@ impl Requirement {
             return self;
         };
         self.cpu_vendor.get_or_insert_with(|| source.cpu_vendor.clone());
-        // Older releases gave named models 40 bits on any node, but no guest uses more than its node has.
+        // Require the lower of the two known values. Older releases gave a named CPU model 40 address bits
+        // even on a node with fewer, but the guest cannot have used more than its node has.
         self.address_bits = self.address_bits.into_iter().chain(source.address_bits).min();
-        if self.cpu_model.is_none() {
+        let uses_host_cpu = self.cpu_model.is_none();
+        if uses_host_cpu {
             // A guest can see the flags of each node that it has migrated to, so require those of its current
             // node.
             self.cpu_flags.clone_from(&source.cpu_flags);
@@ -186,7 +189,8 @@ impl Requirement {
             _ if !missing.is_empty() => mismatches.push(Mismatch::Flags(summarize_flags(&missing))),
             _ => {}
         }
-        // Older agents report neither of these. Refusing them would block the drains of a rolling upgrade.
+        // Older agents report neither address bits nor Hyper-V support. They pass both checks, because nodes
+        // could otherwise not be drained during a rolling upgrade.
         if let (Some(bits), Some(needed)) = (host.address_bits, self.address_bits)
             && bits < needed
         {
@@ -268,11 +272,15 @@ mod tests {
             address_bits,
             ..GuestPlatform::default()
         };
+        // `required_bits` is the number in the expected mismatch, or `None` if the target is accepted.
         for (guest_bits, source, target, required_bits) in [
+            // The lower of the guest's and the source's bits counts.
             (Some(39), Some(46), Some(39), None),
             (Some(40), Some(39), Some(39), None),
             (Some(40), Some(46), Some(39), Some(40)),
+            // If the guest's bits are unknown, the source's count.
             (None, Some(46), Some(39), Some(46)),
+            // There is nothing to compare.
             (None, None, Some(39), None),
             (Some(46), Some(46), None, None),
         ] {

@@ -155,11 +155,10 @@ fn parse_openssh_line(line: &str) -> Result<AuthorizedKey, KeyProblem> {
     }
     let (options, rest) = match line.split_whitespace().next() {
         Some(first) if is_key_type(first) => ("", line),
-        _ => line.split_at(
-            unquoted_separators(line, char::is_whitespace)
-                .next()
-                .unwrap_or(line.len()),
-        ),
+        _ => {
+            let options_end = unquoted_separators(line, char::is_whitespace).next();
+            line.split_at(options_end.unwrap_or(line.len()))
+        }
     };
     let mut words = rest.split_whitespace();
     let Some(declared_type) = words.next().filter(|word| is_key_type(word)) else {
@@ -211,7 +210,7 @@ fn parse_rfc4716_block<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<
             Some((tag, value)) if tag.eq_ignore_ascii_case("comment") => {
                 value.trim().trim_matches('"').clone_into(&mut comment);
             }
-            Some(_) => {}
+            Some(_other_header) => {}
             None => encoded.push_str(&line),
         }
     }
@@ -221,12 +220,8 @@ fn parse_rfc4716_block<'a>(lines: &mut impl Iterator<Item = &'a str>) -> Result<
 }
 
 fn is_key_type(word: &str) -> bool {
-    let algorithm = Algorithm::new(word)
-        .into_iter()
-        .chain(Algorithm::new_certificate(word));
-    algorithm
-        .into_iter()
-        .any(|known| !matches!(known, Algorithm::Other(_)))
+    let is_known = |algorithm: Algorithm| !matches!(algorithm, Algorithm::Other(_));
+    Algorithm::new(word).is_ok_and(is_known) || Algorithm::new_certificate(word).is_ok_and(is_known)
 }
 
 /// Checks the Base64 field of a key. Returns its type and [`AuthorizedKey::warning`].
@@ -313,15 +308,20 @@ fn is_valid_option(option: &str) -> bool {
 fn is_wrapped<'a>(line: &str, following: impl Iterator<Item = &'a str>) -> bool {
     /// An RSA key of 16384 bits has 44 lines of 64 characters.
     const MAX_LINES: usize = 64;
+    // The key starts in the line's last word, unless the line was wrapped right after the key type.
     let last = line.split_whitespace().next_back();
     let mut joined = last
         .filter(|word| !is_key_type(word))
         .unwrap_or_default()
         .to_owned();
-    following.take(MAX_LINES).any(|next| {
-        joined.extend(next.split_whitespace().next());
-        decode(&joined).is_ok()
-    })
+    for next_line in following.take(MAX_LINES) {
+        let first_word = next_line.split_whitespace().next().unwrap_or_default();
+        joined.push_str(first_word);
+        if decode(&joined).is_ok() {
+            return true;
+        }
+    }
+    false
 }
 
 /// Works out what a line without a key type contains, to give a specific error.

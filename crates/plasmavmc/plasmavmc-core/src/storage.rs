@@ -5,6 +5,7 @@
 //!                              └──any failure────> the new copy is discarded
 //! ```
 //!
+//! The epoch is a volume's fencing token, and its holder is the only party that may open it.
 //! A request to discard a copy carries an epoch, and every later copy has a higher epoch. A delayed discard
 //! request can therefore never delete the live volume.
 
@@ -81,7 +82,9 @@ impl Volume {
 
     /// Reserves and returns the epoch of a new copy.
     pub fn reserve_copy(&mut self) -> u64 {
-        *self.copy_epoch.insert(self.highest_epoch() + 1)
+        let epoch = self.highest_epoch() + 1;
+        self.copy_epoch = Some(epoch);
+        epoch
     }
 
     /// Returns the volume after switching to its copy at `to`, with its holder on `node`, and the epoch for
@@ -173,19 +176,21 @@ mod tests {
 
     #[test]
     fn a_copy_may_take_days_while_it_makes_progress() {
+        // `sample` maps a minute to the sent and remaining bytes. Returns when and why the copy is aborted.
         let run = |sample: fn(u64) -> (u64, u64)| {
             let mut convergence = Convergence::default();
             (0..5000).find_map(|minute| {
                 let (sent, left) = sample(minute);
-                Some((minute, convergence.observe(minute * 60_000, sent, left).err()?))
+                let error = convergence.observe(minute * 60_000, sent, left).err()?;
+                Some((minute, error))
             })
         };
-        assert_eq!(
-            run(|minute| (minute, if minute == 0 { 0 } else { 5000 - minute })),
-            None
-        );
-        assert_eq!(run(|minute| (minute.min(10), 7)), Some((13, NoProgress::Stalled)));
-        assert_eq!(run(|minute| (minute, 7)), Some((60, NoProgress::Diverging)));
+        let slow_but_steady = run(|minute| (minute, if minute == 0 { 0 } else { 5000 - minute }));
+        assert_eq!(slow_but_steady, None);
+        let stops_after_ten_minutes = run(|minute| (minute.min(10), 7));
+        assert_eq!(stops_after_ten_minutes, Some((13, NoProgress::Stalled)));
+        let never_catches_up = run(|minute| (minute, 7));
+        assert_eq!(never_catches_up, Some((60, NoProgress::Diverging)));
     }
 
     #[test]

@@ -12,6 +12,8 @@
 //! epoch, which is the file's fencing token: a node that opens the file records its epoch beside it, and a
 //! later attempt with a lower epoch is refused ([`crate::fence::may_open`]). A holder is removed only after
 //! its node has reported that the file is closed, or has been fenced.
+//!
+//! Some stored names differ from the diagram: `Keeper` is the reconciling node, and `leaving` means detaching.
 
 use std::str::FromStr;
 
@@ -609,6 +611,7 @@ impl Volume {
             // A missing entry proves nothing if the report is partial or outdated.
             None if !(observation.is_complete && observation.up_to_date) => {}
             None if *detaching => next = next.freed(),
+            // A stopped VM has no volumes open. It gets this one at its next start, which counts as plugged.
             None => {
                 next.holder = Holder::Vm {
                     vm: *vm,
@@ -698,6 +701,7 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
             }
         }
         (VolumeGoal::Detached(_), _) => Ok(None),
+        // `Gone` is not reached while there is still a record to compare.
         (VolumeGoal::Provisioned | VolumeGoal::Size(_) | VolumeGoal::Gone, _) => in_progress(),
     }
 }

@@ -104,14 +104,18 @@ fn every_key_type_is_read_in_every_layout() {
         ("rsa", "1024"),
     ];
     let mut keys = kinds.map(|(kind, bits)| ssh.generate(kind, bits)).to_vec();
+    // FIDO keys need hardware, so they are built from the curve points of ordinary keys.
+    let ed25519_point = tail(&keys[0], 32);
+    let nistp256_point = tail(&keys[1], 65);
     keys.push(key_from_wire_fields(
         "sk-ssh-ed25519@openssh.com",
-        &[&tail(&keys[0], 32), b"ssh:"],
+        &[&ed25519_point, b"ssh:"],
     ));
     keys.push(key_from_wire_fields(
         "sk-ecdsa-sha2-nistp256@openssh.com",
-        &[b"nistp256", &tail(&keys[1], 65), b"ssh:"],
+        &[b"nistp256", &nistp256_point, b"ssh:"],
     ));
+    // Add a certificate for each key. Only certificates get a warning.
     let plain_key_count = keys.len();
     for index in 0..plain_key_count {
         let name = format!("user{index}.pub");
@@ -200,6 +204,7 @@ fn invalid_input_is_rejected_with_its_cause_and_line() {
         ),
         (rsa.replacen(' ', "\n", 1), KeyProblem::Wrapped),
         (
+            // The exponent 65537, and a modulus of 128 bytes whose top bit is clear.
             key_from_wire_fields("ssh-rsa", &[&[1, 0, 1], &[0x7f; 128]]),
             KeyProblem::RsaSize(1023),
         ),
@@ -208,7 +213,7 @@ fn invalid_input_is_rejected_with_its_cause_and_line() {
             KeyProblem::Unterminated,
         ),
     ] {
-        assert_eq!(ssh.fingerprints(&text), [""; 0], "{text}");
+        assert!(ssh.fingerprints(&text).is_empty(), "OpenSSH accepts {text}");
         check(&text, problem);
     }
     for length in "ssh-rsa ".len()..rsa.rfind(' ').unwrap() {

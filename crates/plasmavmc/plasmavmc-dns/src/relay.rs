@@ -118,6 +118,7 @@ impl Origin {
         let (address, rest) = rest.split_first_chunk::<4>()?;
         let (gateway, rest) = rest.split_first_chunk::<4>()?;
         let (&[port_high, port_low, _, _], rest) = rest.split_first_chunk()?;
+        // A name has at most 63 bytes, so only the low byte of the TLV's length is read.
         let (&[GUEST_TLV_TYPE, _, length, network_high, network_low], name) = rest.split_first_chunk()?
         else {
             return None;
@@ -286,6 +287,7 @@ mod tests {
 
     #[test]
     fn read_proxied_requires_complete_valid_header() {
+        // Parses a header whose payload is `length` bytes of 7.
         let client = |command: u8, family: u8, length: u8| {
             let mut header = SIGNATURE.to_vec();
             header.extend([command, family, 0, length]);
@@ -304,8 +306,10 @@ mod tests {
             client(COMMAND_LOCAL, UDP_OVER_IPV4, 12),
             Some(IpAddr::from([0_u8; 4]))
         );
+        // The address blocks are one byte too short.
         assert_eq!(client(COMMAND_PROXY, UDP_OVER_IPV4, 11), None);
         assert_eq!(client(COMMAND_PROXY, TCP_OVER_IPV6, 35), None);
+        // An unspecified family, an unknown command, and no header at all.
         assert_eq!(client(COMMAND_PROXY, 0, 36), None);
         assert_eq!(client(COMMAND_PROXY + 1, UDP_OVER_IPV4, 12), None);
         assert_eq!(read_proxied(b"a question"), Err(HeaderError::Foreign));

@@ -85,12 +85,12 @@ pub struct KindInfo {
     pub limit_route: Option<&'static str>,
 }
 
-const fn row(service: Service, name: &'static str, noun: &'static str, default: u64) -> KindInfo {
+const fn row(service: Service, name: &'static str, noun: &'static str, default_limit: u64) -> KindInfo {
     KindInfo {
         name,
         noun,
         service,
-        default: Some(default),
+        default: Some(default_limit),
         maximum: None,
         blocks_deletion: false,
         limit_route: None,
@@ -98,7 +98,7 @@ const fn row(service: Service, name: &'static str, noun: &'static str, default: 
 }
 
 impl KindInfo {
-    const fn blocking(mut self) -> Self {
+    const fn blocking_deletion(mut self) -> Self {
         self.blocks_deletion = true;
         self
     }
@@ -156,7 +156,7 @@ impl ResourceKind {
         use Service::{Compute, Database, Dns, Identity};
         match self {
             Self::Vms => row(Compute, "vms", "VMs", 5000)
-                .blocking()
+                .blocking_deletion()
                 .with_limit_route("quota"),
             Self::Vcpus => row(Compute, "vcpus", "virtual CPUs", 20_000).with_limit_route("quota"),
             Self::MemoryBytes => row(Compute, "memory_bytes", "memory", 64 * TIB).with_limit_route("quota"),
@@ -164,22 +164,22 @@ impl ResourceKind {
                 row(Compute, "disk_bytes", "root disk storage", 1024 * TIB).with_limit_route("quota")
             }
             Self::Volumes => row(Compute, "volumes", "volumes", 5000)
-                .blocking()
+                .blocking_deletion()
                 .with_limit_route("quota"),
             Self::VolumeBytes => {
                 row(Compute, "volume_bytes", "volume storage", 1024 * TIB).with_limit_route("quota")
             }
             Self::FloatingIps => row(Compute, "floating_ips", "floating IPs", 256)
-                .blocking()
+                .blocking_deletion()
                 .with_maximum(256)
                 .with_limit_route("network-quota"),
             Self::LoadBalancers => row(Compute, "load_balancers", "load balancers", 64)
-                .blocking()
+                .blocking_deletion()
                 .with_maximum(64)
                 .with_limit_route("network-quota"),
             Self::PortForwards => row(Compute, "port_forwards", "port forwards", 1000).with_maximum(1000),
             Self::Networks => row(Compute, "networks", "networks", 16)
-                .blocking()
+                .blocking_deletion()
                 .with_maximum(16),
             Self::SecurityGroups => {
                 row(Compute, "security_groups", "security groups", 1000).with_maximum(1000)
@@ -187,26 +187,30 @@ impl ResourceKind {
             Self::PlacementGroups => {
                 row(Compute, "placement_groups", "placement groups", 1000).with_maximum(1000)
             }
-            Self::Images => row(Compute, "images", "images", 1000).blocking(),
+            Self::Images => row(Compute, "images", "images", 1000).blocking_deletion(),
             Self::ImageBytes => row(Compute, "image_bytes", "image storage", 256 << 30),
             Self::Snapshots => row(Compute, "snapshots", "snapshots", 5000),
             Self::Backups => row(Compute, "backups", "backups", 50_000),
             Self::BackupBytes => row(Compute, "backup_bytes", "backup storage", 1024 * TIB),
-            Self::BackupSchedules => row(Compute, "backup_schedules", "backup schedules", 64).blocking(),
+            Self::BackupSchedules => {
+                row(Compute, "backup_schedules", "backup schedules", 64).blocking_deletion()
+            }
             Self::TrashItems => row(Compute, "trash_items", "trash items", 10_000),
             Self::Devices => row(Compute, "devices", "passthrough devices", 1000),
-            Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking(),
-            Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking(),
+            Self::DnsZones => row(Dns, "dns_zones", "DNS zones", 20_000).blocking_deletion(),
+            Self::DnsNames => row(Dns, "dns_names", "DNS names", 2_000_000).blocking_deletion(),
             Self::DnsBytes => row(Dns, "dns_bytes", "DNS storage", 256 << 20),
             // TSIG keys are limited per user rather than per project.
             Self::TsigKeys => KindInfo {
                 default: None,
                 ..row(Dns, "tsig_keys", "TSIG keys", 0)
             },
-            Self::Databases => row(Database, "databases", "databases", 1000).blocking(),
-            Self::ServiceAccounts => row(Identity, "service_accounts", "service accounts", 200).blocking(),
+            Self::Databases => row(Database, "databases", "databases", 1000).blocking_deletion(),
+            Self::ServiceAccounts => {
+                row(Identity, "service_accounts", "service accounts", 200).blocking_deletion()
+            }
             Self::RoleBindings => row(Identity, "role_bindings", "role bindings", 2000),
-            Self::DenyPolicies => row(Identity, "deny_policies", "deny policies", 100).blocking(),
+            Self::DenyPolicies => row(Identity, "deny_policies", "deny policies", 100).blocking_deletion(),
         }
     }
 

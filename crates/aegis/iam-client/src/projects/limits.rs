@@ -50,8 +50,9 @@ impl QuotaRecord {
         let Some(value) = value else {
             return Ok(Self::default());
         };
+        let no_location = "";
         FORMAT
-            .check_json("", "v", value)
+            .check_json(no_location, "v", value)
             .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.to_string()))?;
         serde_json::from_slice(value).map_err(|error| ApiError::internal("reading the quota", error))
     }
@@ -97,11 +98,11 @@ impl Limits {
             .hint("try again; `hearth status` shows the cluster's health")
             .source(error)
         })?;
-        let record = |index| QuotaRecord::parse(response.get(index).map(|kv| &kv.value[..]));
+        let [defaults, overrides, closed_marker] = [0, 1, 2].map(|index| response.get(index));
         Ok(Self {
-            defaults: record(0)?,
-            overrides: record(1)?,
-            is_closed: response.get(2).is_some(),
+            defaults: QuotaRecord::parse(defaults.map(|kv| &kv.value[..]))?,
+            overrides: QuotaRecord::parse(overrides.map(|kv| &kv.value[..]))?,
+            is_closed: closed_marker.is_some(),
         })
     }
 

@@ -61,7 +61,9 @@ mod tests {
         // Serde lists every field when it rejects an unknown one.
         let error = serde_json::from_str::<iam_authz::Condition>(r#"{"?":0}"#).unwrap_err();
         let error = error.to_string();
-        let mut fields: Vec<_> = error.split('`').skip(3).step_by(2).collect();
+        let quoted_names = error.split('`').skip(1).step_by(2);
+        // The first name is that of the unknown field.
+        let mut fields: Vec<_> = quoted_names.skip(1).collect();
         fields.sort_unstable();
         let schema = serde_json::to_value(super::schema()).unwrap();
         let mut documented: Vec<_> = schema["properties"].as_object().unwrap().keys().collect();

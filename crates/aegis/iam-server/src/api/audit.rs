@@ -71,7 +71,9 @@ pub(super) fn keep_schema_names(document: &mut serde_json::Value) {
             .and_then(|by_name| by_name.remove(name))
             .unwrap_or_default()
     });
-    for (name, field) in entry["allOf"][1]["properties"].as_object().into_iter().flatten() {
+    // `AuditEntry` flattens `AuditView`, so its schema is `allOf: [AuditView, its own fields]`.
+    let own_fields = &entry["allOf"][1]["properties"];
+    for (name, field) in own_fields.as_object().into_iter().flatten() {
         schemas["AuditView"]["properties"][name] = field.clone();
     }
     page["properties"]["items"]["items"] = schemas["AuditView"].clone();

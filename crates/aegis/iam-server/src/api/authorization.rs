@@ -236,14 +236,16 @@ pub(super) async fn get_boundary(
 /// Returns whether `If-Match` is absent or matches `current`. The generic check in `hearth-api` cannot be
 /// used, because the path does not identify the subject.
 fn is_if_match_satisfied(headers: &HeaderMap, current: &Boundary) -> bool {
+    if !headers.contains_key(header::IF_MATCH) {
+        return true;
+    }
     let tag = etag_of(current);
     let lists = headers
         .get_all(header::IF_MATCH)
         .iter()
         .filter_map(|list| list.to_str().ok());
     let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
-    !headers.contains_key(header::IF_MATCH)
-        || expected.any(|candidate| candidate == "*" || tag == candidate.trim_start_matches("W/"))
+    expected.any(|candidate| candidate == "*" || tag == candidate.trim_start_matches("W/"))
 }
 
 /// Set permission boundary

@@ -50,6 +50,7 @@ pub(super) fn complete(document: &mut Value) {
     add_protocol_errors(document);
 }
 
+/// Infers the schemas from sample documents. Only their shape matters, so the key and the issuer are empty.
 fn add_discovery_schemas(document: &mut Value) {
     let jwk = iam_authn::token::PublicKey {
         kid: String::new(),
@@ -87,6 +88,7 @@ fn add_protocol_errors(document: &mut Value) {
 }
 
 /// Replaces each inline copy of a condition's schema with a reference: client generators need one named type.
+/// The schema itself is moved into `condition`.
 fn extract_condition(value: &mut Value, condition: &mut Value) {
     // A condition is recognised by its field `not_tags`.
     if value.pointer("/properties/not_tags").is_some() {

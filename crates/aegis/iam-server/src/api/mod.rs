@@ -144,7 +144,9 @@ fn api() -> Api<Aegis> {
     let description = "Identity and access management of a Hearth cluster. A subject is `user/NAME`, \
         `service-account/PROJECT/NAME`, `group/NAME` or `workload/PATH`. A scope is `root`, `organisation/NAME`, \
         `folder/ORGANISATION/NAME` or `project/NAME`.";
+    // In the lists below, a name is an operation ID, and anything that starts with `/` is a path prefix.
     let api = Api::new("Aegis", description, endpoints())
+        // Essential operations may use the space that Chainfire reserves, so they work when it is nearly full.
         .essential(&["/"])
         // These operations may not use Chainfire's reserve: tenants can add data with them, and recovering
         // from an outage does not need them.
@@ -188,6 +190,7 @@ fn api() -> Api<Aegis> {
         )
         .public("/v1/bootstrap")
         .public("/v1/sessions")
+        // These responses are signed, so they get no derived fields.
         .verbatim("/v1/audit/records")
         .verbatim("/v1/audit/checkpoint")
         .alias("next_page", "next_page_token")

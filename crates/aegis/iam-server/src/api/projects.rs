@@ -48,6 +48,7 @@ pub(super) async fn delete_project(
     Query(options): Query<DeleteOptions>,
     headers: HeaderMap,
 ) -> Result<NoContent, ApiError> {
+    // `force` defaults to true, except for one older CLI that omits it and expects a check for resources.
     let expects_check = previous_cli::expects_check(&context, &headers);
     let force = options.force.unwrap_or(!expects_check);
     aegis
@@ -115,6 +116,7 @@ async fn get_project_quotas(
     Path(project): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<ResourceQuotas>), ApiError> {
     let quotas = aegis.quotas(&context, Some(&project)).await?;
+    // The ETag covers only the limits, so that a change in usage does not fail an `If-Match`.
     let limits: Vec<_> = quotas
         .resources
         .iter()
@@ -152,6 +154,7 @@ async fn get_default_quotas(
     context: OpContext,
     headers: HeaderMap,
 ) -> Result<Json<ResourceQuotas>, ApiError> {
+    // `delete_project` recognises the older CLI by this read.
     previous_cli::record_quota_read(&context, &headers);
     aegis.quotas(&context, None).await.map(Json)
 }

@@ -46,7 +46,7 @@ fn error_response(mut error: ApiError) -> Response {
     let scim_type = match error.kind {
         ErrorKind::InvalidArgument => explicit_type.or_else(|| Some(ScimType::InvalidValue.to_string())),
         ErrorKind::AlreadyExists => Some("uniqueness".to_owned()),
-        // In SCIM, 412 means a failed `If-Match`.
+        // In SCIM, 412 means a failed `If-Match`, so this error is sent as 400 instead.
         ErrorKind::FailedPrecondition => {
             error.kind = ErrorKind::InvalidArgument;
             Some(ScimType::Mutability.to_string())
@@ -102,9 +102,11 @@ async fn route(
     body: Body,
 ) -> Result<Response, ApiError> {
     let path = path.trim_end_matches('/');
-    let (endpoint, id) = path
-        .split_once('/')
-        .map_or((path, None), |(endpoint, id)| (endpoint, Some(id)));
+    let (endpoint, id) = match path.split_once('/') {
+        Some((endpoint, id)) => (endpoint, Some(id)),
+        None => (path, None),
+    };
+    // Only a caller who may update groups can make the server buffer a large body.
     let allows_large_body = endpoint == "Groups"
         && method != Method::GET
         && context
@@ -115,6 +117,7 @@ async fn route(
     } else {
         MAX_BODY
     };
+    // The body is read only by the branches that await it.
     let body = async { parse_body(&upload::read(body, limit).await?) };
     let ok = |resource: Value| respond(StatusCode::OK, &resource);
     let kind = match endpoint {

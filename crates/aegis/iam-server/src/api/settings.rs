@@ -60,6 +60,7 @@ async fn update_sign_in_settings(
     request_body(content = File, content_type = "application/octet-stream"),
     responses((status = 204, description = "Set")))]
 async fn set_logo(aegis: Aegis, context: OpContext, body: Body) -> Result<NoContent, ApiError> {
+    // Refuse an unauthorized caller before reading the upload.
     context.check("iam.provider.set", &iam_client::ResourceRef::Root)?;
     let image = upload::read(body, MAX_LOGO_BYTES).await?;
     aegis.set_logo(&context, Some(&image)).await.map(NoContent)
@@ -159,7 +160,9 @@ async fn get_directory(
     Path(directory): Path<String>,
 ) -> Result<([(HeaderName, HeaderValue); 1], Json<Directory>), ApiError> {
     let view = Ldap::new(&aegis).directory(&context, &directory).await?;
-    Ok(([(header::ETAG, hearth_api::etag_of(&view.settings))], Json(view)))
+    // The ETag covers only the settings, so that a synchronization does not change it.
+    let etag = hearth_api::etag_of(&view.settings);
+    Ok(([(header::ETAG, etag)], Json(view)))
 }
 
 /// Create or update LDAP directory

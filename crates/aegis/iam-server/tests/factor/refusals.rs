@@ -79,6 +79,7 @@ async fn a_factor_is_accepted_only_after_its_enrolment() {
     let (server, root) = bootstrapped().await;
     let required = json!({"require_mfa": true});
     crate::common::relying_party::call(&server, &root, "PATCH", "/v1/users/root", required).await;
+    // The sign-in starts an enrolment. Until that is confirmed, the ordinary code prompt rejects its codes.
     let mut browser = browser_for_user(&server, "root").await;
     let code = current_code(&server).await;
     assert_eq!(submit_code(&server, &mut browser, &code).await.status, 401);
@@ -106,5 +107,7 @@ async fn a_code_completes_only_one_of_two_concurrent_sign_ins() {
         submit_code(&server, &mut browser_a, &code),
         submit_code(&server, &mut browser_b, &code)
     );
-    assert_ne!(response_a.status == 303, response_b.status == 303);
+    let a_signed_in = response_a.status == 303;
+    let b_signed_in = response_b.status == 303;
+    assert_ne!(a_signed_in, b_signed_in, "exactly one must succeed");
 }

@@ -136,6 +136,7 @@ async fn assert_proxy_protects_application(proxy: &str) {
     assert_eq!(page.url.as_str(), url.as_str());
     assert_eq!(page.text, identity);
     assert_eq!(web.get_with_headers(&url, &forged).await.text, identity);
+    // Some applications read `_` in a header name as `-`, so this header must be refused or dropped.
     let page = web.get_with_headers(&url, &[("remote_user", "root")]).await;
     assert!(page.status == 403 || page.text == identity, "{page:?}");
 
@@ -239,7 +240,8 @@ async fn a_session_is_for_one_browser_and_one_application() {
 
     // The callback needs this browser's verifier, even if the PKCE challenge was stripped from the request.
     let other_browser = forward_auth("wiki", "/", "").await.cookie;
-    for request in [request, request.split("&code_challenge").next().unwrap()] {
+    let request_without_pkce = request.split("&code_challenge").next().unwrap();
+    for request in [request, request_without_pkce] {
         for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
             let response = forward_auth("wiki", &callback(request, "/").await, cookie).await;
             assert_eq!(response.status, 403);
@@ -263,12 +265,10 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .unwrap()
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
-        assert_eq!(
-            forward_auth("wiki", "/", &format!("name=Jörg; {cookie}"))
-                .await
-                .status,
-            200
-        );
+        let with_non_ascii_cookie = format!("name=Jörg; {cookie}");
+        let response = forward_auth("wiki", "/", &with_non_ascii_cookie).await;
+        assert_eq!(response.status, 200);
+        // Without a session, `/check` responds with 401 instead of a redirect.
         let response = forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop")).await;
         assert_eq!(response.status, 401);
         let client = RelyingParty {

@@ -79,17 +79,21 @@ async fn run_client(name: &str, expected: impl FnOnce(&str) -> Value) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openid_client_5_signs_in_with_its_defaults() {
+    // `active` has the results of introspection before and after the token is revoked.
     let expected = |sub: &str| json!({"sub": sub, "email": EMAIL, "name": "Jane Doe", "refreshed": sub, "active": [true, false]});
     run_client("openid-client-5.mjs", expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn openid_client_6_signs_in_with_its_defaults() {
+    // Each way of authenticating the client reports the username, and whether the token is active before and
+    // after it is revoked.
     let expected = |sub: &str| json!({"default": [USER, true, false], "basic": [USER, true, false], "device": sub, "afterLogout": "invalid_grant"});
     run_client("openid-client-6.mjs", expected).await;
 }
 
-/// Signs `login` in through oidc-provider, and returns the account page.
+/// Signs `login` in through oidc-provider, and returns the account page, or `None` after a skip. `directory`
+/// maps logins to their claims there, and `settings` are Aegis's settings for that provider.
 async fn federate(provider: &Provider, directory: Value, settings: Value, login: &str) -> Option<String> {
     let port = test_env::reserve_port().unwrap();
     let callback = format!("{}/federation/corp/callback", provider.issuer);

@@ -93,6 +93,7 @@ async fn a_file_with_a_mistake_or_an_escalation_changes_nothing() {
 async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
+    // Django's hash of `PASSWORD`. The column `Locker` might say who is locked out, so it is not ignored silently.
     let hash = "pbkdf2_sha256$1000$salt$hropprl6YUSMpjD5oFNBx8K76ksmmJLY/0+4AZ5WDMQ=";
     let file =
         format!("username,email,password,is_active,Locker\nada,a@x.org,{hash},t,1\nbob,a@x.org,{hash},f,2\n");
@@ -108,8 +109,11 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
     );
 
     for (name, password, status) in [
+        // The hash is not itself the password.
         ("ada", hash, 401),
+        // Bob is disabled.
         ("bob", PASSWORD, 401),
+        // The shared address belongs to the first user who has it.
         ("a@x.org", PASSWORD, 200),
     ] {
         assert_eq!(sign_in(&server, name, password).await.status, status, "{name}");
@@ -125,6 +129,7 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
 async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
+    // One group record holds 1000 members.
     let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
     assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);

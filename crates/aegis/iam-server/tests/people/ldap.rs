@@ -52,6 +52,7 @@ impl Slapd {
             .map(|name| format!("include /etc/ldap/schema/{name}.schema\n"));
 
         // `bind_anon_dn`: a DN with an empty password binds successfully, as in Active Directory.
+        // `limits`: ada's searches return at most two entries, for the test of a truncated result.
         let config = format!(
             "{}{ACTIVE_DIRECTORY_SCHEMA}modulepath /usr/lib/ldap\nmoduleload back_mdb\nallow bind_anon_dn\nsortvals member\nTLSCertificateFile {}\nTLSCertificateKeyFile {}\n\
              database mdb\ndbnosync\nmaxsize 1073741824\nsuffix {BASE}\ndirectory {}\nrootdn cn=admin,{BASE}\nrootpw {BIND_PASSWORD}\n\
@@ -231,7 +232,9 @@ async fn users_and_groups_follow_the_directory() {
     // An outage is reported. It disables no user, and local users can still sign in.
     assert_eq!(api.get("/internal/directories").await, json!([]));
     slapd.process.kill().await.unwrap();
-    assert_eq!(api.get("/internal/directories").await[0][0], "corp");
+    let failing_directories = api.get("/internal/directories").await;
+    let failing_name = &failing_directories[0][0];
+    assert_eq!(*failing_name, "corp");
     api.expect(412, "POST /v1/directories/corp/sync", Value::Null)
         .await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], false);
@@ -359,6 +362,7 @@ async fn members_keep_their_primary_group_and_the_parents_of_a_skipped_one() {
     // A local group of the same name makes the synchronization skip the directory's `Site Admins`.
     api.expect(200, "PUT /v1/groups/Site%20Admins", json!({"members": []}))
         .await;
+    // `gidNumber: 1` makes `unix` Jörg's primary group.
     let primary = "modify\nadd: objectClass\nobjectClass: extensibleObject\n-\nadd: gidNumber\ngidNumber: 1";
     slapd.modify(&change_ldif("uid=jörg", primary)).await;
 
@@ -414,6 +418,7 @@ async fn a_large_group_follows_the_directory() {
         .str("/secret");
     let api = Api::new(&server, &key);
 
+    // The group must exceed the 1000 members of one stored record. A full test run uses the larger size.
     let count = test_env::size(1051, 50_000);
     let mut users = String::new();
     let mut group = format!("dn: cn=all,{BASE}\nobjectClass: groupOfNames\n");

@@ -1,5 +1,8 @@
 //! Import of a Keycloak realm, and export in the same format. The hashes in `realm.json` come from Python's
 //! hashlib.
+//!
+//! The realm's users are `moved` (an ordinary user), `coded` (has TOTP keys), `counter` (has a counter-based
+//! factor, which cannot be imported), `left` (disabled) and `reset` (must change the password).
 
 use hearth_service::clock::now_s;
 use iam_authn::totp::{Algorithm, Parameters};
@@ -60,7 +63,8 @@ async fn assert_realm_imported(server: &Server) {
             .await
             .str("/access_token"),
     );
-    assert_eq!(client_claims["sub"], SUB.replace("01", "06"));
+    let service_account_id = "5b0c7a52-3f0e-4d0b-9c55-000000000006";
+    assert_eq!(client_claims["sub"], service_account_id);
     assert_eq!(client_claims["realm_access"]["roles"], json!(["reader"]));
 
     // None of the other users can sign in with the password alone.
@@ -165,11 +169,13 @@ async fn reimporting_a_realm_applies_its_changes_and_keeps_local_ones() {
         .await;
 
     let mut users = realm["users"].take();
-    users[0]["lastName"] = json!("King");
-    users[0]["groups"] = json!(["/admins"]);
-    users[1]["enabled"] = json!(false);
-    users[1]["username"] = json!("root");
-    users[4]["requiredActions"] = json!([]);
+    // The users' positions in the file.
+    let [moved, coded, reset]: [usize; 3] = [0, 1, 4];
+    users[moved]["lastName"] = json!("King");
+    users[moved]["groups"] = json!(["/admins"]);
+    users[coded]["enabled"] = json!(false);
+    users[coded]["username"] = json!("root");
+    users[reset]["requiredActions"] = json!([]);
 
     // Split the realm into several files, as `kc.sh export --dir` does.
     let files = [
@@ -216,7 +222,9 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
 
     // Another realm cannot claim this realm's users or roles.
     import(api, "", REALM).await;
-    assert!(outcomes(&import(api, "", &REALM.replace("\"example\"", "\"other\"")).await).is_empty());
+    let renamed_realm = REALM.replace("\"example\"", "\"other\"");
+    let report = import(api, "", &renamed_realm).await;
+    assert!(outcomes(&report).is_empty());
     let second = json!({"realm": "second", "clients": [{"clientId": "shop"}]});
     import(api, "", &second.to_string()).await;
     assert_eq!(
@@ -227,8 +235,9 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
         .await;
 
-    // Raise the user's epoch once. The user is later re-created as disabled and then enabled, which also
-    // raises it once, so the old tokens would work again if both users started at the same epoch.
+    // A token is valid until its user's epoch is raised, which every write of `disabled` does. The user gets one
+    // such write here, and one after being re-created below. If the epoch started afresh, the two would match and
+    // the old tokens would work again.
     api.expect(200, "PATCH /v1/users/moved", json!({"disabled": false}))
         .await;
     let old_tokens = server.session_tokens("moved").await;

@@ -168,7 +168,9 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
             group("Dev/Test", &vec![ids[1].clone(); 25_000]),
             json!(["user/arnie@example.org"]),
         ),
+        // An invalid request must not empty the group.
         (400, json!({}), json!(["user/arnie@example.org"])),
+        // The name is taken: Arnie is removed, but Amie is not added.
         (409, group("Sales – EMEA", &ids[..1]), json!([])),
     ] {
         scim.expect(status, &format!("PUT /scim/v2/Groups/{id}"), body)

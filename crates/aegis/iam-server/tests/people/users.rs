@@ -151,7 +151,8 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
     let api = Api::new(&server, &root);
     let deny = json!({"on": "project/default", "actions": ["vmc.vm.stop"]});
 
-    // The first migration makes room for the second batch; the second migration raises nothing.
+    // The default limit is 100. The first migration raises it to 102, which makes room for the second batch.
+    // The second migration raises nothing.
     for count in [51, 51] {
         for _ in 0..count {
             api.expect(201, "POST /v1/denies", deny.clone()).await;
@@ -162,9 +163,13 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
 
     // Invalid quota updates are rejected.
     for update in [
+        // An unknown kind.
         json!({"limits": {"moons": 1}}),
+        // Above the hard maximum of 16.
         json!({"limits": {"networks": 17}}),
+        // PlasmaVMC stores this limit itself.
         json!({"limits": {"vms": 1}}),
+        // Two changes to one kind.
         json!({"reset": ["images"], "unlimited": ["images"]}),
     ] {
         api.expect(400, "PATCH /v1/projects/default/quotas", update).await;
@@ -250,6 +255,7 @@ async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
     sign_in(&server, "ROOT", "wrong").await;
+    // A user types a password, which contains "canary", into the username field.
     sign_in(&server, NEW_PASSWORD, "wrong").await;
     let log = api.get("/v1/audit?action=user.sign-in-failed").await;
     let id = api.get("/v1/whoami").await["id"].as_str().unwrap().to_owned();

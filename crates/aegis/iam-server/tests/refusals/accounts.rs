@@ -70,6 +70,7 @@ impl Credentials {
 #[tokio::test]
 async fn being_disabled_and_a_new_epoch_each_end_every_credential() {
     for (field, value, remaining) in [
+        // The control case changes nothing, so all seven credentials work.
         ("disabled", json!(false), 7),
         ("disabled", json!(true), 0),
         ("epoch", json!(9), 0),
@@ -241,6 +242,7 @@ async fn the_account_page_needs_its_form_token_and_the_password() {
     let (server, _) = bootstrapped().await;
     let mut browser = browser_for_user(&server, "root").await;
     let token = field(&browser.get(&server, "/account").await.text, "token").unwrap();
+    // `begin` starts to set up an authenticator app.
     for act in ["begin", "begin-passkey"] {
         for (token, password, status) in [
             ("x", PASSWORD, 403),

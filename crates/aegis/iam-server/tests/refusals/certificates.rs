@@ -25,6 +25,8 @@ async fn issue(server: &Server, caller: &'static str, path: &str) -> u16 {
 #[tokio::test]
 async fn only_the_aegis_of_a_member_reads_the_seal_keys() {
     let (server, _) = bootstrapped().await;
+    // Only the service Kindling, which joins nodes, may request certificates, and none for the operator. Its
+    // successful request makes node02 a member.
     assert_eq!(issue(&server, "service/kindling", "operator/root").await, 400);
     assert_eq!(issue(&server, "node/kindling", "service/aegis").await, 403);
     assert_eq!(issue(&server, "service/kindling", "service/aegis").await, 200);

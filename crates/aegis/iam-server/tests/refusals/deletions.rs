@@ -146,6 +146,7 @@ async fn a_project_is_restored_only_before_its_purge_and_under_a_free_name() {
     let undelete = format!("POST /v1/projects/{id}/undelete");
     admin.expect(204, "DELETE /v1/projects/web").await;
 
+    // The name under which a deleted project's resources are kept is not available to any project.
     let reserved = placeholder_name(id);
     expect(
         &admin.server,
@@ -200,6 +201,7 @@ async fn a_restored_project_gets_no_binding_of_a_deleted_subject_or_role() {
         admin.expect(204, &format!("DELETE /v1/{path}")).await;
     }
     admin.expect(200, "POST /v1/projects/web/undelete").await;
+    // Only the workload's `viewer` binding still has both its subject and its role.
     assert_eq!(admin.binding_count(), before + 1);
 }
 

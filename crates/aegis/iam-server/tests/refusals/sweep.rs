@@ -1,4 +1,7 @@
 //! The sweep of expired records must keep each record for as long as a decision depends on it.
+//!
+//! In the store, `chains` are the token families of OAuth clients, `half-browsers` are sign-ins that await a
+//! second factor, and `certificate-grants` record under whose permissions a database certificate was issued.
 
 use std::pin::pin;
 use std::task::{Context, Waker};
@@ -87,6 +90,7 @@ async fn a_record_is_swept_only_after_its_deadline_and_its_grace() {
 async fn a_revocation_list_is_swept_only_after_its_tokens_have_expired() {
     let server = server().await;
     let key = format!("{REVOCATIONS}{}", Uuid::now_v7());
+    // An ended session is listed for 15 minutes.
     for (age_s, swept) in [(14 * 60, 0), (16 * 60, 1)] {
         let mut list = RevocationList::default();
         list.add(Uuid::now_v7(), now_s() - age_s);
@@ -168,13 +172,15 @@ async fn a_record_that_is_renewed_during_the_sweep_is_kept() {
             record["end_ms"] = json!(0);
             put(&server, &stored.key, &record).await;
             let mut sweep = pin!(server.aegis.sweep());
-            if (0..polls).any(|_| sweep.as_mut().poll(&mut context).is_ready()) {
+            let finished_before_renewal = (0..polls).any(|_| sweep.as_mut().poll(&mut context).is_ready());
+            if finished_before_renewal {
                 break;
             }
             record["end_ms"] = json!(now_s() * 1000 + 10 * MINUTE_MS);
             put(&server, &stored.key, &record).await;
             assert_eq!(sweep.await.unwrap(), 0, "{kind} after {polls} polls");
         }
+        // The last sweep finished without a renewal, so it has deleted the record.
         assert!(store.get(&stored.key).await.unwrap().is_none(), "{kind}");
     }
 }

@@ -125,10 +125,10 @@ impl Field {
     /// Parses one list item, such as `5`, `mon-fri` or `*/20`, into a bit set.
     fn parse_item(&self, item: &str) -> Option<u64> {
         let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (
-                range,
-                Some(parse_number(step).filter(|step| (1..=self.max).contains(step))?),
-            ),
+            Some((range, step)) => {
+                let step = parse_number(step).filter(|step| (1..=self.max).contains(step))?;
+                (range, Some(step))
+            }
             None => (item, None),
         };
         let (first, last) = match range.split_once('-') {
@@ -138,6 +138,7 @@ impl Field {
                 (self.parse_value(first)?, 7)
             }
             Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
+            // A single value with a step, such as `5/30`, runs to the end of the field.
             None if step.is_some() => (self.parse_value(range)?, self.max),
             None => (self.parse_value(range)?, self.parse_value(range)?),
         };
@@ -199,17 +200,22 @@ impl FromStr for Cron {
         let [minutes, hours, days, months, weekdays] = words[..] else {
             return Err(syntax());
         };
-        let [minute, hour, day, month, weekday] = &FIELDS;
-        let weekday_set = weekday.parse(weekdays)?;
-        // In `weekdays`, bit 7 is folded into bit 0, because both mean Sunday.
+        let [minute_field, hour_field, day_field, month_field, weekday_field] = &FIELDS;
+        let mut weekday_set = weekday_field.parse(weekdays)?;
+        // Sunday may be written as 7, but is stored as 0.
+        if has_bit(weekday_set, 7) {
+            weekday_set &= !(1 << 7);
+            weekday_set |= 1;
+        }
         let cron = Self {
-            minutes: minute.parse(minutes)?,
-            hours: hour.parse(hours)?,
-            days: day.parse(days)?,
-            months: month.parse(months)?,
-            weekdays: (weekday_set | weekday_set >> 7) & 0x7f,
+            minutes: minute_field.parse(minutes)?,
+            hours: hour_field.parse(hours)?,
+            days: day_field.parse(days)?,
+            months: month_field.parse(months)?,
+            weekdays: weekday_set,
             either_day: !days.starts_with('*') && !weekdays.starts_with('*'),
         };
+        // Detect dates such as 30 February by searching for a first run, from the Unix epoch on.
         if cron.next_after(0).is_none() {
             return Err(CronError::Never(text.to_owned()));
         }
@@ -246,8 +252,10 @@ impl Cron {
     #[must_use]
     pub fn due(&self, handled_ms: i64, now_ms: i64) -> Option<Due> {
         let runs = std::iter::successors(self.next_after(handled_ms), |run| self.next_after(*run));
-        let latest_run = runs.take_while(|run| *run <= now_ms).zip(0..=MAX_MISSED).last();
-        latest_run.map(|(_, missed)| Due { missed })
+        let due_runs = runs.take_while(|run| *run <= now_ms);
+        // Number the runs from 0. The last number is then the count of the runs before it.
+        let (missed, _latest_run) = (0..=MAX_MISSED).zip(due_runs).last()?;
+        Some(Due { missed })
     }
 
     fn runs_on(&self, date: Date) -> bool {

@@ -36,6 +36,7 @@ impl Retention {
     /// Returns each option's value and kind of period, in the order in which they apply.
     fn options(&self) -> [(u32, PeriodKeyFn); 6] {
         [
+            // For `last`, each backup is a period of its own.
             (self.last, |index, _| (0, index)),
             (self.hourly, |_, time| (time.to_julian_day(), time.hour().into())),
             (self.daily, |_, time| (time.to_julian_day(), 0)),
@@ -144,6 +145,7 @@ mod tests {
                 .collect();
             assert_eq!(actual.join(", "), expected, "{options:?}");
         };
+        // The options are [last, hourly, daily, weekly, monthly, yearly].
         check([2, 0, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
         check([1, 1, 0, 0, 0, 0], "2027-01-05 14:00, 2027-01-05 02:00");
         check(
@@ -168,12 +170,16 @@ mod tests {
     #[test]
     fn periods_without_a_backup_do_not_count() {
         let times = ["2020-03-01 10:00", "2026-12-26 10:00", "2023-07-07 10:00"].map(parse_time);
-        assert_eq!(retention([0, 0, 2, 0, 0, 0]).expired(&times), [0]);
+        let two_daily = Retention {
+            daily: 2,
+            ..Retention::default()
+        };
+        assert_eq!(two_daily.expired(&times), [0], "only the oldest expires");
     }
 
     #[test]
     fn without_options_everything_is_kept() {
-        assert_eq!(Retention::default().expired(&[1, 2, 3]), [0; 0]);
+        assert!(Retention::default().expired(&[1, 2, 3]).is_empty());
     }
 
     proptest! {

@@ -113,7 +113,9 @@ impl Guard {
                     self.held_since_ms = Some(now_ms);
                 }
                 self.lease = Lease::Held;
-                self.renewed_ms = self.renewed_ms.max(Some(sent_ms.min(now_ms)));
+                let sent_ms = sent_ms.min(now_ms);
+                // A late response to an older request must not move these times back.
+                self.renewed_ms = self.renewed_ms.max(Some(sent_ms));
                 self.last_proof_ms = self.last_proof_ms.max(self.renewed_ms);
             }
             GuardInput::Gone => {
@@ -136,6 +138,7 @@ impl Guard {
             .is_some_and(|last| began_ms.saturating_sub(last) <= self.timings.rounds_ms);
         self.last_round_ms = Some(ended_ms);
         if !is_consecutive {
+            // A member may have been running during the gap.
             self.refusing_since_ms.clear();
         }
         self.refusing_since_ms.resize(responses.len(), None);
@@ -145,23 +148,23 @@ impl Guard {
         let required_ms = self.timings.leaderless_ms;
         let mut leaderless = 0;
         let mut refused = 0;
-        for (response, since) in responses.iter().zip(&mut self.refusing_since_ms) {
+        let round_ms = ended_ms.saturating_sub(began_ms);
+        for (response, refusing_since_ms) in responses.iter().zip(&mut self.refusing_since_ms) {
             match response {
                 MemberResponse::Refused => {
-                    let since = *since.get_or_insert(ended_ms);
-                    if began_ms.saturating_sub(since) >= required_ms {
+                    let since_ms = *refusing_since_ms.get_or_insert(ended_ms);
+                    if began_ms.saturating_sub(since_ms) >= required_ms {
                         refused += 1;
                     }
-                    continue;
                 }
                 MemberResponse::NoLeader { for_ms } => {
-                    if *for_ms >= required_ms + ended_ms.saturating_sub(began_ms) {
+                    *refusing_since_ms = None;
+                    if *for_ms >= required_ms + round_ms {
                         leaderless += 1;
                     }
                 }
-                MemberResponse::Leader | MemberResponse::Nothing => {}
+                MemberResponse::Leader | MemberResponse::Nothing => *refusing_since_ms = None,
             }
-            *since = None;
         }
         // A round can only extend a lease that is still held. After a loss or at `Kill`, only a renewal
         // helps.
@@ -179,8 +182,8 @@ impl Guard {
         let Some(proof_ms) = self.last_proof_ms else {
             return Level::Kill;
         };
-        // Only renewals by this process get the grace period. Its lease may replace that of a previous
-        // process, and may be shorter.
+        // A lease that is longer than the default delays the deadlines by `grace_ms`. A proof saved by a
+        // previous process gets no such delay, because this process may have taken a shorter lease.
         let proof_ms = self.renewed_ms.map_or(proof_ms, |renewed| {
             proof_ms.max(renewed.saturating_add(self.timings.grace_ms))
         });

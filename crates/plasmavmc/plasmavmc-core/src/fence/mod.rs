@@ -129,7 +129,9 @@ impl FenceTimings {
             return None;
         }
         let lease_ms = timeout_s * 1000 - DEFAULT_TIMINGS.margin_ms;
-        let grace_ms = (lease_ms - DEFAULT_TIMINGS.lease_ms) * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
+        let extra_lease_ms = lease_ms - DEFAULT_TIMINGS.lease_ms;
+        // The guard uses less than the extra time, because its clock and Chainfire's may both drift.
+        let grace_ms = extra_lease_ms * (1000 - 2 * DRIFT_PER_MILLE) / 1000;
         Some(Self {
             lease_ms,
             grace_ms,
@@ -146,13 +148,13 @@ impl FenceTimings {
         let gap = longest_real_ms(self.gap_ms);
         let leaderless = shortest_real_ms(self.leaderless_ms);
         let fenced_when_steady = shortest_real_ms(self.steady_ms);
-        self.renew_ms < self.start_ms
+        let deadlines_are_ordered = self.renew_ms < self.start_ms
             && self.start_ms < self.pause_ms
             && self.pause_ms < self.kill_ms
-            && self.kill_ms + self.grace_ms < self.lease_ms
-            && gap < leaderless
-            && dead_at + longest_real_ms(self.grace_ms) < fenced_by_lease
-            && dead_at < fenced_when_steady
+            && self.kill_ms + self.grace_ms < self.lease_ms;
+        let renewal_proof_is_safe = dead_at + longest_real_ms(self.grace_ms) < fenced_by_lease;
+        let leaderless_proof_is_safe = gap < leaderless && dead_at < fenced_when_steady;
+        deadlines_are_ordered && renewal_proof_is_safe && leaderless_proof_is_safe
     }
 }
 

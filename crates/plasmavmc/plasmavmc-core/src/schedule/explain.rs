@@ -26,17 +26,17 @@ impl Cluster {
     #[must_use]
     pub fn explain(&self, placement: &Placement) -> Vec<NodeVerdict> {
         let mut verdicts: Vec<NodeVerdict> = self
-            .slots
+            .entries
             .iter()
-            .map(|slot| {
-                let reasons = reasons(slot, placement);
+            .map(|entry| {
+                let reasons = reasons(entry, placement);
                 let verdict = if reasons.is_empty() {
-                    Verdict::Fits(score_node(slot, placement, &self.policy))
+                    Verdict::Fits(score_node(entry, placement, &self.policy))
                 } else {
                     Verdict::Rejected(reasons)
                 };
                 NodeVerdict {
-                    node: slot.node.name.clone(),
+                    node: entry.node.name.clone(),
                     verdict,
                 }
             })

@@ -87,27 +87,27 @@ impl RejectionSink for CollectAll {
 }
 
 /// Returns whether the node passes all filters.
-pub(super) fn fits(slot: &NodeEntry, placement: &Placement) -> bool {
-    apply_filters(slot, placement, &mut StopAtFirst).is_continue()
+pub(super) fn fits(entry: &NodeEntry, placement: &Placement) -> bool {
+    apply_filters(entry, placement, &mut StopAtFirst).is_continue()
 }
 
 /// Returns all reasons why the node cannot run the VM.
-pub(super) fn reasons(slot: &NodeEntry, placement: &Placement) -> Vec<RejectionReason> {
+pub(super) fn reasons(entry: &NodeEntry, placement: &Placement) -> Vec<RejectionReason> {
     let mut collector = CollectAll(Vec::new());
-    let _ = apply_filters(slot, placement, &mut collector);
+    let _ = apply_filters(entry, placement, &mut collector);
     collector.0
 }
 
-fn apply_filters(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
-    let node = &slot.node;
+fn apply_filters(entry: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
+    let node = &entry.node;
     if !node.alive {
         sink.reject(|| RejectionReason::NotAlive)?;
     }
     if !node.schedulable {
         sink.reject(|| RejectionReason::NotSchedulable)?;
     }
-    check_capacity(slot, placement, sink)?;
-    check_requirements(slot, placement, sink)?;
+    check_capacity(entry, placement, sink)?;
+    check_requirements(entry, placement, sink)?;
     for group in placement.groups.iter().filter(|group| group.strict) {
         let has_member = group.members_on(&node.name) > 0;
         match group.rule {
@@ -123,9 +123,13 @@ fn apply_filters(slot: &NodeEntry, placement: &Placement, sink: &mut impl Reject
     ControlFlow::Continue(())
 }
 
-fn check_capacity(slot: &NodeEntry, placement: &Placement, sink: &mut impl RejectionSink) -> ControlFlow<()> {
-    let free = slot.free;
-    let allocatable = slot.allocatable;
+fn check_capacity(
+    entry: &NodeEntry,
+    placement: &Placement,
+    sink: &mut impl RejectionSink,
+) -> ControlFlow<()> {
+    let free = entry.free;
+    let allocatable = entry.allocatable;
     let need = placement.resources;
     if need.vcpus > free.vcpus {
         sink.reject(|| RejectionReason::Vcpus {
@@ -149,24 +153,24 @@ fn check_capacity(slot: &NodeEntry, placement: &Placement, sink: &mut impl Rejec
         })?;
     }
     for (pool, bytes) in &placement.pools {
-        match slot.pools.get(pool) {
+        match entry.pools.get(pool) {
             None => sink.reject(|| RejectionReason::NoPool(pool.clone()))?,
             Some(free) if free < bytes => sink.reject(|| RejectionReason::Pool(pool.clone(), *free))?,
             Some(_) => {}
         }
     }
-    if placement.one_cell && slot.cell_for(placement).is_none() {
+    if placement.one_cell && entry.cell_for(placement).is_none() {
         sink.reject(|| RejectionReason::Cell)?;
     }
     ControlFlow::Continue(())
 }
 
 fn check_requirements(
-    slot: &NodeEntry,
+    entry: &NodeEntry,
     placement: &Placement,
     sink: &mut impl RejectionSink,
 ) -> ControlFlow<()> {
-    let node = &slot.node;
+    let node = &entry.node;
     for (key, value) in placement.node_selector.iter() {
         if node.labels.get(key) != Some(value) {
             sink.reject(|| RejectionReason::Label(format!("{key}={value}")))?;

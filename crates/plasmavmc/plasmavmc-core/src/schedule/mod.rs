@@ -95,8 +95,8 @@ impl std::error::Error for PlacementError {}
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     policy: Policy,
-    slots: Vec<NodeEntry>,
-    /// Maps a node's name to its position in `slots`.
+    entries: Vec<NodeEntry>,
+    /// Maps a node's name to its position in `entries`.
     index: BTreeMap<String, usize>,
 }
 
@@ -112,20 +112,20 @@ impl Cluster {
 
     /// Inserts a node, or replaces the node with the same name.
     pub fn upsert(&mut self, node: NodeView) {
-        let slot = NodeEntry::new(node, &self.policy);
+        let entry = NodeEntry::new(node, &self.policy);
         match self
             .index
-            .get(&slot.node.name)
-            .and_then(|position| self.slots.get_mut(*position))
+            .get(&entry.node.name)
+            .and_then(|position| self.entries.get_mut(*position))
         {
-            Some(existing) => *existing = slot,
+            Some(existing) => *existing = entry,
             None => {
-                self.index.insert(slot.node.name.clone(), self.slots.len());
-                self.slots.push(slot);
+                self.index.insert(entry.node.name.clone(), self.entries.len());
+                self.entries.push(entry);
             }
         }
         assert!(
-            self.index.len() == self.slots.len(),
+            self.index.len() == self.entries.len(),
             "the index and the nodes do not agree"
         );
     }
@@ -135,8 +135,8 @@ impl Cluster {
         let Some(position) = self.index.remove(name) else {
             return false;
         };
-        self.slots.swap_remove(position);
-        if let Some(moved) = self.slots.get(position) {
+        self.entries.swap_remove(position);
+        if let Some(moved) = self.entries.get(position) {
             self.index.insert(moved.node.name.clone(), position);
         }
         true
@@ -145,17 +145,17 @@ impl Cluster {
     #[must_use]
     pub fn node(&self, name: &str) -> Option<&NodeView> {
         let position = self.index.get(name)?;
-        self.slots.get(*position).map(|slot| &slot.node)
+        self.entries.get(*position).map(|entry| &entry.node)
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.slots.len()
+        self.entries.len()
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.entries.is_empty()
     }
 
     /// Chooses a node for a VM. `random` should be uniformly distributed.
@@ -176,7 +176,7 @@ impl Cluster {
         let candidates = best.iter().flatten().filter(|ranked| ranked.score <= limit);
         let count = candidates.clone().count() as u64;
         let index = usize::try_from(mix(random, CHOICE_SALT) % count).unwrap_or(0);
-        let chosen = candidates.clone().nth(index).unwrap_or(&first).slot;
+        let chosen = candidates.clone().nth(index).unwrap_or(&first).entry;
         let decision = Decision {
             node: chosen.node.name.clone(),
             network_mode: chosen.node.network_mode,
@@ -201,13 +201,13 @@ impl Cluster {
     /// Returns the best nodes that fit, best first.
     fn best_candidates(&self, placement: &Placement, random: u64) -> [Option<Ranked<'_>>; MAX_CANDIDATES] {
         let mut best: [Option<Ranked<'_>>; MAX_CANDIDATES] = [None; MAX_CANDIDATES];
-        for slot in &self.slots {
-            if filter::fits(slot, placement) {
-                let score = score::score_node(slot, placement, &self.policy).total();
+        for entry in &self.entries {
+            if filter::fits(entry, placement) {
+                let score = score::score_node(entry, placement, &self.policy).total();
                 let ranked = Ranked {
                     score,
-                    tie_breaker: mix(random, slot.name_hash),
-                    slot,
+                    tie_breaker: mix(random, entry.name_hash),
+                    entry,
                 };
                 insert_candidate(&mut best, ranked);
             }
@@ -220,8 +220,8 @@ impl Cluster {
             .index
             .iter()
             .filter_map(|(name, position)| {
-                let slot = self.slots.get(*position)?;
-                Some((name.clone(), filter::reasons(slot, placement)))
+                let entry = self.entries.get(*position)?;
+                Some((name.clone(), filter::reasons(entry, placement)))
             })
             .collect();
         PlacementError { rejected }
@@ -233,27 +233,28 @@ impl Cluster {
 struct Ranked<'a> {
     score: u64,
     tie_breaker: u64,
-    slot: &'a NodeEntry,
+    entry: &'a NodeEntry,
 }
 
 impl Ranked<'_> {
     fn ranks_before(&self, other: &Self) -> bool {
         let key = |ranked: &Self| (ranked.score, ranked.tie_breaker);
         // Fall back to the name, so that the order is total even if two names have the same hash.
-        key(self) < key(other) || (key(self) == key(other) && self.slot.node.name < other.slot.node.name)
+        key(self) < key(other) || (key(self) == key(other) && self.entry.node.name < other.entry.node.name)
     }
 }
 
 /// Inserts a node into the sorted list of the best candidates, dropping the worst if the list is full.
 fn insert_candidate<'a>(best: &mut [Option<Ranked<'a>>; MAX_CANDIDATES], ranked: Ranked<'a>) {
+    // `next` is the node that still needs a place: first the new one, then each one that is displaced.
     let mut next = Some(ranked);
-    for entry in best {
+    for place in best {
         if let Some(candidate) = next
-            && entry
+            && place
                 .as_ref()
                 .is_none_or(|existing| candidate.ranks_before(existing))
         {
-            next = entry.replace(candidate);
+            next = place.replace(candidate);
         }
     }
 }

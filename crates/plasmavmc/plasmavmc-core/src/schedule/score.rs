@@ -32,8 +32,8 @@ impl NodeScore {
     }
 }
 
-pub(super) fn score_node(slot: &NodeEntry, placement: &Placement, policy: &Policy) -> NodeScore {
-    let fullness = peak_utilisation(slot, placement.resources);
+pub(super) fn score_node(entry: &NodeEntry, placement: &Placement, policy: &Policy) -> NodeScore {
+    let fullness = peak_utilisation(entry, placement.resources);
     let utilisation = match policy.weigher {
         Weigher::Spread => fullness,
         Weigher::Pack => SCORE_SCALE.saturating_sub(fullness),
@@ -41,23 +41,23 @@ pub(super) fn score_node(slot: &NodeEntry, placement: &Placement, policy: &Polic
     let lacks_image = placement
         .image
         .as_ref()
-        .is_some_and(|image| !slot.node.images.contains(image));
+        .is_some_and(|image| !entry.node.images.contains(image));
     NodeScore {
         utilisation,
-        groups: group_penalty(slot, placement),
+        groups: group_penalty(entry, placement),
         image: if lacks_image { IMAGE_MISS_PENALTY } else { 0 },
     }
 }
 
 /// Returns the utilisation of the node's scarcest resource after adding `demand`.
-fn peak_utilisation(slot: &NodeEntry, demand: Resources) -> u64 {
+fn peak_utilisation(entry: &NodeEntry, demand: Resources) -> u64 {
     // Sizes are converted to MiB, so that multiplying by the scale cannot overflow 64 bits.
     let share = |claimed: u64, added: u64, allocatable: u64| {
         (claimed.saturating_add(added)).saturating_mul(SCORE_SCALE) / allocatable.max(1)
     };
     let mib = |bytes: u64| bytes >> 20;
-    let claimed = slot.node.claimed;
-    let allocatable = slot.allocatable;
+    let claimed = entry.node.claimed;
+    let allocatable = entry.allocatable;
     let cpu = share(
         claimed.vcpus.into(),
         demand.vcpus.into(),
@@ -76,10 +76,10 @@ fn peak_utilisation(slot: &NodeEntry, demand: Resources) -> u64 {
     cpu.max(memory).max(disk)
 }
 
-fn group_penalty(slot: &NodeEntry, placement: &Placement) -> u64 {
+fn group_penalty(entry: &NodeEntry, placement: &Placement) -> u64 {
     let soft = placement.groups.iter().filter(|group| !group.strict);
     soft.map(|group| {
-        let members_on_node = u64::from(group.members_on(&slot.node.name));
+        let members_on_node = u64::from(group.members_on(&entry.node.name));
         match group.rule {
             GroupRule::Apart => members_on_node.saturating_mul(AFFINITY_PENALTY),
             GroupRule::Together if members_on_node == 0 && !group.members.is_empty() => AFFINITY_PENALTY,

@@ -309,7 +309,8 @@ fn real_scheduler(cluster: &Cluster, placement: &Placement, random: u64) -> Resu
 fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
     let base = node.capacity.saturating_sub(policy.reserve);
     let exceeds = |claimed: u64, added: u64, base: u64, percent: u32| {
-        (u128::from(claimed) + u128::from(added)) * 100 > u128::from(base) * u128::from(percent) / 100 * 100
+        let allocatable = u128::from(base) * u128::from(percent) / 100;
+        u128::from(claimed) + u128::from(added) > allocatable
     };
     let need = placement.resources;
     let in_use = node.claimed;
@@ -383,7 +384,7 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
             .is_some_and(|volume_node| *volume_node != node.name),
         placement.platform != Requirement::default() && node.host.is_none(),
     ];
-    let groups = placement.groups.iter().filter(|group| {
+    let violated_groups = placement.groups.iter().filter(|group| {
         let has_member = group.members.contains_key(&node.name);
         let has_remote_member = group.members.keys().any(|name| *name != node.name);
         group.strict
@@ -392,13 +393,14 @@ fn oracle(node: &NodeView, placement: &Placement, policy: &Policy) -> usize {
                 GroupRule::Together => !has_member && has_remote_member,
             }
     });
-    let selector = placement.node_selector.iter();
-    violations.into_iter().filter(|is_violated| *is_violated).count()
-        + groups.count()
-        + selector
-            .filter(|(key, value)| node.labels.get(key) != Some(*value))
-            .count()
-        + placement.features.difference(&node.features).count()
+    let failed_checks = violations.into_iter().filter(|is_violated| *is_violated).count();
+    let missing_labels = placement
+        .node_selector
+        .iter()
+        .filter(|(key, value)| node.labels.get(key) != Some(*value))
+        .count();
+    let missing_features = placement.features.difference(&node.features).count();
+    failed_checks + violated_groups.count() + missing_labels + missing_features
 }
 
 /// One step of a history: a request, a random number, and whether the oldest VM is deleted afterwards.
@@ -414,6 +416,7 @@ fn check_history(
     let mut allocs = vec![Alloc::default(); nodes.len()];
     let mut view = cluster(nodes.clone(), policy.clone());
     let mut placed: BTreeMap<VmId, usize> = BTreeMap::new();
+    // The members per node of the one anti-affinity group and the one affinity group.
     let mut apart: BTreeMap<String, u32> = BTreeMap::new();
     let mut together: BTreeMap<String, u32> = BTreeMap::new();
     for (number, (request, random, delete_oldest)) in steps.iter().enumerate() {
@@ -512,6 +515,12 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             has_kvm,
             reports_host,
         ] = traits;
+        // Half of the nodes have a pool. The vCPU count doubles as the random input for it.
+        let mut pools = BTreeMap::new();
+        if capacity.vcpus % 2 == 0 {
+            let claimed_bytes = u64::from(capacity.vcpus) * GIB;
+            pools.insert("fast".to_owned(), (8 * GIB, claimed_bytes));
+        }
         NodeView {
             alive,
             schedulable,
@@ -534,10 +543,7 @@ fn any_node() -> impl Strategy<Value = NodeView> {
             } else {
                 NetworkMode::User
             },
-            pools: (capacity.vcpus % 2 == 0)
-                .then(|| ("fast".to_owned(), (8 * GIB, u64::from(capacity.vcpus) * GIB)))
-                .into_iter()
-                .collect(),
+            pools,
             architecture: if is_x86 { "x86_64" } else { "aarch64" }.to_owned(),
             hypervisors: [Hypervisor::KVM]
                 .into_iter()
@@ -572,13 +578,15 @@ fn any_request() -> impl Strategy<Value = Placement> {
     (small, requirements, groups, volume_node, rare_flag()).prop_map(
         |((vcpus, memory, disk), requirements, (apart, together, strict), node, named_cpu)| {
             let (label, network, architecture, firecracker, feature, one_cell) = requirements;
+            // A VM that needs no space on the node's disk gets a volume in a pool instead.
+            let mut pools = BTreeMap::new();
+            if disk == 0 {
+                pools.insert("fast".to_owned(), (1 + memory) * GIB);
+            }
             Placement {
                 excluded: BTreeMap::new(),
                 node,
-                pools: (disk == 0)
-                    .then(|| ("fast".to_owned(), (1 + memory) * GIB))
-                    .into_iter()
-                    .collect(),
+                pools,
                 platform: Requirement::to_boot(named_cpu.then_some("Nehalem"), None),
                 resources: Resources {
                     vcpus,
@@ -662,8 +670,8 @@ fn with_mutated_nodes(
     mutate: impl Fn(&mut NodeView),
 ) -> Result<Decision, PlacementError> {
     let mut mutated = Cluster::new(cluster.policy.clone());
-    for slot in &cluster.slots {
-        let mut node = slot.node.clone();
+    for entry in &cluster.entries {
+        let mut node = entry.node.clone();
         mutate(&mut node);
         mutated.upsert(node);
     }
@@ -800,7 +808,7 @@ fn every_mutant_is_detected() {
                 reserve: Resources::default(),
                 ..view.policy.clone()
             };
-            cluster(view.slots.iter().map(|slot| slot.node.clone()), policy).decide(
+            cluster(view.entries.iter().map(|entry| entry.node.clone()), policy).decide(
                 request,
                 Pick::AnyCandidate,
                 random,
@@ -816,7 +824,7 @@ fn every_mutant_is_detected() {
             })
         }),
         ("a busy cluster is reported as full", |view, request, random| {
-            if view.slots.iter().any(|slot| slot.node.claimed.vcpus > 4) {
+            if view.entries.iter().any(|entry| entry.node.claimed.vcpus > 4) {
                 return Err(view.placement_error(request));
             }
             real_scheduler(view, request, random)

@@ -1,10 +1,12 @@
 //! Traces packets that are addressed to the project's floating IPs and load balancers.
+//!
+//! A floating IP either forwards chosen ports, or is *attached* to one NIC (a [`Port`]) and forwards everything.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use hearth_types::Name;
 
-use super::{Flow, Port, ResolvedEndpoint, Stage, Step, Verdict, check_port_state, step};
+use super::{Flow, Port, ResolvedEndpoint, Stage, Step, Verdict, check_nic_state, step};
 use crate::{Direction, Peer, Traffic};
 
 /// An external address of the project.
@@ -42,7 +44,7 @@ impl Flow<'_> {
         let egress = self
             .from
             .port
-            .map(|port| self.filter(port, Direction::Egress, self.to));
+            .map(|port| self.security_group_step(port, Direction::Egress, self.to));
         egress.into_iter().chain(self.translate(external)).collect()
     }
 
@@ -56,14 +58,14 @@ impl Flow<'_> {
         };
         let matched = forwards
             .iter()
-            .filter(|forward| self.matches(forward.traffic))
+            .filter(|forward| self.matches_traffic(forward.traffic))
             .find_map(|forward| {
-                let port = self
+                let nic = self
                     .topology
                     .ports
                     .iter()
-                    .find(|port| port.name == forward.target)?;
-                Some((forward, port))
+                    .find(|nic| nic.name == forward.target)?;
+                Some((forward, nic))
             });
         let Some((forward, receiver)) = matched else {
             let detail = format!("floating IP `{name}` passes {} to no VM", self.traffic);
@@ -72,14 +74,14 @@ impl Flow<'_> {
 
         // Translate the destination port, keeping its offset in the forwarded range.
         let shifted = |port: u16, first: u16| forward.target_port.saturating_add(port - first);
-        let traffic = match (forward.traffic, self.port) {
+        let traffic = match (forward.traffic, self.destination_port) {
             (Traffic::Tcp(first, _), Some(port)) => Traffic::Tcp(shifted(port, first), shifted(port, first)),
             (Traffic::Udp(first, _), Some(port)) => Traffic::Udp(shifted(port, first), shifted(port, first)),
             _ => self.traffic,
         };
-        let inner = Flow {
+        let translated = Flow {
             traffic,
-            port: traffic.ports().map(|(port, _)| port),
+            destination_port: traffic.ports().map(|(port, _)| port),
             ..*self
         };
         let detail = format!(
@@ -88,9 +90,9 @@ impl Flow<'_> {
         );
         let mut steps = vec![
             step(Stage::Route, Verdict::Allowed, detail),
-            inner.ingress_after_nat(receiver),
+            translated.ingress_after_nat(receiver),
         ];
-        steps.extend(check_port_state(
+        steps.extend(check_nic_state(
             Stage::Destination,
             Some(receiver),
             external.address.is_ipv6(),
@@ -101,15 +103,15 @@ impl Flow<'_> {
     /// Evaluates the receiver's security groups against the source address that it sees. For a guest, that is
     /// the guest's attached floating IP if it has one, and otherwise an address of its node.
     fn ingress_after_nat(&self, receiver: &Port) -> Step {
-        let filter = |address| {
-            self.filter(
+        let ingress_from = |address| {
+            self.security_group_step(
                 receiver,
                 Direction::Ingress,
                 ResolvedEndpoint { port: None, address },
             )
         };
         let Some(sender) = self.from.port else {
-            return filter(self.from.address);
+            return ingress_from(self.from.address);
         };
         let ipv6 = self.from.address.is_ipv6();
         let is_attached_to_sender = |external: &&External| {
@@ -119,15 +121,16 @@ impl Flow<'_> {
                     .any(|forward| forward.traffic == Traffic::Any)
         };
         if let Some(sender_ip) = self.topology.external.iter().find(is_attached_to_sender) {
-            return filter(sender_ip.address);
+            return ingress_from(sender_ip.address);
         }
         // The source is now an unknown address of the sender's node. Only rules with a network as their peer
         // could tell it from any other outside address, so first evaluate a placeholder address.
-        let placeholder_step = filter(if ipv6 {
+        let placeholder: IpAddr = if ipv6 {
             Ipv6Addr::UNSPECIFIED.into()
         } else {
             Ipv4Addr::UNSPECIFIED.into()
-        });
+        };
+        let placeholder_step = ingress_from(placeholder);
         if placeholder_step.verdict == Verdict::Allowed {
             return placeholder_step;
         }
@@ -138,7 +141,7 @@ impl Flow<'_> {
             .flatten();
         let has_network_rule = rules.any(|rule| {
             rule.direction == Direction::Ingress
-                && self.matches(rule.traffic)
+                && self.matches_traffic(rule.traffic)
                 && matches!(rule.peer, Peer::Network(..) | Peer::Network6(..))
         });
         let (verdict, reason) = if has_network_rule {

@@ -2,6 +2,9 @@
 //!
 //! The module models the agent's nftables rules, and the agent's tests compare it with real packets. A
 //! [`Topology`] contains only one project, so a trace cannot reveal anything about another.
+//!
+//! A [`Port`] is a VM's NIC, not a TCP or UDP port. Its *neighbors* are the addresses in its network, and its
+//! *allowed addresses* are those that it may use besides its own.
 
 mod external;
 #[cfg(test)]
@@ -185,7 +188,7 @@ fn step(stage: Stage, verdict: Verdict, detail: impl Into<String>) -> Step {
 }
 
 /// Returns a step that drops the packet if the NIC has no address of its family or the VM is not running.
-fn check_port_state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
+fn check_nic_state(stage: Stage, port: Option<&Port>, ipv6: bool) -> Option<Step> {
     let port = port?;
     let problem = match port.address_of(ipv6) {
         None => "has no IPv6 address",
@@ -214,7 +217,7 @@ struct Flow<'a> {
     traffic: Traffic,
     protocol: u8,
     /// The destination port, if the protocol has ports.
-    port: Option<u16>,
+    destination_port: Option<u16>,
 }
 
 /// Chooses the NICs that a packet between two VMs uses: the first pair in the same network, or else each VM's
@@ -274,12 +277,9 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
     let (direct_receiver, _) = resolve(packet.to, None);
     let (sender, source) = resolve(packet.from, direct_receiver);
     let (receiver, destination) = resolve(packet.to, sender);
+    let is_to_external = destination.is_some_and(|address| topology.external_at(address).is_some());
     match (sender, receiver) {
-        (None, None)
-            if destination
-                .and_then(|address| topology.external_at(address))
-                .is_none() =>
-        {
+        (None, None) if !is_to_external => {
             return Err(TraceError::NoVm);
         }
         (Some(sender), Some(receiver)) if sender == receiver => {
@@ -288,7 +288,8 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
         _ => {}
     }
 
-    let mut steps = Vec::from_iter(check_port_state(Stage::Source, sender, ipv6));
+    let mut steps = Vec::from_iter(check_nic_state(Stage::Source, sender, ipv6));
+    // An address is missing only if a NIC has no IPv6, which `check_nic_state` reports.
     if let (Some(source), Some(destination)) = (source, destination) {
         let flow = Flow {
             topology,
@@ -302,11 +303,11 @@ pub fn trace<'a>(topology: &'a Topology, packet: &Packet<'a>) -> Result<Trace, T
             },
             traffic,
             protocol,
-            port: traffic.ports().map(|(port, _)| port),
+            destination_port: traffic.ports().map(|(port, _)| port),
         };
         steps.extend(flow.steps());
     }
-    steps.extend(check_port_state(Stage::Destination, receiver, ipv6));
+    steps.extend(check_nic_state(Stage::Destination, receiver, ipv6));
     Ok(Trace {
         source,
         destination,
@@ -329,11 +330,11 @@ impl Flow<'_> {
         let egress = self
             .from
             .port
-            .map(|port| self.filter(port, Direction::Egress, self.to));
+            .map(|port| self.security_group_step(port, Direction::Egress, self.to));
         let ingress = self
             .to
             .port
-            .map(|port| self.filter(port, Direction::Ingress, self.from));
+            .map(|port| self.security_group_step(port, Direction::Ingress, self.from));
         [Some(route), egress, ingress].into_iter().flatten().collect()
     }
 
@@ -342,7 +343,7 @@ impl Flow<'_> {
     fn node_local_step(&self, sender: &Port) -> Option<Step> {
         let to = self.to.address;
         let is_metadata = to == METADATA || FOREIGN_METADATA.iter().any(|address| to == *address);
-        let (verdict, detail) = match (self.protocol, self.port) {
+        let (verdict, detail) = match (self.protocol, self.destination_port) {
             (TCP, Some(HTTP_PORT)) if to == METADATA => {
                 (Verdict::Allowed, "the metadata service is always reachable")
             }
@@ -388,7 +389,7 @@ impl Flow<'_> {
 
     /// Returns whether the packet goes to the cluster's tunnel or resolver port outside the sender's subnet.
     fn is_reserved(&self, sender: &Port) -> bool {
-        let reserved = match (self.protocol, self.port) {
+        let reserved = match (self.protocol, self.destination_port) {
             (UDP, Some(TUNNEL_PORT)) => true,
             (TCP | UDP, Some(port)) => port == self.topology.resolver_port && port != DNS_PORT,
             _ => false,
@@ -465,7 +466,7 @@ impl Flow<'_> {
     }
 
     /// Evaluates the security groups of `port` for a connection with `peer`.
-    fn filter(&self, port: &Port, direction: Direction, peer: ResolvedEndpoint<'_>) -> Step {
+    fn security_group_step(&self, port: &Port, direction: Direction, peer: ResolvedEndpoint<'_>) -> Step {
         let (stage, preposition) = match direction {
             Direction::Ingress => (Stage::Ingress, "from"),
             Direction::Egress => (Stage::Egress, "to"),
@@ -474,7 +475,7 @@ impl Flow<'_> {
             let mut rules = self.topology.groups.get(group).into_iter().flatten();
             let allows = |rule: &&SecurityRule| {
                 rule.direction == direction
-                    && self.matches(rule.traffic)
+                    && self.matches_traffic(rule.traffic)
                     && self.matches_peer(&rule.peer, port, peer)
             };
             if let Some(rule) = rules.find(allows) {
@@ -499,14 +500,18 @@ impl Flow<'_> {
         step(stage, Verdict::Dropped, detail)
     }
 
-    fn matches(&self, traffic: Traffic) -> bool {
-        let in_range = |(first, last)| self.port.is_some_and(|port| (first..=last).contains(&port));
+    fn matches_traffic(&self, traffic: Traffic) -> bool {
+        let in_range = |(first, last)| {
+            self.destination_port
+                .is_some_and(|port| (first..=last).contains(&port))
+        };
         traffic
             .protocol()
             .is_none_or(|protocol| protocol == self.protocol)
             && traffic.ports().is_none_or(in_range)
     }
 
+    /// Returns whether `peer`, the other end of a connection with `port`, is covered by `rule_peer`.
     fn matches_peer(&self, rule_peer: &Peer, port: &Port, peer: ResolvedEndpoint<'_>) -> bool {
         let within = |network: IpAddr, length| {
             IpNet::new(network, length).is_ok_and(|network| network.contains(&peer.address))
@@ -516,6 +521,7 @@ impl Flow<'_> {
             Peer::Network(network, length) => within((*network).into(), *length),
             Peer::Network6(network, length) => within((*network).into(), *length),
             Peer::Group(group) => self.topology.is_member(group, peer.address),
+            // "Outside" is anything but a VM. That includes the gateway, which is the node.
             Peer::Outside => {
                 port.is_gateway(peer.address) || (peer.port.is_none() && !port.is_neighbor(peer.address))
             }

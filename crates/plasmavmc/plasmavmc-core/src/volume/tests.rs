@@ -1,5 +1,8 @@
 //! Tests of the volume state machine: tables of transitions, and a randomized model with delayed, reordered
 //! and duplicated messages.
+//!
+//! A volume's *holder* is the only party that may open its file: a VM, or a node that creates, resizes or
+//! deletes it (the reconciler, `Holder::Keeper`). Each new holder raises the *epoch*, the fencing token.
 
 use std::collections::BTreeMap;
 
@@ -224,6 +227,7 @@ fn any_action() -> impl Strategy<Value = Action> {
         Just(Action::Delete),
         (0_u8..3).prop_map(Action::AssignReconciler),
         (0_u8..3).prop_map(Action::Fence),
+        // Deliveries are listed three times to make them more likely.
         (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
         (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
         (any::<usize>(), any::<bool>()).prop_map(|(index, duplicate)| Action::Deliver(index, duplicate)),
@@ -265,7 +269,8 @@ impl Model {
             epoch,
             node: node.to_string(),
         };
-        let is_allowed = may_open(self.last_owner.as_ref(), &opener, self.open.is_empty()).is_ok();
+        let has_lock = self.open.is_empty();
+        let is_allowed = may_open(self.last_owner.as_ref(), &opener, has_lock).is_ok();
         if is_allowed {
             self.last_owner = Some(opener);
         }
@@ -354,12 +359,16 @@ impl Model {
 
     fn commit(&mut self, before: &Volume, next: Volume) {
         let grown = next.size_bytes - before.size_bytes;
-        self.used = Quota::default().admit_volume(self.used, 0, grown).unwrap();
+        let added_volumes = 0;
+        self.used = Quota::default()
+            .admit_volume(self.used, added_volumes, grown)
+            .unwrap();
         self.notify_reconciler(&next);
         self.notify_vm_node(&next);
         self.volume = Some(next);
     }
 
+    /// Lets a node process one message, and applies the node's report to the volume.
     fn deliver(&mut self, index: usize, duplicate: bool) {
         if self.in_flight.is_empty() {
             return;
@@ -409,6 +418,7 @@ impl Model {
             }
             Message::Close { vm: number, node } => {
                 self.open.remove(&node);
+                // After the close, the node ignores any `Open` for this VM that is still in flight.
                 self.in_flight.retain(
                     |message| !matches!(message, Message::Open { node: n, vm, .. } if *n == node && *vm == number),
                 );
@@ -474,6 +484,7 @@ proptest! {
             prop_assert_eq!(model.used.volume_bytes, bytes);
             prop_assert_eq!(model.used.volumes, u32::from(model.volume.is_some()));
             if let Some(volume) = &model.volume {
+                // Clear the flags, which may change within an epoch.
                 let holder = match &volume.holder {
                     Holder::Vm { vm, node, .. } => Holder::Vm { vm: *vm, node: node.clone(), leaving: false, plugged: false },
                     other => other.clone(),

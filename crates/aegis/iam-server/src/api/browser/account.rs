@@ -18,6 +18,9 @@ use super::passkeys::registration_page;
 use super::prompts::SignInPage;
 use super::request::browser_session;
 
+/// A CSRF token can be bound to a form's content. The forms of this page share one token, so it is not.
+const NO_BOUND_CONTENT: &str = "";
+
 /// A form of the account page. Each action reads only its own fields.
 #[derive(Deserialize, Serialize, ToSchema)]
 pub(super) struct AccountForm {
@@ -128,7 +131,7 @@ pub(super) async fn change(
         }
         Err(response) => return *response,
     };
-    let outcome = if browser.verify_form_token(ACCOUNT_FORM, "", &input.token) {
+    let outcome = if browser.verify_form_token(ACCOUNT_FORM, NO_BOUND_CONTENT, &input.token) {
         perform_action(&aegis, &browser, &input, &caller).await
     } else {
         Err(ApiError::new(
@@ -188,7 +191,9 @@ async fn perform_action(
                 new_password: input.new_password.clone(),
             };
             aegis.change_browser_password(browser, &change, caller).await?;
-            return Ok(Outcome::Page(set_cookie(password_set_page(aegis), "")));
+            // The change has ended the session. An empty value deletes its cookie.
+            let response = set_cookie(password_set_page(aegis), "");
+            return Ok(Outcome::Page(response));
         }
         "add-ssh-key" => {
             aegis
@@ -244,7 +249,7 @@ async fn setup_step(
     input: &AccountForm,
     caller: &Caller,
 ) -> Result<Response, ApiError> {
-    let token = browser.form_token(ACCOUNT_FORM, "");
+    let token = browser.form_token(ACCOUNT_FORM, NO_BOUND_CONTENT);
     match input.act.as_str() {
         "begin" => {
             let factor = aegis.begin_factor(browser, &input.password, caller).await?;
@@ -252,6 +257,7 @@ async fn setup_step(
         }
         "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
             Ok(codes) => Ok(recovery_codes_page(&codes, &ReturnTo::Account)),
+            // Let the user try another code, as long as the key in the form is still being set up.
             Err(error) => match aegis.pending_factor(browser, &input.key).await? {
                 Some(factor) => Ok(SetupPage::new(&factor, token).reject(&error.message)),
                 None => Err(error),

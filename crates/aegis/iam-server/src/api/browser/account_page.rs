@@ -38,6 +38,7 @@ impl<'a> AccountPage<'a> {
             account,
             notice,
             failed_action,
+            // These CSRF tokens are bound to their form only, so the content is empty.
             token: browser.form_token(ACCOUNT_FORM, ""),
             sign_out_token: browser.form_token(SIGN_OUT_FORM, ""),
             has_console: aegis.settings().console_url.is_some(),

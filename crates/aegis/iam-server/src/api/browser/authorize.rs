@@ -28,7 +28,7 @@ pub(super) async fn continue_authorization(
     aegis: &Aegis,
     query_string: &str,
     browser: Option<&Browser>,
-    step: AuthorizationStage,
+    stage: AuthorizationStage,
     caller: &Caller,
     navigation: Navigation,
 ) -> Response {
@@ -36,7 +36,7 @@ pub(super) async fn continue_authorization(
         let message = "invalid request from the application: a parameter is repeated or malformed";
         return error_page(ApiError::new(ErrorKind::InvalidArgument, message));
     };
-    let next = match aegis.authorize(&request, browser, step, caller).await {
+    let next = match aegis.authorize(&request, browser, stage, caller).await {
         Ok(next) => next,
         Err(error) => return error_page(error),
     };
@@ -173,7 +173,7 @@ pub(super) async fn consent(
     let has_valid_token = browser
         .as_ref()
         .is_some_and(|browser| browser.verify_form_token(CONSENT_FORM, &input.request, &input.token));
-    let step = match input.decision.as_str() {
+    let stage = match input.decision.as_str() {
         // The user has signed out or switched accounts since the form was rendered, so start again.
         _ if !has_valid_token => AuthorizationStage::Started,
         "agree" => AuthorizationStage::ConsentGiven,
@@ -183,7 +183,7 @@ pub(super) async fn consent(
         &aegis,
         &input.request,
         browser.as_ref(),
-        step,
+        stage,
         &caller,
         Navigation::Form,
     )

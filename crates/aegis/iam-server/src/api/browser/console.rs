@@ -54,11 +54,13 @@ async fn sign_out(
     aegis: Aegis,
     caller: Caller,
     headers: HeaderMap,
+    // The form has no fields. Its extractor rejects requests from other origins.
     _: PageForm<Vec<(String, String)>>,
 ) -> Result<Response, ApiError> {
     if let Some(browser) = aegis.browser(cookie(&headers).unwrap_or_default()).await? {
         aegis.sign_out_browser(&browser, &caller).await?;
     }
+    // An empty value deletes the cookie.
     Ok(set_cookie(StatusCode::NO_CONTENT.into_response(), ""))
 }
 
@@ -85,12 +87,11 @@ async fn token(
         browser.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "the session has ended"))?;
     let privileged_audience = if query.for_aegis {
         Some(CREDENTIALS_AUDIENCE)
+    } else if query.for_dns_keys {
+        Some(DNS_KEYS_AUDIENCE)
     } else {
-        query.for_dns_keys.then_some(DNS_KEYS_AUDIENCE)
+        None
     };
-    Ok(no_store(
-        aegis
-            .console_token(&browser, privileged_audience)?
-            .into_response(),
-    ))
+    let access_token = aegis.console_token(&browser, privileged_audience)?;
+    Ok(no_store(access_token.into_response()))
 }

@@ -33,6 +33,8 @@ pub(super) struct DecisionForm {
 }
 
 const DEVICE_FORM: &str = "device";
+/// The content of a CSRF token that is not bound to a user code.
+const ANY_CODE: &str = "";
 
 #[derive(Template)]
 #[template(path = "device_code.html")]
@@ -58,7 +60,7 @@ fn code_entry_page(status: StatusCode, browser: &Browser, code: &str, notice: No
     let body = CodeEntryPage {
         username: browser.username(),
         notice,
-        token: browser.form_token(DEVICE_FORM, ""),
+        token: browser.form_token(DEVICE_FORM, ANY_CODE),
         code,
     };
     page(status, "Sign in a device", &body)
@@ -135,8 +137,9 @@ pub(super) async fn decide(
     let retry_page = |status, error_message: &str| {
         code_entry_page(status, &browser, &input.user_code, Notice::failure(error_message))
     };
+    // Only the review page issues a token that is bound to the code.
     let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
-    if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, "", &input.token) {
+    if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, ANY_CODE, &input.token) {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
     }
 
@@ -159,6 +162,7 @@ pub(super) async fn decide(
     }
 }
 
+/// Records `decision`, or shows the review page if there is no decision yet or it needs a review first.
 async fn submit(
     aegis: &Aegis,
     browser: &Browser,
@@ -170,8 +174,9 @@ async fn submit(
     let device = aegis.device_summary(code, caller).await?;
     // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
     // review page first.
+    let is_cli = device.scopes.is_none();
     let decision = match decision {
-        Some(decision) if is_reviewed || device.scopes.is_none() => decision,
+        Some(decision) if is_reviewed || is_cli => decision,
         _ => return Ok(review_page(browser, code, &device)),
     };
     aegis.device_decide(code, browser, decision, caller).await?;

@@ -1,4 +1,6 @@
 //! Setting up an authenticator app: from the account page, or during a sign-in that requires a second factor.
+//!
+//! A *partial session* is a browser that has passed the first factor and still needs the second.
 
 use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
@@ -14,6 +16,8 @@ use utoipa::ToSchema;
 use super::prompts::{SignInPage, code_prompt_page};
 
 const ENROL_FORM: &str = "enrol";
+/// The form's CSRF token is not bound to any of its content.
+const NO_BOUND_CONTENT: &str = "";
 
 /// The width of the blank border that a QR code needs, in modules (the code's squares).
 const QR_MARGIN: i32 = 4;
@@ -74,7 +78,7 @@ impl<'a> SetupPage<'a> {
     fn during_sign_in(partial_session: &Browser, factor: &'a NewFactor, return_to: &'a ReturnTo) -> Self {
         Self {
             sign_in_target: Some(return_to),
-            ..Self::new(factor, partial_session.form_token(ENROL_FORM, ""))
+            ..Self::new(factor, partial_session.form_token(ENROL_FORM, NO_BOUND_CONTENT))
         }
     }
 
@@ -149,9 +153,9 @@ pub(super) async fn enrol_second_factor(
         let partial_session = aegis
             .pending_browser(cookie(&headers).unwrap_or_default())
             .await?;
-        let Some(partial_session) = partial_session
-            .filter(|partial_session| partial_session.verify_form_token(ENROL_FORM, "", &input.token))
-        else {
+        let has_valid_token =
+            |session: &Browser| session.verify_form_token(ENROL_FORM, NO_BOUND_CONTENT, &input.token);
+        let Some(partial_session) = partial_session.filter(has_valid_token) else {
             return Ok(SignInPage::new(&aegis, &return_to)
                 .error("the sign-in has expired; sign in again")
                 .respond(StatusCode::UNAUTHORIZED));
@@ -165,6 +169,7 @@ pub(super) async fn enrol_second_factor(
                 &browser.cookie(),
             )),
             Err(error) => match aegis.pending_factor(&partial_session, &input.key).await? {
+                // The code was wrong, so show the same key again.
                 Some(factor) if error.kind == ErrorKind::Unauthenticated => {
                     let setup = SetupPage::during_sign_in(&partial_session, &factor, &return_to);
                     Ok(setup.reject(&error.message))

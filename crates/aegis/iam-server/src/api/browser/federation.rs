@@ -74,11 +74,9 @@ pub(super) async fn arrive(
     {
         Ok((signed_in, return_to)) => {
             let return_to = ReturnTo::parse(&return_to).unwrap_or(ReturnTo::Account);
-            set_named_cookie(
-                after_first_factor(&aegis, &return_to, signed_in, &caller).await,
-                LOGIN_STATE_COOKIE,
-                "",
-            )
+            let response = after_first_factor(&aegis, &return_to, signed_in, &caller).await;
+            // The login state is used up. An empty value deletes its cookie.
+            set_named_cookie(response, LOGIN_STATE_COOKIE, "")
         }
         Err(error) => error_page(error),
     }

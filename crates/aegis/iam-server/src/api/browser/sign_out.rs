@@ -116,25 +116,22 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
         Ok(sign_out) => sign_out,
         Err(error) => return error_page(error),
     };
-    if let Some(hint) = &sign_out.hint
-        && let Err(error) = aegis.sign_out_by_hint(hint, &caller).await
-    {
-        return error_page(error);
+    // A valid `id_token_hint` ends the session that it names, without a confirmation.
+    if let Some(hint) = &sign_out.hint {
+        let outcome = aegis.sign_out_by_hint(hint, &caller).await;
+        if let Err(error) = outcome {
+            return error_page(error);
+        }
     }
+    let has_nothing_to_do = sign_out.hint.is_none() && sign_out.redirect_url.is_none();
     match browser {
+        // Any site can send a browser here, so the user must confirm the end of any other session.
         Some(browser) if !sign_out.hint_matches_session => confirm_sign_out_page(&browser, raw_query(&uri)),
-        None if sign_out.hint.is_none()
-            && request.id_token_hint.is_some()
-            && sign_out.redirect_url.is_none() =>
-        {
-            error_page(ApiError::new(
-                ErrorKind::InvalidArgument,
-                "the id_token_hint is not valid, so nobody was signed out",
-            ))
-        }
-        None if sign_out.hint.is_none() && sign_out.redirect_url.is_none() => {
-            message_page("Not signed in", "Nobody is signed in in this browser.")
-        }
+        None if has_nothing_to_do && request.id_token_hint.is_some() => error_page(ApiError::new(
+            ErrorKind::InvalidArgument,
+            "the id_token_hint is not valid, so nobody was signed out",
+        )),
+        None if has_nothing_to_do => message_page("Not signed in", "Nobody is signed in in this browser."),
         _ => signed_out_response(sign_out.redirect_url.as_deref(), Navigation::Link),
     }
 }
@@ -156,9 +153,11 @@ pub(super) async fn logout_form(
     // End the session now, because an application's server may not follow the redirect.
     if let Some(request) = body.as_deref().ok().and_then(parse_query::<LogoutRequest>)
         && let Ok(ValidatedLogout { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
-        && let Err(error) = aegis.sign_out_by_hint(&hint, &caller).await
     {
-        return error_page(error);
+        let outcome = aegis.sign_out_by_hint(&hint, &caller).await;
+        if let Err(error) = outcome {
+            return error_page(error);
+        }
     }
     redirect_to_get("/oauth2/logout", body)
 }
