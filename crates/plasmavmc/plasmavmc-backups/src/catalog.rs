@@ -1,5 +1,7 @@
 //! Lists, looks up and deletes backups, and decides which of them a caller may see.
 //!
+//! A target is a directory or S3 bucket that holds a repository, in which each project has a namespace.
+//!
 //! A project sees its own namespace on the targets that are offered to it. A cluster administrator can access
 //! every backup by id. Their lists also include foreign backups: those whose project does not exist in this
 //! cluster.
@@ -112,6 +114,7 @@ impl<'a> Catalog<'a> {
             )
             .hint("list backups with `hearth backup list`; a cluster backup needs --from-vm")
         };
+        // `from_vm` selects one VM of a cluster backup, which holds the data of all projects.
         if locator.from_vm.is_some() {
             self.app.in_cluster(self.ctx, target_lookup::MANAGE_PERMISSION)?;
             self.app
@@ -171,6 +174,7 @@ impl<'a> Catalog<'a> {
             };
             match manifest {
                 Err(BackupError::NotFound(_)) => {}
+                // A backup with a damaged manifest counts as found, so that it can be deleted.
                 manifest @ (Ok(_) | Err(BackupError::Damaged { .. })) => {
                     return Ok(Some(LocatedBackup {
                         target: target.clone(),
@@ -213,8 +217,8 @@ impl<'a> Catalog<'a> {
         backup.id = manifest.id.clone();
         backup.target = target.name.to_string();
         backup.project = metadata.project.to_string();
-        backup.foreign =
-            self.is_foreign(&manifest.namespace) && !manifest.namespace.starts_with(NAMESPACE_PREFIX);
+        let is_in_cluster_backup = manifest.namespace.starts_with(NAMESPACE_PREFIX);
+        backup.foreign = self.is_foreign(&manifest.namespace) && !is_in_cluster_backup;
         match metadata.database {
             Some(database) => backup.database = Some(database.name),
             None => {
@@ -237,6 +241,7 @@ impl<'a> Catalog<'a> {
         backup.added_bytes = manifest.added_bytes;
         backup.created_at = rfc3339(metadata.created_at_ms);
         backup.disks.extend(manifest.files.iter().map(|file| {
+            // Files are named `KIND/NAME`, except for the root disk.
             let (kind, name) = file.name.split_once('/').unwrap_or((ROOT_FILE, &file.name));
             let mut disk = BackupDisk::default();
             disk.kind = kind.to_owned();

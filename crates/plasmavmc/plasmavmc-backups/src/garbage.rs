@@ -46,6 +46,7 @@ async fn collect_all(app: &Backups) -> PassResult {
     let mut collections = Vec::new();
     for (target, mut marks) in load_marks(store).await? {
         for Stored { value: schedule, .. } in store.backup_schedules(None).await? {
+            // The run of a deleted project does not advance, so it must not postpone the collection.
             if schedule.is_running()
                 && schedule.target.as_ref() == Some(&target)
                 && app.authorizer().project_by_id(schedule.project_id).is_some()
@@ -118,7 +119,8 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
             Err(error) => {
                 tracing::warn!(target = %name, %namespace, error = %error.message, "garbage collection failed");
                 record.error = Some(describe_error(&error));
-                if error.kind == ErrorKind::Unavailable {
+                let may_succeed_later = error.kind == ErrorKind::Unavailable;
+                if may_succeed_later {
                     continue;
                 }
             }
@@ -145,6 +147,7 @@ async fn collect(app: &Backups, name: &Name, marks: Marks) -> Result<(), ApiErro
         };
         store.commit("clearing a garbage mark", change).await?;
     }
+    // The error makes the background task retry the remaining marks after a delay.
     if marks_to_clear.len() < mark_count {
         return Err(ApiError::new(
             ErrorKind::Unavailable,

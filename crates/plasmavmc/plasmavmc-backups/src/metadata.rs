@@ -139,8 +139,8 @@ impl Metadata {
     pub(super) async fn from_vm(store: &Store, vm: &VmRecord, task: &BackupTask) -> Result<Self, ApiError> {
         let mut groups = store.security_groups(vm.project_id).await?;
         groups.retain(|group| {
-            vm.security_groups.contains(&group.name)
-                || (vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP)
+            let is_implicit_default = vm.security_groups.is_empty() && group.name.as_str() == DEFAULT_GROUP;
+            is_implicit_default || vm.security_groups.contains(&group.name)
         });
         let records = store.volumes_of_vm(vm).await?;
         let volumes = vm.volumes.iter().map(|volume| SavedVolume {
@@ -151,6 +151,7 @@ impl Metadata {
             class: volume.class.as_str().to_owned(),
             boot: volume.boot,
             pool: volume.pool.clone(),
+            // `is_root_disk` is also set for data disks that were created with the VM.
             delete_with_vm: volume.is_root_disk,
         });
         let (volumes, excluded): (Vec<_>, Vec<_>) =
@@ -159,6 +160,11 @@ impl Metadata {
             .cdroms
             .iter()
             .map(|(drive, iso)| format!("the ISO image `{}` of CD-ROM drive {drive}", iso.display_name()));
+        let mut omitted: Vec<String> = isos.collect();
+        for volume in &excluded {
+            omitted.push(format!("the excluded volume `{}`", volume.name));
+        }
+
         Ok(Self {
             vm_id: vm.id,
             config: serde_json::json!(vm.config()),
@@ -174,13 +180,7 @@ impl Metadata {
                 .into_iter()
                 .map(|group| (group.name, group.rules))
                 .collect(),
-            omitted: isos
-                .chain(
-                    excluded
-                        .iter()
-                        .map(|volume| format!("the excluded volume `{}`", volume.name)),
-                )
-                .collect(),
+            omitted,
             excluded_volumes: excluded.into_iter().map(|volume| volume.name).collect(),
             ..Self::new(&vm.project, &vm.name, task)
         })

@@ -49,11 +49,13 @@ pub(crate) async fn admit(
 ) -> Result<(), ApiError> {
     let limits = store.limits(project).await?;
     for kind in [ResourceKind::Backups, ResourceKind::BackupBytes] {
-        if limits
+        let is_enforced = limits
             .get(kind)
-            .is_some_and(|limit| limit < UNENFORCED_LIMIT_BYTES)
-        {
-            limits.admit(kind, measure(repository, project, kind).await?, 1)?;
+            .is_some_and(|limit| limit < UNENFORCED_LIMIT_BYTES);
+        if is_enforced {
+            let used = measure(repository, project, kind).await?;
+            // There must be room for one more backup, or one more byte.
+            limits.admit(kind, used, 1)?;
         }
     }
     Ok(())

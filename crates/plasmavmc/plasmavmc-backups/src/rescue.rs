@@ -56,11 +56,9 @@ async fn rescue(app: &Backups, stored: Stored<TargetRecord>) -> Result<(), ApiEr
     else {
         return Ok(());
     };
-    if repositories
-        .volatility(&TargetLocation::Directory(current_path.clone()))
-        .await?
-        .is_some()
-    {
+    let location = TargetLocation::Directory(current_path.clone());
+    let is_temporary = repositories.volatility(&location).await?.is_some();
+    if is_temporary {
         current_path = copy_repository(repositories, current_path, &target).await?;
     }
     Location::Directory(current_path.clone())
@@ -99,6 +97,7 @@ async fn find_repository(
     Ok(None)
 }
 
+/// Returns the recorded path, followed by the same path below each subdirectory of `rescue_dir`.
 fn candidate_paths(recorded_path: &Path, rescue_dir: &Path) -> Vec<PathBuf> {
     let resolved = resolve(recorded_path);
     let relative = resolved.strip_prefix("/").unwrap_or(&resolved);
@@ -128,12 +127,8 @@ async fn copy_repository(
     let from = Location::Directory(source);
     let to = Location::Directory(destination.clone());
     let copied_bytes = to.size_bytes().await.map_err(api_error)?;
-    let needed_bytes = from
-        .size_bytes()
-        .await
-        .map_err(api_error)?
-        .saturating_sub(copied_bytes)
-        + RESERVE_BYTES;
+    let total_bytes = from.size_bytes().await.map_err(api_error)?;
+    let needed_bytes = total_bytes.saturating_sub(copied_bytes) + RESERVE_BYTES;
     if hearth_disk::Space::of(&destination).is_none_or(|space| space.free_bytes < needed_bytes) {
         return Err(precondition(format!(
             "copying {from} to {to} needs {} of free space",

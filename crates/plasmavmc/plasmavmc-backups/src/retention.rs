@@ -158,11 +158,18 @@ mod tests {
     use super::*;
 
     /// Applies `--keep-last 1` to cluster backups and returns the indexes of the deleted ones. The backups
-    /// are given oldest first, each as a list of keywords and file names.
+    /// are given oldest first, each as a list of keywords and file names. An empty list is a verified,
+    /// complete backup without disks.
     fn deleted_indexes(backups: &[&str]) -> Vec<usize> {
+        let now_ms = 10;
+        let future_ms = 99;
         let candidates = backups.iter().zip(0..).map(|(words, at_ms)| {
             let mut metadata = ClusterMetadata::default();
-            metadata.created_at_ms = if words.contains("future") { 99 } else { at_ms };
+            metadata.created_at_ms = if words.contains("future") {
+                future_ms
+            } else {
+                at_ms
+            };
             metadata.disks = words.contains("disks");
             if words.contains("partial") {
                 metadata.omitted.push(String::new());
@@ -181,22 +188,26 @@ mod tests {
                 last: 1,
                 ..Retention::default()
             },
-            10,
+            now_ms,
         )
     }
 
     #[test]
     fn last_good_cluster_backup_of_each_item_is_kept() {
+        // The last complete backup stays, and one from the future does not count.
         assert_eq!(deleted_indexes(&["", "", "partial", "partial", "future"]), [2, 0]);
+        // The last verified and complete backup with disks stays.
         assert_eq!(deleted_indexes(&["disks", "disks", "", ""]), [2, 0]);
         assert_eq!(
             deleted_indexes(&["disks", "disks unverified", "disks partial"]),
             [1]
         );
+        // Among partial backups, the last copy of each file stays.
         assert_eq!(
             deleted_indexes(&["disks partial vm/a", "disks partial vm/a", "disks partial vm/b"]),
             [0]
         );
+        // A later complete backup shows that the VM or image no longer exists.
         assert_eq!(
             deleted_indexes(&["", "disks partial vm/deleted", "disks"]),
             [1, 0]

@@ -53,15 +53,16 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
 }
 
 async fn advance_all(app: &Backups, leader_guard: &Compare) -> PassResult {
+    // This task also watches the targets, so that a changed bandwidth limit reaches running jobs.
     for target in app.store().backup_targets().await? {
         app.repositories.apply_limits(&target.value);
     }
     let mut result = Ok(Next::Idle);
     let schedules = app.store().backup_schedules(None).await?;
-    if schedules
+    let is_taking_snapshots = schedules
         .iter()
-        .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running())
-    {
+        .any(|schedule| schedule.value.target.is_none() && schedule.value.is_running());
+    if is_taking_snapshots {
         // A snapshot operation is ended by a node's report, which does not touch the schedule, so watch for
         // changes to VMs too.
         result = Ok(Next::OnChange(
@@ -103,10 +104,14 @@ async fn advance(
                 Some(operation) => snapshots::finish_snapshot(&scope, &schedule, &mut run, operation).await?,
                 None => Some(queue_next(app, &scope, &schedule, &mut run).await?),
             };
-            let Some(step) = step else { return Ok(()) };
+            let Some(step) = step else {
+                // The snapshot is still being taken.
+                return Ok(());
+            };
             change = change.and(step);
             schedule.run = Some(run);
         }
+        // Recover from a clock that was once set too far ahead.
         None if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms()) => {
             schedule.handled_at_ms = now_ms()
         }
@@ -159,18 +164,20 @@ async fn queue_next(
             existing_vms.collect()
         }
     };
-    if schedule.target.is_none() && !matches!(schedule.selection, Selection::Vms(_)) {
+    let takes_snapshots = schedule.target.is_none();
+    let selects_by_name = matches!(schedule.selection, Selection::Vms(_));
+    if takes_snapshots && !selects_by_name {
         selected.retain(|vm| snapshots::is_eligible(vm));
     }
 
     // VMs are handled in the order of their ids. The cursor is the VM that was queued last.
-    selected.retain(|vm| Some(vm.id) > run.cursor);
+    selected.retain(|vm| run.cursor.is_none_or(|last_queued| vm.id > last_queued));
     run.pending = u32::try_from(selected.len()).unwrap_or(u32::MAX);
     let Some(vm) = selected.into_iter().min_by_key(|vm| vm.id) else {
         run.finished = true;
         return Ok(WriteSet::default());
     };
-    let job = if schedule.target.is_none() {
+    let job = if takes_snapshots {
         snapshots::new_snapshot_job(scope, schedule, vm).await?
     } else if let Some(target) = find_target(scope, schedule, run).await? {
         jobs::new_job(
@@ -213,6 +220,7 @@ async fn find_target(
     }
 }
 
+/// Does the work of [`queue_next`] for databases, which are handled in the order of their names.
 async fn queue_database(
     app: &Backups,
     scope: &Scope<'_>,

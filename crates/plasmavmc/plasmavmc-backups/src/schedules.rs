@@ -1,5 +1,7 @@
 //! API handlers for backup schedules. A schedule runs with the cluster's authority, so a caller who writes
 //! one must have the permissions for everything that it will do.
+//!
+//! A schedule without a backup target takes snapshots instead of backups.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +33,8 @@ use crate::{Backups, scheduler, snapshots, target_lookup};
 
 /// Maximum number of VMs, databases or excluded volumes that a schedule can name.
 const MAX_NAMES: usize = 500;
+/// The revision of a schedule that is not stored yet.
+const ABSENT_REVISION: i64 = 0;
 const WRITE_PERMISSION: &str = "vmc.backupschedule.set";
 
 async fn find(scope: &Scope<'_>, name: &str) -> Result<Stored<ScheduleRecord>, ApiError> {
@@ -59,13 +63,11 @@ async fn resolve_selection(
     requested: &BackupSelection,
 ) -> Result<Selection, ApiError> {
     // Exactly one of the four kinds of selection must be given.
-    match (
-        requested.all,
-        requested.labels.is_empty(),
-        requested.vms.len(),
-        requested.databases.len(),
-    ) {
-        (false, true, 0, 1..=MAX_NAMES) => {
+    let has_labels = !requested.labels.is_empty();
+    let vm_count = requested.vms.len();
+    let database_count = requested.databases.len();
+    match (requested.all, has_labels, vm_count, database_count) {
+        (false, false, 0, 1..=MAX_NAMES) => {
             let databases = Databases::load(app, scope.project.id).await?;
             for name in &requested.databases {
                 database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
@@ -74,9 +76,9 @@ async fn resolve_selection(
                 requested.databases.iter().cloned().collect(),
             ))
         }
-        (true, true, 0, 0) => Ok(Selection::All),
-        (false, false, 0, 0) => Ok(Selection::Labels(requested.labels.clone())),
-        (false, true, 1..=MAX_NAMES, 0) => {
+        (true, false, 0, 0) => Ok(Selection::All),
+        (false, true, 0, 0) => Ok(Selection::Labels(requested.labels.clone())),
+        (false, false, 1..=MAX_NAMES, 0) => {
             let mut vms = Vec::new();
             for name in BTreeSet::from_iter(&requested.vms) {
                 let vm = find_vm(scope, name).await?.record.value;
@@ -133,7 +135,8 @@ fn authorize(ctx: &OpContext, schedule: &ScheduleRecord) -> Result<(), ApiError>
         return Ok(());
     }
     ctx.check("vmc.vm.backup", &project)?;
-    if schedule.retention != Retention::default() {
+    let deletes_backups = schedule.retention != Retention::default();
+    if deletes_backups {
         ctx.check("vmc.backup.delete", &project)?;
     }
     if schedule.verify {
@@ -226,7 +229,7 @@ async fn write(
     if let Some(target) = &schedule.target {
         change.guards.push(Compare::exists(target_key(target)));
     }
-    if revision == 0 {
+    if revision == ABSENT_REVISION {
         change.guards.push(is_open(schedule.project_id));
     }
     change.writes.push(encode(&schedule.key(), schedule)?);
@@ -290,7 +293,7 @@ pub async fn create(
                 run: None,
                 created_at_ms: now_ms(),
             };
-            write(ctx, &scope, &idempotent, &schedule, 0).await
+            write(ctx, &scope, &idempotent, &schedule, ABSENT_REVISION).await
         })
         .await
 }
@@ -362,6 +365,7 @@ pub async fn update(
             }
             if update.retention != BackupRetention::default() {
                 schedule.retention = merge_retention(update.retention, schedule.retention)?;
+                // Setting the retention allows backups from before a cluster restore to be pruned again.
                 schedule.confirmed_restore_ms = scope.store.restored_at_ms().await?;
             }
             schedule.verify = update.verify.unwrap_or(schedule.verify);

@@ -34,6 +34,7 @@ const MAX_SECRET_BYTES: usize = 1024;
 /// Minimum bandwidth limit. At a lower rate, concurrent jobs would wait so long for a chunk that their
 /// transfers time out.
 const MIN_BYTES_PER_S: u64 = 1 << 20;
+const NO_BANDWIDTH_LIMIT: u64 = 0;
 /// Maximum size of a serialized location, most of which is a CA certificate.
 const MAX_LOCATION_BYTES: usize = 64 << 10;
 
@@ -63,11 +64,13 @@ async fn admin_view(app: &Backups, store: &Store, target: &TargetRecord) -> Resu
         .flatten()
         .filter_map(|id| app.authorizer().project_by_id(*id));
     view.projects = projects.map(|project| project.name.to_string()).collect();
-    let garbage = store.client().list(garbage_key(&target.name, "")).await;
-    view.gc_pending = !garbage
-        .map_err(while_doing("reading a backup target"))?
-        .kvs
-        .is_empty();
+    let marks_prefix = garbage_key(&target.name, "");
+    let garbage_marks = store
+        .client()
+        .list(marks_prefix)
+        .await
+        .map_err(while_doing("reading a backup target"))?;
+    view.gc_pending = !garbage_marks.kvs.is_empty();
     let last_collection = store
         .get::<CollectionRecord>(&collection_key(&target.name))
         .await?;
@@ -185,9 +188,10 @@ pub async fn create(
         s3: request.s3_credentials.clone(),
     };
     check_secrets(&location, &secrets)?;
+    // `None` offers the target to all projects.
     let projects = Some(project_ids(app, &request.projects)?).filter(|projects| !projects.is_empty());
-    let upload_limit = validate_bandwidth_limit(request.upload_limit, 0)?;
-    let download_limit = validate_bandwidth_limit(request.download_limit, 0)?;
+    let upload_limit = validate_bandwidth_limit(request.upload_limit, NO_BANDWIDTH_LIMIT)?;
+    let download_limit = validate_bandwidth_limit(request.download_limit, NO_BANDWIDTH_LIMIT)?;
 
     // The secrets are left out, because the request's digest is stored and would allow guessing them.
     let idempotent = IdempotentRequest::new(
@@ -367,6 +371,7 @@ pub async fn update(
                 }
                 check_no_running_jobs(store, &target.name).await?;
             }
+            // `update_secrets` opens the repository, so it also tests a new directory.
             if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
                 target.secrets =
                     with_target_timeout(&target.name, update_secrets(app, store, &target, update)).await?;
@@ -403,6 +408,7 @@ async fn update_secrets(
     // The repository may already have the new passphrase, if another cluster changed it or an earlier attempt
     // was interrupted.
     match repositories.open_with_secrets(target, &secrets).await {
+        // A wrong passphrase is reported as `InvalidArgument`.
         Err(error) if error.kind == ErrorKind::InvalidArgument && update.passphrase.is_some() => {
             let repository = repositories
                 .open_with_secrets(target, &secrets_with(&old_secrets.passphrase))
@@ -412,7 +418,10 @@ async fn update_secrets(
                 .await
                 .map_err(api_error)?;
         }
-        result => drop(test_repository(store, &result?, &target.location).await?),
+        Err(error) => return Err(error),
+        Ok(repository) => {
+            test_repository(store, &repository, &target.location).await?;
+        }
     }
     repositories.seal(&target.name, &secrets).await
 }

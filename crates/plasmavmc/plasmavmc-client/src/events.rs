@@ -115,13 +115,16 @@ impl Events {
             let chunk = tokio::time::timeout(IDLE_TIMEOUT, body.next()).await;
             match chunk {
                 Ok(Some(Ok(bytes))) => self.parser.feed(&bytes),
+                // The stream ended, failed or timed out. The next iteration reconnects.
                 _ => self.body = None,
             }
         }
     }
 
     async fn open(&mut self) -> Result<(), ClientError> {
-        if std::mem::replace(&mut self.has_connected, true) {
+        let is_reconnect = self.has_connected;
+        self.has_connected = true;
+        if is_reconnect {
             tokio::time::sleep(RECONNECT_DELAY).await;
         }
         self.parser.discard_partial_event();
@@ -198,6 +201,8 @@ mod tests {
 
     #[test]
     fn events_are_parsed_regardless_of_chunk_boundaries() {
+        // A comment, an id without data, an event with CRLF, an unknown event, an event with an id, and a
+        // truncated event.
         let text = ": hello\n\nid: 7\n\ndata: \"reset\"\r\n\r\ndata: {\"unheard_of\":1}\n\n\
                     data: {\"gone\":\"0190d0c0-0000-7000-8000-000000000001\"}\nid: 9\n\ndata: \"res";
         for size in [1, 5, 1000] {

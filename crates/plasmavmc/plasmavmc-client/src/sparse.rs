@@ -55,9 +55,14 @@ impl Encoder {
             .filter(|(_, block)| !is_zero(block))
         {
             self.output.put_u64(offset);
-            self.output.put_uint(block.len() as u64, 4);
+            self.output.put_uint(block.len() as u64, size_of::<u32>());
             self.output.put_slice(block);
         }
+        self.take_output()
+    }
+
+    /// Removes the encoded bytes from the buffer and adds them to the running checksum.
+    fn take_output(&mut self) -> Bytes {
         self.hash.update(&self.output);
         self.output.split().freeze()
     }
@@ -68,7 +73,7 @@ impl Encoder {
         self.output.put_u64(offset);
         self.output.put_u32(1);
         self.output.put_u8(0);
-        self.extent(offset, &[])
+        self.take_output()
     }
 
     /// Returns the end of the stream: the terminator and the checksum.

@@ -22,6 +22,7 @@ const fn security_rules(request_part: &'static str) -> WriteBack {
 /// document.
 #[doc(hidden)]
 pub const TOLERANCE: Tolerance = Tolerance {
+    // An unknown enum value is read as the first of these that the enum has.
     // A trash item with an unknown reason is read as `superseded`, so that `trash purge --all` does not
     // delete it.
     fallback_values: &["unknown", "down", "other", "on", "superseded"],

@@ -1,7 +1,8 @@
 //! Bridged networks, which connect VMs to a LAN of the nodes.
 //!
 //! Cluster administrators manage them. A project sees only the networks that are offered to it, without the
-//! host interface details.
+//! host interface details. A port is a VM's NIC on the network. Grants are the static ranges, IPv6 prefixes
+//! and trunk VLANs that ports may use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -132,7 +133,7 @@ fn parse_settings(app: &App, config: &BridgedNetworkConfig) -> Result<BridgeSett
 }
 
 /// Rejects a second network with the same interface and VLAN. Both would be on the same LAN, but the VMs of
-/// one would count as `outside` for the VMs of the other.
+/// one would match the security group peer `outside` for the VMs of the other.
 fn check_unique(bridges: &BridgesRecord, name: &Name, new: &BridgeSettings) -> Result<(), ApiError> {
     let mut others = bridges.networks.iter().filter(|(other, _)| *other != name);
     match others
@@ -307,15 +308,13 @@ pub async fn create(
                         .hint("change it with `hearth bridge update`"));
                 }
                 let response = admin_view(app, &name, existing, &nodes);
-                if idempotent_request
-                    .store_response(&response, vec![unchanged(BRIDGES, bridges.revision)])
-                    .await?
-                {
-                    return Ok(Some(response));
-                }
-                return Ok(None);
+                let guards = vec![unchanged(BRIDGES, bridges.revision)];
+                let committed = idempotent_request.store_response(&response, guards).await?;
+                // After a conflict, `None` makes `run` call this closure again.
+                return Ok(committed.then_some(response));
             }
             check_unique(&bridges.value, &name, &settings)?;
+            // After a restore of the store, a node that has not reported may use a number that looks free.
             store.check_all_reported().await?;
             let number = free_number(store, &bridges.value).await?;
             let bridge = BridgeRecord {
@@ -373,8 +372,9 @@ pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwor
     let mut view = admin_view(app, &name, &bridge, &store.nodes().await?);
     for port in store.bridged_ports(bridge.number).await? {
         let vm = store.get::<VmRecord>(&keys::vm(port.project_id, port.vm)).await?;
-        view.vms
-            .extend(vm.map(|vm| format!("{}/{}", vm.value.project, vm.value.name)));
+        if let Some(vm) = vm {
+            view.vms.push(format!("{}/{}", vm.value.project, vm.value.name));
+        }
     }
     view.vms.sort();
     Ok(view)

@@ -85,10 +85,9 @@ pub async fn create(
                 if existing.subnet == subnet && existing.options == options {
                     let response = wire::network(&name, existing, Vec::new());
                     let guard = unchanged(&keys::networks(scope.project.id), networks.revision);
-                    if idempotent_request.store_response(&response, vec![guard]).await? {
-                        return Ok(Some(response));
-                    }
-                    return Ok(None);
+                    let committed = idempotent_request.store_response(&response, vec![guard]).await?;
+                    // After a conflict, `None` makes `run` call this closure again.
+                    return Ok(committed.then_some(response));
                 }
                 let other = if existing.subnet == subnet {
                     " and other options"
@@ -117,7 +116,8 @@ pub async fn create(
                 .await?
                 .admit_one(ResourceKind::Networks, project_networks.len())?;
 
-            // Claim a cluster-wide number in the transaction that stores the network.
+            // Claim a cluster-wide number in the transaction that stores the network. After a restore of the
+            // store, a node that has not reported may use a number that looks free.
             scope.store.check_all_reported().await?;
             let number = scope.store.free_network_number().await?.ok_or_else(|| {
                 ApiError::new(

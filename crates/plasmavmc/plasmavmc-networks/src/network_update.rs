@@ -82,11 +82,12 @@ pub async fn update(
             }
             // Every VM creation writes the quota record, so this guard fails if `vms` misses a new VM.
             let guard = unchanged(&keys::quota(scope.project.id), quota_revision);
-            if !scope
+            let committed = scope
                 .store
                 .update_networks(scope.project.id, &networks, guard)
-                .await?
-            {
+                .await?;
+            if !committed {
+                // `None` makes `run` call this closure again.
                 return Ok(None);
             }
             for vm in &vms {
@@ -101,7 +102,8 @@ pub async fn update(
         .await
 }
 
-/// Returns the VM's port in `network`, updated with the network's current options.
+/// Returns the VM's port (its NIC) in `network` with the network's current options, or `None` if the VM is
+/// not in that network.
 fn updated_port(vm: &VmRecord, name: &Name, network: &NetworkRecord) -> Option<Port> {
     let mut ports = vm.ports().into_iter();
     let mut port = ports.find(|port| port.network_number() == Some(network.number))?;
@@ -133,6 +135,7 @@ async fn refresh_vm_options(scope: &Scope<'_>, vm: VmId, name: &Name) -> Result<
         };
         let port = updated_port(&stored.value, name, network);
         let Some(port) = port.filter(|port| !stored.value.ports().contains(port)) else {
+            // The VM has left the network, or already has its options.
             return Ok(Some(()));
         };
         let mut updated = DesiredState::current(&stored.value).apply_to(&stored.value);

@@ -138,7 +138,8 @@ pub async fn create(
     }
     let mut rules = parse_rules(&request.rules)?;
     check_peer_groups_exist(&scope, &name, &rules).await?;
-    if !request.closed_egress && rules.iter().all(|rule| rule.direction == Direction::Ingress) {
+    let has_no_egress_rule = rules.iter().all(|rule| rule.direction == Direction::Ingress);
+    if has_no_egress_rule && !request.closed_egress {
         rules.insert(allow_all_egress());
     }
     check_rule_count(&rules)?;
@@ -177,13 +178,15 @@ pub async fn create(
     };
     let response = wire::security_group(&group.value, Vec::new());
     let write_set = idempotent_request.write_set(&response)?;
-    if name.as_str() != DEFAULT_GROUP
-        && scope
+    // The default group always exists, even if it has no record.
+    if name.as_str() != DEFAULT_GROUP {
+        let committed = scope
             .store
             .write_security_group(scope.project.id, &group, write_set)
-            .await?
-    {
-        return Ok(response);
+            .await?;
+        if committed {
+            return Ok(response);
+        }
     }
 
     // Nothing was written. A concurrent retry of this request may have won, the replaced group may have
@@ -191,7 +194,8 @@ pub async fn create(
     if let Some(stored_response) = idempotent_request.stored_response().await? {
         return Ok(stored_response);
     }
-    if revision != 0 {
+    let was_replacing = revision != 0;
+    if was_replacing {
         return Err(ApiError::new(
             ErrorKind::Unavailable,
             format!("security group `{name}` has just changed"),
@@ -211,11 +215,12 @@ async fn accept_identical_group(
     let existing = find(scope, name.as_str()).await?;
     if existing.value.rules == requested.rules {
         let response = wire::security_group(&existing.value, Vec::new());
-        return if idempotent_request.store_response(&response, Vec::new()).await? {
-            Ok(response)
-        } else {
-            Ok(idempotent_request.stored_response().await?.unwrap_or(response))
-        };
+        let committed = idempotent_request.store_response(&response, Vec::new()).await?;
+        if committed {
+            return Ok(response);
+        }
+        // A concurrent retry of this request stored its response first.
+        return Ok(idempotent_request.stored_response().await?.unwrap_or(response));
     }
     let message = format!(
         "project `{}` already has a security group `{name}` with different rules",
@@ -245,6 +250,7 @@ pub(crate) fn is_member(vm: &VmRecord, group: &Name) -> bool {
     })
 }
 
+/// Lists the group's VMs that have routed networking, which security groups require.
 fn member_names(vms: &[VmRecord], group: &Name) -> Vec<String> {
     let members = vms.iter().filter(|vm| is_member(vm, group));
     members
@@ -333,21 +339,21 @@ pub async fn delete(
             }
             let (quota_revision, vms) = store.vms_of(project).await?;
             let mut change = idempotent_request.write_set(&())?;
-            let committed =
-                match in_use_error(&stored.value.name, &vms, &store.security_groups(project).await?) {
-                    None => {
-                        store
-                            .delete_security_group(project, &stored, quota_revision, change)
-                            .await?
-                    }
-                    Some(_) if when_unused => {
-                        change
-                            .writes
-                            .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
-                        store.write_security_group(project, &stored, change).await?
-                    }
-                    Some(error) => return Err(error),
-                };
+            let groups = store.security_groups(project).await?;
+            let committed = match in_use_error(&stored.value.name, &vms, &groups) {
+                None => {
+                    store
+                        .delete_security_group(project, &stored, quota_revision, change)
+                        .await?
+                }
+                Some(_) if when_unused => {
+                    change
+                        .writes
+                        .push(deletion_marker(project, &stored.value).write(deferred::SECURITY_GROUPS)?);
+                    store.write_security_group(project, &stored, change).await?
+                }
+                Some(error) => return Err(error),
+            };
             Ok(committed.then_some(()))
         })
         .await?;

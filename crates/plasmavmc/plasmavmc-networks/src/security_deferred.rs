@@ -32,7 +32,8 @@ pub async fn delete_unused(store: &Store, project: Option<ProjectId>) -> Result<
     let mut outcome = Ok(());
     for markers in markers.chunk_by(|a, b| a.value.project == b.value.project) {
         if let Some(project) = markers.first().and_then(|marker| marker.value.project) {
-            outcome = outcome.and(delete_unused_in_project(store, project, markers).await);
+            let result = delete_unused_in_project(store, project, markers).await;
+            outcome = outcome.and(result);
         }
     }
     outcome
@@ -47,15 +48,14 @@ async fn delete_unused_in_project(
     let mut unused = BTreeMap::new();
     for stored in markers {
         let name = &stored.value.name;
-        match store
-            .security_group(project, name)
-            .await?
-            .filter(|group| deletion_marker(project, &group.value) == stored.value)
-        {
+        let current = store.security_group(project, name).await?;
+        match current.filter(|group| deletion_marker(project, &group.value) == stored.value) {
             // The group was already deleted or has been replaced, so the marker is stale.
             None => store.remove_deferred(SECURITY_GROUPS, stored).await?,
             Some(_) if vms.iter().any(|vm| is_member(vm, name)) => {}
-            Some(group) => drop(unused.insert(name, (stored, group))),
+            Some(group) => {
+                unused.insert(name, (stored, group));
+            }
         }
     }
 
@@ -73,6 +73,10 @@ async fn delete_unused_in_project(
         }
     }
 
+    if unused.is_empty() {
+        return Ok(());
+    }
+
     // Delete the groups in one transaction, so that no rule ever refers to a deleted group. The quota guard
     // fails if a VM was created or changed groups since `vms` was read.
     let mut change = WriteSet::default();
@@ -86,7 +90,8 @@ async fn delete_unused_in_project(
         .push(unchanged(&keys::quota(project), quota_revision));
 
     // A crash after the commit leaves stale markers, which the next call removes.
-    if !unused.is_empty() && store.commit("deleting security groups", change).await? {
+    let committed = store.commit("deleting security groups", change).await?;
+    if committed {
         for (marker, _) in unused.into_values() {
             store.remove_deferred(SECURITY_GROUPS, marker).await?;
         }

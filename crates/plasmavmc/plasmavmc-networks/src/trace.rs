@@ -79,7 +79,9 @@ fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -
     let forward = |target: Target, traffic, target_port| {
         let view = views.iter().find(|view| view.record.value.id == target.vm)?;
         let nic = view.record.value.port(target.nic)?;
-        (nic.options.serial == target.serial).then(|| Forward {
+        // A later NIC can reuse the index, but has another serial.
+        let is_same_nic = nic.options.serial == target.serial;
+        is_same_nic.then(|| Forward {
             traffic,
             target: port_name(view, nic.index),
             target_port,
@@ -90,6 +92,7 @@ fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -
         .iter()
         .filter(|(_, ip)| !(from_guest && ip.allocation.is_node_address))
         .map(|(name, ip)| {
+            // An attached address forwards all traffic, so it has no target port.
             let attached = ip.attached.and_then(|target| forward(target, Traffic::Any, 0));
             let ports = ip.forwards.iter().filter_map(|ports| {
                 let traffic = match ports.protocol {
@@ -107,6 +110,7 @@ fn external_addresses(record: &EdgeRecord, views: &[VmView], from_guest: bool) -
     let balancers = record.load_balancers.iter().map(|(name, balancer)| External {
         name: name.clone(),
         address: balancer.allocation.address,
+        // `None` marks a load balancer.
         forwards: None,
     });
     floating.chain(balancers).collect()
@@ -285,6 +289,7 @@ pub async fn trace(
 
     // Build the project's topology, and find both endpoints in it.
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
+    // A trace writes nothing, so the revisions do not matter.
     let vms = vms.into_iter().map(|value| Stored { value, revision: 0 });
     let views = scope.store.with_observations(vms.collect()).await?;
     let topology = build_topology(&scope, &views, app.config(), &request.from).await?;
@@ -309,12 +314,9 @@ pub async fn trace(
     .map_err(|error| validation_error(&error))?;
 
     // The verdict holds only if the nodes have applied this configuration.
-    let uncertain_steps = uncertain_node_steps(
-        &scope,
-        &views,
-        &[from, to].map(|endpoint| ports_of(endpoint, &topology)).concat(),
-    )
-    .await?;
+    let mut involved_ports = ports_of(from, &topology);
+    involved_ports.extend(ports_of(to, &topology));
+    let uncertain_steps = uncertain_node_steps(&scope, &views, &involved_ports).await?;
     let verdict = if uncertain_steps.is_empty() {
         outcome.verdict()
     } else {

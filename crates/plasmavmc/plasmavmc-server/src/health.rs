@@ -39,6 +39,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
         .iter()
         .filter(|node| !node.alive && node.info.value.schedulable);
     let disconnected: Vec<_> = disconnected.map(|node| &node.name).collect();
+    // Orphans are VMs, volumes and trash items that belong to no project.
     let orphans = store.orphan_vms().await?.len()
         + store.orphan_volumes().await?.len()
         + plasmavmc_vms::trash::orphaned(&app, store).await?.len();
@@ -114,6 +115,7 @@ async fn incidents(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError> 
                     .vm(record.project_id, vm)
                     .await?
                     .filter(|view| view.record.value.desired == Desired::Running);
+                // A VM that should run but has not come up is neither `stopped` nor `running`.
                 let stopped = view.is_none();
                 let running = view.is_some_and(|view| view.phase() == Phase::Running);
                 restarts.push(json!({
@@ -172,12 +174,12 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
     };
     let mut failed = Vec::new();
     let mut missing = Vec::new();
-    if store
+    let all_healthy = store
         .list_all(keys::OBSERVED)
         .await?
         .iter()
-        .all(|observed| is_healthy(&observed.value))
-    {
+        .all(|observed| is_healthy(&observed.value));
+    if all_healthy {
         return Ok((failed, missing));
     }
     for view in store.with_observations(store.list_all(keys::VMS).await?).await? {
@@ -189,14 +191,13 @@ async fn failed_vms(store: &Store) -> Result<(Vec<Value>, Vec<Value>), ApiError>
                     .map(|reason| vm_entry(vm, reason)),
             );
         }
+        // A VM with missing disks is already reported above.
         if view.phase() == Phase::Failed
             && vm.desired == Desired::Running
             && view.missing_disk_messages().is_empty()
         {
-            failed.push(vm_entry(
-                vm,
-                view.current_observation().map_or("", |observed| &observed.reason),
-            ));
+            let reason = view.current_observation().map_or("", |observed| &observed.reason);
+            failed.push(vm_entry(vm, reason));
         }
     }
     Ok((failed, missing))
@@ -254,7 +255,7 @@ async fn superseded_disks(app: &Backups, store: &Store) -> Result<Vec<Value>, Ap
 
 /// Returns the status of the cluster backup schedule and of each enabled VM backup schedule.
 async fn schedule_statuses(app: &Backups, store: &Store) -> Result<Vec<Value>, ApiError> {
-    // Backup schedules do not run during a restore drill.
+    // Backup schedules do not run in a drill, a cluster that was restored as a test.
     if app.hub().identity().is_drill() {
         return Ok(Vec::new());
     }

@@ -1,5 +1,7 @@
 //! The job that takes or verifies a cluster backup.
 //!
+//! A run is the entry of one backup or verification in the state record. Its job has the same id.
+//!
 //! The job's outcome is taken from its run in the state record, because older servers start, cancel and
 //! execute runs without a job.
 
@@ -36,6 +38,7 @@ pub fn task(app: &Backups, term: &Term) -> BackgroundTask {
 
 async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
     let store = app.store();
+    // A drill, a cluster that was restored as a test, must not start scheduled backups.
     let is_drill = app.repositories.is_drill();
     let state = state::update(store, Some(leader_guard), &|state| {
         if is_drill { Ok(()) } else { state.advance(now_ms()) }
@@ -46,7 +49,8 @@ async fn advance(app: &Backups, leader_guard: &Compare) -> PassResult {
             && let Some(outcome) = state.outcome_of(job.value.id)
         {
             let stop = stop_job_writes(&job, outcome)?;
-            if !store.commit("stopping a job", stop).await? {
+            let committed = store.commit("stopping a job", stop).await?;
+            if !committed {
                 return Ok(Next::Again);
             }
         }
@@ -179,18 +183,20 @@ impl Attempt<'_> {
     /// Reads back the whole backup, and records the result in its metadata if the repository is writable.
     /// Fails if the backup is corrupt.
     async fn verify(&self, repository: &Repository, backup: &Manifest) -> Result<(), ApiError> {
+        // Refuse a backup whose format this release does not know.
         parse_metadata(backup)?;
         self.step(state::VERIFYING).await?;
         let problems = repository.verify(backup).await.map_err(api_error)?.problems;
         let mut metadata = backup.metadata.clone();
-        metadata["verification"] = serde_json::json!((now_ms(), problems.is_empty()));
+        let is_intact = problems.is_empty();
+        metadata["verification"] = serde_json::json!((now_ms(), is_intact));
         if repository.check_writable().is_ok() {
             repository
                 .set_metadata(&backup.namespace, &backup.id, metadata)
                 .await
                 .map_err(api_error)?;
         }
-        if problems.is_empty() {
+        if is_intact {
             return Ok(());
         }
         Err(ApiError::new(
@@ -204,15 +210,12 @@ impl Attempt<'_> {
     /// still needs.
     async fn prune(&self, repository: &Repository, namespace: &str) -> Result<(), ApiError> {
         let store = self.app.store();
-        let Some(schedule) = state::load(store)
-            .await?
-            .value
-            .schedule
-            .filter(|schedule| schedule.target == self.run.target)
-        else {
+        let schedule = state::load(store).await?.value.schedule;
+        let Some(schedule) = schedule.filter(|schedule| schedule.target == self.run.target) else {
             return Ok(());
         };
         let listing = repository.list(namespace).await.map_err(api_error)?;
+        // These two lists have the same order, because `expired` returns indexes.
         let mut backups = Vec::new();
         let mut candidates = Vec::new();
         for backup in &listing.backups {

@@ -72,12 +72,12 @@ pub(crate) async fn select_vm(
     let has_disks = parse_metadata(&backup)?.disks;
     let name = format!("{VM_ENTRY_PREFIX}{vm}");
     if backup.file(&name).is_none() {
-        let hint = match (has_disks, vm_names(&backup).is_empty()) {
-            (false, _) => "it was taken without --disks; use another backup",
-            (true, true) => {
-                "if an older release took it, restore it with `hearth cluster restore --drill`, and export the VM there"
-            }
-            (true, false) => "give PROJECT/NAME as `hearth cluster backup show` lists it",
+        let hint = if !has_disks {
+            "it was taken without --disks; use another backup"
+        } else if vm_names(&backup).is_empty() {
+            "if an older release took it, restore it with `hearth cluster restore --drill`, and export the VM there"
+        } else {
+            "give PROJECT/NAME as `hearth cluster backup show` lists it"
         };
         return Err(ApiError::new(
             ErrorKind::NotFound,

@@ -243,14 +243,13 @@ impl StateRecord {
         let Some(schedule) = &mut self.schedule else {
             return Ok(());
         };
+        // Recover from a clock that was once set too far ahead.
         if schedule_settings::is_far_in_future(schedule.handled_at_ms, now_ms) {
             schedule.handled_at_ms = now_ms;
         }
         let cron = schedule.cron.parse::<Cron>().ok();
-        if cron
-            .and_then(|cron| cron.due(schedule.handled_at_ms, now_ms))
-            .is_none()
-        {
+        let due = cron.and_then(|cron| cron.due(schedule.handled_at_ms, now_ms));
+        if due.is_none() {
             return Ok(());
         }
         schedule.handled_at_ms = now_ms;
@@ -335,10 +334,13 @@ pub(super) async fn update(
         {
             write_set = write_set.and(run.job().queue(&run.target)?);
         }
-        if write_set.writes.is_empty() || store.commit("updating cluster backups", write_set).await? {
+        if write_set.writes.is_empty() {
             return Ok(Some(after));
         }
-        Ok(None)
+
+        // After a conflict, `None` makes `retry` run this closure again.
+        let committed = store.commit("updating cluster backups", write_set).await?;
+        Ok(committed.then_some(after))
     })
     .await
 }
@@ -394,12 +396,15 @@ mod tests {
     fn missed_runs_trigger_one_run_and_failed_run_is_overdue() {
         let mut state = state_with_daily_schedule(1);
         state.advance(DAY_MS - 1).unwrap();
-        assert!(state.runs.is_empty() && !state.is_overdue(DAY_MS + OVERDUE_GRACE_MS));
+        assert!(state.runs.is_empty());
+        assert!(!state.is_overdue(DAY_MS + OVERDUE_GRACE_MS));
         assert!(state.is_overdue(DAY_MS + OVERDUE_GRACE_MS + 1));
         state.advance(5 * DAY_MS).unwrap();
         state.active_run_mut().unwrap().outcome = Some(Outcome::Failed("no space".to_owned()));
         state.advance(5 * DAY_MS + 1).unwrap();
-        assert!(state.runs.len() == 1 && state.is_overdue(2));
+        assert_eq!(state.runs.len(), 1, "five missed days cause one run");
+        let before_any_due_time_ms = 2;
+        assert!(state.is_overdue(before_any_due_time_ms));
     }
 
     #[test]
@@ -420,8 +425,10 @@ mod tests {
             state.finish(state.runs[0].id, Outcome::Succeeded);
             state.health().unwrap()["error"] == "no space"
         };
+        // The failure is remembered even when newer runs fill the history.
         for _ in 0..MAX_RUNS {
-            assert!(is_failed_after("nas", false) && is_failed_after("other", true));
+            assert!(is_failed_after("nas", false), "the backup lacks the disks");
+            assert!(is_failed_after("other", true), "the backup is on another target");
         }
         assert!(!is_failed_after("nas", true));
     }

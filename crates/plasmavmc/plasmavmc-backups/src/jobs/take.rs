@@ -100,8 +100,8 @@ async fn find_base(
 /// Whether the schedule's retention will delete an older backup once this one is taken. A full quota must not
 /// stop that rotation.
 ///
-/// A [`RestoreHold`] is ignored so that backups continue. The quota is then exceeded by at most the number of
-/// backups that the retention keeps.
+/// A [`RestoreHold`], which keeps the backups from before a cluster restore, is ignored so that backups
+/// continue. The quota is then exceeded by at most the number of backups that the retention keeps.
 async fn replaces_older_backup(
     job: &Job,
     task: &BackupTask,
@@ -128,12 +128,14 @@ async fn replaces_older_backup(
         },
     );
     backups.push(next_backup);
-    Ok(!retention::expired(&Candidate::from_vm_backups(&backups), retention, now).is_empty())
+    let expired = retention::expired(&Candidate::from_vm_backups(&backups), retention, now);
+    Ok(!expired.is_empty())
 }
 
 async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
     job.step("preparing", None).await?;
-    if let Err(error) = crate::quota::admit(job.store(), repository, job.record.project_id).await
+    let quota_check = crate::quota::admit(job.store(), repository, job.record.project_id).await;
+    if let Err(error) = quota_check
         && !replaces_older_backup(job, task, repository).await?
     {
         return Err(error);
@@ -169,6 +171,7 @@ async fn write_vm(
     // A base that excluded a volume which is now included cannot be used: an older agent tracks the changes
     // of excluded volumes too, and would send only those.
     let base = base.filter(|(_, base)| base.excluded_volumes.is_subset(&task.excluded_volumes));
+    // A checkpoint names the point in time from which the node tracks changes for the next backup.
     let checkpoint = Checkpoint {
         series: repository.id().to_owned(),
         // Each attempt captures a different point in time, so it needs its own checkpoint name.
@@ -274,7 +277,8 @@ async fn prune(
     newest: &Manifest,
     schedule: &ScheduleRecord,
 ) -> Result<usize, ApiError> {
-    if schedule.retention == Retention::default() {
+    let keeps_all_backups = schedule.retention == Retention::default();
+    if keeps_all_backups {
         return Ok(0);
     }
     job.step("pruning", None).await?;

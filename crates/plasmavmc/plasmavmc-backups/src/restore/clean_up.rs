@@ -1,4 +1,6 @@
 //! Undoes a failed restore, and removes the VM of a boot test.
+//!
+//! An in-place restore overwrites an existing VM, and puts a hold on it that keeps it from starting.
 
 use std::time::Duration;
 
@@ -47,7 +49,11 @@ pub async fn run(
         {
             done &= volumes::remove(job, volume).await?;
         }
-        if done && (!boot_test || boot_test::remove_security_group(job).await?) {
+        // The test's security group can be deleted only once its VM is gone.
+        if done && boot_test {
+            done = boot_test::remove_security_group(job).await?;
+        }
+        if done {
             return Ok(());
         }
 
@@ -70,7 +76,8 @@ async fn clean_up_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
             if released_hold.is_none() {
                 return Ok(true);
             }
-            let restart = was_running && task.stage == Stage::Importing && vm.desired == Desired::Stopped;
+            let has_old_disks = task.stage == Stage::Importing;
+            let restart = was_running && has_old_disks && vm.desired == Desired::Stopped;
             if restart && !view.record.value.is_start_cancelled() {
                 start(job, &mut vm)?
             } else {
@@ -87,5 +94,7 @@ async fn clean_up_vm(job: &Job, task: &RestoreTask) -> Result<bool, ApiError> {
             change.and(vm_rewrite(&view.record, &vm)?),
         )
         .await?;
+
+    // The next call sees whether the change was committed and has taken effect.
     Ok(false)
 }

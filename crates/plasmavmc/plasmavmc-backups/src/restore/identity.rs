@@ -67,7 +67,8 @@ impl RestoreRequest<'_> {
 
         // Backups of older releases record no identity, so only the VM's id is known.
         let is_recorded = self.metadata.identity.is_some();
-        if let Some(vm) = existing.filter(|vm| vm.guest_uuid() == saved.uuid) {
+        let overwritten_original = existing.filter(|vm| vm.guest_uuid() == saved.uuid);
+        if let Some(vm) = overwritten_original {
             return Ok(Some(if is_recorded {
                 saved
             } else {
@@ -87,11 +88,10 @@ impl RestoreRequest<'_> {
 
             // cloud-init configures a NIC with a new MAC address only for a new instance. A new identity is
             // harmless if there is no user data that would run again.
-            let keeps_mac = self
-                .config
-                .nics
-                .iter()
-                .any(|nic| nic.index == Some(0) && (nic.mac.is_some() || nic.address.is_some()));
+            let keeps_mac = self.config.nics.iter().any(|nic| {
+                let is_primary = nic.index == Some(0);
+                is_primary && (nic.mac.is_some() || nic.address.is_some())
+            });
             if self.config.user_data.is_empty() && !keeps_mac {
                 warnings.push("this backup is of an older release, and lacks the VM's addresses and disk serials, so the VM gets a new identity".to_owned());
                 return Ok(None);

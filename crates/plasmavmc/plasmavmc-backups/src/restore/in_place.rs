@@ -40,8 +40,10 @@ pub(super) async fn plan_stop(
     id: Uuid,
     actor: &str,
 ) -> Result<(VmRecord, OperationRecord, WriteSet), ApiError> {
+    // A running guest shuts down cleanly. A forced stop that was already requested stays forced.
     let forced = vm.desired != Desired::Running && vm.forced;
     let stopped = DesiredState::power_change(vm, Desired::Stopped, forced).apply_to(vm);
+    // `begin_with_id` also records the operation in the VM. The clone discards that change.
     let mut stop = begin_with_id(id, actor, OperationKind::Restore, &mut stopped.clone(), now_ms());
     let superseded = store.supersede_operations(vm, &mut stop).await?;
     Ok((stopped, stop, superseded))
@@ -146,6 +148,7 @@ impl RestoreRequest<'_> {
     ) -> Result<Vec<RestoredVolume>, ApiError> {
         let class = volumes::requested_class(options)?;
         let mut volumes = self.plan_volumes(&vm.name, &vm.volumes, class, warnings).await?;
+        // Refuse to overwrite a volume that has deletion protection.
         protection::check_volumes_of(self.scope.store, vm, |attached| {
             attached.boot || volumes.iter().any(|restored| restored.id == attached.id)
         })
@@ -159,7 +162,8 @@ impl RestoreRequest<'_> {
         )
         .await?;
 
-        draft::check_devices(vm, volumes.iter().filter(|volume| volume.created_by_job).count())?;
+        let new_volume_count = volumes.iter().filter(|volume| volume.created_by_job).count();
+        draft::check_devices(vm, new_volume_count)?;
         let has_local_volume = volumes.iter().any(|volume| volume.class == StorageClass::Local);
         if vm.ha && vm.disks.replication.is_none() && has_local_volume {
             return Err(

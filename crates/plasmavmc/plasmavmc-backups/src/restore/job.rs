@@ -119,7 +119,7 @@ async fn restore_protection(
             (saved.boot && attached.boot) || Some(attached.id) == id
         })
         .await?;
-        job.update(change, &|_, _| {}).await?;
+        commit_for_job(job, change).await?;
     }
     Ok(())
 }
@@ -137,7 +137,11 @@ async fn claim_capacity(
     let (vm, _) = Box::pin(restored_record(job, task, view, backup)).await?;
     match claim_for_start(&job.app, &vm).await {
         Err(error) if error.kind == ErrorKind::ResourceExhausted => Ok(Some(error.message)),
-        claim => job.update(claim?, &|_, _| {}).await.map(|_| None),
+        Err(error) => Err(error),
+        Ok(claim) => {
+            commit_for_job(job, claim).await?;
+            Ok(None)
+        }
     }
 }
 
@@ -160,12 +164,14 @@ async fn restored_record(
         )
         .await?;
         if let Some(saved) = &task.identity {
-            change =
-                change.and(Box::pin(identity::restore(&job.app, &job.scope(), view, &mut vm, saved)).await?);
+            let identity_writes =
+                Box::pin(identity::restore(&job.app, &job.scope(), view, &mut vm, saved)).await?;
+            change = change.and(identity_writes);
         }
         return Ok((vm, change));
     }
     let mut vm = DesiredState::current(before).apply_to(before);
+    // A new VM was created without protection, so that a failed restore could delete it.
     vm.settings.deletion_protection |= config.settings.deletion_protection;
     let change = match &task.identity {
         Some(saved) => identity::restore_serials(job.store(), &mut vm, saved).await?,
@@ -201,8 +207,8 @@ async fn stop_if_running(job: &Job) -> Result<(), ApiError> {
     if vm.value.desired == Desired::Running {
         let (stopped, _, superseded) =
             in_place::plan_stop(job.store(), &vm.value, job.record.id, &job.record.requested_by).await?;
-        job.update(superseded.and(vm_rewrite(&vm, &stopped)?), &|_, _| {})
-            .await?;
+        let change = superseded.and(vm_rewrite(&vm, &stopped)?);
+        commit_for_job(job, change).await?;
     }
     Ok(())
 }
@@ -224,6 +230,11 @@ async fn wait_until_stopped(job: &Job) -> Result<(), ApiError> {
         job.step("waiting for the VM", None).await?;
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Commits `change` on behalf of the job, without editing the job's record or its operation.
+async fn commit_for_job(job: &Job, change: WriteSet) -> Result<(), ApiError> {
+    job.update(change, &|_, _| {}).await.map(drop)
 }
 
 async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
@@ -276,8 +287,9 @@ async fn import(
     let view = job.vm().await?;
     restored_record(job, task, &view, backup).await?;
 
-    // The VM may have lost a disk since the request. Skip this check if an interrupted commit must be
-    // finished, or if the node is disconnected, in which case the job is retried.
+    // The VM may have lost a disk since the request, which makes its replica on another node the last copy.
+    // Skip this check if an interrupted commit must be finished, or if the node is disconnected, in which
+    // case the job is retried.
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
         check_replica_not_last_copy(&view)?;
     }

@@ -137,7 +137,8 @@ impl RestoreRequest<'_> {
         match (&options.network, options.shared_network) {
             (Some(_), true) => return Err(invalid("give either a private network or the shared one")),
             (None, false) => {}
-            (network, _) => config.network.clone_from(network),
+            (None, true) => config.network = None,
+            (Some(network), false) => config.network = Some(network.clone()),
         }
         match lookup::network(self.scope, config.network.as_deref()).await {
             Err(error) if error.kind == ErrorKind::NotFound && options.network.is_none() => {
@@ -162,11 +163,9 @@ impl RestoreRequest<'_> {
             return Ok(());
         }
         let names = lookup::group_names(&config.security_groups)?;
-        for name in names
-            .iter()
-            .chain(self.metadata.security_rules.keys())
-            .collect::<BTreeSet<_>>()
-        {
+        // The saved rules also name the default group, if the VM was in it implicitly.
+        let required_groups: BTreeSet<_> = names.iter().chain(self.metadata.security_rules.keys()).collect();
+        for name in required_groups {
             let Some(group) = self
                 .scope
                 .store
@@ -181,12 +180,9 @@ impl RestoreRequest<'_> {
                     "create it with `hearth security-group create`, or choose others with --security-group",
                 ));
             };
-            if self
-                .metadata
-                .security_rules
-                .get(name)
-                .is_some_and(|rules| !group.value.rules.is_subset(rules))
-            {
+            let saved_rules = self.metadata.security_rules.get(name);
+            let has_gained_rules = saved_rules.is_some_and(|rules| !group.value.rules.is_subset(rules));
+            if has_gained_rules {
                 warnings.push(format!(
                     "security group `{name}` has rules that it did not have at the time of the backup; see `hearth security-group show {name}`"
                 ));
@@ -223,8 +219,8 @@ impl RestoreRequest<'_> {
         Ok(())
     }
 
-    /// Creates the VM with a hold and queues its job, in one transaction. The VM is placed on a node that can
-    /// take its volumes and has `feature`.
+    /// Creates the VM, with a hold that keeps it from starting, and queues its job in the same transaction.
+    /// The VM is placed on a node that can take its volumes and has `feature`.
     pub(super) async fn create(
         &self,
         config: &VmConfig,
@@ -286,6 +282,7 @@ impl RestoreRequest<'_> {
                 .into_inner()
                 .unwrap_or_else(PoisonError::into_inner)
                 .ok_or_else(contended),
+            // A concurrent retry of this request may have created the VM first.
             Err(error) => self.idempotent.stored_response().await?.ok_or(error),
         }
     }

@@ -117,8 +117,8 @@ impl RestoreRequest<'_> {
             };
             planned.push(volume);
         }
-        if attached.len() + planned.iter().filter(|volume| volume.created_by_job).count() > MAX_VOLUMES_OF_VM
-        {
+        let new_volume_count = planned.iter().filter(|volume| volume.created_by_job).count();
+        if attached.len() + new_volume_count > MAX_VOLUMES_OF_VM {
             return Err(volume_error(&VolumeRequestError::TooMany));
         }
         warnings.extend(unused.iter().map(|volume| {
@@ -166,23 +166,26 @@ impl RestoreRequest<'_> {
         volumes: &mut [RestoredVolume],
         warnings: &mut Vec<String>,
     ) -> Result<(), ApiError> {
+        // A VM without a volume class has a local root disk.
         let mut root = config.filter(|config| config.volume_class.is_none());
         if let Some(config) = &mut root
             && requested.is_none()
             && config.pool.is_some()
-            && self
-                .scope
-                .store
-                .volume_by_name(self.scope.project.id, &parse_name(&config.name)?)
-                .await?
-                .is_some()
         {
-            // A root disk in a named pool is a volume with the VM's name, and that name is taken.
-            config.pool = None;
-            warnings.push(format!(
-                "the root disk is restored to the default pool, because the volume `{}` exists",
-                config.name
-            ));
+            // A root disk in a named pool is a volume with the VM's name, so that name must be free.
+            let name = parse_name(&config.name)?;
+            let store = self.scope.store;
+            let is_name_taken = store
+                .volume_by_name(self.scope.project.id, &name)
+                .await?
+                .is_some();
+            if is_name_taken {
+                config.pool = None;
+                warnings.push(format!(
+                    "the root disk is restored to the default pool, because the volume `{}` exists",
+                    config.name
+                ));
+            }
         }
 
         // Collect the size and the pool setting of each new disk that is to be in a named pool.
@@ -202,6 +205,7 @@ impl RestoreRequest<'_> {
         let nodes = self.scope.store.nodes().await?;
         let policy = self.app.config().policy();
         let has_capacity = nodes.iter().any(|candidate| {
+            // Try the claims on a copy of the node's allocations. Nothing is reserved yet.
             let mut alloc = candidate.alloc.value.alloc.clone();
             let is_usable = match node {
                 Some(node) => candidate.name == *node,
@@ -232,6 +236,7 @@ impl RestoreRequest<'_> {
         Ok(())
     }
 
+    /// Returns the first free name among `NAME`, `VM-NAME`, `VM-NAME-2` and so on.
     async fn unused_volume_name(
         &self,
         vm: &Name,
@@ -251,11 +256,11 @@ impl RestoreRequest<'_> {
 
         // A boot test must not use the original name, which a real restore may need while the test runs.
         let preferred_name = (!super::boot_test::is_test_name(vm)).then(|| original_name.to_string());
-        for name in preferred_name
+        let candidates = preferred_name
             .into_iter()
             .chain([prefixed.clone()])
-            .chain(numbered)
-        {
+            .chain(numbered);
+        for name in candidates {
             if let Ok(name) = parse_name(&name)
                 && !reserved.contains(&name)
                 && self
@@ -305,6 +310,7 @@ pub(super) async fn create(
     .await
 }
 
+/// Makes one attempt of [`create`]. Returns `None` if its transaction lost a race.
 async fn try_create(
     job: &Job,
     planned: &RestoredVolume,
@@ -347,7 +353,7 @@ async fn try_create(
         operation: None,
     };
 
-    // Ignore the hold, which belongs to this job.
+    // Ignore the hold that locks the VM during the restore, because it belongs to this job.
     let vm_without_hold = VmRecord {
         hold: None,
         ..vm.clone()
@@ -362,7 +368,7 @@ async fn try_create(
     let updated_vm = next_vm_generation(vm, |vm| {
         vm.volumes.push(VmVolume {
             is_root_disk: planned.delete_with_vm,
-            ..record.to_vm_volume(vm.generation, false)
+            ..record.new_attachment(vm.generation)
         })
     });
     let change = VolumeChange {
@@ -400,7 +406,8 @@ pub(super) async fn remove(job: &Job, planned: &RestoredVolume) -> Result<bool, 
             };
             after.volume = after.volume.detach().map_err(|reason| volume_error(&reason))?;
             let updated_vm = next_vm_generation(&view.record.value, |vm| {
-                let leaving = after.to_vm_volume(vm.generation, true);
+                let detaching = true;
+                let leaving = after.to_vm_volume(vm.generation, detaching);
                 vm.volumes
                     .iter_mut()
                     .filter(|volume| volume.id == leaving.id)

@@ -36,13 +36,18 @@ fn the_last_backup_of_each_disk_and_the_last_that_booted_are_kept() {
         last: 1,
         ..Retention::default()
     };
+    // A backup's index is also its creation time. `deleted` lists indexes.
     for (oldest_first, now_ms, deleted) in [
         (&["", "", ""][..], 9, &[1, 0][..]),
+        // The third backup is dated in the future, so it does not count.
         (&["", "", ""], 1, &[0]),
+        // The second backup is the last copy of a volume, or of the TPM state.
         (&["volume/a", "volume/a", "volume/b"], 9, &[0]),
         (&["state/tpm", "state/tpm", ""], 9, &[0]),
+        // The last backup that booted stays only if a boot test has failed.
         (&["boots", "boots", ""], 9, &[1, 0]),
         (&["boots", "boots", "fails"], 9, &[0]),
+        // The last tested backup then stays too.
         (&["boots", "fails", ""], 9, &[]),
     ] {
         let backups = Vec::from_iter(

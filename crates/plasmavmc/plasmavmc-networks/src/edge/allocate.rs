@@ -82,17 +82,16 @@ impl ProjectAddresses {
                     .hint("omit the address to get a free one"));
             }
             Some(address) => address,
-            None => pool
-                .ranges
-                .iter()
-                .find_map(|range| range.first_free(&taken))
-                .ok_or_else(|| {
+            None => {
+                let first_free = pool.ranges.iter().find_map(|range| range.first_free(&taken));
+                first_free.ok_or_else(|| {
                     ApiError::new(
                         ErrorKind::ResourceExhausted,
                         format!("IP pool `{name}` has no free address"),
                     )
                     .hint("release an address, or ask an administrator to add a range")
-                })?,
+                })?
+            }
         };
         Ok(Allocation {
             address,
@@ -102,6 +101,8 @@ impl ProjectAddresses {
         })
     }
 
+    /// Chooses among the pools that are offered to the project: the named pool, else the pool of the
+    /// requested address, else the only pool, else the default pool.
     fn choose_pool(&self, request: AddressRequest<'_>) -> Result<(&Name, &Pool), ApiError> {
         let project = &self.record.project;
         let pools = self.snapshot.pools.value.pools.iter();

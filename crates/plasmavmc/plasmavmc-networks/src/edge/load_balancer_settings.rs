@@ -85,7 +85,8 @@ pub(super) fn health_check(
             .hint("name one, as in `--check tcp:8080`, or turn checks off with `--check none`"));
     }
     if check.protocol == HealthCheckProtocol::Http {
-        if !is_check_path(check.path.get_or_insert_with(|| "/".to_owned())) {
+        let path = check.path.get_or_insert_with(|| "/".to_owned());
+        if !is_check_path(path) {
             return Err(invalid("the path of the health check is invalid")
                 .hint("start it with `/`, percent-encode spaces, and use at most 256 characters"));
         }
@@ -98,7 +99,8 @@ pub(super) fn health_check(
         ("healthy_threshold", &mut check.healthy_threshold, 2, 10),
         ("unhealthy_threshold", &mut check.unhealthy_threshold, 3, 10),
     ] {
-        if !(1..=maximum).contains(&*value.get_or_insert(default)) {
+        let effective = *value.get_or_insert(default);
+        if !(1..=maximum).contains(&effective) {
             return Err(invalid(format!(
                 "`{field}` of the health check must be from 1 to {maximum}"
             )));

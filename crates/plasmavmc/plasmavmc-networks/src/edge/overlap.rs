@@ -20,7 +20,8 @@ fn find_overlap(network: &NetworkRecord, ranges: &[PoolRange]) -> Option<(String
         .chain(ipv6)
         .find_map(|subnet| {
             let hosts: PoolRange = subnet.parse().ok()?;
-            Some((subnet, *ranges.iter().find(|range| range.overlaps(hosts))?))
+            let overlapping = ranges.iter().find(|range| range.overlaps(hosts))?;
+            Some((subnet, *overlapping))
         })
 }
 

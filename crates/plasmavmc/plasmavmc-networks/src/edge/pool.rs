@@ -1,4 +1,6 @@
 //! IP pools: the address ranges from which projects allocate floating IPs and load balancers.
+//!
+//! `Store::edge(None)` reads an [`EdgeSnapshot`] with the pools and the allocations of all projects.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,6 +192,7 @@ fn pool_view(snapshot: &EdgeSnapshot, name: &Name, pool: &Pool) -> IpPool {
         .into_iter()
         .map(allocation)
         .collect();
+    // Several projects can hold a node's own address, so there may be more allocations than addresses.
     view.allocated = saturating_u32(view.allocations.len()).min(view.size);
     view.created_at = rfc3339(pool.created_at_ms);
     view
@@ -212,13 +215,8 @@ fn put_pool(snapshot: &mut EdgeSnapshot, name: &Name, pool: Pool) -> Result<IpPo
             "keep it in a range, or release it with `hearth ip-pool release {name} {address}`"
         )));
     }
-    for (other_name, other) in snapshot
-        .pools
-        .value
-        .pools
-        .iter_mut()
-        .filter(|(other, _)| *other != name)
-    {
+    let pools = &mut snapshot.pools.value.pools;
+    for (other_name, other) in pools.iter_mut().filter(|(other, _)| *other != name) {
         if let Some(range) = other
             .ranges
             .iter()
@@ -257,9 +255,8 @@ where
             let old_ranges = all_ranges(&snapshot);
             let (response, mut extra_writes) = edit(&mut snapshot)?;
             let added: Vec<PoolRange> = all_ranges(&snapshot).difference(&old_ranges).copied().collect();
-            extra_writes
-                .guards
-                .extend(overlap::check_ranges(app, store, &added).await?);
+            let networks_guard = overlap::check_ranges(app, store, &added).await?;
+            extra_writes.guards.extend(networks_guard);
             let write = idempotent_request
                 .write_set(&response)?
                 .and(pools_write(&snapshot.pools)?)
@@ -295,6 +292,7 @@ pub async fn create(
         let pools = &snapshot.pools.value.pools;
         let mut pool = pool.clone();
         if let Some(existing) = pools.get(&name) {
+            // Creating the same pool again succeeds. Only the creation time may differ.
             pool.created_at_ms = existing.created_at_ms;
             if *existing != pool {
                 let message = format!("IP pool `{name}` already exists with other settings");

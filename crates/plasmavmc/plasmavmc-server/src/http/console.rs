@@ -114,6 +114,7 @@ pub(super) async fn backup(
         })
     };
     let backup = Backup {
+        // An empty id selects the root disk.
         volume_id: query.volume.map(volume_id_of).transpose()?.unwrap_or_default(),
         name: query.name,
         since: query.since,
@@ -171,6 +172,7 @@ async fn send_backup(transfer: Transfer, socket: WebSocket, peer: ConsolePeer, s
     transfer.end(outcome).await;
 }
 
+/// Relays the WebSocket to the VM's node. Without a `tunnel`, it carries the serial console.
 async fn connect(
     app: &App,
     vm: &VmRecord,

@@ -37,7 +37,8 @@ async fn create(
     key: IdempotencyKey,
     Json(request): Json<DeviceMappingCreate>,
 ) -> Result<Json<DeviceMapping>, ApiError> {
-    device_mappings::set(&app, &ctx, &request.name, &request.config, true, &key)
+    let is_new = true;
+    device_mappings::set(&app, &ctx, &request.name, &request.config, is_new, &key)
         .await
         .map(Json)
 }
@@ -111,7 +112,8 @@ async fn update(
     key: IdempotencyKey,
     Json(config): Json<DeviceMappingConfig>,
 ) -> Result<Json<DeviceMapping>, ApiError> {
-    device_mappings::set(&app, &ctx, &name, &config, false, &key)
+    let is_new = false;
+    device_mappings::set(&app, &ctx, &name, &config, is_new, &key)
         .await
         .map(Json)
 }

@@ -95,7 +95,7 @@ fn add_vm_details(schemas: &mut Value) {
             schemas[name] = json!(schema);
         }
     }
-    let extra_fields = json!(VmDetails::schema())["allOf"][1]["properties"].take();
+    let extra_fields = own_properties(json!(VmDetails::schema()));
     schemas["VmCreate"]["properties"]["settings"] = extra_fields["settings"].clone();
     schemas["VmCreate"]["properties"]["description"] = extra_fields["description"].clone();
     merge(&mut schemas["Vm"]["properties"], extra_fields);
@@ -105,7 +105,7 @@ fn add_vm_details(schemas: &mut Value) {
 /// `Network`.
 fn add_network_details(schemas: &mut Value) {
     schemas["NetworkCreate"]["properties"] = json!(NetworkConfig::schema())["properties"].take();
-    let extra_fields = json!(NetworkDetails::schema())["allOf"][1]["properties"].take();
+    let extra_fields = own_properties(json!(NetworkDetails::schema()));
     merge(&mut schemas["Network"]["properties"], extra_fields);
 }
 
@@ -198,6 +198,12 @@ fn constraints() -> Vec<(&'static str, &'static str, Value)> {
     ]
 }
 
+/// Returns the fields that a struct adds to the one that it flattens. utoipa describes such a struct as
+/// `allOf: [flattened, own]`.
+fn own_properties(mut schema: Value) -> Value {
+    schema["allOf"][1]["properties"].take()
+}
+
 fn constrain_parameter(parameter: &mut Value) {
     let pattern = match (parameter["in"].as_str(), parameter["name"].as_str()) {
         (Some("path"), Some("project" | "vm" | "volume" | "group" | "network" | "node")) => NAME_PATTERN,
@@ -212,7 +218,7 @@ fn complete_body(content: &mut Value) {
     if let Some(upload) = content.get_mut("application/octet-stream") {
         upload["schema"] = json!({"type": "string", "format": "binary"});
     }
-    // An optional body may be omitted, but it may not be `null`.
+    // An optional body may be omitted, but it may not be `null`. In a JSON pointer, `~1` stands for `/`.
     if let Some(schema) = content.pointer_mut("/application~1json/schema")
         && let Some(body) = schema["oneOf"]
             .as_array()

@@ -112,7 +112,8 @@ pub(super) async fn get_exec(
     Extension(commands): Extension<CommandTracker>,
 ) -> Result<Json<Exec>, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    let exec = guest.poll(pid, query.wait_s, false).await?;
+    let kill = false;
+    let exec = guest.poll(pid, query.wait_s, kill).await?;
     if exec.state != ExecState::Running {
         commands.unwatch(guest.vm_id(), pid);
     }
@@ -133,7 +134,9 @@ pub(super) async fn kill_exec(
     Path((project, vm, pid)): Path<(String, String, u32)>,
 ) -> Result<StatusCode, ApiError> {
     let guest = Guest::open(&app, &ctx, &project, &vm).await?;
-    guest.poll(pid, 0, true).await?;
+    let wait_s = 0;
+    let kill = true;
+    guest.poll(pid, wait_s, kill).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -241,9 +244,8 @@ pub(super) async fn write_file(
         pending.extend_from_slice(&piece.map_err(|_| interrupted_error())?);
         while pending.len() >= FILE_CHUNK_BYTES {
             let rest = pending.split_off(FILE_CHUNK_BYTES);
-            guest
-                .write(&path, offset, std::mem::replace(&mut pending, rest), mode)
-                .await?;
+            let chunk = std::mem::replace(&mut pending, rest);
+            guest.write(&path, offset, chunk, mode).await?;
             offset += FILE_CHUNK_BYTES as u64;
         }
     }

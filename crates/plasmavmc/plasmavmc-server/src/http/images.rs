@@ -117,6 +117,7 @@ pub(super) async fn list_in_project(
 ) -> Result<Json<Page<ProjectImage>>, ApiError> {
     let images = image::list_in_project(&app, &ctx, &project).await?;
     Ok(page_of(&page, images.items, |image| {
+        // A private and a public image can share a name. The private one sorts first.
         format!("{} {}", image.name.label(), image.public)
     }))
 }

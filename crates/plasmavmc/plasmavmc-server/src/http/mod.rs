@@ -178,6 +178,10 @@ const ESSENTIAL_OPERATIONS: &[&str] = &[
 
 fn api() -> Api<Backups> {
     let description = "Virtual machines, images, volumes, networks and nodes.";
+    let max_disks_per_vm = plasmavmc_client::hardware::MAX_DATA_DISKS as u64 + 1;
+
+    // Essential operations work while the store is nearly full. Later rules override earlier ones: all
+    // cluster operations except dry runs are essential, and of the project operations the listed ones.
     Api::new("PlasmaVMC", description, routes())
         .essential(&["/"])
         .inessential(&["/v1/projects/"])
@@ -187,10 +191,7 @@ fn api() -> Api<Backups> {
         .body_limit(MAX_JSON_BYTES)
         .body_limit_of(IMAGE_UPLOADS, plasmavmc_hub::config::default_max_image_bytes())
         .body_limit_of(&["upload_volume", "write_guest_file"], MAX_UPLOAD_BYTES)
-        .body_limit_of(
-            &["import_vm"],
-            MAX_UPLOAD_BYTES * (plasmavmc_client::hardware::MAX_DATA_DISKS as u64 + 1),
-        )
+        .body_limit_of(&["import_vm"], MAX_UPLOAD_BYTES * max_disks_per_vm)
         .streams(&["start_exec", "get_exec"])
         .edit_document(document::complete)
 }

@@ -1,4 +1,7 @@
 //! A simulated node agent. It speaks the real protocol over mutual TLS and keeps its guests in memory.
+//!
+//! The hub is the server's endpoint for agents. It sends assignments, each the desired state of one VM. An
+//! assignment's generation counts the VM's changes, and its epoch counts the VM's placements on a node.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -401,6 +404,7 @@ impl HubConnection {
 
     /// Builds the status report for `guest` in `state`.
     fn status_report(&self, guest: &Guest, state: VmState) -> Observed {
+        let supports_updates = self.features.iter().any(|feature| feature == "vm_update");
         Observed {
             // Like an older agent, report no cause, so that the server must classify the reason text.
             cause: 0,
@@ -424,9 +428,7 @@ impl HubConnection {
             },
             snapshots: crate::snapshots::snapshot_report(&guest.assignment),
             disks: None,
-            running: (state == VmState::Running
-                && self.features.iter().any(|feature| feature == "vm_update"))
-            .then(|| guest.running_config.clone()),
+            running: (state == VmState::Running && supports_updates).then(|| guest.running_config.clone()),
             meter: match state {
                 VmState::Running | VmState::Stopped => Some(METER),
                 VmState::Gone => Some(Meter {
@@ -482,11 +484,13 @@ impl HubConnection {
             hub_message::Kind::Action(action) => {
                 let ok = {
                     let mut agent_state = self.state.lock().unwrap();
-                    agent_state
-                        .guests
-                        .get_mut(&action.vm_id)
-                        .map(|guest| guest.resets += 1)
-                        .is_some()
+                    // Every action is treated as a reset.
+                    if let Some(guest) = agent_state.guests.get_mut(&action.vm_id) {
+                        guest.resets += 1;
+                        true
+                    } else {
+                        false
+                    }
                 };
                 let result = ActionResult {
                     action_id: action.action_id,
@@ -606,13 +610,13 @@ impl HubConnection {
         let previous_state = self.store_assignment(&assignment);
         let power = Power::try_from(assignment.power).unwrap();
         let hung_state = self.state.lock().unwrap().hung_shutdown;
-        let steps: &[VmState] = match (assignment.delete, power, previous_state) {
-            (false, ..) if assignment.migrate_in.is_some() => &[VmState::Preparing],
-            (true, ..) => &[VmState::Stopping, VmState::Gone],
-            (_, Power::On, VmState::Running) => &[VmState::Running],
-            (_, Power::On, _) => &[VmState::Preparing, VmState::Starting, VmState::Running],
+        let steps: &[VmState] = match (power, previous_state) {
+            _ if assignment.delete => &[VmState::Stopping, VmState::Gone],
+            _ if assignment.migrate_in.is_some() => &[VmState::Preparing],
+            (Power::On, VmState::Running) => &[VmState::Running],
+            (Power::On, _) => &[VmState::Preparing, VmState::Starting, VmState::Running],
             _ if hung_state.is_some() && power != Power::OffForced => hung_state.as_slice(),
-            (_, _, VmState::Running) => &[VmState::Stopping, VmState::Stopped],
+            (_, VmState::Running) => &[VmState::Stopping, VmState::Stopped],
             _ => &[VmState::Stopped],
         };
         for state in steps {
@@ -675,6 +679,7 @@ fn next_migration_state(
     assignment: &Assignment,
     behavior: MigrationBehavior,
 ) -> GuestMigrationState {
+    // An outgoing migration has no address until its target is ready to receive the guest.
     let outgoing = assignment
         .migrate_out
         .as_ref()

@@ -139,6 +139,7 @@ pub(crate) async fn serve(hub: Channel, agent_state: Arc<Mutex<SimAgentState>>, 
         }
         other => panic!("unexpected as a request: {other:?}"),
     }
+    // Close this side, and wait for the server to close its own.
     drop(outbound);
     inbound.message().await.ok().map(drop)
 }

@@ -160,6 +160,8 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     .await
     .bridges[0]
         .number;
+    let [vm_a, vm_b, vm_c] = [0, 1, 2];
+    let expired_address = "0.0.0.0";
     let lease = |vm: usize, address: &str| BridgedLease {
         network: number,
         mac: macs[vm].clone(),
@@ -172,19 +174,19 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
 
     // Only leases reported by the VM's own node are accepted, and no address is assigned to two VMs.
     node_without_lan
-        .report_network(|status| status.leases = vec![lease(2, "192.0.2.66")])
+        .report_network(|status| status.leases = vec![lease(vm_c, "192.0.2.66")])
         .await;
     node_with_lan
-        .report_network(|status| status.leases = vec![lease(0, "192.0.2.50")])
+        .report_network(|status| status.leases = vec![lease(vm_a, "192.0.2.50")])
         .await;
     let record = wait_until("the lease is published", async || dns_record("a").await).await;
     assert_eq!(record.addresses[0].to_string().as_str(), "192.0.2.50");
     assert_eq!(record.network, 0);
     node_with_lan
-        .report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+        .report_network(|status| status.leases.push(lease(vm_b, "192.0.2.50")))
         .await;
     node_with_lan
-        .report_network(|status| status.leases = vec![lease(0, "0.0.0.0")])
+        .report_network(|status| status.leases = vec![lease(vm_a, expired_address)])
         .await;
     wait_until("the expired lease is withdrawn", async || {
         dns_record("a").await.is_none().then_some(())
@@ -194,7 +196,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
         assert_eq!(client.get_vm(&project, &name(vm)).await.unwrap().address, None);
     }
     node_with_lan
-        .report_network(|status| status.leases.push(lease(1, "192.0.2.50")))
+        .report_network(|status| status.leases.push(lease(vm_b, "192.0.2.50")))
         .await;
     wait_until("the address is free for another VM", async || {
         dns_record("b").await
@@ -286,7 +288,10 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
         };
         wait_for_host_networks(&first, predicate).await.overlay.unwrap()
     };
-    assert!(!wait_for_overlay(1, true).await.tunnel_shared);
+    // An older agent is not listed as a peer, and makes the overlay use multicast.
+    let multicast = true;
+    let unicast = false;
+    assert!(!wait_for_overlay(1, multicast).await.tunnel_shared);
 
     // Encryption is refused while any node lacks WireGuard or has an older agent.
     let mut encrypt = OverlayUpdate::default();
@@ -319,7 +324,7 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     // Upgrade the older agent.
     older.disconnect().await;
     let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
-    assert!(wait_for_overlay(2, false).await.tunnel_shared);
+    assert!(wait_for_overlay(2, unicast).await.tunnel_shared);
     second.report_network(with_key).await;
     wait_until("encryption is accepted", async || {
         client.update_overlay(&encrypt).await.ok()
@@ -333,7 +338,7 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     // Once encryption is enabled, an older agent is refused a session and therefore gets no VMs.
     let older = SimAgent::start(&cluster, "node03", vec![server.endpoint()], NETWORKED).await;
     let _newer = start_node(&cluster, &server, "node04", "192.0.2.4/24").await;
-    wait_for_overlay(3, false).await;
+    wait_for_overlay(3, unicast).await;
     assert!(older.state.lock().unwrap().received_messages.is_empty());
     let nodes = client.get_overlay().await.unwrap().nodes;
     assert_eq!(nodes.len(), 3);
@@ -401,6 +406,7 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             json!({"allowed_addresses": [{"address": "192.0.2.1"}]}),
             "not a static address",
         ),
+        // This address is in the range, but has the EUI-64 form that guests derive from a MAC address.
         (
             json!({"ipv6_address": "2001:db8::848:ff:fe00:1"}),
             "not a static address",

@@ -40,10 +40,10 @@ fn every_list_takes_a_limit_and_a_page_token() {
             "{}",
             list["operationId"]
         );
-        let schema = list["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
+        let reference = list["responses"]["200"]["content"]["application/json"]["schema"]["$ref"]
             .as_str()
             .unwrap();
-        let schema = document.pointer(&schema[1..]).unwrap();
+        let schema = document.pointer(reference.strip_prefix('#').unwrap()).unwrap();
         assert!(schema["properties"]["next_page_token"].is_object(), "{schema}");
     }
 }

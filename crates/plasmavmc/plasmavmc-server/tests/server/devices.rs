@@ -185,7 +185,8 @@ async fn a_device_is_assigned_to_one_vm_of_an_allowed_project() {
         .filter_map(|guest| guest.assignment.spec)
     {
         let functions: usize = spec.devices.iter().map(|device| device.functions.len()).sum();
-        assert_eq!(functions, if spec.name == first.as_str() { 2 } else { 0 });
+        let has_gpu = spec.name == first.as_str();
+        assert_eq!(functions, if has_gpu { GPU.len() } else { 0 });
     }
     client.delete_vm(&project, first).await.unwrap();
     wait_until("the device is free", async || {

@@ -10,6 +10,9 @@ use tonic::Code;
 
 use crate::harness::Cluster;
 
+const OVER_UDP: bool = false;
+const OVER_TCP: bool = true;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     let cluster = Cluster::start().await;
@@ -42,13 +45,13 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
     };
 
     // Over UDP. A query needs the header that names its guest, and a node's certificate.
-    let datagram = [&origin.header(false)[..], b"query"].concat();
+    let datagram = [&origin.header(OVER_UDP)[..], b"query"].concat();
     assert_eq!(
-        resolve("node/a", b"no header", false).await,
+        resolve("node/a", b"no header", OVER_UDP).await,
         Err(Code::InvalidArgument)
     );
     assert_eq!(
-        resolve("service/flashdns", &datagram, false).await,
+        resolve("service/flashdns", &datagram, OVER_UDP).await,
         Err(Code::PermissionDenied)
     );
     let respond = async {
@@ -57,11 +60,11 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
         assert_eq!(buffer[..length], datagram);
         udp.send_to(b"response", from).await.unwrap();
     };
-    let (response, ()) = tokio::join!(resolve("node/a", &datagram, false), respond);
+    let (response, ()) = tokio::join!(resolve("node/a", &datagram, OVER_UDP), respond);
     assert_eq!(response.unwrap(), b"response");
 
     // Over TCP, where each message is preceded by its length.
-    let framed = [&origin.header(true)[..], b"\0\x05query"].concat();
+    let framed = [&origin.header(OVER_TCP)[..], b"\0\x05query"].concat();
     let respond = async {
         let (mut stream, _) = tcp.accept().await.unwrap();
         let mut received = vec![0; framed.len()];
@@ -69,10 +72,13 @@ async fn only_the_queries_of_a_nodes_guests_reach_the_local_resolver() {
         assert_eq!(received, framed);
         stream.write_all(b"\0\x02ok").await.unwrap();
     };
-    let (response, ()) = tokio::join!(resolve("node/a", &framed, true), respond);
+    let (response, ()) = tokio::join!(resolve("node/a", &framed, OVER_TCP), respond);
     assert_eq!(response.unwrap(), b"\0\x02ok");
 
     // Without a resolver.
     drop((udp, tcp));
-    assert_eq!(resolve("node/a", &datagram, false).await, Err(Code::Unavailable));
+    assert_eq!(
+        resolve("node/a", &datagram, OVER_UDP).await,
+        Err(Code::Unavailable)
+    );
 }

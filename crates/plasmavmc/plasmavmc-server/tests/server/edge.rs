@@ -382,7 +382,8 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
 
     // Node addresses must not be stored in `pools` or `floating_ips`, where an older release would read and
     // announce them.
-    for kv in cluster.store.list("/plasmavmc/v1/edge/p").await.unwrap().kvs {
+    let pools_and_projects_prefix = "/plasmavmc/v1/edge/p";
+    for kv in cluster.store.list(pools_and_projects_prefix).await.unwrap().kvs {
         let record: Value = serde_json::from_slice(&kv.value).unwrap();
         assert!(
             record["pools"] == json!({}) || record["floating_ips"] == json!({}),

@@ -160,7 +160,10 @@ async fn only_agents_can_fetch_images_and_they_can_start_at_any_offset() {
         .unwrap();
     assert_eq!(progress.load(std::sync::atomic::Ordering::Relaxed), 1_000_000);
     assert_eq!(image.size_bytes, 1_000_000);
-    assert_eq!(image.virtual_size_bytes, 1_000_448);
+    assert_eq!(
+        image.virtual_size_bytes, 1_000_448,
+        "rounded up to 512-byte sectors"
+    );
 
     let node = cluster.identity("node/node01");
     let hub = server.endpoint();
@@ -202,7 +205,8 @@ async fn an_image_outlives_the_server_that_it_was_imported_at() {
     // A corrupted file is not replicated to other servers. Importing the same image again repairs it.
     std::fs::write(file("vmc-1"), "rotten").unwrap();
     let second = cluster.start_server("vmc-2").await;
-    let fetch_via_second = async || fetch_image(&node, &second.endpoint(), &sha256, 2).await.ok();
+    let offset = 2;
+    let fetch_via_second = async || fetch_image(&node, &second.endpoint(), &sha256, offset).await.ok();
     assert_eq!(
         wait_until("the fetch is forwarded to the first server", fetch_via_second).await,
         b"tten"

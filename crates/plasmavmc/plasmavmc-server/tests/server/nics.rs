@@ -85,6 +85,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
     // Collect the errors of requests that are invalid or conflict with the addresses of `web`.
     let mut errors = Vec::new();
     for (project, nics) in [
+        // Another project requests the addresses of `web`, or a MAC address from the generated range.
         ("other", json!([{"index": 0, "address": "10.77.0.5"}])),
         ("other", json!([{"index": 0, "address": "10.77.0.100"}])),
         ("other", json!([{"index": 0, "mac": "02-00-00-00-00-05"}])),
@@ -93,6 +94,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
             "other",
             json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]),
         ),
+        // On the shared network: a whole range, the gateway, and an outside address.
         (
             "other",
             json!([{"index": 0, "allowed_addresses": allow("10.77.0.0/24")}]),
@@ -105,7 +107,9 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
             "other",
             json!([{"index": 0, "allowed_addresses": allow("192.0.2.1")}]),
         ),
+        // Another project's network.
         ("other", json!([{"network": "back"}])),
+        // In the same project: the address of `web`, part of its range, and all addresses.
         (
             "default",
             json!([{"index": 0, "allowed_addresses": allow("10.77.0.5")}]),
@@ -118,6 +122,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
             "default",
             json!([{"network": "back", "allowed_addresses": allow("0.0.0.0/0")}]),
         ),
+        // A broadcast address, a multicast MAC address, and three numbers that are out of range.
         ("default", json!([{"network": "back", "address": "10.0.0.255"}])),
         (
             "default",
@@ -129,6 +134,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
             json!([{"network": "back", "egress_bits_per_second": 1}]),
         ),
         ("default", json!([{"network": "back", "index": 8}])),
+        // Two NICs with one index, and a second NIC on the shared network.
         ("default", json!([{"index": 0}, {"index": 0}])),
         ("default", json!([{}])),
     ] {

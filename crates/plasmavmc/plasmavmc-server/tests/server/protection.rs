@@ -1,4 +1,6 @@
 //! Tests that a resource is not deleted while it has deletion protection or is in use.
+//!
+//! Each request is one line of the form `EXPECTED_STATUS METHOD PATH [JSON]`.
 
 use serde_json::json;
 
@@ -37,6 +39,8 @@ async fn a_protected_volume_is_neither_deleted_nor_overwritten() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deferred_deletion_waits_for_the_last_user() {
     let rest = RestFixture::start().await;
+    // Mark three groups and the image for deletion while VM `a` needs them. Creating `kept` again cancels
+    // its deletion, and a new VM cannot use the marked image.
     let vm = rest.run(
         r#"200 POST security-groups {"name": "peer"}
         200 POST security-groups {"name": "web", "rules": [{"direction": "ingress", "traffic": "any", "peer": "peer"}]}

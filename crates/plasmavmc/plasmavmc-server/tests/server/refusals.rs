@@ -1,5 +1,5 @@
 //! Tests of calls and reports that fail exactly one check. Each is paired with an otherwise identical one
-//! that passes.
+//! that passes. The hub is the server's gRPC endpoint for node agents. An epoch counts a VM's placements.
 
 use std::collections::BTreeMap;
 
@@ -92,6 +92,7 @@ async fn each_hub_rpc_admits_only_nodes_or_servers() {
 
     let identity = cluster.identity("node/node01");
     let hub = channel(&server.endpoint(), Some(&identity), &ChannelOptions::default()).unwrap();
+    // With an encrypted overlay, the hub refuses a routed node that reports no network status.
     let overlay = OverlayRecord {
         encrypted: true,
         ..OverlayRecord::default()
@@ -127,6 +128,7 @@ fn registration(node: &str) -> Hello {
 async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
     let mut reports = vec![agent_message::Kind::Hello(registration("node02"))];
     let mut expected = BTreeMap::new();
+    let reported_epoch = 5;
     for (evicted_epoch, state, is_deleted) in [
         (Some(6), VmState::Stopped, true),
         (Some(5), VmState::Stopped, true),
@@ -142,7 +144,7 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
         }
         let report = Observed {
             vm_id: vm.to_string(),
-            epoch: 5,
+            epoch: reported_epoch,
             state: state.into(),
             ..Observed::default()
         };

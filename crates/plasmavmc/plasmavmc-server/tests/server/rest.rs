@@ -19,7 +19,10 @@ pub(crate) struct RestFixture {
 /// Parses a request line into its expected status and the request, in the JSON format of a dry run.
 pub(crate) fn parse_request_line(line: &str) -> (u16, Value) {
     let words: Vec<_> = line.trim().splitn(4, ' ').collect();
-    let prefix = if words[2].starts_with('/') {
+    let status = words[0].parse().unwrap();
+    let method = words[1];
+    let path = words[2];
+    let prefix = if path.starts_with('/') {
         ""
     } else {
         "/v1/projects/default/"
@@ -28,8 +31,8 @@ pub(crate) fn parse_request_line(line: &str) -> (u16, Value) {
         .get(3)
         .map(|body| serde_json::from_str::<Value>(body).unwrap());
     (
-        words[0].parse().unwrap(),
-        json!({"method": words[1], "path": format!("{prefix}{}", words[2]), "body": body}),
+        status,
+        json!({"method": method, "path": format!("{prefix}{path}"), "body": body}),
     )
 }
 

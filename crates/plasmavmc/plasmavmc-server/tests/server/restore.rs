@@ -1,4 +1,7 @@
 //! Tests of restoring the store from a backup while the nodes keep their newer VMs and volumes.
+//!
+//! An orphan is a VM or volume that a node has but the restored store lacks. An epoch increases whenever a VM
+//! or volume gets a new owner. An eviction record tells a node to give up its outdated copy of a VM.
 
 use std::collections::BTreeSet;
 
@@ -136,6 +139,7 @@ impl Fixture {
             volumes: volumes.to_vec(),
             confirmed: Vec::new(),
         };
+        // The server records an orphan only after the node has confirmed it in a second report.
         holdings.confirmed = hub
             .report(holdings.clone())
             .await
@@ -255,7 +259,7 @@ impl Fixture {
     }
 }
 
-/// Disconnects an agent and returns the assignments in its journal.
+/// Disconnects an agent and returns the VMs that its node has.
 async fn power_off(agent: SimAgent) -> Vec<Assignment> {
     agent.disconnect().await;
     agent.guests().into_iter().map(|guest| guest.assignment).collect()
@@ -288,15 +292,16 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         .await
         .unwrap();
     wait_for_volume_state(&fixture.client, &project, "data", VolumeState::Attached).await;
+    // The attachment gave `data` a new epoch.
     volumes[0].epoch = 2;
     let node_before = fixture.client.get_node(&name("n1")).await.unwrap();
-    let journal = power_off(agent).await;
+    let node_vms = power_off(agent).await;
 
     // After the restore they are orphans: they have no project, but keep their capacity and addresses.
     let fixture = fixture.restore(&backup, BackupFormat::Legacy).await;
     let client = &fixture.client;
     assert_eq!(
-        fixture.report_holdings("n1", &journal, &volumes).await,
+        fixture.report_holdings("n1", &node_vms, &volumes).await,
         Vec::<String>::new()
     );
     let agent = fixture.start_agent("n1").await;
@@ -330,11 +335,13 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     for (orphan, request, kind) in [
         (&id, adopt_as(None, None), ErrorKind::AlreadyExists),
         (&id, adopt_as(Some("ghost"), None), ErrorKind::NotFound),
+        // `data` is attached to an orphaned VM.
         (
             &volumes[0].volume_id,
             adopt_as(Some("default"), None),
             ErrorKind::FailedPrecondition,
         ),
+        // A detached volume needs a project.
         (
             &volumes[1].volume_id,
             adopt_as(None, None),
@@ -355,7 +362,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!(adopted.address, vm_to_adopt.address);
     let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
     let current: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
-    let original = find(&journal);
+    let original = find(&node_vms);
     let mut current = find(&current);
     let spec = current.spec.as_mut().unwrap();
     spec.name = "web".to_owned();
@@ -395,7 +402,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         let blue = fixture.project.clone();
         fixture.create_network(&blue, "back").await;
         let orphan = fixture.create_vm(&blue, "db", Some("back")).await;
-        let journal = power_off(agent).await;
+        let node_vms = power_off(agent).await;
 
         let fixture = fixture.restore(&backup, format).await;
         let client = &fixture.client;
@@ -409,7 +416,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         );
 
         // After the report, another project's new network must not get the number of the orphan's network.
-        fixture.report_holdings("n1", &journal, &[]).await;
+        fixture.report_holdings("n1", &node_vms, &[]).await;
         let agent = fixture.start_agent("n1").await;
         fixture.cluster.iam.project("red").unwrap();
         fixture.create_network(&name("red"), "back").await;
@@ -438,7 +445,7 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     let backup = fixture.backup().await;
     let project = fixture.project.clone();
     let orphan_id = fixture.create_vm(&project, "late", None).await.id.to_string();
-    let mut journal = power_off(agent).await;
+    let mut node_vms = power_off(agent).await;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
     let cordon = NodeUpdate {
@@ -448,14 +455,14 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     fixture.client.update_node(&name("n1"), &cordon).await.unwrap();
     let _other = fixture.start_agent("n2").await;
     let address = fixture.create_vm(&project, "new", None).await.address.unwrap();
-    let spec = journal[0].spec.as_mut().unwrap();
+    let spec = node_vms[0].spec.as_mut().unwrap();
     spec.nic.as_mut().unwrap().address = address.to_string();
 
     // The orphan's project is also newer than the backup. The restored `default` has the same name but a
     // different id.
     spec.security_groups = vec![format!("{}/web", uuid::Uuid::now_v7())];
     assert_eq!(
-        fixture.report_holdings("n1", &journal, &[]).await,
+        fixture.report_holdings("n1", &node_vms, &[]).await,
         std::slice::from_ref(&orphan_id)
     );
     let listed = fixture.client.list_orphans().await.unwrap().items;
@@ -486,17 +493,17 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
     fixture.create_vm(&project, "moved", None).await;
     let mut volume = fixture.create_volume("data").await;
     let backup = fixture.backup().await;
-    let mut journal = power_off(agent).await;
+    let mut node_vms = power_off(agent).await;
 
     // After the backup, the VM moved to n2 and the volume grew.
-    journal[0].epoch = 4;
-    journal[0].generation = 9;
-    journal[0].resets = 2;
+    node_vms[0].epoch = 4;
+    node_vms[0].generation = 9;
+    node_vms[0].resets = 2;
     volume.epoch = 7;
     volume.size_bytes = 16 << 20;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
-    fixture.report_holdings("n2", &journal, &[]).await;
+    fixture.report_holdings("n2", &node_vms, &[]).await;
     fixture
         .report_holdings("n1", &[], std::slice::from_ref(&volume))
         .await;
@@ -543,15 +550,15 @@ async fn a_copy_reported_late_in_a_reused_epoch_is_moved_to_the_trash() {
     let (fixture, agent) = Fixture::start().await;
     let vm = fixture.create_vm(&fixture.project, "web", None).await;
     let backup = fixture.backup().await;
-    let mut journal = power_off(agent).await;
-    journal[0].epoch += 1;
+    let mut node_vms = power_off(agent).await;
+    node_vms[0].epoch += 1;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
 
     // The record moves to n3 in this epoch, as in a failover, before the other nodes report their copies. By
     // then n1 has already been evicted, in the epoch of the backup.
     for node in ["n3", "n2", "n1", "n3"] {
-        fixture.report_holdings(node, &journal, &[]).await;
+        fixture.report_holdings(node, &node_vms, &[]).await;
     }
     for node in ["n1", "n2"] {
         let eviction = fixture
@@ -578,20 +585,20 @@ async fn a_late_copy_is_not_added_to_a_purged_trash_item_or_to_another_nodes_ite
     // Register n2, because a purged item is kept pending only for registered nodes.
     power_off(fixture.start_agent("n2").await).await;
     let backup = fixture.backup().await;
-    let old_journal = power_off(agent).await;
-    let mut new_journal = old_journal.clone();
-    new_journal[0].epoch += 1;
+    let old_node_vms = power_off(agent).await;
+    let mut new_node_vms = old_node_vms.clone();
+    new_node_vms[0].epoch += 1;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
-    fixture.report_holdings("n3", &new_journal, &[]).await;
-    fixture.report_holdings("n2", &old_journal, &[]).await;
+    fixture.report_holdings("n3", &new_node_vms, &[]).await;
+    fixture.report_holdings("n2", &old_node_vms, &[]).await;
     let purged = fixture.superseded_entry("n2", &vm).await;
     fixture.sync_trash("n2", &[&purged]).await;
     let item = client.list_trash(&project).await.unwrap().remove(0);
     client.purge_trash_item(&project, &item.id).await.unwrap();
 
     for node in ["n2", "n4"] {
-        fixture.report_holdings(node, &new_journal, &[]).await;
+        fixture.report_holdings(node, &new_node_vms, &[]).await;
         let entry = fixture.superseded_entry(node, &vm).await;
         let orders = fixture.sync_trash(node, &[&entry]).await;
         assert!(
@@ -627,24 +634,25 @@ async fn a_pending_deletion_spares_what_was_restored_from_the_trash() {
                 .operation,
         );
     }
-    let mut journal = power_off(agent).await;
+    let mut node_vms = power_off(agent).await;
     for vm in ["restored", "deleted"] {
         deletions.push(client.delete_vm(&project, &name(vm)).await.unwrap().operation);
     }
     let backup = fixture.backup().await;
 
     // After the backup, the first VM and the first volume were deleted and restored from the trash.
-    journal[0].generation += 3;
-    journal[0].epoch += 1;
+    node_vms[0].generation += 3;
+    node_vms[0].epoch += 1;
     volumes[0].epoch += 3;
 
     let fixture = fixture.restore(&backup, BackupFormat::Current).await;
-    fixture.report_holdings("n1", &journal, &volumes).await;
+    fixture.report_holdings("n1", &node_vms, &volumes).await;
     let _agent = fixture.start_agent("n1").await;
     let mut states = Vec::new();
     for deletion in deletions {
         states.push(fixture.wait_for_operation(deletion).await.state);
     }
+    // For the volumes and then the VMs: deleting `restored` fails, and deleting `deleted` succeeds.
     assert_eq!(states, [OperationState::Failed, OperationState::Done].repeat(2));
     assert_eq!(
         wait_until_settled(&client, &project, "restored").await.state,

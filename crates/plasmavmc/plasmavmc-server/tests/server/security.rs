@@ -33,7 +33,8 @@ fn group(name: &str, rules: &[&str]) -> SecurityGroupCreate {
 }
 
 /// Formats the security groups that a node has received, one on each line, as `GROUP: INGRESS RULES;
-/// MEMBERS`.
+/// MEMBERS`. A rule is `PEER PROTOCOLPORT`, such as `web tcp5432`. The peer is empty for anyone and
+/// `not NETWORK` for the outside; a bare `0` means all traffic.
 fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
     let agent_state = agent.state.lock().unwrap();
     let mut text = String::new();
@@ -106,6 +107,7 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
         "default: not 10.77.0.0/16 0, default 0; ann bob\n",
         "default: not 10.77.0.0/16 0, default 0; eve\n",
     ];
+    // The groups are ordered by id, which begins with the project's id.
     if ann.project_id > eve.project_id {
         default_groups.reverse();
     }

@@ -38,15 +38,13 @@ pub(crate) async fn register_guard(cluster: &Cluster, node: &str) -> i64 {
     lease
 }
 
-/// Creates a VM and waits until it runs. Only a VM without `ha` is pinned to `node`.
-async fn create_running_vm(client: &PlasmaClient, vm: &str, node: &str, ha: bool) -> Vm {
+/// Creates a VM and waits until it runs. It is pinned to `node`, or is highly available if that is `None`.
+async fn create_running_vm(client: &PlasmaClient, vm: &str, node: Option<&str>) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
-    request.ha = ha;
-    request.node_selector = if ha {
-        hearth_types::Labels::default()
-    } else {
-        rack_selector(node)
-    };
+    match node {
+        Some(node) => request.node_selector = rack_selector(node),
+        None => request.ha = true,
+    }
     client.create_vm(&name("default"), &request, None).await.unwrap();
     wait_until_settled(client, &name("default"), vm).await
 }
@@ -99,14 +97,15 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     for node in ["node01", "node02"] {
         leases.insert(node.to_owned(), register_guard(&cluster, node).await);
     }
-    let web = create_running_vm(&client, "web", "", true).await;
+    let web = create_running_vm(&client, "web", None).await;
     let lost_node = web.node.clone().unwrap();
-    let local_vm = create_running_vm(&client, "own", &lost_node, false).await;
+    let local_vm = create_running_vm(&client, "own", Some(lost_node.as_str())).await;
     assert!(
         failover_blocker(&client, "own")
             .await
             .contains("its root disk is local to its node")
     );
+    // The scheduler may have chosen node03, which has no guard yet.
     if !leases.contains_key(&lost_node) {
         assert!(
             failover_blocker(&client, "web")
@@ -194,7 +193,7 @@ async fn a_single_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     })
     .await;
     let lease = register_guard(&cluster, "node01").await;
-    create_running_vm(&client, "web", "", true).await;
+    create_running_vm(&client, "web", None).await;
     agent.kill().await;
     cluster.store.lease_revoke(lease).await.unwrap();
     wait::until_async("the node is fenced", FAILOVER_TIMEOUT, async || {

@@ -128,6 +128,7 @@ impl Fixture {
     }
 }
 
+/// Formats each change that the guest does not have yet as `FIELD CURRENT DESIRED`.
 fn pending_changes(vm: &VmDetails) -> Vec<String> {
     let changes = vm.pending.iter();
     changes
@@ -414,6 +415,7 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
                 .await
         })
         .await;
+        // The generation and the vCPUs both start at 1, and grow by one with each update.
         assert_eq!(
             fixture.wait_until_done(&accepted, "update").await.generation,
             u64::from(vcpus)

@@ -1,5 +1,8 @@
 //! Imports the pending images and disks of a cluster restore, with one job per item. A failed import is
 //! retried until its VM or volume is deleted; damaged data is reported as not restored.
+//!
+//! An item is one VM, one detached volume, or all images. Until its import ends, a VM has a hold that keeps
+//! it from starting, and a volume is read-only (`frozen`).
 
 use std::time::Duration;
 
@@ -83,9 +86,11 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
                     ErrorKind::DataLoss,
                     format!("not restored: {not_restored}"),
                 )),
-                None => Ok([vec![format!("restored {}", item.name)], item.not_restored]
-                    .concat()
-                    .join("; except ")),
+                None => {
+                    let mut clauses = vec![format!("restored {}", item.name)];
+                    clauses.extend(item.not_restored);
+                    Ok(clauses.join("; except "))
+                }
             };
         };
         let mut importer = Importer {
@@ -112,6 +117,7 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         };
         if let Err(error) = result {
             importer.record_error(Some(describe_error(&error))).await?;
+            // `Unavailable` makes the job runner try again.
             return Err(ApiError::new(ErrorKind::Unavailable, error.message));
         }
     }
@@ -146,6 +152,7 @@ impl Importer<'_> {
         if committed { Ok(()) } else { Err(contended()) }
     }
 
+    /// Stores why the last attempt failed. `None` clears the error of an earlier attempt.
     async fn record_error(&mut self, error: Option<String>) -> Result<(), ApiError> {
         if self.item.error == error {
             return Ok(());
@@ -216,7 +223,9 @@ impl Importer<'_> {
             let received = match repository.read_all(&backup, &file).await {
                 Ok(contents) => {
                     let contents = contents.inspect(|chunk| {
-                        is_damaged |= chunk.as_ref().is_err_and(|error| !error.is_transient())
+                        if chunk.as_ref().is_err_and(|error| !error.is_transient()) {
+                            is_damaged = true;
+                        }
                     });
                     image_files
                         .receive(contents, &image.sha256)
@@ -348,7 +357,8 @@ impl Importer<'_> {
             && current.value.desired == Desired::Stopped
             && !current.value.is_start_cancelled();
         let mut released = if should_start {
-            DesiredState::power_change(&current.value, Desired::Running, false).apply_to(&current.value)
+            let forced = false;
+            DesiredState::power_change(&current.value, Desired::Running, forced).apply_to(&current.value)
         } else if self.is_stale {
             // Keep the generation, so that the record can still catch up with the newer state on its node.
             current.value.clone()

@@ -2,6 +2,9 @@
 //!
 //! This runs before any agent can connect. After a crash it runs again, and skips each VM and volume that
 //! already has an item record, because that record is written in the same transaction as the changes.
+//!
+//! An item record tracks the import of one VM, one volume, or all images. A drill is a test restore beside
+//! the original cluster.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -202,6 +205,7 @@ impl Preparation<'_> {
         }
         state::update(self.store, None, &|state| {
             if let Some(run) = state.active_run_mut() {
+                // The active run is the one that took the restored backup, so it did succeed.
                 run.outcome = Some(Outcome::Succeeded);
                 state::RESTORED.clone_into(&mut run.step);
             }
@@ -221,7 +225,9 @@ impl Preparation<'_> {
     /// Returns a volume size that fits its file in the backup. The volume may have grown between the copy of
     /// its record and the copy of its data.
     fn required_size(&self, file: &str, size_bytes: u64) -> u64 {
-        size_bytes.max(self.handover.files.get(file).map_or(0, |size| size / MIB * MIB))
+        let file_bytes = self.handover.files.get(file).copied().unwrap_or(0);
+        let rounded_down_bytes = file_bytes / MIB * MIB;
+        size_bytes.max(rounded_down_bytes)
     }
 
     async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
@@ -240,7 +246,7 @@ impl Preparation<'_> {
             volume.pool = None;
         }
 
-        // A drill is a test restore beside the original cluster, whose shared storage it must not touch.
+        // A drill must not touch the shared storage of the original cluster.
         if let Some(drill_node) = self.handover.drill_node.as_deref()
             && volume.class.is_shared()
         {
@@ -251,13 +257,14 @@ impl Preparation<'_> {
         // Plan the import. An attached volume is imported with its VM instead.
         if !self.has_surviving_data(volume.class) && !volume.deleting {
             volume.size_bytes = self.required_size(&file, volume.size_bytes);
-            if !self.handover.files.contains_key(&file) && volume.provisioned {
+            let is_in_backup = self.handover.files.contains_key(&file);
+            if !is_in_backup && volume.provisioned {
                 item.report_missing_data(format!(
                     "the data of {}: it is not in the backup, so the volume is missing; upload its data with `hearth volume upload`, or delete it",
                     item.name
                 ));
                 volume.last_error = Some("its data was not in the cluster backup".to_owned());
-            } else if self.handover.files.contains_key(&file) && volume.vm().is_none() {
+            } else if is_in_backup && volume.vm().is_none() {
                 item.node.clone_from(&volume.node);
                 item.pending = Some(PendingImport::Volume {
                     project: record.project_id,
@@ -276,14 +283,13 @@ impl Preparation<'_> {
         if let Some(node) = &record.volume.node {
             let id = record.id;
             let size_bytes = record.volume.size_bytes;
-            writes.extend(
-                self.store
-                    .update_claims_writes(&parse_name(node)?, |alloc| {
-                        alloc.set_volume(record.volume.pool.as_deref(), id, size_bytes)
-                    })
-                    .await?
-                    .writes,
-            );
+            let space_claim = self
+                .store
+                .update_claims_writes(&parse_name(node)?, |alloc| {
+                    alloc.set_volume(record.volume.pool.as_deref(), id, size_bytes)
+                })
+                .await?;
+            writes.extend(space_claim.writes);
         }
         self.write(writes).await
     }
@@ -320,7 +326,8 @@ impl Preparation<'_> {
         let is_drill = self.handover.drill_node.is_some();
         let must_stop = exists && (is_drill || lacks_disks || !files.is_empty());
         let desired = if must_stop {
-            DesiredState::power_change(before, Desired::Stopped, true)
+            let forced = true;
+            DesiredState::power_change(before, Desired::Stopped, forced)
         } else {
             DesiredState::current(before)
         };
@@ -417,6 +424,7 @@ impl Preparation<'_> {
         }
         vm.disks.promotion = None;
         if let Some(migration) = vm.migration.take() {
+            // Epochs number a VM's placements. That of the abandoned migration must not be used again.
             vm.aborted_epoch = vm.aborted_epoch.max(migration.state.epoch);
             former_nodes.push(migration.to);
         }
@@ -429,13 +437,12 @@ impl Preparation<'_> {
             vm.placement.epoch = vm.next_epoch();
             let placement_inputs = self.store.placement_inputs(vm.project_id, &vm.groups).await?;
             let claim = vm.claim();
-            write_set = write_set
-                .and(group_membership_writes(before, &placement_inputs, takeover_node)?)
-                .and(
-                    self.store
-                        .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
-                        .await?,
-                );
+            let membership = group_membership_writes(before, &placement_inputs, takeover_node)?;
+            let node_claims = self
+                .store
+                .update_claims_writes(takeover_node, |alloc| alloc.restore(before.id, claim))
+                .await?;
+            write_set = write_set.and(membership).and(node_claims);
         }
         former_nodes.retain(|node| *node != vm.placement.node);
         write_set.writes.extend(

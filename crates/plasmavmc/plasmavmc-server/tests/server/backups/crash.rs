@@ -14,8 +14,13 @@ async fn jobs_survive_a_crash_of_their_server() {
         return;
     }
     let mut fixture = Fixture::start().await;
-    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    let root_byte = 1;
+    let volume_byte = 2;
+    let changed_byte = 9;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), root_byte).await;
+    fixture.attach_filled_volume("web", "data", volume_byte).await;
+
+    // The restores use the backup of an earlier round.
     let mut backup = String::new();
     for point in [
         "backup.copied",
@@ -34,7 +39,7 @@ async fn jobs_survive_a_crash_of_their_server() {
             };
             retry_while_unavailable("starting a backup", create).await
         } else {
-            fixture.fill_disk(&format!("{}/root", web.id), 9);
+            fixture.fill_disk(&format!("{}/root", web.id), changed_byte);
             retry_while_unavailable("starting a restore", async || {
                 fixture.restore(&backup, json!({"overwrite": true})).await
             })
@@ -46,8 +51,8 @@ async fn jobs_survive_a_crash_of_their_server() {
             .replace_server(fixture.server, "vmc-1", fixture.config.clone())
             .await;
         fixture.wait_for_job_success(&job).await;
-        assert_eq!(fixture.root_fill_byte("web").await, 1, "{point}");
-        assert_eq!(fixture.volume_fill_byte("data").await, 2, "{point}");
+        assert_eq!(fixture.root_fill_byte("web").await, root_byte, "{point}");
+        assert_eq!(fixture.volume_fill_byte("data").await, volume_byte, "{point}");
         backup = job.id;
     }
     assert_eq!(fixture.backups().await.len(), 3);

@@ -161,9 +161,11 @@ impl Fixture {
 async fn retention_spares_a_backup_that_is_being_restored() {
     let fixture = Fixture::start().await;
     fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.create_keep_one_schedule(false).await;
+    let takes_snapshots = false;
+    fixture.create_keep_one_schedule(takes_snapshots).await;
     fixture.run_schedule().await;
     let first = fixture.backups().await.remove(0).id;
+    // The restore stays blocked at this fail point while the schedule runs twice.
     let reached = fixture.server.fail_points.arm("restore.copied");
     fixture.restore(&first, json!({"name": "copy"})).await.unwrap();
     timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
@@ -185,7 +187,8 @@ async fn retention_spares_a_users_own_snapshots() {
         .await
         .unwrap();
     fixture.wait_for_all_operations().await;
-    fixture.create_keep_one_schedule(true).await;
+    let takes_snapshots = true;
+    fixture.create_keep_one_schedule(takes_snapshots).await;
     for _ in 0..2 {
         fixture.run_schedule().await;
         fixture.wait_for_all_operations().await;
@@ -241,7 +244,8 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let only_copy_error = "may be the only copy";
     let file = fixture.cluster.data_dir_of("contents");
     std::fs::write(&file, [3; 512]).unwrap();
-    let result = client.upload_volume(project, &data, &file, true, |_, _| ()).await;
+    let raw = true;
+    let result = client.upload_volume(project, &data, &file, raw, |_, _| ()).await;
     assert_refused(result, only_copy_error);
     assert_refused(client.detach_volume(project, &data).await, only_copy_error);
     let result = fixture
@@ -256,7 +260,7 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     assert_refused(client.delete_vm(project, web).await, only_copy_error);
 
     // A replication that has never completed holds no data.
-    record["disks"]["replication"]["last"].take();
+    record["disks"]["replication"]["last"] = serde_json::Value::Null;
     store.put(&key, record.to_string()).await.unwrap();
     client.delete_replication(project, web).await.unwrap();
 }

@@ -38,6 +38,7 @@ pub(crate) fn vm_stream() -> Vec<u8> {
         "HEARTHVM{}",
         json!({"name": "new", "memory_bytes": 64 * MIB, "disks": [disk, disk]})
     );
+    // The header and each disk take 1 MiB. The first disk is empty, and the second is filled with 5.
     let mut encoder = plasmavmc_client::sparse::Encoder::new(3 << 20);
     [
         encoder.extent(0, header.as_bytes()),
@@ -197,6 +198,7 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
     });
 
     // Cancel each kind of job after it has copied its data. A download has no status, because it breaks off.
+    // A backup has already responded with 202; the other requests wait for their job and fail with 412.
     for (kind, status, detail) in [
         ("backup", Some(202), "no backup was stored"),
         ("create_image", Some(412), "no image was stored"),

@@ -74,6 +74,7 @@ impl Fixture {
             put_target(&target).await;
             let result = self.purge_as("service/aegis", other_project).await;
             assert!(result.is_err(), "{target:?}");
+            // A broken target blocks only the purges of projects that it is offered to.
             target.projects = Some([self.project_id()].into());
             put_target(&target).await;
             self.purge_as("service/aegis", other_project).await.unwrap();
@@ -81,6 +82,7 @@ impl Fixture {
         put_target(&original).await;
 
         self.purge_as("service/aegis", other_project).await.unwrap();
+        // Only Aegis, the identity service, may request a purge.
         for caller in ["service/flashdns", "node/aegis"] {
             assert!(
                 self.purge_as(caller, self.project_id()).await.is_err(),

@@ -405,6 +405,7 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
                 .unwrap();
             assert_eq!(fixture.wait_for_job_end(&restore).await.state, Failed);
         } else {
+            // A job stays blocked at its fail point until another server takes it over.
             fixture.server = fixture
                 .cluster
                 .replace_server(fixture.server, &format!("vmc-{vm}"), fixture.config.clone())
@@ -418,14 +419,10 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
         assert_eq!(state, VmState::Stopped, "{vm}");
         assert_eq!(fixture.root_fill_byte(vm).await, expected_fill, "{vm}");
     }
+    let total_starts: u32 = fixture.agent.guests().iter().map(|guest| guest.starts).sum();
     assert_eq!(
-        fixture
-            .agent
-            .guests()
-            .iter()
-            .map(|guest| guest.starts)
-            .sum::<u32>(),
-        2
+        total_starts, 2,
+        "only the creations of `web` and `db` started a guest"
     );
 }
 

@@ -187,11 +187,13 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     );
     assert_eq!(client.get_quota(project).await.unwrap(), quota_before);
 
+    // A boot test needs a node feature that the simulated node lacks.
     let boot_test = body(json!({"boot": true}));
     let result = client
         .verify_backup(project, &backup, &default_locator(), &boot_test)
         .await;
     assert_refused(result, "isolated_guests");
+    // These checks from `purge_guards.rs` reuse this test's backup.
     fixture.check_protected_volume_is_kept(&backup).await;
     fixture.check_purges().await;
 }

@@ -41,13 +41,13 @@ fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_is_not_released_while_unfinished_work_needs_it() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    records.reset().await;
-    records.put_volume(&volume(StorageClass::Local)).await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    fixture.reset().await;
+    fixture.put_volume(&volume(StorageClass::Local)).await;
     let source = Subject {
         vm: None,
-        volume: Some(records.volume().await),
+        volume: Some(fixture.volume().await),
     };
 
     // A volume cannot be deleted while a copy of it is being made.
@@ -68,9 +68,9 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
         copy.volume.provisioned = case == "made";
         copy.volume.deleting = case == "deleting";
         copy.volume.last_error = (case == "failing").then(|| "the disk is full".to_owned());
-        records.put(&keys::volume(PROJECT, copy.id), &copy).await;
+        fixture.put(&keys::volume(PROJECT, copy.id), &copy).await;
         assert_eq!(
-            records.is_refused(&source, Activity::DeleteVolume).await,
+            fixture.is_refused(&source, Activity::DeleteVolume).await,
             is_refused,
             "{case}"
         );
@@ -89,11 +89,11 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
         (&json!({"desired": "deleted"}), Activity::Restore),
     ] {
         for (vm, is_refused) in [(vm(changes), true), (vm(&json!({})), false)] {
-            records.put_vm(&vm).await;
+            fixture.put_vm(&vm).await;
             let view = store.vm(PROJECT, VM).await.unwrap().unwrap();
             let subject = Subject::of_vm(&view);
             assert_eq!(
-                records.is_refused(&subject, requested).await,
+                fixture.is_refused(&subject, requested).await,
                 is_refused,
                 "{changes}"
             );
@@ -105,20 +105,21 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
     // The volume was detached in generation 5, and no report lists it. It becomes free only after a report
     // that has reached that generation and has a complete list of volumes.
     for (generation, is_complete, is_free) in [(4, true, false), (5, false, false), (5, true, true)] {
-        records.reset().await;
+        fixture.reset().await;
         let mut detaching = attached_volume(StorageClass::Shared);
         detaching.volume = detaching.volume.detach().unwrap();
         let mut holder = vm(&json!({}));
-        holder.volumes.push(detaching.to_vm_volume(5, true));
-        records.put_vm(&holder).await;
-        records.put_volume(&detaching).await;
+        let is_detaching = true;
+        holder.volumes.push(detaching.to_vm_volume(5, is_detaching));
+        fixture.put_vm(&holder).await;
+        fixture.put_volume(&detaching).await;
         let volumes = ReportedVolumes {
             is_complete,
             ..ReportedVolumes::default()
         };
         let report = observed(&json!({"generation": generation}));
         store.observe(&lost_node(), VM, &report, &volumes).await.unwrap();
-        let after = records.volume().await.value.volume;
+        let after = fixture.volume().await.value.volume;
         assert_eq!(
             after.vm().is_none(),
             is_free,

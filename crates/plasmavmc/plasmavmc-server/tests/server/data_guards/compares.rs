@@ -20,6 +20,8 @@ use super::{
 };
 use crate::harness::name;
 
+const NOW_MS: i64 = 0;
+
 /// A write by another server between the read and the commit.
 #[derive(Debug)]
 enum Race {
@@ -47,6 +49,7 @@ fn lost_node_returns() -> Vec<Race> {
     ]
 }
 
+/// The node that is to receive the VM goes down, or its settings or allocations change.
 fn target_changes() -> Vec<Race> {
     vec![
         Race::Delete(keys::session(&healthy_node())),
@@ -107,6 +110,7 @@ impl StoreFixture {
             .await;
     }
 
+    /// Returns the revision of the record of the lost node's fencing agent, which is also called its guard.
     async fn guard_revision(&self) -> i64 {
         self.store.guards().await.unwrap()[&lost_node()]
             .record
@@ -127,8 +131,8 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
 
     // Fencing, which declares a node dead, fails if the node returns or the leader changes.
     let mut races = lost_node_returns();
@@ -138,12 +142,12 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     ]);
     let fence = async |revision| {
         store
-            .fence(&lost_node(), revision, 0, &leader_guard())
+            .fence(&lost_node(), revision, NOW_MS, &leader_guard())
             .await
             .unwrap()
     };
-    records
-        .check_races("fencing", &races, async || records.guard_revision().await, fence)
+    fixture
+        .check_races("fencing", &races, async || fixture.guard_revision().await, fence)
         .await;
 
     // An HA restart also depends on the VM and on its new node.
@@ -151,12 +155,12 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     races.push(vm_changes());
     let read = async || {
         (
-            records.vm().await,
-            records.node(&healthy_node()).await,
-            records.guard_revision().await,
+            fixture.vm().await,
+            fixture.node(&healthy_node()).await,
+            fixture.guard_revision().await,
         )
     };
-    records
+    fixture
         .check_races("an HA restart", &races, read, async |(vm, to, fence)| {
             let restart = FailoverMove {
                 vm: &vm,
@@ -171,22 +175,23 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
         .await;
 
     let races = [volume_changes(), Race::Write(keys::node_alloc(&lost_node()))];
-    records
+    fixture
         .check_write_set("a failover", &races, async || {
-            let to = records.node(&healthy_node()).await;
+            let to = fixture.node(&healthy_node()).await;
             let planned = store
-                .prepare_failover(&records.vm().await, &to, &to.alloc.value, None)
+                .prepare_failover(&fixture.vm().await, &to, &to.alloc.value, None)
                 .await;
-            planned.unwrap().unwrap().1
+            let (_, write_set) = planned.unwrap().unwrap();
+            write_set
         })
         .await;
 
     let mut races = target_changes();
     races.push(vm_changes());
-    records
+    fixture
         .check_write_set("a migration", &races, async || {
-            let vm = records.vm().await;
-            let to = records.node(&healthy_node()).await;
+            let vm = fixture.vm().await;
+            let to = fixture.node(&healthy_node()).await;
             let basis = store.placement_inputs(PROJECT, []).await.unwrap();
             let departure = MigrationStart {
                 vm: &vm,
@@ -200,18 +205,18 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
         .await;
 
     let read = async || {
-        records
+        fixture
             .put_vm(&super::vm(&json!({"migration": migration()})))
             .await;
-        records.vm().await
+        fixture.vm().await
     };
     let abort_migration = async |vm| {
         store
-            .abort_migration(&vm, "a test", Some(leader_guard()), 0)
+            .abort_migration(&vm, "a test", Some(leader_guard()), NOW_MS)
             .await
             .unwrap()
     };
-    records
+    fixture
         .check_races(
             "aborting a migration",
             &[vm_changes(), leader_changes()],
@@ -227,11 +232,11 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     ]
     .map(Race::Write);
     let delete = async |node| store.delete_node(&node, WriteSet::default()).await.unwrap();
-    records
+    fixture
         .check_races(
             "deleting a node",
             &races,
-            async || records.node(&lost_node()).await,
+            async || fixture.node(&lost_node()).await,
             delete,
         )
         .await;
@@ -239,12 +244,12 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_changes_do_not_overwrite_concurrent_changes() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
 
-    records
+    fixture
         .check_write_set("changing a VM", &[vm_changes()], async || {
-            let vm = records.vm().await;
+            let vm = fixture.vm().await;
             vm_rewrite(&vm, &vm.value).unwrap()
         })
         .await;
@@ -255,11 +260,11 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
         Race::Write(keys::quota(PROJECT)),
         Race::Write(keys::node_alloc(&lost_node())),
     ];
-    records
+    fixture
         .check_write_set("changing a volume", &races, async || {
-            let vm = records.vm().await;
-            let volume = records.volume().await;
-            let node = records.node(&lost_node()).await;
+            let vm = fixture.vm().await;
+            let volume = fixture.volume().await;
+            let node = fixture.node(&lost_node()).await;
             let quota = store.placement_inputs(PROJECT, []).await.unwrap().quota;
             let change = VolumeChange {
                 before: Some(&volume),
@@ -273,9 +278,9 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
         })
         .await;
 
-    records
+    fixture
         .check_write_set("rewriting a volume", &[volume_changes()], async || {
-            let volume = records.volume().await;
+            let volume = fixture.volume().await;
             VolumeWrite {
                 before: Some(&volume),
                 after: &volume.value,
@@ -290,9 +295,9 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
         Race::Write(format!("/plasmavmc/v1/volumenames/{PROJECT}/data")),
     ];
     for is_created_with_vm in [true, false] {
-        records
+        fixture
             .check_write_set("creating a volume", &races, async || {
-                records
+                fixture
                     .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
                     .await;
                 let after = &super::volume(StorageClass::Shared);
@@ -312,12 +317,12 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
             .await;
     }
 
-    records
+    fixture
         .check_write_set(
             "relying on a volume's lack of protection",
             &[volume_changes()],
             async || {
-                let vm = records.vm().await.value;
+                let vm = fixture.vm().await.value;
                 protection::check_volumes_of(store, &vm, |_| true).await.unwrap()
             },
         )
@@ -328,9 +333,9 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
         Race::Write(format!("/plasmavmc/v1/trash/{PROJECT}/{}", item.id)),
         vm_changes(),
     ];
-    records
+    fixture
         .check_write_set("purging a VM with its snapshots' records", &races, async || {
-            records
+            fixture
                 .write(vec![item.put().unwrap(), Op::delete(keys::vm(PROJECT, VM))])
                 .await;
             let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
@@ -341,13 +346,13 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
         })
         .await;
 
-    records
+    fixture
         .check_write_set("deleting a record", &[vm_changes()], async || {
-            delete_record_writes(&keys::vm(PROJECT, VM), records.vm().await.revision)
+            delete_record_writes(&keys::vm(PROJECT, VM), fixture.vm().await.revision)
         })
         .await;
     let key = "/plasmavmc/new";
-    records
+    fixture
         .check_write_set("creating a record", &[Race::Write(key.to_owned())], async || {
             create_record_writes(key, &item).unwrap()
         })
@@ -356,11 +361,11 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_changes_do_not_overwrite_concurrent_changes() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
     let image_changes = || Race::Write(image("tiny").key());
     let name_is_taken = |project, image_name| Race::Write(keys::image_name(project, &name(image_name)));
-    let read = async || records.stored_image().await;
+    let read = async || fixture.stored_image().await;
 
     let create = async |()| {
         store
@@ -368,7 +373,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
             .await
             .unwrap()
     };
-    records
+    fixture
         .check_races(
             "creating",
             &[image_changes(), name_is_taken(None, "tiny")],
@@ -378,12 +383,12 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
         .await;
 
     let mark = async |stored| store.set_image_deleting(&stored, true).await.unwrap().is_some();
-    records
+    fixture
         .check_races("marking", &[image_changes()], read, mark)
         .await;
 
     let remove = async |stored| store.remove_image(&stored, WriteSet::default()).await.unwrap();
-    records
+    fixture
         .check_races("removing", &[image_changes()], read, remove)
         .await;
 
@@ -393,7 +398,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
             .await
             .unwrap()
     };
-    records
+    fixture
         .check_races(
             "renaming",
             &[image_changes(), name_is_taken(None, "new")],
@@ -412,7 +417,7 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
             .await
             .unwrap()
     };
-    records
+    fixture
         .check_races(
             "unpublishing",
             &[image_changes(), name_is_taken(Some(PROJECT), "tiny")],
@@ -424,25 +429,26 @@ async fn image_changes_do_not_overwrite_concurrent_changes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
     let group: SecurityGroupRecord =
         record(json!({"name": web, "rules": [], "created_at_ms": 0}), &json!({}));
 
     let read = async || {
-        records.put(&key, &group).await;
+        fixture.put(&key, &group).await;
         store.security_group(PROJECT, &web).await.unwrap().unwrap()
     };
     let delete = async |stored| {
+        let absent_quota_revision = 0;
         store
-            .delete_security_group(PROJECT, &stored, 0, WriteSet::default())
+            .delete_security_group(PROJECT, &stored, absent_quota_revision, WriteSet::default())
             .await
             .unwrap()
     };
     let races = [Race::Write(key.clone()), Race::Write(keys::quota(PROJECT))];
-    records.check_races("deleting", &races, read, delete).await;
+    fixture.check_races("deleting", &races, read, delete).await;
 
     let member = super::vm(&json!({"security_groups": [web]}));
     let quota_key = keys::quota(PROJECT);
@@ -452,9 +458,9 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
     };
     let quota: QuotaRecord = record(json!({"version": 1, "limits": {}, "used": usage}), &json!({}));
     let read = async || {
-        records.put(&key, &group).await;
-        records.put(&quota_key, &quota).await;
-        records.vm().await
+        fixture.put(&key, &group).await;
+        fixture.put(&quota_key, &quota).await;
+        fixture.vm().await
     };
     let join = async |vm| {
         store
@@ -463,11 +469,11 @@ async fn a_security_group_is_not_deleted_while_a_vm_joins_it() {
             .unwrap()
     };
     let races = [Race::Delete(key.clone()), vm_changes()];
-    records.check_races("joining", &races, read, join).await;
+    fixture.check_races("joining", &races, read, join).await;
     let stored_quota: Stored<QuotaRecord> = store.get(&quota_key).await.unwrap().unwrap();
     assert_eq!(
         stored_quota.revision,
-        records.vm().await.revision,
+        fixture.vm().await.revision,
         "joining must rewrite the quota record, so that a concurrent deletion fails"
     );
 }

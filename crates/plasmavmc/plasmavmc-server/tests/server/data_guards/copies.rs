@@ -1,4 +1,7 @@
 //! Tests of which copy of a disk is authoritative after replication, failover, migration, moves and deletion.
+//!
+//! A generation counts a VM's changes, and an epoch its placements on a node. The test VM is in generation 5
+//! and epoch 3, on the lost node.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -19,8 +22,13 @@ use uuid::Uuid;
 use super::compares::migration;
 use super::{IMAGE, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost_node, record, vm, volume};
 
-/// Returns changes to a VM record that say that its last replication, in generation 5, copied `disks` to the
-/// healthy node.
+// The two values of the argument of `failover_blocker`.
+const AFTER_CRASH: bool = false;
+const AFTER_SHUTDOWN: bool = true;
+const NOW_MS: i64 = 0;
+
+/// Returns the record fields of a VM that was replicated to the healthy node in generation 5. `disks` maps
+/// each copied disk to its storage pool, where `""` is the default pool.
 pub(super) fn replicated(disks: &Value) -> Value {
     let mut replication = json!(Replication::new(healthy_node(), 60));
     replication["last"] = json!({
@@ -32,7 +40,7 @@ pub(super) fn replicated(disks: &Value) -> Value {
 fn with_local_volume(changes: &Value, attached_in_generation: u64) -> VmRecord {
     let mut vm = vm(changes);
     vm.volumes
-        .push(attached_volume(StorageClass::Local).to_vm_volume(attached_in_generation, false));
+        .push(attached_volume(StorageClass::Local).new_attachment(attached_in_generation));
     vm
 }
 
@@ -54,57 +62,49 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
     let volume = VOLUME.to_string();
     let complete = replicated(&json!({"root": "", &volume: ""}));
 
-    // The flags say whether the VM waits for its node after a crash, and after a planned shutdown.
-    for (case, vm, waits, waits_after_shutdown) in [
-        ("a scratch disk", vm(&json!({})), false, true),
-        ("a complete replica", with_local_volume(&complete, 5), false, true),
-        ("a local volume", with_local_volume(&json!({}), 5), true, true),
+    // After a crash, some of these VMs restart elsewhere. After a planned shutdown, all wait for their node.
+    let waits = true;
+    let restarts = false;
+    for (case, vm, waits_after_crash) in [
+        ("a scratch disk", vm(&json!({})), restarts),
+        ("a complete replica", with_local_volume(&complete, 5), restarts),
+        ("a local volume", with_local_volume(&json!({}), 5), waits),
         (
             "protection",
             vm(&json!({"settings": {"deletion_protection": true}})),
-            true,
-            true,
+            waits,
         ),
-        ("a snapshot", vm(&with_snapshot("ready")), true, true),
-        (
-            "an unfinished snapshot",
-            vm(&with_snapshot("creating")),
-            true,
-            true,
-        ),
-        ("a deleted snapshot", vm(&with_snapshot("deleting")), false, true),
-        ("no image", vm(&json!({"image": null})), true, true),
+        ("a snapshot", vm(&with_snapshot("ready")), waits),
+        ("an unfinished snapshot", vm(&with_snapshot("creating")), waits),
+        ("a deleted snapshot", vm(&with_snapshot("deleting")), restarts),
+        ("no image", vm(&json!({"image": null})), waits),
         (
             "a replica without the root disk",
             with_local_volume(&replicated(&json!({&volume: ""})), 5),
-            true,
-            true,
+            waits,
         ),
         (
             "a replica without the volume",
             with_local_volume(&replicated(&json!({"root": ""})), 5),
-            true,
-            true,
+            waits,
         ),
         (
             "a replica from before the attachment",
             with_local_volume(&complete, 6),
-            true,
-            true,
+            waits,
         ),
         (
             "a replica in another pool",
             with_local_volume(&replicated(&json!({"root": "", &volume: "ssd"})), 5),
-            true,
-            true,
+            waits,
         ),
     ] {
-        assert_eq!(vm.failover_blocker(false).is_some(), waits, "{case}");
         assert_eq!(
-            vm.failover_blocker(true).is_some(),
-            waits_after_shutdown,
+            vm.failover_blocker(AFTER_CRASH).is_some(),
+            waits_after_crash,
             "{case}"
         );
+        assert!(vm.failover_blocker(AFTER_SHUTDOWN).is_some(), "{case}");
     }
 }
 
@@ -113,6 +113,7 @@ fn vm_boots_only_from_a_replica_of_its_current_boot_disk() {
     let volume = VOLUME.to_string();
     for (disks, attached_in_generation, is_bootable) in [
         (json!({&volume: ""}), 5, true),
+        // The volume was attached after the replication, or was not copied.
         (json!({&volume: ""}), 6, false),
         (json!({}), 5, false),
         // The root disk was converted to the volume after this replication.
@@ -133,10 +134,10 @@ fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
     for has_tpm in [false, true] {
         let mut vm = vm(&json!({"settings": {"tpm": has_tpm}}));
         vm.volumes
-            .push(attached_volume(StorageClass::Shared).to_vm_volume(1, false));
+            .push(attached_volume(StorageClass::Shared).new_attachment(1));
         vm.volumes[0].boot = true;
-        assert_eq!(vm.failover_blocker(false), None);
-        assert_eq!(vm.failover_blocker(true).is_some(), has_tpm);
+        assert_eq!(vm.failover_blocker(AFTER_CRASH), None);
+        assert_eq!(vm.failover_blocker(AFTER_SHUTDOWN).is_some(), has_tpm);
     }
 }
 
@@ -146,9 +147,11 @@ fn a_replica_that_may_be_the_last_copy_is_kept() {
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
     for (changes, node_alive, missing, is_dispensable) in [
         (&complete, true, json!([]), true),
+        // The VM's node is down, or has lost one of the VM's own files or its volume.
         (&complete, false, json!([]), false),
         (&complete, true, json!(["own_file"]), false),
         (&complete, true, json!([{"volume": VOLUME}]), false),
+        // A lost volume does not count if the replica lacks it too.
         (&root_only, true, json!([{"volume": VOLUME}]), true),
         (&root_only, true, json!([{"volume": VOLUME}, "own_file"]), false),
     ] {
@@ -198,36 +201,36 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
-    records.put_vm_with_volume(StorageClass::Local, &json!({})).await;
-    assert!(!records.fail_over().await, "the volume has no replica");
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
+    fixture.put_vm_with_volume(StorageClass::Local, &json!({})).await;
+    assert!(!fixture.fail_over().await, "the volume has no replica");
 
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
-    records.put_vm_with_volume(StorageClass::Local, &complete).await;
+    fixture.put_vm_with_volume(StorageClass::Local, &complete).await;
     let mut superseded = plasmavmc_store::vm::migration::migration_eviction_record(&vm(&json!({})), 1);
     superseded.trash_item = Some(Uuid::nil());
-    records
+    fixture
         .put(&keys::evicted(&healthy_node(), VM), &superseded)
         .await;
     assert!(
-        !records.fail_over().await,
+        !fixture.fail_over().await,
         "the target has not yet moved its older copy to the trash"
     );
 
     // The failover now succeeds, and the disks on the lost node go to the trash.
-    records
+    fixture
         .store
         .delete_eviction_record(&healthy_node(), VM)
         .await
         .unwrap();
-    assert!(records.fail_over().await);
-    assert_eq!(records.vm().await.value.placement.epoch, 4);
-    let item = records.store.trash(None).await.unwrap().remove(0).value;
+    assert!(fixture.fail_over().await);
+    assert_eq!(fixture.vm().await.value.placement.epoch, 4);
+    let item = fixture.store.trash(None).await.unwrap().remove(0).value;
     assert_eq!(item.reason, TrashReason::Superseded);
     assert_eq!(item.volumes.len(), 1);
     assert_eq!(
-        records
+        fixture
             .store
             .evicted(&lost_node(), VM)
             .await
@@ -237,7 +240,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
         Some(item.id)
     );
     let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
-    assert!(records.tasks(&lost_node()).await.iter().any(is_trashed));
+    assert!(fixture.tasks(&lost_node()).await.iter().any(is_trashed));
 
     // A migration completes only if the target is alive and can reach the volume.
     let report = MigrationReport {
@@ -260,33 +263,33 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
             false,
         ),
     ] {
-        records.reset().await;
-        records
+        fixture.reset().await;
+        fixture
             .put_vm_with_volume(class, &json!({"migration": migration()}))
             .await;
-        records.write(removed_key.iter().map(Op::delete).collect()).await;
-        let volume_epoch = records.volume().await.value.volume.epoch;
-        records
+        fixture.write(removed_key.iter().map(Op::delete).collect()).await;
+        let volume_epoch = fixture.volume().await.value.volume.epoch;
+        fixture
             .store
-            .apply_migration_report(&lost_node(), VM, &report, 0)
+            .apply_migration_report(&lost_node(), VM, &report, NOW_MS)
             .await
             .unwrap();
-        let after = records.vm().await.value;
+        let after = fixture.vm().await.value;
         assert_eq!(
             after.placement.node == healthy_node(),
             is_moved,
             "{class:?}, {removed_key:?}"
         );
         assert_eq!(after.next_epoch(), 5, "the migration's epoch is never reused");
-        assert_eq!(records.volume().await.value.volume.epoch > volume_epoch, is_moved);
+        assert_eq!(fixture.volume().await.value.volume.epoch > volume_epoch, is_moved);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    fixture.reset().await;
     let mut moving = volume(StorageClass::Local);
     let to = Location {
         node: Some(healthy_node().to_string()),
@@ -303,7 +306,7 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         ..current.clone()
     };
     moving.volume.moving = Some(Box::new(current.clone()));
-    records.put_volume(&moving).await;
+    fixture.put_volume(&moving).await;
 
     // A move discards its source only after a successful report from its target.
     for (node, task, error, is_moved) in [
@@ -312,8 +315,8 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         (healthy_node(), &current, "the disk is full", false),
         (healthy_node(), &current, "", true),
     ] {
-        records.put_volume(&moving).await;
-        records
+        fixture.put_volume(&moving).await;
+        fixture
             .write(vec![moving.move_task(task, node.as_str(), "").unwrap()])
             .await;
         let report = StorageReport {
@@ -325,12 +328,12 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         store.apply_storage_report(&node, &report).await.unwrap();
         let is_discarded = |task: &TaskRecord| matches!(task.task, Task::Discard { .. });
         assert_eq!(
-            records.tasks(&lost_node()).await.iter().any(is_discarded),
+            fixture.tasks(&lost_node()).await.iter().any(is_discarded),
             is_moved,
             "{node}, {report:?}"
         );
         assert_eq!(
-            records.volume().await.value.volume.location() == current.to,
+            fixture.volume().await.value.volume.location() == current.to,
             is_moved
         );
     }
@@ -339,8 +342,8 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     let current = Replication::new(healthy_node(), 60);
     let former = Replication::new(healthy_node(), 60);
     let vm = vm(&json!({"disks": {"replication": current}}));
-    records.put_vm(&vm).await;
-    records
+    fixture.put_vm(&vm).await;
+    fixture
         .write(vec![
             current.keep_replica_op(&vm).unwrap(),
             former.keep_replica_op(&vm).unwrap(),
@@ -368,7 +371,7 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         };
         store.apply_storage_report(&node, &report).await.unwrap();
         assert_eq!(
-            records.vm().await.value.complete_replica().is_some(),
+            fixture.vm().await.value.complete_replica().is_some(),
             is_confirmed,
             "{node}, {report:?}"
         );
@@ -377,27 +380,27 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_report_removes_only_what_was_marked_for_deletion() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
 
     // A deleted VM takes only its own, unprotected root volume with it.
     for (is_owned_by_vm, is_protected, is_deleted) in
         [(true, false, true), (true, true, false), (false, false, false)]
     {
-        records.reset().await;
+        fixture.reset().await;
         let mut volume = attached_volume(StorageClass::Shared);
         volume.volume.protected = is_protected;
         let mut vm = vm(&json!({"desired": "deleted", "disks": {"trash_item": Uuid::max()}}));
-        vm.volumes.push(volume.to_vm_volume(1, false));
+        vm.volumes.push(volume.new_attachment(1));
         vm.volumes[0].is_root_disk = is_owned_by_vm;
-        records.put_vm(&vm).await;
-        records.put_volume(&volume).await;
+        fixture.put_vm(&vm).await;
+        fixture.put_volume(&volume).await;
         let gone_report = observed(&json!({"phase": "gone"}));
         store
             .observe(&lost_node(), VM, &gone_report, &ReportedVolumes::default())
             .await
             .unwrap();
-        let after = records.volume().await.value.volume;
+        let after = fixture.volume().await.value.volume;
         assert_eq!(after.vm(), None);
         assert_eq!(
             after.deleting, is_deleted,
@@ -407,14 +410,14 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
     }
 
     // A file that a report omits stays in the VM's record.
-    records.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
+    fixture.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
     let without_root = observed(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
     store
         .observe(&lost_node(), VM, &without_root, &ReportedVolumes::default())
         .await
         .unwrap();
     assert_eq!(
-        json!(records.vm().await.value.disks.files),
+        json!(fixture.vm().await.value.disks.files),
         json!(["efivars.fd", "root"])
     );
 
@@ -429,12 +432,12 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         ..SnapshotReport::default()
     };
     for (state, epoch, is_kept) in [("ready", 3, true), ("deleting", 2, true), ("deleting", 3, false)] {
-        records.put_vm(&vm(&with_snapshot(state))).await;
+        fixture.put_vm(&vm(&with_snapshot(state))).await;
         store
-            .apply_snapshot_report(&lost_node(), VM, epoch, &report, 0)
+            .apply_snapshot_report(&lost_node(), VM, epoch, &report, NOW_MS)
             .await
             .unwrap();
-        let after = records.vm().await.value;
+        let after = fixture.vm().await.value;
         assert_eq!(
             after.snapshots.entries.len(),
             usize::from(is_kept),
@@ -451,7 +454,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         (json!({"image": null, "rescue": image}), true),
         (json!({"image": null, "cdroms": {"0": image}}), true),
     ] {
-        records.put_vm(&vm(&changes)).await;
+        fixture.put_vm(&vm(&changes)).await;
         assert_eq!(
             store.find_vm_using_image(IMAGE).await.unwrap().is_some(),
             is_used,
@@ -462,7 +465,7 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         let mut image_volume = volume(StorageClass::Local);
         image_volume.image = vm(&json!({})).image;
         image_volume.volume.provisioned = is_created;
-        records.put_volume(&image_volume).await;
+        fixture.put_volume(&image_volume).await;
         assert_eq!(
             store.find_volume_awaiting_image(IMAGE).await.unwrap().is_some(),
             !is_created

@@ -1,5 +1,7 @@
 //! Tests of how the control plane handles a node's inventory of VMs and volumes, and nodes that have not
 //! reported one. An *orphan* is a VM or volume that a node has, but that belongs to no project.
+//!
+//! The protocol calls an inventory `Holdings`. An *epoch* counts a VM's placements on a node.
 
 use hearth_types::Name;
 use plasmavmc_client::agent::{Assignment, HeldVolume, Holdings, HoldingsReply, MigrateIn};
@@ -31,8 +33,8 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
     let empty = Holdings::default();
     let mut vm_and_volume = inventory_with_vm(3);
     vm_and_volume.volumes.push(HeldVolume {
@@ -44,94 +46,104 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
 
     // The node may have deleted the VM and the volume since it built its inventory, so it must confirm them
     // first.
-    let reply = records.report_inventory(&lost_node(), &vm_and_volume).await;
+    let reply = fixture.report_inventory(&lost_node(), &vm_and_volume).await;
     assert_eq!(reply.unconfirmed, [VM.to_string(), VOLUME.to_string()]);
-    assert!(!records.has_key(&volume_key(VOLUME)).await);
+    assert!(!fixture.has_key(&volume_key(VOLUME)).await);
     vm_and_volume.confirmed.push(VOLUME.to_string());
-    records.report_inventory(&lost_node(), &vm_and_volume).await;
-    assert!(records.has_key(&volume_key(VOLUME)).await);
+    fixture.report_inventory(&lost_node(), &vm_and_volume).await;
+    assert!(fixture.has_key(&volume_key(VOLUME)).await);
     vm_and_volume.confirmed.clear();
 
     // Only an inventory from the orphans' own node that lacks them removes their records.
-    records.put_orphan_vm(vm(&json!({}))).await;
+    fixture.put_orphan_vm(vm(&json!({}))).await;
     for (node, inventory, is_kept) in [
         (healthy_node(), &empty, true),
         (lost_node(), &vm_and_volume, true),
         (lost_node(), &empty, false),
     ] {
-        records.report_inventory(&node, inventory).await;
+        fixture.report_inventory(&node, inventory).await;
         assert_eq!(
-            records.has_key(&vm_key(VM)).await,
+            fixture.has_key(&vm_key(VM)).await,
             is_kept,
             "{node}, {inventory:?}"
         );
         assert_eq!(
-            records.has_key(&volume_key(VOLUME)).await,
+            fixture.has_key(&volume_key(VOLUME)).await,
             is_kept,
             "{node}, {inventory:?}"
         );
     }
-    records.put_orphan_volume(StorageClass::Shared).await;
-    records.report_inventory(&lost_node(), &empty).await;
+    fixture.put_orphan_volume(StorageClass::Shared).await;
+    fixture.report_inventory(&lost_node(), &empty).await;
     assert!(
-        records.has_key(&volume_key(VOLUME)).await,
+        fixture.has_key(&volume_key(VOLUME)).await,
         "a shared volume may be missing only because its storage is not mounted"
     );
 
     // An orphan keeps its network's number reserved.
-    assert_eq!(records.store.free_network_number().await.unwrap(), Some(1));
+    assert_eq!(fixture.store.free_network_number().await.unwrap(), Some(1));
     let network = json!({"name": "lan", "number": 1, "subnet": "10.77.0.0/24"});
-    records.put_orphan_vm(vm(&json!({"network": network}))).await;
-    assert_eq!(records.store.free_network_number().await.unwrap(), Some(2));
+    fixture.put_orphan_vm(vm(&json!({"network": network}))).await;
+    assert_eq!(fixture.store.free_network_number().await.unwrap(), Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
     let mut deleted = inventory_with_vm(2);
     deleted.vms[0].delete = true;
     let mut arriving = inventory_with_vm(4);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
 
-    // The VM's record is in epoch 3. `is_restored` means that Chainfire was restored from a backup.
+    // The VM's record is in epoch 3. Once the store is restored from a backup, an epoch can be used twice.
+    let restored_store = true;
+    let original_store = false;
+    let trashed = true;
+    let kept = false;
     for (case, node, mut inventory, is_restored, is_trashed) in [
         (
             "an earlier epoch",
             healthy_node(),
             inventory_with_vm(2),
-            false,
-            true,
+            original_store,
+            trashed,
         ),
         (
             "the same epoch",
             healthy_node(),
             inventory_with_vm(3),
-            false,
-            false,
+            original_store,
+            kept,
         ),
         (
             "an epoch that was reused",
             healthy_node(),
             inventory_with_vm(3),
-            true,
-            true,
+            restored_store,
+            trashed,
         ),
-        ("its own node", lost_node(), inventory_with_vm(2), false, false),
-        ("being deleted", healthy_node(), deleted, false, false),
-        ("being received", healthy_node(), arriving, false, false),
+        (
+            "its own node",
+            lost_node(),
+            inventory_with_vm(2),
+            original_store,
+            kept,
+        ),
+        ("being deleted", healthy_node(), deleted, original_store, kept),
+        ("being received", healthy_node(), arriving, original_store, kept),
     ] {
-        records.reset().await;
+        fixture.reset().await;
         if is_restored {
-            records.restore_cluster().await;
+            fixture.restore_cluster().await;
         }
         let before = vm(&json!({}));
-        records.put_vm(&before).await;
+        fixture.put_vm(&before).await;
 
         // A later generation alone does not make a copy the newer one.
         inventory.vms[0].generation = before.generation + 1;
-        records.report_inventory(&node, &inventory).await;
-        assert_eq!(records.vm().await.value, before, "{case}");
-        let evicted = records.store.evicted(&node, VM).await.unwrap();
+        fixture.report_inventory(&node, &inventory).await;
+        assert_eq!(fixture.vm().await.value, before, "{case}");
+        let evicted = fixture.store.evicted(&node, VM).await.unwrap();
         assert_eq!(evicted.is_some(), is_trashed, "{case}");
         if let Some(evicted) = evicted {
             assert!(evicted.trash_item.is_some(), "{case}");
@@ -143,9 +155,9 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
 /// A node creates a new root disk unless the VM's record says that one exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
 
-    // Variants of the VM's record.
+    // Variants of the VM's record. A VM's machine type is pinned when it first runs.
     let plain = json!({});
     let has_run = json!({"pinned_machine_type": "q35"});
     let has_run_without_ha = json!({"pinned_machine_type": "q35", "ha": false});
@@ -163,53 +175,58 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
     let with_root = Some(json!({"disks": {"files": ["root"], "missing": []}}));
     let without_root = Some(json!({"disks": {"files": [], "missing": []}}));
 
-    // `is_journaled` means that the node's inventory lists the VM.
-    for (changes, report, is_journaled, has_root) in [
-        (&plain, &None, true, false),
-        (&has_run, &None, true, true),
-        (&failed_over, &None, true, false),
-        (&plain, &with_root, true, true),
-        (&has_run, &without_root, true, false),
-        (&has_run, &running, true, true),
-        (&has_run, &starting, true, false),
-        (&has_run, &starting, false, true),
-        (&has_run_without_ha, &starting, true, true),
-        (&plain, &stopped, true, false),
-        (&plain, &stopped, false, true),
-        (&plain, &starting, false, false),
-        (&new, &stopped, false, false),
-        (&on_hold, &stopped, false, false),
-        (&without_image, &stopped, true, true),
-        (&layered, &stopped, true, true),
-        (&snapshotted, &stopped, true, true),
+    let listed = true;
+    let unlisted = false;
+    for (changes, report, is_in_inventory, has_root) in [
+        // Without a report, the disk exists if the VM has run and its record has no list of files.
+        (&plain, &None, listed, false),
+        (&has_run, &None, listed, true),
+        (&failed_over, &None, listed, false),
+        // A report that lists the files decides.
+        (&plain, &with_root, listed, true),
+        (&has_run, &without_root, listed, false),
+        // A VM that has run has its disk, unless an HA restart on this node is still recreating it.
+        (&has_run, &running, listed, true),
+        (&has_run, &starting, listed, false),
+        (&has_run, &starting, unlisted, true),
+        (&has_run_without_ha, &starting, listed, true),
+        // A VM that never ran has a disk only if there are signs of a restore, clone or snapshot.
+        (&plain, &stopped, listed, false),
+        (&plain, &stopped, unlisted, true),
+        (&plain, &starting, unlisted, false),
+        (&new, &stopped, unlisted, false),
+        (&on_hold, &stopped, unlisted, false),
+        (&without_image, &stopped, listed, true),
+        (&layered, &stopped, listed, true),
+        (&snapshotted, &stopped, listed, true),
     ] {
-        records.reset().await;
-        records.put_vm(&vm(changes)).await;
+        fixture.reset().await;
+        fixture.put_vm(&vm(changes)).await;
         if let Some(report) = report {
-            records.put(&keys::observed(VM), &observed(report)).await;
+            fixture.put(&keys::observed(VM), &observed(report)).await;
         }
-        let inventory = if is_journaled {
+        let inventory = if is_in_inventory {
             inventory_with_vm(3)
         } else {
             Holdings::default()
         };
-        records.report_inventory(&lost_node(), &inventory).await;
-        let files = records.vm().await.value.disks.files.unwrap_or_default();
+        fixture.report_inventory(&lost_node(), &inventory).await;
+        let files = fixture.vm().await.value.disks.files.unwrap_or_default();
         assert_eq!(
             files.contains("root"),
             has_root,
-            "{changes}, {report:?}, journaled: {is_journaled}"
+            "{changes}, {report:?}, in inventory: {is_in_inventory}"
         );
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    fixture.reset().await;
     store.check_all_reported().await.unwrap();
-    records.restore_cluster().await;
+    fixture.restore_cluster().await;
     store.cluster(Some(&healthy_node())).await.unwrap();
     assert_eq!(store.awaited_nodes().await.unwrap(), [lost_node()]);
     assert!(store.check_all_reported().await.is_err());

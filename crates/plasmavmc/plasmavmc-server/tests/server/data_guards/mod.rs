@@ -172,7 +172,7 @@ impl StoreFixture {
     async fn put_vm_with_volume(&self, class: StorageClass, changes: &Value) {
         let volume = attached_volume(class);
         let mut vm = vm(changes);
-        vm.volumes.push(volume.to_vm_volume(1, false));
+        vm.volumes.push(volume.new_attachment(1));
         self.put_vm(&vm).await;
         self.put_volume(&volume).await;
     }
@@ -211,6 +211,7 @@ impl StoreFixture {
     /// Marks the records as restored from a backup of Chainfire, with no node having reported since.
     async fn restore_cluster(&self) {
         let mut info = json!(self.store.cluster(None).await.unwrap());
+        // The server detects a restore by a recorded cluster id that differs from the store's own.
         info["chainfire"] = json!(1);
         self.put_text("/plasmavmc/v1/cluster/info", &info.to_string())
             .await;

@@ -16,18 +16,18 @@ use crate::harness::{assert_refused, name, wait_until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_from_it() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    let (_server, client, project) = records.cluster.start_default_server().await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    let (_server, client, project) = fixture.cluster.start_default_server().await;
     let tiny = name("tiny");
     let image = store.image_by_name(None, &tiny).await.unwrap().unwrap().value;
 
     // The marker belongs to an earlier image of the same name.
     let marker = DeferredDeletion::new(None, &tiny, image.created_at_ms - 1);
-    records.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
+    fixture.write(vec![marker.write(deferred::IMAGES).unwrap()]).await;
 
     // Deleting any image also processes the markers for deferred deletions.
-    records.cluster.import_image(&client, "unused").await;
+    fixture.cluster.import_image(&client, "unused").await;
     client.delete_image(&name("unused")).await.unwrap();
     wait_until("the marker is gone", async || {
         let is_marked = store.is_deferred(deferred::IMAGES, &marker).await.unwrap();
@@ -40,7 +40,7 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     let mut image_volume = volume(StorageClass::Local);
     image_volume.image = Some(ImageReference::from(&image));
     image_volume.volume.provisioned = false;
-    records.put_volume(&image_volume).await;
+    fixture.put_volume(&image_volume).await;
     let result = client.delete_image(&tiny).await;
     assert_refused(
         result,
@@ -55,27 +55,27 @@ async fn image_is_not_deleted_by_a_stale_marker_or_while_a_volume_is_created_fro
     );
 
     image_volume.volume.provisioned = true;
-    records.put_volume(&image_volume).await;
+    fixture.put_volume(&image_volume).await;
     client.delete_project_image(&project, &private).await.unwrap();
     assert!(store.images().await.unwrap().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
     let liveness_keys = [
         keys::session(&healthy_node()),
         guard::lease_key(healthy_node().as_str()),
     ];
-    records
+    fixture
         .write(liveness_keys.iter().map(Op::delete).collect())
         .await;
-    records.put_volume(&volume(StorageClass::Local)).await;
-    let (_server, client, project) = records.cluster.start_default_server().await;
-    let project_id = records.cluster.iam.authorizer().project(&project).unwrap().id;
+    fixture.put_volume(&volume(StorageClass::Local)).await;
+    let (_server, client, project) = fixture.cluster.start_default_server().await;
+    let project_id = fixture.cluster.iam.authorizer().project(&project).unwrap().id;
     let item = trash_item(&json!({"project_id": project_id, "created_at_ms": now_ms()}));
-    records.write(vec![item.put().unwrap()]).await;
+    fixture.write(vec![item.put().unwrap()]).await;
     let id = item.id.to_string();
     let request = TrashRestore::default();
 
@@ -83,7 +83,7 @@ async fn a_lost_node_is_not_removed_with_a_volume_and_its_trash_is_not_restored(
     assert_refused(result, "which has the data, is unreachable");
     assert_refused(client.delete_node(&lost_node()).await, "still has VMs or volumes");
 
-    records
+    fixture
         .write(vec![Op::delete(keys::volume(PROJECT, VOLUME))])
         .await;
     client.delete_node(&lost_node()).await.unwrap();

@@ -1,5 +1,5 @@
 //! Tests that a restore from the trash or an adoption neither overwrites data that is still needed nor takes
-//! resources from another VM.
+//! resources from another VM. An adoption gives a project an orphan: a VM or volume that only its node knows.
 
 use hearth_service::error::ApiError;
 use hearth_types::VmId;
@@ -70,8 +70,8 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
     let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
     let plain = stopped_vm(&json!({}));
     let changed = stopped_vm(&json!({"power_generation": 4}));
@@ -94,12 +94,12 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
             NOT_STOPPED,
         ),
     ] {
-        records.put_vm(vm).await;
-        records.put(&keys::observed(VM), &observed(&report)).await;
-        assert_outcome(records.overwrite(&item).await, refusal, case);
+        fixture.put_vm(vm).await;
+        fixture.put(&keys::observed(VM), &observed(&report)).await;
+        assert_outcome(fixture.overwrite(&item).await, refusal, case);
     }
 
-    records.put(&keys::observed(VM), &observed(&json!({}))).await;
+    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
 
     // Even a stopped VM is not overwritten if that would lose data, or if its disk has moved.
     let protected = stopped_vm(&json!({"settings": {"deletion_protection": true}}));
@@ -109,7 +109,7 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     let mut converted = plain.clone();
     converted
         .volumes
-        .push(attached_volume(StorageClass::Shared).to_vm_volume(1, false));
+        .push(attached_volume(StorageClass::Shared).new_attachment(1));
     converted.volumes[0].boot = true;
     for (case, vm, refusal) in [
         ("protected", protected, Some("has deletion protection")),
@@ -131,12 +131,12 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
             LOSES_SNAPSHOT,
         ),
     ] {
-        records.put_vm(&vm).await;
-        assert_outcome(records.overwrite(&item).await, refusal, case);
+        fixture.put_vm(&vm).await;
+        assert_outcome(fixture.overwrite(&item).await, refusal, case);
     }
 
-    // Disks that the failover superseded contain the snapshots taken before it. Other trashed disks contain
-    // the snapshots taken after it.
+    // The VM failed over at 2000 ms. The disks that it left behind (`superseded`) contain only the earlier
+    // snapshots. Disks that were trashed since (`replaced`) contain only the later ones.
     let failover =
         json!({"replica": "", "volumes": [], "from": healthy_node(), "at_ms": 2000, "replica_age_s": 0});
     for (reason, snapshot_at_ms, refusal) in [
@@ -148,15 +148,15 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
         let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS), "reason": reason}));
         let mut vm = vm_with_snapshot_at(snapshot_at_ms);
         vm.disks.promotion = serde_json::from_value(failover.clone()).unwrap();
-        records.put_vm(&vm).await;
-        assert_outcome(records.overwrite(&item).await, refusal, reason);
+        fixture.put_vm(&vm).await;
+        assert_outcome(fixture.overwrite(&item).await, refusal, reason);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
     let item_for_class =
         |class| trash_item(&json!({"id": id_at(TRASHED_AT_MS), "vm": null, "volumes": [volume(class)]}));
     let item = item_for_class(StorageClass::Local);
@@ -177,11 +177,11 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
             "leaving a VM" => current.volume = attached_volume(StorageClass::Local).volume.detach().unwrap(),
             _ => {}
         }
-        records.put_volume(&current).await;
-        assert_outcome(records.overwrite(&item).await, refusal, case);
+        fixture.put_volume(&current).await;
+        assert_outcome(fixture.overwrite(&item).await, refusal, case);
     }
 
-    records.put(&keys::observed(VM), &observed(&json!({}))).await;
+    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
 
     // An attached volume also depends on the state and the snapshots of its VM.
     let older = vm_with_snapshot_at(TRASHED_AT_MS - 1);
@@ -198,41 +198,41 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
         ("a snapshot in Ceph", StorageClass::Rbd, older, LOSES_SNAPSHOT),
     ] {
         let current = attached_volume(class);
-        holder.volumes.push(current.to_vm_volume(1, false));
-        records.put_vm(&holder).await;
-        records.put_volume(&current).await;
-        assert_outcome(records.overwrite(&item_for_class(class)).await, refusal, case);
+        holder.volumes.push(current.new_attachment(1));
+        fixture.put_vm(&holder).await;
+        fixture.put_volume(&current).await;
+        assert_outcome(fixture.overwrite(&item_for_class(class)).await, refusal, case);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
     let vm_item = trash_item(&json!({"parts": []}));
     let volume_item = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
 
     // The original id is reused only if no record or orphan has it.
     for case in ["gone", "orphaned", "existing"] {
-        records.reset().await;
+        fixture.reset().await;
         if case == "orphaned" {
-            records.put_orphan_vm(vm(&json!({}))).await;
-            records.put_orphan_volume(StorageClass::Local).await;
+            fixture.put_orphan_vm(vm(&json!({}))).await;
+            fixture.put_orphan_volume(StorageClass::Local).await;
         } else if case == "existing" {
-            records.put_vm_with_volume(StorageClass::Local, &json!({})).await;
-            assert_outcome(records.restore(&vm_item, None).await, Some("still exists"), case);
+            fixture.put_vm_with_volume(StorageClass::Local, &json!({})).await;
+            assert_outcome(fixture.restore(&vm_item, None).await, Some("still exists"), case);
         }
-        let id = records.restore(&vm_item, Some("copy")).await.unwrap();
+        let id = fixture.restore(&vm_item, Some("copy")).await.unwrap();
         assert_eq!(id == *VM.as_uuid(), case == "gone", "{case}");
-        let id = records.restore(&volume_item, Some("copy")).await.unwrap();
+        let id = fixture.restore(&volume_item, Some("copy")).await.unwrap();
         assert_eq!(id == *VOLUME.as_uuid(), case == "gone", "{case}");
     }
 
     // A restored VM gets its boot volume back only if that is free.
-    records.reset().await;
+    fixture.reset().await;
     let mut trashed_vm = vm(&json!({}));
     trashed_vm
         .volumes
-        .push(attached_volume(StorageClass::Local).to_vm_volume(1, false));
+        .push(attached_volume(StorageClass::Local).new_attachment(1));
     trashed_vm.volumes[0].boot = true;
     let item = trash_item(&json!({"parts": [], "vm": trashed_vm}));
     let other_vm = VmId::from_uuid(Uuid::max());
@@ -252,13 +252,13 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
             "on another node" => boot.volume.node = Some(healthy_node().to_string()),
             _ => {}
         }
-        records.put_volume(&boot).await;
+        fixture.put_volume(&boot).await;
         let refusal = (case != "free").then_some("is deleted or in use");
-        assert_outcome(records.restore(&item, None).await, refusal, case);
+        assert_outcome(fixture.restore(&item, None).await, refusal, case);
 
         // An adoption attaches volumes too.
         if matches!(case, "free" | "attached" | "deleting") {
-            let mut plan = records.plan().await;
+            let mut plan = fixture.plan().await;
             let refusal = (case != "free").then_some("is not a free volume");
             assert_outcome(
                 plan.attach(&trashed_vm, &trashed_vm.volumes[0]).await,
@@ -271,20 +271,20 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
     // Releasing a VM frees the address in its record, so an orphan whose address conflicts must be stored
     // without one.
     for conflict in [false, true] {
-        records.reset().await;
+        fixture.reset().await;
         let orphan = OrphanVm {
             version: 1,
             vm: vm(&json!({})),
             conflict,
         };
-        records.put(&vm_key(VM), &orphan).await;
-        let stored = records.store.orphan_vms().await.unwrap().remove(0);
-        let mut plan = records.plan().await;
+        fixture.put(&vm_key(VM), &orphan).await;
+        let stored = fixture.store.orphan_vms().await.unwrap().remove(0);
+        let mut plan = fixture.plan().await;
         plan.delete_vm(&stored).await.unwrap();
         let (change, _) = plan.finish().unwrap();
-        assert!(records.commit(change).await);
+        assert!(fixture.commit(change).await);
         assert_eq!(
-            records.vm().await.value.placement.address.is_unspecified(),
+            fixture.vm().await.value.placement.address.is_unspecified(),
             conflict
         );
     }

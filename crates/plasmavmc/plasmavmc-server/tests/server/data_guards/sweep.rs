@@ -21,13 +21,14 @@ use super::{
 };
 use crate::harness::name;
 
+const NOW_MS: i64 = 0;
 const STUCK_TIMEOUT_MS: i64 = 60_000;
 const FUTURE_VERSION_RECORD: &str = r#"{"version": 99}"#;
 
 impl StoreFixture {
     async fn sweep(&self) {
         self.store
-            .sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS)
+            .sweep(&leader_guard(), NOW_MS, STUCK_TIMEOUT_MS)
             .await
             .unwrap();
     }
@@ -42,8 +43,8 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_frees_only_resources_known_to_have_no_owner() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
     let web = vm(&json!({}));
     let vm_key = keys::vm(PROJECT, VM);
     let address_key = keys::address(None, web.placement.address);
@@ -56,52 +57,52 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         "an unreadable VM",
         "a former leader",
     ] {
-        records.reset().await;
-        records.put(&address_key, &address_claim(&web)).await;
+        fixture.reset().await;
+        fixture.put(&address_key, &address_claim(&web)).await;
         let claim = store
             .update_claims_writes(&lost_node(), |alloc| alloc.restore(VM, web.resources))
             .await
             .unwrap();
-        assert!(records.commit(claim).await);
+        assert!(fixture.commit(claim).await);
         match case {
-            "a VM" => records.put_vm(&web).await,
-            "an orphan" => records.put_orphan_vm(web.clone()).await,
-            "an unreadable VM" => records.put_text(&vm_key, FUTURE_VERSION_RECORD).await,
-            "a former leader" => records.write(vec![Op::delete(LEADER)]).await,
+            "a VM" => fixture.put_vm(&web).await,
+            "an orphan" => fixture.put_orphan_vm(web.clone()).await,
+            "an unreadable VM" => fixture.put_text(&vm_key, FUTURE_VERSION_RECORD).await,
+            "a former leader" => fixture.write(vec![Op::delete(LEADER)]).await,
             _ => {}
         }
-        let outcome = store.sweep(&leader_guard(), 0, STUCK_TIMEOUT_MS).await;
+        let outcome = store.sweep(&leader_guard(), NOW_MS, STUCK_TIMEOUT_MS).await;
         assert_eq!(outcome.is_err(), case == "an unreadable VM", "{case}");
         let is_kept = case != "no VM";
-        assert_eq!(records.has_key(&address_key).await, is_kept, "{case}");
-        let claims = records.node(&lost_node()).await.alloc.value.alloc;
+        assert_eq!(fixture.has_key(&address_key).await, is_kept, "{case}");
+        let claims = fixture.node(&lost_node()).await.alloc.value.alloc;
         assert_eq!(claims.claim_of(VM).is_some(), is_kept, "{case}");
     }
 
     // An unreadable DNS record is kept.
-    records.reset().await;
+    fixture.reset().await;
     let foreign_name = format!("{}default/web", names::PREFIX);
-    records.put_text(&foreign_name, "unreadable").await;
-    records.sweep().await;
-    assert!(records.has_key(&foreign_name).await);
+    fixture.put_text(&foreign_name, "unreadable").await;
+    fixture.sweep().await;
+    assert!(fixture.has_key(&foreign_name).await);
 
-    // A deleted VM is released only if it was reported gone in its current epoch.
-    records.reset().await;
-    records.put_vm(&vm(&json!({"desired": "deleted"}))).await;
+    // A deleted VM is released only if it was reported gone in its current placement epoch, which is 3.
+    fixture.reset().await;
+    fixture.put_vm(&vm(&json!({"desired": "deleted"}))).await;
     for (epoch, is_kept) in [(2, true), (3, false)] {
         let gone = observed(&json!({"phase": "gone", "epoch": epoch}));
-        records.put(&keys::observed(VM), &gone).await;
-        records.sweep().await;
-        assert_eq!(records.has_key(&vm_key).await, is_kept, "gone in epoch {epoch}");
+        fixture.put(&keys::observed(VM), &gone).await;
+        fixture.sweep().await;
+        assert_eq!(fixture.has_key(&vm_key).await, is_kept, "gone in epoch {epoch}");
     }
 
     // The target of a migration keeps its assignment; an unrelated node does not.
-    records.reset().await;
-    records.put_text(&keys::session(&lost_node()), "{}").await;
-    records.put_vm(&vm(&json!({"migration": migration()}))).await;
+    fixture.reset().await;
+    fixture.put_text(&keys::session(&lost_node()), "{}").await;
+    fixture.put_vm(&vm(&json!({"migration": migration()}))).await;
     for (node, has_vm) in [(healthy_node(), true), (name("former"), false)] {
         let key = keys::assign(&node, VM);
-        records.put(&key, &assignment_of(&web)).await;
+        fixture.put(&key, &assignment_of(&web)).await;
         assert_eq!(
             store.assignments(&node).await.unwrap().vms.len(),
             usize::from(has_vm),
@@ -113,15 +114,15 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
             "{node}"
         );
         assert!(store.vms_on(&node).await.unwrap().is_empty(), "{node}");
-        records.sweep().await;
-        assert_eq!(records.has_key(&key).await, has_vm, "{node}");
+        fixture.sweep().await;
+        assert_eq!(fixture.has_key(&key).await, has_vm, "{node}");
     }
 
     // The task that deletes a replica remains until it is done or its node is removed.
-    records.reset().await;
+    fixture.reset().await;
     let replica = Replication::new(lost_node(), 60);
     let obsolete = Replication::new(lost_node(), 60);
-    records
+    fixture
         .write(vec![
             replica.keep_replica_op(&web).unwrap(),
             obsolete.delete_replica_op().unwrap(),
@@ -135,13 +136,13 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         .apply_storage_report(&lost_node(), &unfinished)
         .await
         .unwrap();
-    records.sweep().await;
-    assert_eq!(records.tasks(&lost_node()).await.len(), 2);
-    records
+    fixture.sweep().await;
+    assert_eq!(fixture.tasks(&lost_node()).await.len(), 2);
+    fixture
         .write(vec![Op::delete(keys::node_info(&lost_node()))])
         .await;
-    records.sweep().await;
-    let tasks = records.tasks(&lost_node()).await;
+    fixture.sweep().await;
+    let tasks = fixture.tasks(&lost_node()).await;
     assert_eq!(tasks.len(), 1);
     assert_eq!(
         tasks[0].id, replica.id,
@@ -151,12 +152,12 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
-    let records = StoreFixture::start().await;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    fixture.reset().await;
     let mut local = volume(StorageClass::Local);
-    records.put_volume(&local).await;
-    assert!(records.has_volume_claim(&lost_node()).await);
-    assert!(!records.has_volume_claim(&healthy_node()).await);
+    fixture.put_volume(&local).await;
+    assert!(fixture.has_volume_claim(&lost_node()).await);
+    assert!(!fixture.has_volume_claim(&healthy_node()).await);
 
     let to = Location {
         node: Some(healthy_node().to_string()),
@@ -170,27 +171,27 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         epoch: 2,
         sender: lost_node().to_string(),
     }));
-    records.put_volume(&local).await;
+    fixture.put_volume(&local).await;
     assert!(
-        records.has_volume_claim(&healthy_node()).await,
+        fixture.has_volume_claim(&healthy_node()).await,
         "the target of a move"
     );
     assert!(
-        records.has_volume_claim(&lost_node()).await,
+        fixture.has_volume_claim(&lost_node()).await,
         "the source of a move"
     );
 
-    records.reset().await;
-    records.put_vm(&vm(&json!({"migration": migrating}))).await;
+    fixture.reset().await;
+    fixture.put_vm(&vm(&json!({"migration": migrating}))).await;
     assert!(
-        records.has_volume_claim(&healthy_node()).await,
+        fixture.has_volume_claim(&healthy_node()).await,
         "the target of a migration"
     );
 
     for (class, is_claimed) in [(StorageClass::Local, true), (StorageClass::Shared, false)] {
-        records.put_orphan_volume(class).await;
+        fixture.put_orphan_volume(class).await;
         assert_eq!(
-            records.has_volume_claim(&lost_node()).await,
+            fixture.has_volume_claim(&lost_node()).await,
             is_claimed,
             "an orphan, {class:?}"
         );
@@ -202,16 +203,16 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         (name("also-lost"), lost_node(), true),
         (healthy_node(), lost_node(), false),
     ] {
-        records.reset().await;
-        records
+        fixture.reset().await;
+        fixture
             .put_text(&keys::session(&name("also-healthy")), "{}")
             .await;
         let replication = Replication::new(replica.clone(), 60);
         let mut replicated = vm(&json!({"disks": {"replication": replication}}));
         replicated.placement.node = source.clone();
-        records.put_vm(&replicated).await;
+        fixture.put_vm(&replicated).await;
         assert_eq!(
-            records.has_volume_claim(&replica).await,
+            fixture.has_volume_claim(&replica).await,
             is_claimed,
             "from {source} to {replica}"
         );
@@ -220,9 +221,9 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreadable_record_is_not_treated_as_absent() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    fixture.reset().await;
     assert!(store.find_vm_using_image(IMAGE).await.unwrap().is_none());
     assert!(store.find_volume_awaiting_image(IMAGE).await.unwrap().is_none());
     assert!(store.owners().await.unwrap().is_empty());
@@ -232,21 +233,21 @@ async fn unreadable_record_is_not_treated_as_absent() {
         keys::image(Some(PROJECT), IMAGE),
         keys::networks(PROJECT),
     ] {
-        records.reset().await;
-        records.put_text(&key, FUTURE_VERSION_RECORD).await;
+        fixture.reset().await;
+        fixture.put_text(&key, FUTURE_VERSION_RECORD).await;
         assert!(store.owners().await.unwrap().contains(&PROJECT), "{key}");
     }
 
-    records
+    fixture
         .put_text(&keys::vm(PROJECT, VM), FUTURE_VERSION_RECORD)
         .await;
     assert!(store.find_vm_using_image(IMAGE).await.is_err());
     assert!(store.vms_of(PROJECT).await.is_err());
-    records
+    fixture
         .put_text(&keys::volume(PROJECT, VOLUME), FUTURE_VERSION_RECORD)
         .await;
     assert!(store.find_volume_awaiting_image(IMAGE).await.is_err());
-    records
+    fixture
         .put_text(&keys::image(None, IMAGE), FUTURE_VERSION_RECORD)
         .await;
     assert!(store.images().await.is_err());
@@ -255,14 +256,14 @@ async fn unreadable_record_is_not_treated_as_absent() {
     let key = guard::record_key(lost_node().as_str());
     for (version, is_readable) in [(99, false), (1, true)] {
         let record = json!({"version": version, "node": lost_node(), "boot_id": "", "incarnation": ""});
-        records.put_text(&key, &record.to_string()).await;
+        fixture.put_text(&key, &record.to_string()).await;
         assert_eq!(
             store.guards().await.unwrap()[&lost_node()].record.is_some(),
             is_readable
         );
         let revision = store.client().get(&key).await.unwrap().unwrap().mod_revision;
         let is_fenced = store
-            .fence(&lost_node(), revision, 0, &leader_guard())
+            .fence(&lost_node(), revision, NOW_MS, &leader_guard())
             .await
             .unwrap_or(false);
         assert_eq!(is_fenced, is_readable, "version {version}");
@@ -271,7 +272,7 @@ async fn unreadable_record_is_not_treated_as_absent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
 
@@ -283,22 +284,22 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
         created_at_ms: 5,
     };
     for case in ["unused", "created again", "has a VM", "named by a rule"] {
-        records.reset().await;
+        fixture.reset().await;
         let marker = DeferredDeletion::new(Some(PROJECT), &web, 5);
-        records.write(vec![marker.write(SECURITY_GROUPS).unwrap()]).await;
+        fixture.write(vec![marker.write(SECURITY_GROUPS).unwrap()]).await;
         let mut marked = group("web");
         match case {
             "created again" => marked.created_at_ms = 6,
-            "has a VM" => records.put_vm(&vm(&json!({"security_groups": [web]}))).await,
+            "has a VM" => fixture.put_vm(&vm(&json!({"security_groups": [web]}))).await,
             "named by a rule" => {
-                records
+                fixture
                     .put(&keys::security_group(PROJECT, &name("db")), &group("db"))
                     .await
             }
             _ => {}
         }
-        records.put(&key, &marked).await;
-        delete_unused(&records.store, Some(PROJECT)).await.unwrap();
-        assert_eq!(records.has_key(&key).await, case != "unused", "{case}");
+        fixture.put(&key, &marked).await;
+        delete_unused(&fixture.store, Some(PROJECT)).await.unwrap();
+        assert_eq!(fixture.has_key(&key).await, case != "unused", "{case}");
     }
 }

@@ -1,4 +1,7 @@
 //! Tests of which trash entries a node is ordered to purge.
+//!
+//! An entry is a disk in a node's trash, named `ITEM.DISK.REASON`. An item is the control plane's record of
+//! the entries that were trashed together.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -37,12 +40,12 @@ impl StoreFixture {
             entries: entries.collect(),
             ..TrashReport::default()
         };
-        !self
+        let orders = self
             .store
             .sync_trash(node, class, &report, RETENTION_MS)
             .await
-            .unwrap()
-            .is_empty()
+            .unwrap();
+        !orders.is_empty()
     }
 
     pub(super) async fn trash_states(&self) -> Vec<TrashItemState> {
@@ -58,26 +61,28 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
+    // An item is created at time 0, long before the retention period, unless the row says otherwise.
     for (changes, expires) in [
         (json!({"created_at_ms": now_ms() - RETENTION_MS}), true),
         (json!({"reason": "replaced"}), true),
         (json!({"created_at_ms": now_ms() - RETENTION_MS + 300_000}), false),
+        // The disks that a failover left behind never expire.
         (json!({"reason": "superseded"}), false),
         (json!({"state": {"restoring": {"at_ms": now_ms()}}}), false),
         // An abandoned restore starts a new retention period.
         (json!({"state": {"restoring": {"at_ms": 0}}}), false),
     ] {
         let item = trash_item(&changes);
-        records.reset().await;
-        records.write(vec![item.put().unwrap()]).await;
-        let is_purged = records
+        fixture.reset().await;
+        fixture.write(vec![item.put().unwrap()]).await;
+        let is_purged = fixture
             .is_purge_ordered(&lost_node(), StorageClass::Local, &[item.entry(VM.as_uuid())])
             .await;
         assert_eq!(is_purged, expires, "{changes}");
 
-        records.write(vec![item.put().unwrap()]).await;
-        records
+        fixture.write(vec![item.put().unwrap()]).await;
+        fixture
             .store
             .expire_trash(RETENTION_MS, &leader_guard())
             .await
@@ -87,19 +92,19 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
         } else {
             item.state
         };
-        assert_eq!(records.trash_states().await, [expected], "{changes}");
+        assert_eq!(fixture.trash_states().await, [expected], "{changes}");
     }
 
-    records
+    fixture
         .write(vec![trash_item(&json!({})).put().unwrap(), Op::delete(LEADER)])
         .await;
-    records
+    fixture
         .store
         .expire_trash(RETENTION_MS, &leader_guard())
         .await
         .unwrap();
     assert_eq!(
-        records.trash_states().await,
+        fixture.trash_states().await,
         [TrashItemState::Retained],
         "a former leader"
     );
@@ -107,30 +112,30 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
     // A purge order goes only to the node and the storage class that hold the item.
     let item = trash_item(&json!({"state": "purging"}));
     let entry = [item.entry(VM.as_uuid())];
-    records.write(vec![item.put().unwrap()]).await;
+    fixture.write(vec![item.put().unwrap()]).await;
     assert!(
-        !records
+        !fixture
             .is_purge_ordered(&healthy_node(), StorageClass::Local, &entry)
             .await,
         "another node's copy"
     );
     assert!(
-        !records
+        !fixture
             .is_purge_ordered(&lost_node(), StorageClass::Shared, &entry)
             .await,
         "another class's copy"
     );
     assert!(
-        records
+        fixture
             .is_purge_ordered(&lost_node(), StorageClass::Local, &entry)
             .await
     );
 
     let mut evicted = migration::migration_eviction_record(&vm(&json!({})), 1);
     evicted.trash_item = Some(item.id);
-    records.put(&keys::evicted(&lost_node(), VM), &evicted).await;
+    fixture.put(&keys::evicted(&lost_node(), VM), &evicted).await;
     assert!(
-        !records
+        !fixture
             .is_purge_ordered(&lost_node(), StorageClass::Local, &[])
             .await,
         "the node has not moved the evicted VM to the trash yet"
@@ -139,12 +144,13 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
-    let records = StoreFixture::start().await;
+    let fixture = StoreFixture::start().await;
     let entry = |item: Uuid, reason: &str| format!("{item}.{}.{reason}", VM.as_uuid());
     let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
     let recent_id = id_at(now_ms() - RETENTION_MS + 300_000);
     let restoring =
         json!({"disks": {"restore": {"entry": entry(expired_id, "deleted"), "replaced_item": ""}}});
+    // `owner` holds the fields of the entry's VM, if it exists. `item_count` counts the new items.
     for (case, entry, owner, is_purged, item_count) in [
         ("old", entry(expired_id, "deleted"), None, true, 0),
         ("young", entry(recent_id, "deleted"), None, false, 0),
@@ -171,30 +177,30 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
             0,
         ),
     ] {
-        records.reset().await;
+        fixture.reset().await;
         if let Some(changes) = owner {
-            records.put_vm(&vm(&changes)).await;
+            fixture.put_vm(&vm(&changes)).await;
         }
         assert_eq!(
-            records
+            fixture
                 .is_purge_ordered(&lost_node(), StorageClass::Local, &[entry])
                 .await,
             is_purged,
             "{case}"
         );
         assert_eq!(
-            records.store.trash(Some(PROJECT)).await.unwrap().len(),
+            fixture.store.trash(Some(PROJECT)).await.unwrap().len(),
             item_count,
             "{case}"
         );
     }
 
-    records.reset().await;
+    fixture.reset().await;
     let item = trash_item(&json!({"id": expired_id, "created_at_ms": now_ms()}));
-    records.write(vec![item.put().unwrap()]).await;
+    fixture.write(vec![item.put().unwrap()]).await;
     let sibling = format!("{expired_id}.{}.deleted", Uuid::max());
     assert!(
-        !records
+        !fixture
             .is_purge_ordered(&lost_node(), StorageClass::Local, &[sibling])
             .await,
         "the entry belongs to an item that has not expired"

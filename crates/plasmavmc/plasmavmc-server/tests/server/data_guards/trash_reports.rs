@@ -1,4 +1,7 @@
 //! Tests of when a trash item is kept or removed, and of what is purged along with it.
+//!
+//! An entry is a disk in a node's trash, and an item is the control plane's record of such entries. The
+//! entries in these tests are on the lost node.
 
 use chainfire_client::Op;
 use hearth_types::Name;
@@ -40,9 +43,9 @@ impl StoreFixture {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
-    records.reset().await;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
+    fixture.reset().await;
     let mut item = trash_item(&json!({"created_at_ms": now_ms()}));
     let entry = item.entry(VM.as_uuid());
     let empty = TrashReport::default();
@@ -55,37 +58,41 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
     for (state, node, report, is_kept) in [
         (TrashItemState::Retained, lost_node(), &empty, true),
         (TrashItemState::Retained, lost_node(), &purged, true),
+        // A purge ends when the item's own node confirms it.
         (TrashItemState::Purging, lost_node(), &empty, true),
         (TrashItemState::Purging, healthy_node(), &purged, true),
         (TrashItemState::Purging, lost_node(), &purged, false),
+        // A restore ends when the item's own node no longer lists the entry.
         (restoring, lost_node(), &listed, true),
         (restoring, healthy_node(), &empty, true),
         (restoring, lost_node(), &empty, false),
     ] {
         item.state = state;
-        records.write(vec![item.put().unwrap()]).await;
-        records.report_trash(&node, report).await;
+        fixture.write(vec![item.put().unwrap()]).await;
+        fixture.report_trash(&node, report).await;
         let expected = if is_kept { vec![state] } else { Vec::new() };
         assert_eq!(
-            records.trash_states().await,
+            fixture.trash_states().await,
             expected,
             "{state:?}, {node}, {report:?}"
         );
     }
 
-    // An entry that has vanished must not be restored as an empty disk.
+    // An entry that has vanished must not be restored as an empty disk. The reports are sent in order: the
+    // entry of a deletion counts as missing only after it has been listed once.
     item.state = TrashItemState::Retained;
-    records.write(vec![item.put().unwrap()]).await;
+    fixture.write(vec![item.put().unwrap()]).await;
     for (report, is_missing) in [
         (&empty, false),
         (&listed, false),
         (&empty, true),
         (&listed, false),
     ] {
-        records.report_trash(&lost_node(), report).await;
+        fixture.report_trash(&lost_node(), report).await;
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
         assert_eq!(stored.value.missing_entry().is_some(), is_missing, "{report:?}");
     }
+    // The entry of a failover counts as missing until it is listed.
     assert!(
         trash_item(&json!({"reason": "superseded"}))
             .missing_entry()
@@ -98,17 +105,17 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         (TrashItemState::Retained, true, true),
         (TrashItemState::Purging, true, false),
     ] {
-        records.reset().await;
+        fixture.reset().await;
         item.state = state;
         let mut writes = vec![item.put().unwrap()];
         if is_node_removed {
             writes.push(Op::delete(keys::node_info(&lost_node())));
         }
-        records.write(writes).await;
+        fixture.write(writes).await;
         store.expire_trash(RETENTION_MS, &leader_guard()).await.unwrap();
         let expected = if is_kept { vec![state] } else { Vec::new() };
         assert_eq!(
-            records.trash_states().await,
+            fixture.trash_states().await,
             expected,
             "{state:?}, removed: {is_node_removed}"
         );
@@ -117,12 +124,12 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
     // Purging a project leaves the trash of other projects alone.
     let foreign = trash_item(&json!({"project_id": OTHER_PROJECT, "id": Uuid::max()}));
     item.state = TrashItemState::Retained;
-    records
+    fixture
         .write(vec![item.put().unwrap(), foreign.put().unwrap()])
         .await;
     store.purge_project(PROJECT).await.unwrap();
     assert_eq!(
-        records.trash_states().await,
+        fixture.trash_states().await,
         [TrashItemState::Purging, TrashItemState::Retained]
     );
 }
@@ -141,8 +148,8 @@ enum VmOutcome {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
     let vm = vm(&with_snapshot("ready"));
     let snapshot_key = snapshot::key(&vm, Uuid::nil());
     for outcome in [
@@ -153,32 +160,32 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
         VmOutcome::FailedOver,
         VmOutcome::Unknown,
     ] {
-        records.reset().await;
+        fixture.reset().await;
         let mut item = trash_item(&json!({"vm": vm}));
         match outcome {
             VmOutcome::Deleted => {}
-            VmOutcome::Restored => records.put_vm(&vm).await,
-            VmOutcome::AdoptedByAnotherProject => records.put(&keys::vm(OTHER_PROJECT, VM), &vm).await,
-            VmOutcome::Orphaned => records.put_orphan_vm(vm.clone()).await,
+            VmOutcome::Restored => fixture.put_vm(&vm).await,
+            VmOutcome::AdoptedByAnotherProject => fixture.put(&keys::vm(OTHER_PROJECT, VM), &vm).await,
+            VmOutcome::Orphaned => fixture.put_orphan_vm(vm.clone()).await,
             VmOutcome::FailedOver => item = trash_item(&json!({"vm": vm, "reason": "superseded"})),
-            VmOutcome::Unknown => records.restore_cluster().await,
+            VmOutcome::Unknown => fixture.restore_cluster().await,
         }
-        records.write(vec![item.put().unwrap()]).await;
-        records.put_text(&snapshot_key, "{}").await;
+        fixture.write(vec![item.put().unwrap()]).await;
+        fixture.put_text(&snapshot_key, "{}").await;
 
         let stored = store.trash_item(PROJECT, item.id).await.unwrap().unwrap();
         let purge = store
             .set_trash_state_writes(&stored, TrashItemState::Purging)
             .await
             .unwrap();
-        assert!(records.commit(purge).await, "{outcome:?}");
+        assert!(fixture.commit(purge).await, "{outcome:?}");
         assert_eq!(
-            records.has_key(&snapshot_key).await,
+            fixture.has_key(&snapshot_key).await,
             outcome != VmOutcome::Deleted,
             "{outcome:?}"
         );
 
-        let orders = records
+        let orders = fixture
             .report_trash(&lost_node(), &report_with_entry(&item.entry(VM.as_uuid())))
             .await;
         assert_eq!(orders.is_empty(), outcome == VmOutcome::Unknown, "{outcome:?}");
@@ -189,8 +196,8 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
-    let records = StoreFixture::start().await;
-    let store = &records.store;
+    let fixture = StoreFixture::start().await;
+    let store = &fixture.store;
     let old = id_at(now_ms() - RETENTION_MS - 1000);
     let entry = format!("{old}.{}.replaced", VOLUME.as_uuid());
     let report = report_with_entry(&entry);
@@ -203,17 +210,17 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
         replaced_item: String::new(),
     }));
 
-    records.reset().await;
+    fixture.reset().await;
     assert_eq!(
-        records.report_trash(&lost_node(), &report).await.len(),
+        fixture.report_trash(&lost_node(), &report).await.len(),
         1,
         "an entry without an owner is purged"
     );
     for (owner, item_count) in [(&known_volume, 1), (&deleting, 0), (&restoring, 0)] {
-        records.reset().await;
-        records.put_volume(owner).await;
+        fixture.reset().await;
+        fixture.put_volume(owner).await;
         assert!(
-            records.report_trash(&lost_node(), &report).await.is_empty(),
+            fixture.report_trash(&lost_node(), &report).await.is_empty(),
             "{owner:?}"
         );
         assert_eq!(
@@ -225,11 +232,11 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
 
     // The entry is added to an existing item only if that belongs to the volume's project.
     for (project, volume_count) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
-        records.reset().await;
-        records.put_volume(&known_volume).await;
+        fixture.reset().await;
+        fixture.put_volume(&known_volume).await;
         let item = trash_item(&json!({"id": old, "project_id": project, "created_at_ms": now_ms()}));
-        records.write(vec![item.put().unwrap()]).await;
-        records.report_trash(&lost_node(), &report).await;
+        fixture.write(vec![item.put().unwrap()]).await;
+        fixture.report_trash(&lost_node(), &report).await;
         let stored = store.trash_item(project, old).await.unwrap().unwrap();
         assert_eq!(stored.value.volumes.len(), volume_count, "{project}");
     }
@@ -237,7 +244,7 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
     // An item is not in the trash until the deletion of its volume has finished.
     let item = trash_item(&json!({"id": old, "volumes": [known_volume]}));
     for (current, is_in_trash) in [(&known_volume, true), (&deleting, false)] {
-        records.put_volume(current).await;
+        fixture.put_volume(current).await;
         assert_eq!(store.is_in_trash(&item).await.unwrap(), is_in_trash);
     }
 }
