@@ -148,9 +148,8 @@ impl Server {
         let mut udp = Vec::new();
         let mut tcp = Vec::new();
         let mut addresses = Vec::new();
-        let threads = config
-            .flashdns
-            .udp_threads_on(std::thread::available_parallelism().map_or(1, usize::from));
+        let cpus = std::thread::available_parallelism().map_or(1, usize::from);
+        let threads = config.flashdns.udp_threads_on(cpus);
         let [listen_dns, listen_dot, listen_doh] = config.flashdns.listeners();
         for &address in &listen_dns {
             let (listener, sockets) = bind_both(address, &listen_dns, threads)
@@ -316,12 +315,14 @@ impl Server {
             cookies: self.shared.cookies.clone(),
             secondaries: self.shared.secondaries.clone(),
             snapshots,
+            // Neither of the two watches of Chainfire has started yet.
             live: [false; 2],
             waiters: Vec::new(),
         };
         tasks.spawn("state", Kind::Critical, state_task.run(events_rx, tasks.clone()));
         let feed = feed::run(self.client.clone(), events.clone(), tasks.clone());
         tasks.spawn("feed", Kind::Critical, feed);
+        // These two write to Chainfire when the state task asks, so that all servers arrive at the same serial.
         tasks.spawn(
             "mark",
             Kind::Critical,

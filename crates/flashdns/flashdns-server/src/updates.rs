@@ -88,22 +88,18 @@ async fn audited_update(app: &App, outbox: &Outbox, limits: &KeyLimits, job: &Up
         ..RequestMetadata::default()
     };
     let call = AuditedCall::new(outbox, RequestAccess::default(), origin);
-    let code = call
-        .observe(app.update(limits, job))
-        .await
-        .err()
-        .unwrap_or(rcode::NOERROR);
+    let code = match call.observe(app.update(limits, job)).await {
+        Ok(()) => rcode::NOERROR,
+        Err(code) => code,
+    };
     let status = match code {
         rcode::NOERROR => StatusCode::OK,
         rcode::REFUSED => StatusCode::FORBIDDEN,
         rcode::SERVFAIL => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::BAD_REQUEST,
     };
-    if call.finish(status).await {
-        code
-    } else {
-        rcode::SERVFAIL
-    }
+    let is_audited = call.finish(status).await;
+    if is_audited { code } else { rcode::SERVFAIL }
 }
 
 /// Sets the action, target and detail of the update's audit record.
@@ -134,6 +130,7 @@ async fn process_job(
         ReplayStatus::Full => rcode::SERVFAIL,
         ReplayStatus::New => {
             let code = audited_update(app, outbox, limits, &job).await;
+            // SERVFAIL is not remembered, so that a retransmission is tried again.
             if code != rcode::SERVFAIL {
                 limits.record_response(job.signer.last_mac(), started_s, code);
             }
@@ -142,6 +139,7 @@ async fn process_job(
     };
     count(shared, code);
     let mut reply = Vec::new();
+    // An update's reply has no records, so even a success is built like a refusal.
     transfer::refuse(&job.message, code, &mut reply);
     job.signer.sign(&mut reply, now_s());
     match job.reply_to {
@@ -202,6 +200,7 @@ fn apply(update: &Update, generated: &BTreeMap<DnsName, Vec<RrSet>>, names: &mut
     update.check(|name| {
         let stored = sets.get(name).map_or(&[][..], Vec::as_slice);
         let mut synthesized = generated.get(name).cloned().unwrap_or_default();
+        // The SOA and NS come from `names`, which already includes their defaults.
         synthesized.retain(|set| !matches!(set.rtype(), Rtype::SOA | Rtype::NS));
         synthesized.extend(stored.iter().find(|set| set.rtype() == Rtype::SOA).cloned());
         merge_records(synthesized, stored)
@@ -296,6 +295,7 @@ impl App {
             })
         };
         let names = names.cloned().collect();
+        // Deletions may use Chainfire's reserve of space, so that they work when it is full.
         let only_deletes = !update.changes().iter().any(|change| change.is_add());
         let result =
             chainfire_client::with_reserve(only_deletes, self.change_names(&editor, &zone, &names, &edit))

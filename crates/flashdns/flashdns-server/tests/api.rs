@@ -243,12 +243,8 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 200);
     assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 412);
     assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.status, 200);
-    assert_eq!(
-        send(&create, DEFAULT_HEADER, &(www.clone() + &" ".repeat(100_000)))
-            .await
-            .status,
-        413
-    );
+    let oversized_json = www.clone() + &" ".repeat(100_000);
+    assert_eq!(send(&create, DEFAULT_HEADER, &oversized_json).await.status, 413);
     let current_etag = send(&read, DEFAULT_HEADER, "").await.etag;
     assert_eq!(send(&delete, ("if-match", &current_etag), "").await.status, 204);
 
@@ -285,11 +281,9 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
         .iter()
         .map(|kv| kv.key_text())
         .filter(|key| key.contains("/requests/") && !key.contains("/audit/"));
-    assert_eq!(
-        keys.map(|key| key.starts_with("/flashdns/v1/"))
-            .collect::<Vec<_>>(),
-        [false; 2]
-    );
+    let keys: Vec<_> = keys.collect();
+    assert_eq!(keys.len(), 2, "one record for each idempotency key");
+    assert!(!keys.iter().any(|key| key.starts_with("/flashdns/v1/")));
 
     // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
     // API. That API has its own error format.
@@ -650,10 +644,9 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
             .replace("{name}", &sample_name_in(zone))
             .replace("{type}", "TXT");
         if rng.below(2) == 0 {
-            path.insert_str(
-                1 + rng.below(path.len() as u64) as usize,
-                rng.pick(&URL_FRAGMENTS),
-            );
+            // Keep the leading slash.
+            let offset = 1 + rng.below(path.len() as u64) as usize;
+            path.insert_str(offset, rng.pick(&URL_FRAGMENTS));
         }
 
         // Corrupt a valid body: flip a bit, truncate it, or repeat its beginning.

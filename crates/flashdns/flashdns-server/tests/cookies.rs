@@ -53,8 +53,10 @@ async fn cookie_from_one_server_is_valid_at_another() {
     // Each server uses its own secret until it has loaded the shared one from Chainfire.
     wait::until_async("the servers have the same secret", WAIT_TIMEOUT, async || {
         let issued = fetch_cookie(&first, client_cookie);
+        // The client's part has 16 hex digits, and the server's 32.
         assert_eq!(issued.len(), 48);
         assert_eq!(&issued[..16], client_cookie);
+        // A server returns a fresh, valid cookie unchanged.
         fetch_cookie(&second, &issued) == issued
     })
     .await;
@@ -217,7 +219,8 @@ async fn long_answers_do_not_amplify_traffic_without_a_cookie() {
     cluster.wait_until_ready().await;
 
     // Store a TXT record with four strings of 250 bytes, in hex.
-    let text = "fa".to_owned() + &"78".repeat(250);
+    let length_byte = "fa";
+    let text = length_byte.to_owned() + &"78".repeat(250);
     let value = format!(
         r#"{{"version":1,"sets":[{{"type":16,"ttl_s":60,"data":["{}"]}}]}}"#,
         text.repeat(4)

@@ -297,6 +297,7 @@ async fn every_kind_of_answer_validates() {
     assert_eq!(plain.authority.len(), 1);
     let plain = fixture.dig(&["mail.hearth.internal", "A", "+nodnssec"]);
     assert_eq!(plain.answer.len(), 1);
+    // Type 128 is NXNAME, which may appear only in an NSEC record's list of types.
     let response = fixture.dig(&["mail.hearth.internal", "TYPE128"]);
     assert_eq!(response.status, "FORMERR");
     let response = fixture.dig(&["mail.hearth.internal", "RRSIG"]);
@@ -381,7 +382,9 @@ impl Random {
         for _ in 0..40 {
             let name = self.name(["a", "b", "C", "*"]);
             let target = self.name(["a", "b", "c", "d"]);
-            let records = match (self.below(10), name.contains('*')) {
+            // A wildcard can be neither delegated nor a DNAME.
+            let has_wildcard = name.contains('*');
+            let records = match (self.below(10), has_wildcard) {
                 (0, _) => format!("CNAME {target}"),
                 (1, false) => "NS ns.example.".to_owned(),
                 (2, false) => format!("NS {target}\n{name} DS 7 13 2 {}", "cd".repeat(32)),
@@ -753,6 +756,7 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
         .await;
     fixture.sign(ZONE).await;
     let query_names = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
+    // Checks that everything that needs a signature is signed if `can_sign`, and fails otherwise.
     let check = |fixture: &DnssecFixture, can_sign: bool| {
         for name in &query_names {
             let answer = fixture.dig(&[name, "A", "+dnssec"]);

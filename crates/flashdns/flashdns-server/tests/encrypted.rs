@@ -117,7 +117,7 @@ async fn over_tls_and_https_answers_are_the_same() {
         .server
         .metric(&fixture.cluster.pki, "flashdns_tls_sessions_total")
         .await;
-    assert_eq!(sessions, 5);
+    assert_eq!(sessions, 5, "one session for each run of kdig over TLS");
     fixture.server.stop().await;
 }
 

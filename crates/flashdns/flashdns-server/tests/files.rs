@@ -432,6 +432,7 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     };
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
+    // Without `create`, the zone must exist.
     assert_eq!(import(&fixture.root_token, request.clone()).await.status, 404);
 
     // A dry run shows the new records, but creates no zone.
@@ -456,6 +457,7 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     assert_eq!(report["created"], json!(true));
     let skipped = report["skipped"].as_array().unwrap().iter();
     let skipped = Vec::from_iter(skipped.map(|note| json!([note["file"], note["lines"]])));
+    // The NSEC record, the name outside the zone, and the WINS record. `null` is the main file.
     assert_eq!(json!(skipped), json!([[null, [6]], [null, [5]], ["hosts", [2]]]));
     assert_eq!(
         fixture.server.dig(&["h2.lab.example.com", "+short"]).text,

@@ -53,8 +53,9 @@ impl RelayNode {
     }
 
     fn send(&self, origin: &Origin, guest_query: &[u8]) {
+        let is_tcp = false;
         self.udp
-            .send(&[&origin.header(false), guest_query].concat())
+            .send(&[&origin.header(is_tcp), guest_query].concat())
             .unwrap();
     }
 
@@ -72,8 +73,9 @@ impl RelayNode {
         reply.truncate(length);
 
         let mut stream = TcpStream::connect(self.server).unwrap();
+        let is_tcp = true;
         let framed = [
-            &origin.header(true),
+            &origin.header(is_tcp),
             &u16::try_from(guest_query.len()).unwrap().to_be_bytes()[..],
             &guest_query,
         ];
@@ -109,8 +111,11 @@ fn start_dnstap_listener(dir: &Path) -> (PathBuf, JoinHandle<String>) {
         };
         // Answer the READY frame with ACCEPT, which differs only in its type.
         let mut accept = read_control_frame();
-        assert_eq!(accept[8..12], [0, 0, 0, 4]);
-        accept[11] = 1;
+        const READY: u32 = 4;
+        const ACCEPT: u32 = 1;
+        let frame_type = &mut accept[8..12];
+        assert_eq!(*frame_type, READY.to_be_bytes());
+        frame_type.copy_from_slice(&ACCEPT.to_be_bytes());
         stream.write_all(&accept).unwrap();
         let mut captured = Vec::new();
         stream.read_to_end(&mut captured).unwrap();
@@ -177,6 +182,8 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     let default_guest = guest("default", 0, [10, 77, 0, 5]);
     let shop_guest = guest("shop", 0, [10, 77, 0, 6]);
     let private_guest = guest("shop", 7, [10, 20, 0, 6]);
+    // A guest sees only its project's names, and those of a private network only from inside that network.
+    // `data` holds bytes that the reply must contain.
     for (origin, name, rtype, code, data) in [
         (
             &default_guest,

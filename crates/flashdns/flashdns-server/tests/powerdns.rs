@@ -278,6 +278,7 @@ async fn patch_is_atomic() {
         fixture.server.dig(&["hearth.internal", "SOA", "+short"]).text,
         before
     );
+    // The server manages the NS records of a project's zone.
     let new_ns = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "ns.example.", "disabled": false}]}]);
     assert_eq!(fixture.patch(new_ns).await.status, 422);
@@ -305,6 +306,7 @@ async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
         ),
         ("REPLACE", json!({}), 422, no_change, unchanged),
         ("REPLACE", json!({"ttl": 5}), 422, no_change, unchanged),
+        // The misspelled field is ignored.
         (
             "REPLACE",
             json!({"ttl": 5, "record": other_records}),
@@ -410,6 +412,7 @@ async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
             Some(json!({"name": ZONE})),
             409,
         ),
+        // `kind` is missing.
         (
             &fixture.operator_key,
             "POST",
@@ -417,6 +420,7 @@ async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
             Some(json!({"name": "example."})),
             422,
         ),
+        // A built-in zone cannot be deleted.
         (&fixture.operator_key, "DELETE", zone.to_owned(), None, 422),
         (&fixture.operator_key, "GET", format!("{zone}/export"), None, 200),
         (&fixture.operator_key, "PUT", format!("{zone}/notify"), None, 200),
@@ -571,7 +575,8 @@ async fn octodns_creates_and_changes_a_zone_of_2000_names() {
         assert_eq!(answer("example.org", "SOA"), soa);
     }
 
-    // The cluster's domain has records that no tool can delete.
+    // The cluster's domain lists only its SOA and NS. The name server's default addresses are hidden,
+    // because no tool can delete them.
     let domain = fixture
         .call(
             &fixture.admin_key,

@@ -148,9 +148,8 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
 
     // A transfer is counted when it is done, which is after its records are served.
+    // The assertion below reports a timeout.
     let mut changes = 0;
-
-    // The assertions below report a timeout.
     let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
         changes = fixture.refresh_count("changes").await - before;
         changes >= 2 * ixfr_primaries as u64
@@ -304,6 +303,7 @@ pub(crate) fn serve_zones(serial: u32, refresh_s: u32, zones: &[(&str, &str)]) -
     address
 }
 
+/// Reads one query or transfer request for a zone's apex, and answers it from that zone's snapshot.
 fn answer_one_query(stream: &mut TcpStream, trees: &HashMap<DnsName, Snapshot>) -> std::io::Result<()> {
     let query = wire::read_framed(stream)?;
     let question = &query[wire::HEADER_BYTES..];
@@ -431,7 +431,9 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     let catalog = "version TXT \"2\"\na.zones PTR a.example.\nb.zones PTR b.example.\nc.zones PTR c.example.";
     let mut served = zones.map(|zone| (zone, "www A 192.0.2.1")).to_vec();
     served.push(("catalog.test", catalog));
-    let primary = serve_zones(7, 1, &served);
+    let serial = 7;
+    let refresh_s = 1;
+    let primary = serve_zones(serial, refresh_s, &served);
     let unreachable = secondaries::free_address();
     let dns = fixture.server.dns;
     let all_are_served = async || {
@@ -488,9 +490,10 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
         call(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
     }
+    let promoted_serial = format!(" {} ", serial + 1);
     for zone in zones {
         assert!(
-            dig(dns, &[zone, "SOA", "+short"]).text.contains(" 8 "),
+            dig(dns, &[zone, "SOA", "+short"]).text.contains(&promoted_serial),
             "{zone} is not served as a primary zone"
         );
     }

@@ -55,10 +55,13 @@ async fn tcp_queries_are_reassembled_and_invalid_streams_are_closed() {
     );
 
     for invalid_input in [
+        // A length of zero.
         &[0, 0][..],
         // A length of 65535 is allowed for an update, but this header starts a query.
         &[0xff, 0xff, 0xbe, 0xef, 0x01],
+        // Less than a header.
         &wire::framed(b"short"),
+        // The QR flag is set, so this is a response.
         &wire::framed(&[0x80; 40]),
     ] {
         let mut stream = connect(server.dns);

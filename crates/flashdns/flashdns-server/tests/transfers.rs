@@ -181,6 +181,7 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         let tsig_arg = format!("{algorithm}:{name}:{secret}");
         let zone = fixture.dig(&[DOMAIN, "AXFR", "-y", &tsig_arg]).text;
         assert!(zone.contains("www.hearth.internal.\t60"), "{algorithm}: {zone}");
+        // dig prints "Couldn't verify signature" if the reply's TSIG is wrong.
         assert!(!zone.contains("verify"), "{algorithm}: {zone}");
         // An ordinary query gets a signed reply over both transports, and dig verifies the signature.
         for transport in ["+notcp", "+tcp"] {
@@ -447,6 +448,7 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     let last = serial.split(' ').nth(2).unwrap();
     dig_until(fixture.server.dns, &[DOMAIN, "SOA"], has_serial(last)).await;
     for zone in [DOMAIN, REVERSE] {
+        // Each change adds three records to the two enclosing SOAs.
         for (serial, expected_count) in [(&first, 11), (&second, 8), (&third, 5)] {
             let transferred = ixfr_records(new_server.dns, zone, serial);
             assert_eq!(
@@ -672,6 +674,7 @@ async fn secondaries_load_the_zones_in_the_catalog() {
     };
     let zone = records(fixture.server.dns, CATALOG, &[]);
     let members = zone.iter().filter(|line| line.contains(" in ptr "));
+    // The members are the domain and its two reverse zones.
     assert_eq!(members.count(), 3, "{zone:?}");
     let dir = tempfile::tempdir().unwrap();
     let mut secondaries = Vec::new();

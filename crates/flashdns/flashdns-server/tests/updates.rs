@@ -119,7 +119,9 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             format!("update add {} 60 TXT \"a b\"", fqdn("txt")),
             "",
         ),
+        // A CNAME beside other records is ignored without an error (RFC 2136, 3.4.2.2).
         (Some(&operator_key), Transport::Udp, conflicting_cname, ""),
+        // An update needs a key whose owner may change the name. The operator has a role only in `p`.
         (None, Transport::Udp, add.clone(), "REFUSED"),
         (Some(&viewer_key), Transport::Udp, add.clone(), "REFUSED"),
         (
@@ -146,6 +148,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.".to_owned(),
             "",
         ),
+        // Neither this apex nor a wildcard can have a DNAME.
         (
             Some(&root_key),
             Transport::Udp,

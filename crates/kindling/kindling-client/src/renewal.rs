@@ -52,7 +52,8 @@ pub enum ReissueError {
 /// stores it. On an error, the old certificate is unchanged.
 pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError> {
     let files = identity.files();
-    let csr = rcgen::KeyPair::from_pem(&fs::read_to_string(&files.key)?)
+    let key_pem = fs::read_to_string(&files.key)?;
+    let csr = rcgen::KeyPair::from_pem(&key_pem)
         .and_then(|key| rcgen::CertificateParams::default().serialize_request(&key)?.pem());
     let (not_before, _) = identity.validity();
     let not_before_s = not_before
@@ -61,6 +62,7 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
         .as_secs();
     let request = ReissueRequest {
         certificate: fs::read_to_string(&files.cert)?,
+        // The server verifies the old certificate as of this time, because it may be invalid now.
         valid_at: not_before_s + 1,
         csr: csr.map_err(std::io::Error::other)?,
     };
@@ -68,7 +70,9 @@ pub async fn reissue(urls: &str, identity: &Identity) -> Result<(), ReissueError
     let is_valid = (not_before..not_after).contains(&SystemTime::now());
     // Try without a client certificate first, because the handshake fails if the certificate is not valid by
     // the server's clock.
-    let reissued = match send(KindlingClient::new(urls, &files.ca, None)?, &request).await {
+    let anonymous_client = KindlingClient::new(urls, &files.ca, None)?;
+    let reissued = match send(anonymous_client, &request).await {
+        // A machine whose address has changed must also authenticate with its certificate.
         Err(error) if is_valid && error.kind() == Some(ErrorKind::PermissionDenied) => {
             let authenticated = send(KindlingClient::with_identity(urls, identity)?, &request).await;
             // The server closes a removed machine's connection without a response. In that case the first

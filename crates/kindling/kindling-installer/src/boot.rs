@@ -20,13 +20,16 @@ const BOOT_CODE: &str = "/usr/share/hearth/gptmbr.bin";
 const BOOT_MANAGER: &str = "/usr/share/hearth/systemd-bootx64.efi";
 /// Space for boot code in the first sector, before the partition table.
 const MAX_BOOT_CODE_BYTES: usize = 440;
+const BOOT_PARTITION_NUMBER: u32 = 1;
 
 /// Formats and populates a disk's boot partition. For UEFI, it installs systemd-boot at the fallback path
 /// that every firmware tries. For BIOS, it installs extlinux and writes boot code to the disk's first sector.
 pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, arguments: &str) -> Result<String> {
     let boot = Path::new(MOUNT_POINT);
-    let partition = path_arg(&partition_device(&local_disk.device, 1));
-    // With larger clusters, a disk with 4 KiB sectors would have too few for FAT32, and firmware would not read it.
+    let partition = path_arg(&partition_device(&local_disk.device, BOOT_PARTITION_NUMBER));
+
+    // `-s 1` makes each cluster one sector. With larger clusters, a disk with 4 KiB sectors would have too
+    // few for FAT32, and firmware would not read it.
     let mut log = run(
         "mkfs.fat",
         &["-F", "32", "-s", "1", "-n", "HEARTH", &partition],
@@ -46,7 +49,8 @@ pub(crate) fn install(local_disk: &LocalDisk, files: &Path, image: &str, argumen
         "",
     )?;
     if local_disk.is_bios_bootable {
-        log = format!("{log}\n{}", run("extlinux", &["--install", MOUNT_POINT], "")?);
+        let extlinux_log = run("extlinux", &["--install", MOUNT_POINT], "")?;
+        log = format!("{log}\n{extlinux_log}");
         let code = fs::read(BOOT_CODE).with_context(|| format!("cannot read `{BOOT_CODE}`"))?;
         ensure!(code.len() <= MAX_BOOT_CODE_BYTES, "the boot code is too long");
         let mut disk = OpenOptions::new().write(true).open(&local_disk.device)?;

@@ -198,11 +198,9 @@ impl Host {
         let is_fixed_disk = dir.join("device").exists() && read_attribute(&dir.join("removable")) != "1";
         // The kernel also lists the boot areas of flash cards and the individual paths of dual-port NVMe
         // drives as disks.
-        if !is_fixed_disk
-            || sectors == 0
-            || name.contains("boot")
-            || read_attribute(&dir.join("hidden")) == "1"
-        {
+        let is_boot_area = name.contains("boot");
+        let is_nvme_path = || read_attribute(&dir.join("hidden")) == "1";
+        if !is_fixed_disk || sectors == 0 || is_boot_area || is_nvme_path() {
             return None;
         }
         let device = self.dev.join(name);

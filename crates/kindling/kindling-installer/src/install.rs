@@ -102,10 +102,10 @@ impl Installer<'_> {
                     Ok(format!("zeroed all {} bytes", local_disk.disk.size_bytes))
                 });
                 failed |= result.is_err();
-                log.push(format!(
-                    "{serial}: {}",
-                    result.unwrap_or_else(|error| format!("{error:#}"))
-                ));
+                log.push(match result {
+                    Ok(summary) => format!("{serial}: {summary}"),
+                    Err(error) => format!("{serial}: {error:#}"),
+                });
             }
             ensure!(!failed, "{}", log.join("\n"));
             Ok(log.join("\n"))

@@ -137,7 +137,8 @@ async fn run(command_line: &Path) -> Result<()> {
             Ok(Some(status)) => {
                 // There is no installation to resume. Replace a secret that came from a disk, because a
                 // previous user of the machine may know it.
-                if saved_secret.take().is_some() {
+                if saved_secret.is_some() {
+                    saved_secret = None;
                     installer.claim.secret = new_secret();
                     print_identity(&installer.claim);
                 }

@@ -19,6 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The first partition of a boot disk, for BIOS and UEFI. `hearth-replace-disk` creates the same partitions.
 const BOOT_PARTITION: &str =
     "name=hearth-boot, size=512MiB, type=C12A7328-F81F-11D2-BA4B-00A0C93EC93B, attrs=LegacyBIOSBootable\n";
+/// GPT partition type GUIDs.
 const ROOT_TYPE: &str = "4F68BCE3-E8CD-4DB1-96E7-FBCAF984B709";
 const DATA_TYPE: &str = "0FC63DAF-8483-4772-8E79-3D69D8477DE4";
 const RAID_TYPE: &str = "A19D880F-05FC-4D3B-A006-743F0F84911E";
@@ -269,6 +270,7 @@ impl Volume {
         Ok(log)
     }
 
+    /// Creates the volume's array, if it has one, and its file systems. Returns the programs' output.
     fn format(&self) -> Result<String> {
         let device = self.device();
         let mut log = String::new();
@@ -383,6 +385,7 @@ mod tests {
                 ("dev/sdf", &[0; 4096]),
             ],
         );
+        // Selects a boot disk by serial number, with or without `--wipe`, and returns its kernel name.
         let name = |serial, wipe| {
             Storage::select(&host, serial, &Layout::default(), wipe)
                 .map(|storage| storage.root.disks[0].disk.name.clone())

@@ -189,7 +189,8 @@ async fn a_certificate_is_reissued_only_to_its_machine() {
     let valid = sign(cluster_ca, "node/node02", MACHINE, HOUR_S);
     let expired = sign(cluster_ca, "node/node02", MACHINE, 30);
 
-    // Each request fails a different check.
+    // Each request fails a different check, whose message contains `reason`. From a new address, the
+    // certificate must be unexpired, and must also be the TLS client certificate.
     for (certificate, csr, source, reason) in [
         (
             sign(&foreign_ca, "node/node02", MACHINE, HOUR_S),

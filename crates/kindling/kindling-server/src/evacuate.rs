@@ -117,6 +117,7 @@ impl Evacuation {
         };
         loop {
             match self.pd.retire(&request).await {
+                // The response is the number of regions that the store still has.
                 Ok(0) => return Ok(()),
                 Ok(regions) if Instant::now() >= deadline => {
                     return Err(self.still_draining_error(&format!("replicas of {regions} FlareDB regions")));
@@ -135,7 +136,7 @@ impl Evacuation {
     /// nothing can be copied from it.
     async fn check_images(&self) -> Result<(), ApiError> {
         let reports = join_all(self.others.iter().map(|other| self.missing_images(*other))).await;
-        // The images that none of the responding machines has.
+        // The images that none of the responding machines has, or `None` if no machine responded.
         let missing = reports
             .into_iter()
             .flatten()
@@ -153,7 +154,8 @@ impl Evacuation {
         }
 
         // Images that the departing machine lacks too are already lost, and must not block the removal.
-        let Some((missing, already_lost)) = missing.zip(self.missing_images(self.address).await) else {
+        let already_lost = self.missing_images(self.address).await;
+        let (Some(missing), Some(already_lost)) = (missing, already_lost) else {
             let message = format!(
                 "cannot check that other nodes have the images of `{}`: PlasmaVMC does not respond",
                 self.node

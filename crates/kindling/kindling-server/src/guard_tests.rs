@@ -27,12 +27,8 @@ async fn stale_writes_fail_and_a_removed_machine_cannot_be_stored_again() {
     let stale = store.machine(&node).await.unwrap().unwrap();
     assert!(store.put(&node, stale.revision, &record).await.unwrap());
     assert!(!store.remove(&node, &stale).await.unwrap());
-    assert!(
-        store
-            .remove(&node, &store.machine(&node).await.unwrap().unwrap())
-            .await
-            .unwrap()
-    );
+    let current = store.machine(&node).await.unwrap().unwrap();
+    assert!(store.remove(&node, &current).await.unwrap());
 
     // The removed machine is revoked, but another machine may take its node name.
     assert!(
@@ -54,6 +50,7 @@ async fn a_restore_removes_the_other_machines_once() {
     };
     let chainfire = access_test::Chainfire::start().await;
     let store = Store::new(&chainfire.client("service/kindling"));
+    // A restore leaves this file. `own` is the restored machine.
     let marker = scenario.dir().join("restored");
     std::fs::write(&marker, "").unwrap();
     scenario.assume_durable();
@@ -88,12 +85,8 @@ async fn a_release_is_stored_only_if_its_checksum_matches() {
     let directory = tempfile::tempdir().unwrap();
     let release = Release::of(Sha256::digest("program").into());
     for (upload, is_stored, file_count) in [("progra", false, 0), ("program", true, 1)] {
-        assert_eq!(
-            store_release(directory.path(), &release, upload.into())
-                .await
-                .is_ok(),
-            is_stored
-        );
+        let result = store_release(directory.path(), &release, upload.into()).await;
+        assert_eq!(result.is_ok(), is_stored);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), file_count);
     }
 }

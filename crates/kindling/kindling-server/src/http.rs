@@ -48,6 +48,7 @@ fn api() -> Api<App> {
         .merge(crate::metal::http::routes())
         .merge(crate::release::http::routes());
     Api::new("Kindling", DESCRIPTION, routes)
+        // Every operation may use Chainfire's reserved space, and so works when it is nearly full.
         .essential(&["/"])
         .body_limit_of(
             &["put_release", "put_node_release"],

@@ -1,4 +1,7 @@
 //! Creates join tokens, and admits the machines that present them.
+//!
+//! A *node name* is what users see, and can be reused. A *machine name*, `NODE-SUFFIX`, is unique to one
+//! token; certificates and revocations carry it.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -154,7 +157,8 @@ impl App {
                 creator: creator.clone().map(Box::new),
             };
             let revision = existing.map_or(ABSENT_REVISION, |stored| stored.revision);
-            if self.store.put(&node, revision, &record).await? {
+            let is_stored = self.store.put(&node, revision, &record).await?;
+            if is_stored {
                 tracing::info!(%node, roles = roles.names().join(","), by = actor_name, expires_s, "join token created");
                 return Ok(MadeToken {
                     token: token.to_string(),
@@ -243,17 +247,21 @@ impl App {
                     self.check_address_is_free(node, source).await?;
                     admitted
                 }
-                JoinStep::Sign => record.with_stage(Stage::Joined {
-                    certificates: self
+                JoinStep::Sign => {
+                    let certificates = self
                         .issue_certificates(&record.machine, source, &requested)
-                        .await?,
-                    keys: requested.keys,
-                    address: source,
-                }),
+                        .await?;
+                    record.with_stage(Stage::Joined {
+                        certificates,
+                        keys: requested.keys,
+                        address: source,
+                    })
+                }
             };
             // The write is conditional on the revision that was read. If a concurrent request wins, the next
             // pass sees its record.
-            if self.store.put(node, stored.revision, &next).await? {
+            let is_stored = self.store.put(node, stored.revision, &next).await?;
+            if is_stored {
                 tracing::info!(%node, %source, state = ?next.state(), "machine is joining");
             }
         }

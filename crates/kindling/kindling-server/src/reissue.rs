@@ -76,6 +76,7 @@ impl App {
             _ => return Err(reissue_denied("it was not signed by this cluster's CA")),
         };
         let has_same_key = match (ParsedCertificate::try_from(&old), requested_key(&request.csr)) {
+            // A SubjectPublicKeyInfo ends with the bytes of the public key.
             (Ok(parsed), Ok(key)) => parsed.subject_public_key_info().ends_with(&key),
             _ => false,
         };
@@ -126,7 +127,8 @@ impl App {
                     .hint("install the cluster's version of Hearth on the node; see docs/runbooks/address-change.md"));
             }
             self.check_address_is_free(node, source).await?;
-            if !self.store.put(node, stored.revision, &record).await? {
+            let is_stored = self.store.put(node, stored.revision, &record).await?;
+            if !is_stored {
                 return Err(
                     ApiError::new(ErrorKind::Unavailable, "the machine changed meanwhile").hint("try again"),
                 );

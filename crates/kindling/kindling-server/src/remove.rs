@@ -1,5 +1,7 @@
 //! Removes a machine from the cluster. Its data is first moved to the other machines. Then its Chainfire
 //! member and its FlareDB store are removed, and its certificates are revoked.
+//!
+//! A *witness* is a control-plane node that only votes, and has neither guests nor images.
 
 use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
@@ -67,7 +69,8 @@ impl App {
                 self.remove_chainfire_member(node, address).await?;
                 evacuation.finish().await?;
             }
-            if self.store.remove(node, &stored).await? {
+            let is_removed = self.store.remove(node, &stored).await?;
+            if is_removed {
                 tracing::info!(%node, machine = stored.value.machine, by = ctx.actor().name(), "machine removed");
                 return Ok(());
             }
@@ -82,7 +85,8 @@ impl App {
             .filter(|(name, _)| *name != node)
             .map(|(_, stored)| &stored.value);
         Ok(others.any(|other| {
-            other.address().is_some() && other.roles.has_control_plane() && !other.roles.is_witness()
+            let is_admitted = other.address().is_some();
+            is_admitted && other.roles.has_control_plane() && !other.roles.is_witness()
         }))
     }
 

@@ -51,7 +51,11 @@ pub(crate) async fn remove_lost_machines(store: &Store, marker: Option<PathBuf>,
 /// leaves the marker, so that the caller tries again.
 async fn remove_all(store: &Store, marker: &Path, own_machine: &str) -> Result<(), ApiError> {
     for (node, stored) in store.machines().await? {
-        if stored.value.machine != own_machine && !store.remove(&node, &stored).await? {
+        if stored.value.machine == own_machine {
+            continue;
+        }
+        let is_removed = store.remove(&node, &stored).await?;
+        if !is_removed {
             return Ok(());
         }
     }
@@ -68,13 +72,21 @@ mod tests {
     #[test]
     fn a_marker_counts_only_for_its_own_restore_and_never_on_a_joined_node() {
         let data = Path::new("/data");
-        let restore = |id| Some(Incarnation::new(id, false));
-        assert_eq!(marker_path(data, None, false), Some(data.join(RESTORED_FILE)));
+        let is_drill = false;
+        let restore = |id| Some(Incarnation::new(id, is_drill));
+
+        let has_joined = false;
         assert_eq!(
-            marker_path(data, restore(1), false),
+            marker_path(data, None, has_joined),
+            Some(data.join(RESTORED_FILE))
+        );
+        assert_eq!(
+            marker_path(data, restore(1), has_joined),
             Some(data.join("restore-0000000000000001"))
         );
-        assert_eq!(marker_path(data, None, true), None);
-        assert_eq!(marker_path(data, restore(1), true), None);
+
+        let has_joined = true;
+        assert_eq!(marker_path(data, None, has_joined), None);
+        assert_eq!(marker_path(data, restore(1), has_joined), None);
     }
 }

@@ -88,12 +88,14 @@ pub(crate) async fn sync(store: &Store, file: &Path, revoked: &BTreeSet<String>)
             }
             Repair::Readmit(node, record) => {
                 let revision = stored.get(node).map_or(ABSENT_REVISION, |stored| stored.revision);
-                if store.put(node, revision, record).await? {
+                let is_stored = store.put(node, revision, record).await?;
+                if is_stored {
                     tracing::warn!(%node, "restored the record of a machine that joined after the backup");
                 }
             }
         }
     }
+    // Only admitted machines have an address.
     machines.retain(|_, record| record.address().is_some());
     // Update the file only when no repair is pending, so that it never loses a machine that is still missing
     // from Chainfire.
@@ -114,42 +116,43 @@ mod tests {
     use super::*;
     use crate::record::Stage;
 
-    fn machine(name: &str, joined: bool) -> (Name, MachineRecord) {
-        let admitted = Stage::Admitted {
+    fn admitted(name: &str) -> (Name, MachineRecord) {
+        let stage = Stage::Admitted {
             keys: String::new(),
             address: [10, 0, 0, 2].into(),
         };
+        machine(name, stage)
+    }
+
+    fn invited(name: &str) -> (Name, MachineRecord) {
+        machine(name, Stage::Invited { expires_s: 1 })
+    }
+
+    /// Returns the node name and record of the machine `NODE-SUFFIX`.
+    fn machine(name: &str, stage: Stage) -> (Name, MachineRecord) {
         let record = MachineRecord {
             v: VERSION,
             creator: None,
             machine: name.to_owned(),
             secret: None,
             roles: crate::roles::Roles::default(),
-            stage: if joined {
-                admitted
-            } else {
-                Stage::Invited { expires_s: 1 }
-            },
+            stage,
         };
         (name.split_once('-').unwrap().0.parse().unwrap(), record)
     }
 
     #[test]
     fn repairs_restore_the_removals_and_joins_after_a_backup() {
-        let backup = [
-            machine("same-1", true),
-            machine("removed-1", true),
-            machine("invited-1", false),
-        ];
+        let backup = [admitted("same-1"), admitted("removed-1"), invited("invited-1")];
         let on_disk = [
-            machine("same-1", true),
-            machine("invited-1", true),
-            machine("younger-1", true),
-            machine("missed-1", true),
+            admitted("same-1"),
+            admitted("invited-1"),
+            admitted("younger-1"),
+            admitted("missed-1"),
         ];
         let revoked = ["removed-1", "missed-1"].map(str::to_owned).into();
         let readmit = |name| {
-            let (node, record) = machine(name, true);
+            let (node, record) = admitted(name);
             Repair::Readmit(node, record)
         };
         assert_eq!(
@@ -164,8 +167,8 @@ mod tests {
 
     #[test]
     fn an_earlier_machine_of_a_name_neither_replaces_nor_removes_its_successor() {
-        let stored = Machines::from([machine("node-2", true)]);
-        let on_disk = Machines::from([machine("node-1", true)]);
+        let stored = Machines::from([admitted("node-2")]);
+        let on_disk = Machines::from([admitted("node-1")]);
         for revoked in [BTreeSet::new(), BTreeSet::from(["node-1".to_owned()])] {
             assert!(plan_repairs(&stored, &on_disk, &revoked).is_empty());
         }

@@ -93,7 +93,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             .map(Layout::load)
             .transpose()?;
         let has_joined = layout.as_ref().is_some_and(|layout| layout.spec.joined);
-        let marker =
+        let restore_marker =
             crate::restore::marker_path(&config.service.data_dir, identity.incarnation(), has_joined);
         let roles = layout.map(|layout| Roles::from_sets(&layout.spec.roles));
         let health = Health::new(&config.service.name);
@@ -107,7 +107,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         // Remove the machines of a lost cluster before serving, so that no client can list them and connect
         // to their addresses.
         tokio::select! {
-            () = crate::restore::remove_lost_machines(&store, marker, &machine) => {}
+            () = crate::restore::remove_lost_machines(&store, restore_marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
         }
         tasks.spawn("machines", Kind::Background, async move {
@@ -198,7 +198,8 @@ async fn try_register(
     {
         *recorded = address;
     }
-    if updated.machine != initial_record.machine || updated == stored.value {
+    let belongs_to_other_machine = updated.machine != initial_record.machine;
+    if belongs_to_other_machine || updated == stored.value {
         return Ok(true);
     }
     store.put(node, stored.revision, &updated).await

@@ -98,7 +98,9 @@ mod tests {
             check(&node, &Roles::default(), &old).unwrap().keys,
             hex::encode(Sha256::digest(digests.concat()))
         );
-        let error = check(&node, &Roles::default(), &old[1..]).unwrap_err();
+        // `agent` is the last process, so the reversed list starts with it.
+        let without_agent = &old[1..];
+        let error = check(&node, &Roles::default(), without_agent).unwrap_err();
         assert!(error.to_string().contains("`agent` is missing"), "{error}");
     }
 

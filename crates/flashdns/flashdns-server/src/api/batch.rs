@@ -145,21 +145,25 @@ impl App {
                 .await
                 .ok()
                 .and_then(|outcome| outcome.clone());
-            return Some(match outcome {
+            let result = match outcome {
                 Some(Outcome::Committed(revision)) => match added {
                     Ok(Some(accepted)) => Ok(Some(accepted.complete(change.editor, revision))),
                     Ok(None) => Ok(None),
                     Err(error) => Err(error),
                 },
-                Some(Outcome::Stale) if retry.attempt().await.is_ok() => continue,
-                Some(Outcome::Stale) => Err(contended(&zone.head.name)),
+                Some(Outcome::Stale) => match retry.attempt().await {
+                    Ok(_) => continue,
+                    Err(_) => Err(contended(&zone.head.name)),
+                },
+                // The batch as a whole exceeds a quota, but this change alone may fit.
                 Some(Outcome::TooLarge) => return None,
                 Some(Outcome::Failed(error)) => Err(error),
                 None => Err(ApiError::new(
                     ErrorKind::Unavailable,
                     "the server is stopping; list the records before retrying",
                 )),
-            });
+            };
+            return Some(result);
         }
     }
 
@@ -169,7 +173,9 @@ impl App {
         let zone = self.primaries.load().by_id.get(id)?.clone();
         let mut commit = commit_on(id, zone.revision, zone.head.clone());
         commit.cached_runs.clone_from(&zone.small_runs);
-        self.advance_serial(&mut commit.head, None);
+        let requested_serial = None;
+        self.advance_serial(&mut commit.head, requested_serial);
+        // The task waits for the `open_batch` lock, so the changes that already wait for it join first.
         self.spawn_commit(writer, None);
         Some(Batch {
             name_count: zone.name_count(),
@@ -193,7 +199,10 @@ impl App {
             if batch.is_none() {
                 batch = writer.open_batch.lock().await.take();
             }
-            let Some(mut batch) = batch else { return Ok(()) };
+            let Some(mut batch) = batch else {
+                // The batch became full, and another task has taken it.
+                return Ok(());
+            };
             batch.commit.then.extend(PendingRecord::writes(&batch.audit));
             let outcome = match app.commit_batch(&batch.zone, batch.commit, batch.growth).await {
                 Ok(outcome) => outcome,
@@ -224,9 +233,10 @@ impl App {
         }
         let project = zone.head.project;
         let mut reserved = Reservation::new(&self.ledger);
-        self.admit(project, &self.limits(project).await?, growth, &mut reserved)
-            .await?;
+        let limits = self.limits(project).await?;
+        self.admit(project, &limits, growth, &mut reserved).await?;
         let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? else {
+            // A concurrent change committed first. Load it, so that the retry builds on it.
             self.latest(zone).await?;
             return Ok(Outcome::Stale);
         };

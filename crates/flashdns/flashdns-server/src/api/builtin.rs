@@ -7,7 +7,9 @@
 //!
 //! The SOA, the apex NS and the name server's addresses have defaults. They are read like stored records, but
 //! are stored only when they differ from the defaults. The serial field of a stored SOA is an offset that is
-//! added to the shared serial.
+//! added to the serial that all built-in zones share.
+//!
+//! A project is *closed* while it is being deleted, and then accepts no writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -206,6 +208,7 @@ impl App {
         let mut stored = edit.after.clone();
         let defaults = self.defaults(zone, &edit.name)?;
         if zone.is_project() && edit.name == *zone.name() {
+            // The server manages these records of a project's zone; see `refuse_project_soa`.
             stored.remove(Rtype::SOA);
             stored.remove(Rtype::NS);
             return Ok(stored);
@@ -265,6 +268,7 @@ impl App {
         read: ReadConsistency,
     ) -> Result<Names, ApiError> {
         let mut names = self.stored_names(zone.name(), read).await?;
+        // The apex and the name server have default records even if nothing is stored for them.
         names.entry(zone.name().clone()).or_default();
         if *zone.name() == self.zones.domain
             && let Ok(server) = self.zones.nameserver()
@@ -283,6 +287,7 @@ impl App {
         zone: &ZoneRef,
         names: &BTreeSet<DnsName>,
     ) -> Result<Names, ApiError> {
+        // This only selects the holder of a new name, so it does not affect a read.
         let may_edit_cluster = true;
         let read_set = self
             .read_name_states(zone, names, may_edit_cluster, OnUnreadable::Fail)
@@ -318,6 +323,7 @@ impl App {
         let mut read_set = ReadSet {
             names: BTreeMap::new(),
             keys: Vec::with_capacity(keys.len()),
+            // The first reply lowers this.
             revision: i64::MAX,
         };
         let mut existing: BTreeMap<&DnsName, (&DnsName, NameData)> = BTreeMap::new();
@@ -427,6 +433,7 @@ impl App {
         Ok(writes)
     }
 
+    /// Refuses a project's write to a name of the domain, and records that would redirect a project's zone.
     fn check_holder(&self, name: &DnsName, state: &NameState, stored: &NameData) -> Result<(), ApiError> {
         let domain = &self.zones.domain;
         if state.is_foreign {
@@ -444,6 +451,7 @@ impl App {
         Ok(())
     }
 
+    /// Checks that the writes leave each zone within [`MAX_NAMES_PER_ZONE`].
     async fn check_size(&self, writes: &[NameWrite]) -> Result<(), ApiError> {
         let mut growth: BTreeMap<&DnsName, isize> = BTreeMap::new();
         for write in writes {
@@ -453,7 +461,9 @@ impl App {
             if added <= 0 {
                 continue;
             }
-            let stored_names = self.list_local_names(zone, None, 0).await?.stored_names;
+            // Even an empty page reports the zone's total.
+            let page_size = 0;
+            let stored_names = self.list_local_names(zone, None, page_size).await?.stored_names;
             if stored_names + added.unsigned_abs() > MAX_NAMES_PER_ZONE {
                 return Err(too_many_names(zone));
             }
@@ -656,7 +666,8 @@ impl App {
                 last_revision = self
                     .commit_import(editor, zone, &read_set, listing.revision, &batches)
                     .await?;
-                if last_revision.is_none() {
+                let has_conflicted = last_revision.is_none();
+                if has_conflicted {
                     continue;
                 }
             }

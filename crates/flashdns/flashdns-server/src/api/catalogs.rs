@@ -38,19 +38,24 @@ fn name_too_long(_: ZoneError) -> ApiError {
 /// Returns whether a catalog should list a zone. While any zone is unreadable, a listed member that is not
 /// found stays listed, so that secondaries do not delete it.
 fn should_list(zones: &PrimaryZones, catalog: &PrimaryZone, member: &DnsName, is_listed: bool) -> bool {
-    match zones.public(member) {
-        Some(zone) => zones
-            .by_id
-            .get(&catalog.id)
-            .map_or(is_listed, |catalog| catalog.head.lists(zone)),
-        None => is_listed && !zones.unreadable.is_empty(),
+    let Some(zone) = zones.public(member) else {
+        return is_listed && !zones.unreadable.is_empty();
+    };
+    match zones.by_id.get(&catalog.id) {
+        Some(current_catalog) => current_catalog.head.lists(zone),
+        // The catalog is no longer loaded, so leave its members as they are.
+        None => is_listed,
     }
 }
 
 /// Returns the zones that a catalog currently lists.
 pub(super) fn listed_members(catalog: &PrimaryZone) -> Vec<DnsName> {
-    let member =
-        |node: &DnsName| DnsName::from_wire(catalog.get(node).set(Rtype::PTR)?.rdatas().first()?).ok();
+    // Each member has a generated name, its *node*, whose PTR record names the member zone.
+    let member = |node: &DnsName| {
+        let data = catalog.get(node);
+        let target = data.set(Rtype::PTR)?.rdatas().first()?;
+        DnsName::from_wire(target).ok()
+    };
     catalog
         .names()
         .iter()
@@ -70,10 +75,8 @@ impl App {
         names.retain(|name, _| !catalog_zone::is_generated(apex, name));
         let zones = self.primaries.load();
         let members = zones.of_project(head.project).filter(|zone| head.lists(zone));
-        for record in members
-            .map(|zone| catalog_zone::member(apex, &zone.head.name))
-            .chain([catalog_zone::version(apex)])
-        {
+        let member_records = members.map(|zone| catalog_zone::member(apex, &zone.head.name));
+        for record in member_records.chain([catalog_zone::version(apex)]) {
             let (name, set) = record.map_err(name_too_long)?;
             names.entry(name).or_default().put(set);
         }
@@ -82,11 +85,9 @@ impl App {
         let data = names.entry(apex.clone()).or_default();
         if data.set(Rtype::NS).is_none() {
             let servers = Vec::from_iter(catalog_zone::NAMESERVER.parse().ok());
-            data.sets.extend(
-                self.default_apex(apex, servers, INITIAL_SERIAL)?
-                    .into_iter()
-                    .filter(|set| set.rtype() == Rtype::NS),
-            );
+            let defaults = self.default_apex(apex, servers, INITIAL_SERIAL)?;
+            data.sets
+                .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::NS));
         }
         Ok(())
     }

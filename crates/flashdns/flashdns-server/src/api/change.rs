@@ -145,6 +145,7 @@ impl ChangePlan {
             self.serial = serial::may_follow(requested, current).then_some(requested);
             after.put(serial::with_serial(new, self.serial.unwrap_or(current)));
         }
+        // Editing a name's addresses ends its following, or the server would overwrite the edit.
         if !editor.manages_follows && before.follows == after.follows && !before.has_addresses_of(&after) {
             after.follows = None;
         }
@@ -225,6 +226,7 @@ impl<'a> ChangeAuthorizer<'a> {
         Self { app, editor, allowed }
     }
 
+    /// Checks one permission in the project `owner`, or at the root for `None`. FlashDNS's own changes pass.
     fn permit(&mut self, owner: Option<ProjectId>, action: &'static str) -> Result<(), ApiError> {
         if let Some(ctx) = &self.editor.ctx
             && !self.allowed.contains(&(owner, action))
@@ -308,7 +310,8 @@ impl<'a> ChangeAuthorizer<'a> {
                     .map_err(invalid)?;
             }
         }
-        validate(zone.primary().is_some(), name, after)
+        let is_primary = zone.primary().is_some();
+        validate(is_primary, name, after)
     }
 }
 
@@ -343,11 +346,11 @@ fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), Api
         )
         .hint("delete the existing records first (RFC 1034, 3.6.2)"));
     }
-    if data
+    let repeats_type = data
         .sets
         .windows(2)
-        .any(|pair| pair[0].rtype() == pair[1].rtype())
-    {
+        .any(|pair| pair[0].rtype() == pair[1].rtype());
+    if repeats_type {
         return Err(invalid(format!("`{name}` has two record sets of one type")));
     }
     if data.sets.len().max(data.annotations.len()) > MAX_SETS_PER_NAME {

@@ -91,10 +91,10 @@ pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<
     let file = file.map_err(|error| invalid(format!("cannot read the private key: {error}")))?;
 
     // Without an explicit role, the DNSKEY's SEP flag decides.
-    let is_ksk = key
-        .role
-        .map(|role| role == KeyRole::Ksk)
-        .or(supplied.as_deref().map(keys::is_secure_entry_point));
+    let is_ksk = match key.role {
+        Some(role) => Some(role == KeyRole::Ksk),
+        None => supplied.as_deref().map(keys::is_secure_entry_point),
+    };
     let is_ksk = is_ksk.ok_or_else(|| {
         invalid("a key needs `dnskey` or `role`")
             .hint("keep the `.key` file beside the `.private` file, or name the role")
@@ -124,7 +124,9 @@ pub(super) fn read_key(zone: &DnsName, key: &ImportedKey, now_s: u64) -> Result<
 fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
     match denial.mode {
         DenialMode::Nsec3 => {
-            let salt = record::unhex(if denial.salt == "-" { "" } else { &denial.salt });
+            // Zone files write an empty salt as `-`.
+            let salt_hex = if denial.salt == "-" { "" } else { &denial.salt };
+            let salt = record::unhex(salt_hex);
             let params = salt.and_then(|salt| nsec3::Params::new(denial.iterations, &salt));
             params.map(signing::Denial::Nsec3).ok_or_else(|| {
                 let max_iterations = nsec3::MAX_ITERATIONS;
@@ -143,7 +145,8 @@ fn read_denial(denial: &Denial) -> Result<signing::Denial, ApiError> {
 
 pub(super) fn check_denial(zone: &DnsName, denial: &signing::Denial) -> Result<(), ApiError> {
     // A hashed owner name adds a label of 32 bytes and its length byte.
-    if matches!(denial, signing::Denial::Nsec3(_)) && zone.wire().len() + 33 > MAX_NAME {
+    const HASH_LABEL_BYTES: usize = 33;
+    if matches!(denial, signing::Denial::Nsec3(_)) && zone.wire().len() + HASH_LABEL_BYTES > MAX_NAME {
         return Err(invalid("the zone's name is too long for NSEC3"));
     }
     Ok(())
@@ -427,7 +430,9 @@ impl App {
                     .generate_key_with(&name, role, number, app.sealer()?)
                     .map_err(key_set_error)
             };
-            keys.roll_algorithm(add(Role::Ksk)?, add(Role::Zsk)?, now_s)
+            let ksk_tag = add(Role::Ksk)?;
+            let zsk_tag = add(Role::Zsk)?;
+            keys.roll_algorithm(ksk_tag, zsk_tag, now_s)
                 .map_err(rollover_error)?;
             after.set_keys(&keys);
             Ok::<_, ApiError>(after)
@@ -458,7 +463,7 @@ impl App {
                 .map(|_| ());
         }
         if force {
-            // This also removes an entry that cannot be read.
+            // Delete a built-in zone's entry without reading it, so that an unreadable one can be removed.
             let zone = zone.name();
             let response = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
             if response.deleted == 0 {
@@ -569,17 +574,19 @@ impl App {
                 let current_chain = head.serves_chain() && head.dnssec.is_some();
                 head.set_chain(chain.unwrap_or(current_chain));
                 head.dnssec = edit(head.dnssec.take())?;
-                Ok(true)
+                let has_changed = true;
+                Ok(has_changed)
             };
-            self.change_head(primary, NameGuard::Skip, &change)
-                .await?
-                .head
-                .dnssec
-                .clone()
+            let updated = self.change_head(primary, NameGuard::Skip, &change).await?;
+            updated.head.dnssec.clone()
         } else {
             let change = |current| {
                 let stored = edit(current)?;
-                Ok::<_, ApiError>((stored.clone().map_or(Update::Delete, Update::Put), stored))
+                let update = match &stored {
+                    Some(keys) => Update::Put(keys.clone()),
+                    None => Update::Delete,
+                };
+                Ok::<_, ApiError>((update, stored))
             };
             let (stored, revision) = dnssec::table(&self.store).update(&zone.id(), change).await?;
             self.wait_until_served(revision).await;

@@ -68,8 +68,8 @@ impl DryRunState for App {
     fn simulate_background_work(&self) -> BoxFuture<'_, Result<(), ApiError>> {
         Box::pin(async {
             for key in self.store.take_changed_keys().await {
-                let is_in_order = true;
-                self.reload_zone(&key, is_in_order).await?;
+                let follows_loaded_head = true;
+                self.reload_zone(&key, follows_loaded_head).await?;
             }
             Ok(())
         })
@@ -78,14 +78,14 @@ impl DryRunState for App {
 
 impl App {
     /// Loads a zone whose head a dry run has changed, since no watch reports such changes.
-    pub(super) async fn reload_zone(&self, key: &[u8], is_in_order: bool) -> Result<(), ApiError> {
+    pub(super) async fn reload_zone(&self, key: &[u8], follows_loaded_head: bool) -> Result<(), ApiError> {
         assert!(self.store.is_dry_run(), "only the state task publishes zones");
         let mut zones = PrimaryZones::clone(&self.primaries.load());
         zones
             .reload(
                 &self.store,
                 key,
-                is_in_order,
+                follows_loaded_head,
                 &self.zones.domain,
                 self.sealer.as_deref(),
             )

@@ -96,6 +96,7 @@ pub(super) async fn import_zone_files(
     request: Request,
 ) -> Result<Json<ImportReport>, ApiError> {
     // The body can be large, so read it only if the caller may import into the zone or create it.
+    // A reference of the form `NAME@PROJECT` can select only an existing zone.
     let opened = match app.open_for_import(&ctx, &zone) {
         Err(error) if error.kind != ErrorKind::NotFound || zone.contains('@') => return Err(error),
         Err(error) if !app.may_create_zones(&ctx) => {
@@ -124,6 +125,7 @@ impl App {
         })
     }
 
+    /// Looks up a zone. An import both adds and removes records, so the caller needs both permissions.
     fn open_for_import(&self, ctx: &OpContext, zone: &str) -> Result<ZoneRef, ApiError> {
         self.open_zone(ctx, CREATE, zone)?;
         self.open_zone(ctx, DELETE, zone)
@@ -181,7 +183,10 @@ impl App {
             }
             let checked = match &zone {
                 Some(zone) => self.check_record_allowed(zone, name, rtype),
-                None => check_record_type(&apex, true, name, rtype),
+                None => {
+                    let is_primary = true;
+                    check_record_type(&apex, is_primary, name, rtype)
+                }
             };
             if matches!(rtype, Rtype::NS | Rtype::DS) {
                 // Records below a delegation are glue, so they need no warning.
@@ -252,6 +257,7 @@ impl App {
         }
         let editor = Editor::new(ctx, "zone file imported");
         let replaced = self.replace_zone(&editor, zone, names, import.dry_run).await?;
+        // The diff reveals existing records, so it needs the permission to list them.
         let shows_diff = import.dry_run && self.open_zone(ctx, LIST, &zone.id()).is_ok();
         self.run_blocking(move || report(parsed, &replaced, import.dry_run, shows_diff))
             .await
@@ -264,13 +270,14 @@ impl App {
         let apex = zone.name();
         for (name, data) in self.read_zone(zone, ReadConsistency::Linearizable).await? {
             for set in data.sets {
-                if names
+                let is_in_file = names
                     .get(&name)
-                    .is_some_and(|imported| imported.set(set.rtype()).is_some())
-                {
+                    .is_some_and(|imported| imported.set(set.rtype()).is_some());
+                if is_in_file {
                     continue;
                 }
-                if name != *apex || !matches!(set.rtype(), Rtype::SOA | Rtype::NS) {
+                let is_apex_soa_or_ns = name == *apex && matches!(set.rtype(), Rtype::SOA | Rtype::NS);
+                if !is_apex_soa_or_ns {
                     let message = format!(
                         "the file for `{apex}` has no SOA record and would delete records, so it may be a fragment"
                     );
@@ -372,10 +379,12 @@ fn report(parsed: ParsedZoneFile, replaced: &Replaced, dry_run: bool, shows_diff
 fn add_diff(report: &mut ImportReport, edits: &[Edit]) {
     let mut bytes = 0;
     for edit in edits {
-        for (sign, side, other_side) in [('-', &edit.before, &edit.after), ('+', &edit.after, &edit.before)] {
-            for set in &side.sets {
+        let removals = ('-', &edit.before, &edit.after);
+        let additions = ('+', &edit.after, &edit.before);
+        for (sign, version, other_version) in [removals, additions] {
+            for set in &version.sets {
                 // A different TTL makes every record of the set differ.
-                let other = other_side
+                let other = other_version
                     .set(set.rtype())
                     .filter(|other| other.ttl_s() == set.ttl_s());
                 for rdata in set.rdatas() {

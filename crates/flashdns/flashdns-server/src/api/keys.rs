@@ -121,7 +121,8 @@ impl App {
         } else if request.transfer {
             ctx.check("dns.record.list", &ResourceRef::Root)?;
         }
-        if request.transfer && !(request.names.is_empty() && request.types.is_empty()) {
+        let limits_names_or_types = !request.names.is_empty() || !request.types.is_empty();
+        if request.transfer && limits_names_or_types {
             return Err(invalid(
                 "a key that may transfer zones cannot be limited to names or types",
             ));
@@ -170,7 +171,8 @@ impl App {
 
     pub(super) async fn create_key(&self, ctx: &OpContext, request: CreateKey) -> Result<MadeKey, ApiError> {
         let scope = self.read_scope(ctx, &request)?;
-        self.create_scoped_key(ctx, request, scope, None).await
+        let parent_key = None;
+        self.create_scoped_key(ctx, request, scope, parent_key).await
     }
 
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
@@ -207,7 +209,8 @@ impl App {
     /// revocation also revokes these keys.
     pub(super) async fn record_missing_key_sources(&self) -> Result<(), ApiError> {
         for (name, tsig_key) in self.keys.load_full().iter() {
-            if tsig_key.delegation.is_some() {
+            let has_source = tsig_key.delegation.is_some();
+            if has_source {
                 continue;
             }
             let Ok(actor) = tsig_key.actor(&self.authorizer) else {
@@ -215,6 +218,7 @@ impl App {
             };
             let stored = self.store.get(keys::key(name)).await.map_err(store_error)?;
             let Some(stored) = stored.filter(|stored| keys::id(&stored.value) == tsig_key.id) else {
+                // The key was deleted or replaced after this server loaded it.
                 continue;
             };
             let source = KeySource {
@@ -335,17 +339,17 @@ impl App {
     /// keys that fall under it.
     fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
         let is_importer = Self::may_manage_all_keys(ctx);
-        let limit_for = |scope: &KeyScope| {
-            if is_importer && *scope == KeyScope::only_zones_listing_key() {
-                MAX_KEYS_PER_IMPORTER
-            } else {
-                MAX_KEYS_PER_OWNER
-            }
+        let has_importer_limit =
+            |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
+        let limit = if has_importer_limit(scope) {
+            MAX_KEYS_PER_IMPORTER
+        } else {
+            MAX_KEYS_PER_OWNER
         };
-        let limit = limit_for(scope);
         let count = keyring
             .values()
-            .filter(|key| key.owner == *ctx.actor().subject() && limit_for(&key.scope) == limit)
+            .filter(|key| key.owner == *ctx.actor().subject())
+            .filter(|key| has_importer_limit(&key.scope) == has_importer_limit(scope))
             .count();
         if count >= limit {
             return Err(ApiError::new(
@@ -371,11 +375,8 @@ impl App {
 
     pub(super) fn get_key(&self, ctx: &OpContext, name: &str) -> Result<KeyDetails, ApiError> {
         let name = parse_name(name)?;
-        Ok(key_details(
-            ctx,
-            &name,
-            &self.find_key(ctx, "dns.key.list", &name)?,
-        ))
+        let tsig_key = self.find_key(ctx, "dns.key.list", &name)?;
+        Ok(key_details(ctx, &name, &tsig_key))
     }
 
     pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {

@@ -54,8 +54,8 @@ impl Growth {
             add(&mut after, &edit.name, &edit.after);
         }
         // Assume that the replaced data is encoded as compactly as the new data.
-        let bytes =
-            (written_bytes as u64 * after.bytes.saturating_sub(before.bytes)).div_ceil(after.bytes.max(1));
+        let added_wire_bytes = after.bytes.saturating_sub(before.bytes);
+        let bytes = (written_bytes as u64 * added_wire_bytes).div_ceil(after.bytes.max(1));
         Self {
             records: Amount {
                 names: after.names.saturating_sub(before.names),
@@ -191,6 +191,7 @@ mod tests {
             let rdatas = (0..count).map(|host| vec![192, 0, 2, host].into());
             NameData::from(Vec::from_iter(RrSet::new(Rtype::A, 60, rdatas.collect()).ok()))
         };
+        // Addresses before and after the edit, names added, and whether bytes are added.
         for (before, after, names, adds_bytes) in [
             (0, 1, 1, true),
             (1, 2, 0, true),
@@ -211,8 +212,11 @@ mod tests {
     #[test]
     fn history_is_trimmed_at_first_use_and_at_each_threshold() {
         let ledger = QuotaLedger::default();
-        for (bytes, is_due) in [(1, true), (99, false), (1, true), (99, false)] {
-            assert_eq!(ledger.add_history(project(1), bytes, 100), is_due);
-        }
+        let threshold = 100;
+        let is_due_after = |bytes| ledger.add_history(project(1), bytes, threshold);
+        assert!(is_due_after(1), "first use");
+        assert!(!is_due_after(99), "one byte below the threshold");
+        assert!(is_due_after(1), "at the threshold");
+        assert!(!is_due_after(99), "the count has restarted");
     }
 }

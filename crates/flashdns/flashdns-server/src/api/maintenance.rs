@@ -1,6 +1,9 @@
 //! Background maintenance of primary zones: catalog members, names that follow a VM, DNSSEC key rollovers,
 //! and the serial after a restore. Every server runs it. Each step is a compare-and-swap, so only one server
 //! applies it.
+//!
+//! A name that *follows* a VM or floating IP has its address records kept up to date. A zone's *head* is the
+//! Chainfire entry with its settings, serial and DNSSEC keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -142,6 +145,7 @@ fn followed_key(zone: &PrimaryZone, follow: &Follow) -> String {
         return names::key(project, vm);
     }
     let Some(floating_ip) = &follow.floating_ip else {
+        // Neither kind of target is set. No entry has the empty key.
         return String::new();
     };
     let name = AddressName {
@@ -279,6 +283,7 @@ impl App {
     /// Applies due key rollover steps, and increases the serial if Chainfire has been restored from a backup.
     async fn maintain_head(&self, zone: &PrimaryZone, cluster: u64) -> Result<(), ApiError> {
         let now_s = self.clock.now_s();
+        // A restore gives Chainfire a new cluster ID. Writing the head records it and increases the serial.
         let needs_serial = |head: &Head| head.cluster != cluster;
         let is_rolling = zone
             .head
@@ -299,7 +304,8 @@ impl App {
             if matches!(change, Some(Change::Delete)) {
                 head.dnssec = None;
             }
-            Ok(change.is_some() || needs_serial(head))
+            let must_write = change.is_some() || needs_serial(head);
+            Ok(must_write)
         };
         self.change_head(zone, NameGuard::Skip, &edit_head)
             .await

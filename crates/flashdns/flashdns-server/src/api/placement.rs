@@ -32,6 +32,7 @@ fn already_exists(name: &DnsName) -> ApiError {
 pub(super) fn require_approval(ctx: &OpContext, reason: impl FnOnce() -> String) -> Result<(), ApiError> {
     match ctx.check(APPROVE, &ResourceRef::Root) {
         Ok(_) => Ok(()),
+        // This server's permissions are out of date, so the caller may well be an administrator.
         Err(denied @ iam_client::Denied::Stale) => Err(denied.into()),
         Err(_) => Err(ApiError::new(
             ErrorKind::PermissionDenied,
@@ -109,9 +110,9 @@ impl App {
 
         // Any other zone needs a name that is unique in the cluster.
         let secondaries = self.secondaries.load();
-        if primaries.public(name).is_some_and(|zone| zone.id != id)
-            || (!promotes && secondaries.get(name).is_some())
-        {
+        let is_taken_by_primary = primaries.public(name).is_some_and(|zone| zone.id != id);
+        let is_taken_by_secondary = !promotes && secondaries.get(name).is_some();
+        if is_taken_by_primary || is_taken_by_secondary {
             return Err(already_exists(name)
                 .hint("public zone names are unique in the cluster; a private zone can have any name"));
         }
@@ -123,11 +124,8 @@ impl App {
         let closest_above = std::iter::successors(name.parent(), DnsName::parent)
             .find_map(|ancestor| primaries.public(&ancestor));
         let below = primaries.within(name).filter(|zone| !zone.is_private());
-        for other in closest_above
-            .into_iter()
-            .chain(below)
-            .filter(|zone| zone.head.project != head.project)
-        {
+        let neighbours = closest_above.into_iter().chain(below);
+        for other in neighbours.filter(|zone| zone.head.project != head.project) {
             self.check_neighbour(ctx, name, other)?;
         }
         Ok(())
@@ -150,8 +148,11 @@ impl App {
         }
         let secondaries = self.secondaries.load();
         let above = name.parent().and_then(|parent| secondaries.enclosing(&parent));
-        let nested = above.or_else(|| secondaries.within(name).find(|other| other.name != *name));
-        match self.zones.overlap(name).or_else(|| Some(&nested?.name)) {
+        let secondary_overlap = above
+            .or_else(|| secondaries.within(name).find(|other| other.name != *name))
+            .map(|zone| &zone.name);
+        let builtin_overlap = self.zones.overlap(name);
+        match builtin_overlap.or(secondary_overlap) {
             Some(other) => {
                 require_approval(ctx, || format!("`{name}` overlaps the cluster's zone `{other}`"))
             }

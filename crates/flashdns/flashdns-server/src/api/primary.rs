@@ -130,9 +130,10 @@ impl App {
         if local().is_none() {
             self.wait_until_zone_served(revision).await;
         }
+        // No watch updates a dry run's copy of the zones.
         if self.store.is_dry_run() && local().is_none() {
-            let is_in_order = false;
-            self.reload_zone(primary::head_key(id).as_bytes(), is_in_order)
+            let follows_loaded_head = false;
+            self.reload_zone(primary::head_key(id).as_bytes(), follows_loaded_head)
                 .await?;
         }
         local().ok_or_else(|| {
@@ -144,6 +145,7 @@ impl App {
         })
     }
 
+    /// Raises the head's serial to `serial`, or to the next one for `None`.
     pub(super) fn advance_serial(&self, head: &mut Head, serial: Option<u32>) {
         head.advance(serial, self.primaries.load().cluster, self.clock.now_s());
     }
@@ -192,12 +194,15 @@ impl App {
         }
         // Two kinds of change bypass group commit: an edit of the apex, which may test or set the serial, and
         // FlashDNS's own edits, which are exempt from the quota.
-        if !names.contains(&zone.head.name)
-            && !editor.is_system()
-            && let Some(result) = self.change_in_batch(zone, Change { editor, names, edit }).await
-        {
-            return result;
+        let may_batch = !names.contains(&zone.head.name) && !editor.is_system();
+        if may_batch {
+            let batched = self.change_in_batch(zone, Change { editor, names, edit }).await;
+            if let Some(result) = batched {
+                return result;
+            }
         }
+
+        // Commit the change on its own. `Commit::run` returns `None` if the head has changed meanwhile.
         let _write_guard = self.zone_locks.lock(&zone.id).await;
         let mut retry = Retry::new();
         loop {
@@ -278,6 +283,7 @@ impl App {
             if changes_served_data {
                 self.advance_serial(&mut commit.head, None);
             } else if serde_json::to_value(&commit.head).ok() == serde_json::to_value(&zone.head).ok() {
+                // The edit changed nothing.
                 return Ok(zone);
             }
             if let Some(revision) = commit.run(&self.store).await.map_err(primary_error)? {

@@ -3,6 +3,8 @@
 //! When a project is deleted, its records and history move to an archive. When it is restored, they move from
 //! the archive into the zone of the name that it is restored under.
 //!
+//! A zone's *marker* is its key under `owners/`. Its *successor* is the live project that has the name now.
+//!
 //! ```text
 //! /flashdns/deleted/v1/PROJECT_ID/names/NAME    as in the zone, with NAME relative to it
 //! /flashdns/deleted/v1/PROJECT_ID/history/ID    likewise
@@ -65,13 +67,14 @@ pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
 /// Returns an upper bound on the time of `owner`'s last change to a zone: the creation time in the
 /// successor's UUID. There is no bound unless the successor is newer than `owner`.
 fn latest_change_ms(owner: ProjectId, successor: Option<ProjectId>) -> u64 {
-    let successor_created = successor
-        .filter(|successor| *successor > owner)
-        .and_then(|successor| successor.as_uuid().get_timestamp());
-    successor_created.map_or(u64::MAX, |time| {
-        let (seconds, nanos) = time.to_unix();
-        seconds * 1000 + u64::from(nanos / 1_000_000)
-    })
+    if let Some(successor) = successor
+        && successor > owner
+        && let Some(created) = successor.as_uuid().get_timestamp()
+    {
+        let (seconds, nanos) = created.to_unix();
+        return seconds * 1000 + u64::from(nanos / 1_000_000);
+    }
+    u64::MAX
 }
 
 fn last_segment(kv: &KeyValue) -> String {
@@ -163,13 +166,9 @@ impl App {
         };
         let response = self.store.range(request).await.map_err(store_error)?;
         let owner = |key: &[u8]| {
-            std::str::from_utf8(key)
-                .ok()?
-                .strip_prefix(ARCHIVES_PREFIX)?
-                .split('/')
-                .next()?
-                .parse()
-                .ok()
+            let path = std::str::from_utf8(key).ok()?.strip_prefix(ARCHIVES_PREFIX)?;
+            let project_id = path.split('/').next()?;
+            project_id.parse().ok()
         };
         Ok(response.kvs.iter().filter_map(|kv| owner(&kv.key)).collect())
     }
@@ -199,10 +198,10 @@ impl App {
 
         // Hand over each zone whose marker is missing or names another project.
         for (zone, former_owners) in &zones {
-            if owners
+            let is_marker_current = owners
                 .get(zone)
-                .is_none_or(|owner| Some(*owner) != self.project_at(zone))
-            {
+                .is_some_and(|owner| Some(*owner) == self.project_at(zone));
+            if !is_marker_current {
                 self.transfer_ownership(zone, former_owners).await?;
             }
         }
@@ -311,18 +310,20 @@ impl App {
             .or_else(|| former_changes.map(|kv| kv.mod_revision).max())
             .unwrap_or(0);
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
-        let names = names
-            .iter()
-            .filter(|kv| !is_in_use && kv.mod_revision <= up_to)
-            .filter_map(|kv| {
-                let to = archived_names_prefix(former) + &relative(&last_segment(kv))?;
-                Some(move_op(kv, &to, &kv.value, Vec::new()))
-            });
+        let mut moves = Vec::new();
+        if !is_in_use {
+            for kv in names.iter().filter(|kv| kv.mod_revision <= up_to) {
+                if let Some(name) = relative(&last_segment(kv)) {
+                    let to = archived_names_prefix(former) + &name;
+                    moves.push(move_op(kv, &to, &kv.value, Vec::new()));
+                }
+            }
+        }
         // Move the history last, because a retry needs it to compute `up_to`.
-        let changes = changes.iter().filter(|kv| kv.mod_revision <= up_to);
-        Ok(names
-            .chain(changes.map(|kv| move_history_op(kv, &archived_history_prefix(former), &relative)))
-            .collect())
+        for kv in changes.iter().filter(|kv| kv.mod_revision <= up_to) {
+            moves.push(move_history_op(kv, &archived_history_prefix(former), &relative));
+        }
+        Ok(moves)
     }
 
     /// Moves a restored project's archive into `zone`. A name that already exists in the zone, or that would

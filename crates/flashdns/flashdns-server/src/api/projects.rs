@@ -1,4 +1,6 @@
 //! Project life cycle hooks: usage reports, name changes after a deletion or restore, and purging.
+//!
+//! A primary zone's *head* is the Chainfire entry with its owner and settings.
 
 use std::collections::BTreeSet;
 
@@ -33,10 +35,12 @@ impl App {
     /// private zone, and which VMs the zone's records follow.
     async fn sync_primary_zones(&self) -> Result<(), ApiError> {
         // Read the heads from Chainfire: this server's cache may predate another server's update of the name.
-        for kv in self.list_prefix(&primary::head_key("")).await? {
+        let heads_prefix = primary::head_key("");
+        for kv in self.list_prefix(&heads_prefix).await? {
             let key = kv.key_text().into_owned();
             let mut stored = Some(kv);
             let mut retry = Retry::new();
+            // Repeat until the stored head has the current name. A deleted or unreadable head is skipped.
             while let Some(entry) = stored
                 && let Ok(mut head) = primary::Head::parse(&entry.value)
             {
@@ -76,6 +80,7 @@ impl ProjectResources for App {
         let limits = self.limits(project).await?;
         let builtin_prefix = match self.builtin_zone_of(project) {
             Some(zone) => record::zone_prefix(&zone),
+            // A deleted project's names are in its archive.
             None => archived_names_prefix(project),
         };
         let names = self.list_prefix(&builtin_prefix).await?;

@@ -87,8 +87,9 @@ async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
             }
             tokio::time::sleep(REFRESH_POLL_INTERVAL).await;
             pending.retain(|secondary| {
-                secondary.refresh.status().problem.is_none()
-                    && secondary.refresh.status().refreshed_s <= started_s
+                let has_failed = secondary.refresh.status().problem.is_some();
+                let has_refreshed = secondary.refresh.status().refreshed_s > started_s;
+                !has_failed && !has_refreshed
             });
         }
     };
@@ -173,7 +174,7 @@ impl App {
             .ok_or_else(|| not_found(&name))?;
         let config = &secondary.definition;
         let outbound = secondary.onward.clone();
-        // A catalog's member has no stored configuration.
+        // A catalog's member has no stored configuration, and an absent key has the revision 0.
         let config_revision = if config.catalog.is_some() {
             0
         } else {
@@ -205,7 +206,8 @@ impl App {
             )));
         }
         let dnssec = if stays_signed {
-            Some(self.adopt_keys(&name, &snapshot.sets(&name).into(), &request.keys)?)
+            let apex_data: NameData = snapshot.sets(&name).into();
+            Some(self.adopt_keys(&name, &apex_data, &request.keys)?)
         } else {
             None
         };

@@ -72,10 +72,14 @@ pub(crate) async fn track_store_quota(app: App, tasks: Tasks) -> Result<(), Task
 }
 
 impl App {
+    /// Reads a project's limits. If Chainfire's own quota is known and small, it lowers the default for storage.
     pub(super) async fn limits(&self, project: ProjectId) -> Result<Limits, ApiError> {
         let mut limits = Limits::read(&self.store, project).await?;
         let share = self.ledger.store_quota_bytes.load(Ordering::Relaxed) / STORE_QUOTA_DIVISOR;
-        if share > 0 && Some(share) < ResourceKind::DnsBytes.info().default {
+        if share > 0
+            && let Some(default_bytes) = ResourceKind::DnsBytes.info().default
+            && share < default_bytes
+        {
             limits.set_fallback(ResourceKind::DnsBytes, share);
         }
         Ok(limits)
@@ -137,7 +141,9 @@ impl App {
         let mut others = reservation.set(project, added);
         if added.names > 0 || added.bytes > 0 {
             if let Some(zone) = self.builtin_zone_of(project) {
-                let page = self.list_local_names(&zone, None, 0).await?;
+                // Even an empty page reports the zone's totals.
+                let page_size = 0;
+                let page = self.list_local_names(&zone, None, page_size).await?;
                 others.names += page.stored_names as u64;
                 others.bytes += page.stored_bytes as u64;
             }
@@ -153,6 +159,7 @@ impl App {
                     added.bytes,
                 )
             };
+            // The usage includes deleted records until their zones are compacted.
             if check_bytes().is_err() {
                 self.compact_zones(project).await?;
                 check_bytes()?;
@@ -164,13 +171,17 @@ impl App {
             .get(ResourceKind::DnsBytes)
             .unwrap_or(u64::MAX)
             .clamp(MIN_HISTORY_BYTES, MAX_HISTORY_BYTES);
-        if !self.store.is_dry_run() && self.ledger.add_history(project, growth.history_bytes, budget / 2) {
+        if self.store.is_dry_run() {
+            return Ok(());
+        }
+        let is_trim_due = self.ledger.add_history(project, growth.history_bytes, budget / 2);
+        if is_trim_due {
             self.trim_history(project, budget).await?;
         }
         Ok(())
     }
 
-    /// Frees the space of deleted and replaced records.
+    /// Frees the space of deleted and replaced records, by merging each zone's runs (batches of records).
     async fn compact_zones(&self, project: ProjectId) -> Result<(), ApiError> {
         for zone in self.primary_zones_of(project) {
             if zone.head.runs.len() > 1 {

@@ -207,7 +207,12 @@ impl SetChange {
         let mut rdatas = old.map_or_else(Vec::new, |set| set.rdatas().to_vec());
 
         // Any change of a name's addresses ends its following.
-        let was_following = is_address(rtype) && data.follows.take().is_some();
+        let was_following = is_address(rtype) && data.follows.is_some();
+        if was_following {
+            data.follows = None;
+            // Both the A and the AAAA records came from the VM, so both would go stale.
+            data.sets.retain(|set| !is_address(set.rtype()));
+        }
         let position = |rdatas: &[Box<[u8]>], rdata: &[u8]| {
             rdatas
                 .iter()
@@ -220,10 +225,6 @@ impl SetChange {
             )
             .hint("a VM's records are removed when the VM stops")
         };
-        if was_following {
-            // Both the A and the AAAA records came from the VM, so both would go stale.
-            data.sets.retain(|set| !is_address(set.rtype()));
-        }
 
         match &self.action {
             Action::Create(rdata) if position(&rdatas, rdata).is_some() => {
@@ -249,7 +250,8 @@ impl SetChange {
             Action::Delete(old) if old.is_empty() => rdatas.clear(),
             Action::Delete(old) => {
                 for rdata in old {
-                    rdatas.swap_remove(position(&rdatas, rdata).ok_or_else(missing)?);
+                    let index = position(&rdatas, rdata).ok_or_else(missing)?;
+                    rdatas.swap_remove(index);
                 }
             }
         }
@@ -330,6 +332,7 @@ impl App {
         limit: usize,
     ) -> Result<(Vec<ListedName>, bool), ApiError> {
         let ZoneRef::Primary(primary) = zone.clone() else {
+            // A built-in zone can only be listed, so finding one name takes the whole list.
             let limit = if name_filter.is_some() { usize::MAX } else { limit };
             let mut page = self.list_local_names(zone.name(), after, limit).await?;
             page.names.retain(|listed| {
@@ -337,6 +340,7 @@ impl App {
                     .as_ref()
                     .is_none_or(|name_filter| listed.name == *name_filter)
             });
+            // A stored SOA holds only an offset. Show the serial that is served.
             for set in page.names.iter_mut().flat_map(|listed| &mut listed.data.sets) {
                 *set = serial::with_serial(set, self.builtin_serial(zone));
             }
@@ -481,6 +485,7 @@ impl App {
             check_owner(zone, &change.name)?;
             parse_rdata
         };
+        // A TTL has 31 bits (RFC 2181, 8).
         if change.ttl_s.is_some_and(|ttl_s| i32::try_from(ttl_s).is_err()) {
             return Err(invalid(flashdns_core::rr::RrSetError::Ttl.to_string()));
         }

@@ -27,6 +27,9 @@ use super::{
 
 /// Maximum number of primary servers for one zone.
 const MAX_PRIMARIES: usize = 8;
+/// A configuration's generation is the revision at which it was stored. It is unset before that, and for
+/// comparing two configurations.
+const UNSET_GENERATION: i64 = 0;
 
 /// A zone of any kind, opened for reading.
 pub(super) enum ReadableZone {
@@ -36,7 +39,8 @@ pub(super) enum ReadableZone {
 }
 
 fn describe(zone: &DnsName, definition: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
-    let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, 0);
+    let unknown_serial = 0;
+    let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, unknown_serial);
     details.copy = Some(ZoneCopy {
         primaries: to_strings(&definition.primaries),
         key: definition.key.as_ref().map(ToString::to_string),
@@ -200,6 +204,7 @@ impl App {
         options: &ZoneUpdate,
     ) -> Result<ZoneDetails, ApiError> {
         ctx.check("dns.record.create", &ResourceRef::Root)?;
+        // The name of a new zone must meet stricter rules than `parse_secondary_config` applies.
         parse_zone(&new.name)?;
         let (zone, definition) = self.parse_secondary_config(&new)?;
         self.check_secondary_name(ctx, &zone)?;
@@ -248,7 +253,8 @@ impl App {
                 "`{zone}` overlaps the project's zone `{project}`"
             )));
         }
-        if self.zones.zone_of(zone).is_some() {
+        let is_within_builtin_zone = self.zones.zone_of(zone).is_some();
+        if is_within_builtin_zone {
             ctx.check(super::placement::APPROVE, &ResourceRef::Root)?;
         }
         if self.primaries.load().public(zone).is_some() {
@@ -287,7 +293,7 @@ impl App {
                 .hint("import the primary's secret with `hearth dns key create NAME --secret-stdin`"));
         }
         let definition = SecondaryConfig {
-            generation: 0,
+            generation: UNSET_GENERATION,
             primaries,
             key,
             is_catalog: new.catalog,
@@ -317,7 +323,7 @@ impl App {
             )
             .hint("change the catalog zone instead, or create the member as a secondary zone of its own")
         })?;
-        let old = SecondaryConfig::parse(&stored.value, 0)
+        let old = SecondaryConfig::parse(&stored.value, UNSET_GENERATION)
             .map_err(|error| ApiError::internal("reading the zone", error))?;
         let (_, new) = self.parse_secondary_config(&NewZone {
             name: zone.to_string(),

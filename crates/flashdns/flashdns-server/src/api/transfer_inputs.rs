@@ -4,6 +4,7 @@
 //! Every server runs this task. Each update is a conditional write that raises the serial, so that
 //! secondaries transfer the zone again.
 //!
+//! The signing time and the addresses are a tree's *inputs*.
 //! A *tree* is a set of served records with one serial: either one primary zone, or all built-in zones.
 
 use std::{
@@ -99,7 +100,8 @@ pub(crate) async fn run(
 fn merge_lookup_results(tree: &Snapshot, mut targets: Targets, results: &LookupResults) -> Targets {
     let mut current_targets = tree.external_targets();
     current_targets.truncate(MAX_TARGETS);
-    let per_family = MAX_ADDRESSES.min(MAX_STORED_ADDRESSES / 2 / current_targets.len().max(1));
+    let per_target = MAX_STORED_ADDRESSES / current_targets.len().max(1);
+    let per_family = MAX_ADDRESSES.min(per_target / 2);
     let mut merged = Targets::default();
     for name in current_targets {
         let old = targets.remove(&name);
@@ -165,7 +167,11 @@ impl Updater {
                         "cannot renew the signatures for secondaries; will retry"
                     );
                 }
-                if self.needs_lookups(&id, scope).await && running.insert((id.clone(), scope)) {
+                if !self.needs_lookups(&id, scope).await {
+                    continue;
+                }
+                let is_new_job = running.insert((id.clone(), scope));
+                if is_new_job {
                     self.app.tasks.spawn(
                         "alias-targets",
                         Kind::Background,
@@ -210,6 +216,7 @@ impl Updater {
         let Some(tree) = id.load(&self.context) else {
             return false;
         };
+        // The periodic pass resolves the stored targets again, and drops those that no ALIAS names any more.
         let is_refresh =
             scope == LookupScope::All && tree.inputs().is_some_and(|inputs| !inputs.targets.is_empty());
         let zone = id.zone(&self.context);
@@ -317,6 +324,7 @@ impl Updater {
             self.app.change_head(&zone, NameGuard::Skip, &change).await?;
         } else if *id == TreeId::BuiltIn {
             let stored = self.app.store.get(inputs::KEY).await.map_err(store_error)?;
+            // An absent key has the revision 0.
             let (revision, old) = stored
                 .map(|kv| (kv.mod_revision, inputs::parse(&kv.value)))
                 .unwrap_or_default();

@@ -21,7 +21,8 @@ fn truncate_warnings(mut warnings: impl Iterator<Item = String>) -> Vec<String> 
 }
 
 impl App {
-    /// Returns the names of the zones below `apex` that are visible to the clients of `zone`.
+    /// Returns the names of the zones below `apex` that are visible to the clients of `zone`. `None`
+    /// stands for a zone that is not private.
     pub(super) fn zones_below(&self, apex: &DnsName, zone: Option<&PrimaryZone>) -> BTreeSet<DnsName> {
         let is_visible = |other: &PrimaryZone| match zone.filter(|zone| zone.is_private()) {
             Some(zone) => {
@@ -95,10 +96,9 @@ impl App {
                 "the address records at `{name}` hide those of its ALIAS; delete them to follow the target"
             )
         });
-        truncate_warnings(
-            self.hidden_record_warnings(self.zones_below(name, Some(zone)), zone.tree())
-                .chain(aliases),
-        )
+        let below = self.zones_below(name, Some(zone));
+        let hidden = self.hidden_record_warnings(below, zone.tree());
+        truncate_warnings(hidden.chain(aliases))
     }
 
     pub(super) fn secondary_warnings(&self, zone: &SecondaryZone) -> Vec<String> {

@@ -133,10 +133,12 @@ impl App {
             .filter(|zone| check(zone) != Err(Denied::Invisible))
             .collect();
         // Prefer the public zone for a plain name, and the private zone for `NAME@PROJECT`.
-        visible.sort_by_key(|zone| zone.is_private() != project.is_some());
+        let prefers_private = project.is_some();
+        visible.sort_by_key(|zone| zone.is_private() != prefers_private);
 
         // A plain name without a public zone selects a built-in or secondary zone before a private one.
-        if project.is_none() && visible.first().is_none_or(|zone| zone.is_private()) {
+        let has_public = visible.iter().any(|zone| !zone.is_private());
+        if project.is_none() && !has_public {
             match self.open_builtin(ctx, action, &name) {
                 Err(error) if error.kind == hearth_types::ErrorKind::NotFound && !visible.is_empty() => {}
                 other => return other,
@@ -151,6 +153,7 @@ impl App {
         Ok(ZoneRef::Primary(Arc::clone(zone)))
     }
 
+    /// Opens a cluster's or project's built-in zone. A secondary zone is reported as `FailedPrecondition`.
     fn open_builtin(
         &self,
         ctx: &OpContext,
@@ -188,6 +191,7 @@ impl App {
         {
             return Ok(ZoneRef::Cluster(self.zones.domain.clone()));
         }
+        // Either permission is enough. The error names the first.
         self.open_zone(ctx, "dns.record.create", reference)
             .or_else(|error| {
                 self.open_zone(ctx, "dns.record.delete", reference)

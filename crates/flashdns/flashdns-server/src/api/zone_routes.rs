@@ -87,8 +87,10 @@ async fn change_records(
         && headers
             .get("user-agent")
             .is_some_and(|agent| agent == "terraform-provider-hearth");
-    match chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await
-    {
+    // Deletions may use Chainfire's reserve of space, so that they work when it is full.
+    let result =
+        chainfire_client::with_reserve(only_deletes, app.change_records(&ctx, &zone, changes.changes)).await;
+    match result {
         Err(error) if is_destroy && super::records::LastNsError::is_source_of(&error) => {
             Ok(Json(ChangeResult::default()))
         }

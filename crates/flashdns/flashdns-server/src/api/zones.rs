@@ -329,6 +329,7 @@ impl App {
         let mut projects = authorizer.projects_visible_to(ctx.actor());
         projects.retain(|project| ctx.check(CREATE, &ResourceRef::Project(project.id)).is_ok());
         if projects.is_empty() {
+            // Report the missing permission instead of asking for a project.
             ctx.check(CREATE, &ResourceRef::Root)?;
         } else if projects.len() > 1 {
             projects.retain(|project| project.name.as_str() == "default");
@@ -449,12 +450,14 @@ impl App {
                     .then
                     .extend([secondary::key(&name), secondary::onward_key(&name)].map(Op::delete));
             }
-            add_edits(&mut commit, &editor, &plan, 0)?;
+            let existing_name_count = 0;
+            add_edits(&mut commit, &editor, &plan, existing_name_count)?;
             commit.when.push(iam_client::projects::is_open(head.project));
             self.admit_commit(&editor, &commit, &plan.edits, &mut reservation)
                 .await?;
             match commit.run(&self.store).await.map_err(primary_error)? {
                 Some(revision) => break revision,
+                // The secondary zone may have changed, which a retry would not read again.
                 None if promotion.is_some() => return Err(contended(&name)),
                 None => {}
             }
@@ -577,15 +580,17 @@ impl App {
             {
                 return Err(error);
             }
+            // This also gives the errors for a built-in zone, and for a missing one.
             _ => return self.delete_secondary(ctx, reference).await,
         };
         ctx.check("dns.zone.delete", &self.resource(Some(zone.head.project)))?;
         let mut retry = Retry::new();
         let revision = loop {
             retry.attempt().await.map_err(|_| contended(&zone.head.name))?;
+            let current = self.latest(&zone).await?;
             let response = self
                 .store
-                .txn(delete_zone_txn(&self.latest(&zone).await?))
+                .txn(delete_zone_txn(&current))
                 .await
                 .map_err(store_error)?;
             if response.succeeded {
@@ -631,6 +636,7 @@ fn delete_zone_txn(zone: &Arc<PrimaryZone>) -> Txn {
             Op::delete_prefix(primary::runs_prefix(&zone.id)),
             Op::delete_prefix(history::prefix(&zone.id)),
             Op::put(zone.head.serial_key(), zone.serial().to_string()),
+            // This key's revision tells concurrent commits that the set of zones has changed.
             Op::put(primary::REGISTRY_KEY, ""),
         ])
 }

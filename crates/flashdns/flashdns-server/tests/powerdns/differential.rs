@@ -71,6 +71,7 @@ fn normalize(value: &mut Value) {
                 // Timestamps set by the requests are small and are compared. All others come from the clock.
                 let is_from_request = |value: &Value| field == "modified_at" && value.as_u64().unwrap() < 100;
                 if let Some(value) = fields.get_mut(field).filter(|value| !is_from_request(value)) {
+                    // Mask the value, and compare only whether it is a number.
                     *value = json!(value.is_number());
                 }
             }
@@ -174,9 +175,11 @@ async fn responses_match_powerdns() {
 
         // `DIG NAME TYPE` compares DNS answers instead.
         if method == "DIG" {
+            let name = path;
+            let rtype = body;
             compare(
-                format!("{:?}", powerdns.answer(path, body)),
-                format!("{:?}", flashdns.answer(path, body)),
+                format!("{:?}", powerdns.answer(name, rtype)),
+                format!("{:?}", flashdns.answer(name, rtype)),
             );
             continue;
         }

@@ -67,10 +67,8 @@ pub fn verdicts(
     let verdicts: Vec<String> = lines
         .lines()
         .map(|line| {
-            serde_json::from_str::<Value>(line).unwrap()[2]
-                .as_str()
-                .unwrap()
-                .to_owned()
+            let name_type_verdict: Value = serde_json::from_str(line).unwrap();
+            name_type_verdict[2].as_str().unwrap().to_owned()
         })
         .collect();
     assert_eq!(verdicts.len(), queries.len());

@@ -98,8 +98,9 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
         } else {
             fixture.server.dns
         };
-        let is_claim = id % 5 == 0;
-        updater.send(server, id, if is_claim { "lock" } else { "pool" }, is_claim);
+        let if_unused = id % 5 == 0;
+        let label = if if_unused { "lock" } else { "pool" };
+        updater.send(server, id, label, if_unused);
     }
     let mut codes = Vec::from_iter((0..100).map(|_| updater.receive()));
     codes.sort_unstable();

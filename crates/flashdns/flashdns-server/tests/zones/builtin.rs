@@ -1,5 +1,7 @@
 //! The built-in zones (the cluster's domain and the projects' subdomains) behave like ordinary zones: they
 //! hold names at any depth, have apex records and can be transferred.
+//!
+//! `Answers` holds the last byte of the address that each kind of client gets, or `None` if it gets none.
 
 use serde_json::{Value, json};
 
@@ -91,10 +93,8 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         (2_026_122_501..2_026_122_600).contains(&new_serial),
         "{new_serial}"
     );
-    assert_eq!(
-        fixture.set_records("root", DOMAIN, &apex_records, 200).await,
-        json!({})
-    );
+    let repeated = fixture.set_records("root", DOMAIN, &apex_records, 200).await;
+    assert_eq!(repeated, json!({}), "a change without effect has no history ID");
 
     // Deleting the stored address restores the default, and an IXFR carries only that change.
     fixture

@@ -14,7 +14,8 @@ use crate::{
 };
 
 /// Waits until `catalog` lists exactly the zones in `expected`. The timeout is shorter than the interval of
-/// the periodic full pass, which proves that the change itself updated the catalog.
+/// the periodic full pass, which proves that the change itself updated the catalog. `expected` omits the
+/// suffix `.test.`.
 fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
     wait::until(&format!("{catalog} lists {expected:?}"), WAIT_TIMEOUT / 2, || {
         let catalog_records = records(fixture.server.dns, catalog, &[]);
@@ -30,8 +31,8 @@ fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
     });
 }
 
-/// Corrupts the stored head of a zone so that the zone is unreadable. Returns the transaction that repairs
-/// it.
+/// Makes a zone unreadable by corrupting its head, the Chainfire entry with its settings. Returns the
+/// transaction that repairs it.
 async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
     let store = &fixture.env.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;
@@ -155,6 +156,7 @@ async fn the_cluster_catalog_includes_approved_zones() {
     let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
+    // Only a zone that a cluster administrator creates is approved from the start.
     fixture
         .create_zone("root", json!({"name": "a.test", "project": "p"}))
         .await;
@@ -200,6 +202,7 @@ async fn the_cluster_catalog_includes_approved_zones() {
 }
 
 /// Copies the zone `original` to each of `names` by writing directly to Chainfire, 50 zones per transaction.
+/// A zone is stored as a head with its settings, and runs with its records.
 async fn copy_zone(fixture: &ZoneFixture, original: &str, names: &[String]) {
     let store = &fixture.env.store;
     let heads = store.list(primary::head_key("")).await.unwrap().kvs;

@@ -4,6 +4,8 @@ use serde_json::{Value, json};
 
 use super::ZoneFixture;
 
+/// Builds a change that sets a record of `www`. With `expected`, it applies only if the set has exactly that
+/// data; an empty list requires that there is no set.
 fn change(rtype: &str, data: &str, expected: Option<&[&str]>) -> Value {
     json!({"changes": [{"action": "set", "name": "www.p.example", "type": rtype, "data": [data], "expected": expected}]})
 }
@@ -22,6 +24,7 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.9"])), 412),
         (changes, change("A", "192.0.2.2", Some(&["192.0.2.1"])), 200),
         (changes, change("A", "192.0.2", None), 400),
+        // The CNAME conflicts with the A record until the zone is created again.
         (changes, change("CNAME", "example.net.", None), 412),
         ("DELETE /v1/zones/p.example", Value::Null, 204),
         ("GET /v1/zones/p.example", Value::Null, 404),
@@ -50,6 +53,7 @@ async fn a_dry_run_has_the_outcomes_of_the_real_requests_and_no_effect() {
         assert_dry_run("p-admin", &steps[index..]).await;
         fixture.call("p-admin", request, body.clone(), *status).await;
     }
+    // A dry run checks permissions, and refuses operations that it cannot simulate.
     assert_dry_run("q-admin", &[("DELETE /v1/zones/p.example", Value::Null, 404)]).await;
     assert_dry_run("root", &[("POST /v1/zones/p.example/dnssec", Value::Null, 501)]).await;
 }

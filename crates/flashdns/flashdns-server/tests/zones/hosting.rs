@@ -200,6 +200,7 @@ async fn a_name_follows_a_floating_ip() {
     .await;
     assert_eq!(fixture.send_query("example.org A"), "192.0.2.7");
     assert_eq!(fixture.send_query("web.ip.p.hearth.internal A"), "192.0.2.7");
+    // A zone in which a name follows a floating IP is stored in format version 2.
     let heads = store.list("/flashdns/v1/primaries/").await.unwrap().kvs;
     assert!(heads[0].value.starts_with(br#"{"version":2,"#));
 
@@ -389,7 +390,9 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
 /// Sets `count` TXT records filled with `fill_char`. Together they exceed the size limit of a Chainfire
 /// request.
 async fn set_large_txt_records(fixture: &ZoneFixture, count: usize, fill_char: char) {
-    let text = fill_char.to_string().repeat(2_000_000 / count / 250 * 250 + 200);
+    // The records total about 2 MB. Each has strings of 250 bytes, and a last one of 200.
+    let full_strings = 2_000_000 / count / 250;
+    let text = fill_char.to_string().repeat(full_strings * 250 + 200);
     let strings = text
         .as_bytes()
         .chunks(250)
@@ -419,6 +422,7 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
         set_large_txt_records(&fixture, count, fill_char).await;
         assert_eq!(fixture.serial(ZONE), serial);
     }
+    // Records are stored in batches called runs, under `runs/ZONE_ID/RUN_ID/PART`.
     let parts = fixture.env.store.list("/flashdns/v1/runs/").await.unwrap().kvs;
     let bytes: usize = parts.iter().map(|part| part.value.len()).sum();
     assert!(
@@ -427,10 +431,9 @@ async fn a_large_change_is_atomic_and_survives_a_restart_without_chainfire() {
     );
 
     // Simulate a writer that was killed before its commit. The data that it left behind must never be served.
-    let orphan = format!(
-        "{}/ffffffffffff/000000",
-        parts[0].key_text().rsplitn(3, '/').last().unwrap()
-    );
+    let part_key = parts[0].key_text();
+    let zone_prefix = part_key.rsplitn(3, '/').last().unwrap();
+    let orphan = format!("{zone_prefix}/ffffffffffff/000000");
     fixture.env.store.put(orphan, b"junk").await.unwrap();
     fixture
         .set_records("p-operator", ZONE, &["www.example.org A 192.0.2.1"], 200)

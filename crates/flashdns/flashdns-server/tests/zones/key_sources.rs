@@ -45,17 +45,12 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
     let [ada, nobody] = ["ada", "nobody"].map(|name| fixture.iam.user(name).unwrap());
     fixture.iam.bind(ada, Role::Admin, Node::Root);
     let api_key = |role: Role| {
-        fixture
-            .iam
-            .api_key(
-                ada,
-                Some(Cap {
-                    role: role.into(),
-                    node,
-                }),
-                u64::MAX,
-            )
-            .unwrap()
+        let cap = Cap {
+            role: role.into(),
+            node,
+        };
+        let never_expires = u64::MAX;
+        fixture.iam.api_key(ada, Some(cap), never_expires).unwrap()
     };
     let (_, viewer_secret) = api_key(Role::Viewer);
     let (operator_key_id, operator_secret) = api_key(Role::Operator);
@@ -186,6 +181,7 @@ async fn a_transfer_key_stops_working_without_its_owners_access_or_its_project()
     // A project's key does not work in a later project of the same name.
     assert!(fixture.can_transfer(&root_key, ZONE));
     let authorizer = fixture.iam.authorizer();
+    // Delete the project's record, then create the project again.
     authorizer.apply(authorizer.revision() + 1, [(project_key(project).as_str(), None)]);
     fixture.iam.project("r").unwrap();
     assert!(!fixture.can_transfer(&root_key, ZONE));

@@ -30,10 +30,12 @@ async fn a_limited_key_changes_only_its_names_and_types() {
     let foreign_key = fixture.create_key("q-admin", json!({"name": "foreign"})).await;
 
     for (key, line, is_allowed) in [
+        // The `*` also matches no label.
         (&acme, "add _acme-challenge.example.org 60 TXT a", true),
         (&acme, "add _acme-challenge.www.example.org 60 TXT a", true),
         (&acme, "delete _acme-challenge.www.example.org", true),
         (&acme, "add _acme-challenge.www.example.org 60 CNAME x.", false),
+        // This would delete an A record.
         (&acme, "delete _acme-challenge.kept.example.org", false),
         (&acme, "add www.example.org 60 TXT a", false),
         (&zone_key, "add www.example.org 60 TXT a", false),

@@ -150,7 +150,8 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
         if path.extension().is_some_and(|extension| extension == "key") {
             let [dnskey, private_key] = ["key", "private"]
                 .map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
-            if dnskey.as_ref().unwrap().contains("DNSKEY 257") {
+            let is_ksk = dnskey.as_ref().unwrap().contains("DNSKEY 257");
+            if is_ksk {
                 ds = run(
                     dir,
                     &format!("dnssec-dsfromkey -2 {}", path.file_name().unwrap().display()),
@@ -379,6 +380,7 @@ async fn migrates_zones_with_other_algorithms_and_nsec3() {
         let [ksk, zsk] = keys.map(|key| format!("dnssec-keygen -q -a {key} {ZONE}"));
         [ksk, zsk, format!("dnssec-signzone -S{flags} {ZONE}")]
     };
+    // `-3 SALT` selects NSEC3, `-H` its iterations, and `-A` opt-out.
     for (commands, denials) in [
         (
             signing_commands(["RSASHA256 -f KSK", "RSASHA256"], " -3 aabb -H 5"),

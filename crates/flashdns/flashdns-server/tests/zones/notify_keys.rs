@@ -10,9 +10,11 @@ use super::ZoneFixture;
 use crate::common::wire;
 
 const ZONE: &str = "a.example";
+/// The zone's name with its first length byte and the root label, then the type and class.
+const QUESTION_BYTES: usize = ZONE.len() + 2 + 4;
 /// Offset of the SOA record's RDLENGTH in a NOTIFY: after the header, the question, and the record's name,
 /// type, class and TTL.
-const SOA_RDLENGTH_OFFSET: usize = wire::HEADER_BYTES + (ZONE.len() + 2 + 4) + 10;
+const SOA_RDLENGTH_OFFSET: usize = wire::HEADER_BYTES + QUESTION_BYTES + 10;
 
 /// Changes the zone, and returns whether the NOTIFY with the new serial has a TSIG record.
 async fn is_next_notify_signed(fixture: &ZoneFixture, secondary: &UdpSocket, record: &str) -> bool {
@@ -23,8 +25,10 @@ async fn is_next_notify_signed(fixture: &ZoneFixture, secondary: &UdpSocket, rec
         loop {
             secondary.recv(&mut buffer).await.unwrap();
             // The SOA record ends with five numbers, the serial first. Only a signature follows it.
-            let soa_end = SOA_RDLENGTH_OFFSET + 2 + usize::from(buffer[SOA_RDLENGTH_OFFSET + 1]);
-            if buffer[soa_end - 20..][..4] == serial {
+            let rdlength = usize::from(buffer[SOA_RDLENGTH_OFFSET + 1]);
+            let soa_end = SOA_RDLENGTH_OFFSET + size_of::<u16>() + rdlength;
+            let serial_offset = soa_end - 5 * size_of::<u32>();
+            if buffer[serial_offset..].starts_with(&serial) {
                 return wire::additional_count(&buffer) > 0;
             }
         }

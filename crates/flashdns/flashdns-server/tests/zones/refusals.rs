@@ -11,6 +11,7 @@ use super::{ZoneFixture, powerdns_api_key, secret_of};
 use crate::common::{Response, TestCluster, dig_until, nsupdate};
 use crate::secondary::serve_zones;
 
+/// The output of `nsupdate` for a refused update. On success it prints nothing.
 const REFUSED: &str = "update failed: REFUSED";
 
 /// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
@@ -90,14 +91,12 @@ async fn check_promotion_options(fixture: &ZoneFixture) {
 /// `zone`, which belongs to project `p`. Updates are sent from 127.0.0.1.
 async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) {
     let request = format!("PATCH /v1/zones/{zone}");
-    for (index, (sources, response)) in [
+    let cases = [
         (json!(["127.0.0.2"]), REFUSED),
         (json!(["127.0.0.1"]), ""),
         (json!(["127.0.0.0/8", "!127.0.0.1"]), REFUSED),
-    ]
-    .into_iter()
-    .enumerate()
-    {
+    ];
+    for (index, (sources, response)) in cases.into_iter().enumerate() {
         fixture
             .call("p-admin", &request, json!({"allow_update": sources}), 200)
             .await;
@@ -218,6 +217,7 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     }
 
     // These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
+    // `Z` stands for the zone's path. `expected` is the status for the project's key, which passes that check.
     let note = json!({"kind": "X-NOTE", "metadata": ["a"]});
     for (request, body, expected) in [
         ("GET search-data?q=*", Value::Null, 200),

@@ -147,6 +147,7 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     fixture
         .call_dnssec("PUT", "/algorithm", json!({"algorithm": "ed25519"}), 200)
         .await;
+    // No other rollover can start meanwhile.
     fixture
         .call_dnssec("POST", "/rolls", json!({"role": "zsk"}), 412)
         .await;
@@ -209,7 +210,8 @@ fn send(mut stream: &TcpStream, rtype: Rtype) {
     let mut framed = wire::framed(&query);
 
     // Clear the RD flag.
-    framed[4] = 0;
+    let flags_offset = 4; // After the length and the ID.
+    framed[flags_offset] = 0;
     stream.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     stream.write_all(&framed).unwrap();
 }
@@ -254,6 +256,7 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     for stream in &transfers {
         stream.shutdown(Shutdown::Both).unwrap();
     }
+    // A complete transfer has six records per host: A and NSEC, each signed with both algorithms.
     for reader in readers {
         assert!(
             reader.join().unwrap() < 5 * HOSTS,

@@ -52,13 +52,15 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
     }
 
     // An update that adds one TXT record of 100 strings. `x` is 120, so it also serves as each length byte.
-    let header = [0, 1, wire::OPCODE_UPDATE << 3, 0, 0, 1, 0, 0, 0, 1, 0, 0];
-    let mut update = header.to_vec();
+    let mut update = vec![0, 1, wire::OPCODE_UPDATE << 3, 0];
+    // After the ID and the opcode: one zone, no prerequisite, one update, and no additional record.
+    update.extend([0, 1, 0, 0, 0, 1, 0, 0]);
     update.extend(wire::question("z.test", Rtype::SOA));
     // A pointer to the zone's name, type TXT, class IN and TTL 60.
     update.extend(b"\xc0\x0c\0\x10\0\x01\0\0\0\x3c");
     update.extend(12_100_u16.to_be_bytes());
     update.extend([b'x'; 12_100]);
+    // The key's secret, 32 times `A` in base64, is 24 zero bytes.
     let key = Arc::new(tsig::Key::new(
         "k".parse().unwrap(),
         tsig::Algorithm::Sha256,
@@ -81,6 +83,7 @@ async fn records_that_a_closer_zone_hides_are_reported() {
         .await;
 
     // The built-in zone `77.10.in-addr.arpa` hides a record below it. A delegation causes no warning.
+    // `lines` lists the lines of the file that the import warns about.
     for (record, lines) in [
         ("5.0.77 PTR b.test.", json!([4])),
         ("77 NS ns.test.", Value::Null),

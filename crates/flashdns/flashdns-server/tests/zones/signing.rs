@@ -28,6 +28,7 @@ impl ZoneFixture {
     /// Imports and signs [`ZONE`] with `hosts` host records, and confirms its DS. Leaves the server's clock
     /// `ahead_s` seconds ahead of real time. Returns the DS record.
     pub(super) async fn create_signed_zone(&self, hosts: usize, ahead_s: i64) -> String {
+        // Sign two days earlier, so that the KSK is ready for its DS.
         self.server.clock.set_offset(ahead_s - 2 * DAY_S);
         self.create_zone("p-admin", json!({"name": ZONE, "project": "p"}))
             .await;
@@ -264,8 +265,8 @@ async fn secondaries_get_the_addresses_of_an_alias_into_another_zone() {
         ("shop.example.", "hearth.internal."),
         ("hearth.internal.", "shop.example."),
     ] {
-        // The journal of the built-in zones is reset when their transfer inputs are first stored, so wait for
-        // that.
+        // The built-in zones forget their IXFR history when their transfer inputs (the signing time and
+        // the addresses of ALIAS targets) are first stored, so wait for that.
         if zone == "hearth.internal." {
             wait::until_async("the transfer inputs are stored", WAIT_TIMEOUT, async || {
                 fixture
@@ -375,13 +376,16 @@ async fn an_algorithm_rollover_can_be_cancelled_until_its_keys_are_published() {
             .call_dnssec("PUT", "/algorithm", json!({"algorithm": algorithm}), status)
             .await
     };
+    // Requesting the current algorithm changes nothing, and neither does repeating a request.
     let before = set_algorithm("ecdsap256sha256", 200).await;
-    assert_eq!(
-        set_algorithm("ed25519", 200).await,
-        set_algorithm("ed25519", 200).await
-    );
+    let started = set_algorithm("ed25519", 200).await;
+    assert_eq!(started, set_algorithm("ed25519", 200).await);
+
+    // A third algorithm is refused. The old one cancels the rollover.
     set_algorithm("rsasha256", 412).await;
     assert_eq!(set_algorithm("ecdsap256sha256", 200).await, before);
+
+    // Once the new keys are published, it is too late to cancel.
     set_algorithm("ed25519", 200).await;
     fixture.server.clock.set_offset(9 * DAY_S);
     fixture.wait_for_rollover_stage(json!("new_keys")).await;

@@ -194,6 +194,8 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     fixture.server.stop().await;
 }
 
+/// Checks that a project's administrator can set neither options that need a cluster administrator (403) nor
+/// invalid ones, such as another user's key (400).
 async fn check_options_of_new_and_existing_zones(fixture: &ZoneFixture) {
     let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let local = socket.local_addr().unwrap();
@@ -253,18 +255,23 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
         )
         .await;
     for (user, name, status) in [
+        // At, below or above the zone of `p`.
         ("q-admin", "A.example.org.", 409),
         ("q-admin", "free.a.example.org", 403),
         ("q-admin", "example.org", 403),
+        // A top-level domain needs a cluster administrator.
         ("q-admin", "com", 403),
+        // Invalid names.
         ("q-admin", ".", 400),
         ("q-admin", "*.example.net", 400),
         ("q-admin", "b\\195\\188cher.example", 400),
+        // At, below or above a built-in zone.
         ("q-admin", "hearth.internal", 409),
         ("q-admin", "p.hearth.internal", 409),
         ("q-admin", "www.hearth.internal", 403),
         ("q-admin", "5.77.10.in-addr.arpa", 403),
         ("q-admin", "10.in-addr.arpa", 403),
+        // A cluster administrator may nest zones, unless they would hide another project's names.
         ("root", "x.p.hearth.internal", 400),
         ("root", "used.a.example.org", 412),
         ("root", "free.a.example.org", 201),

@@ -146,7 +146,8 @@ fn parse_address(text: &str) -> Option<(Ipv4Addr, u32)> {
     let length = (1..=31_u32).find(|candidate| candidate.to_string() == length)?;
     let mask = u32::MAX << (32 - length);
     let host = address.to_bits() & !mask;
-    let is_host = length == 31 || (host != 0 && host != !mask);
+    let is_network_or_broadcast = host == 0 || host == !mask;
+    let is_host = length == 31 || !is_network_or_broadcast;
     let is_unicast = matches!(address.octets()[0], 1..=126 | 128..=223);
     (is_host && is_unicast).then_some((address, mask))
 }
@@ -159,6 +160,7 @@ fn is_host_name(text: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || ".-".contains(c))
 }
 
+/// Accepts `tty0`, or a serial port as `ttyS<PORT>[,<SPEED>[n8]]`.
 fn is_console(text: &str) -> bool {
     let (device, speed) = text.split_once(',').unwrap_or((text, "115200"));
     let is_serial = (0..32).any(|port| device == format!("ttyS{port}"));
@@ -290,15 +292,14 @@ impl Layout {
         };
         let mut used = BTreeSet::new();
         for serial in resolved.disks(boot) {
-            require(
-                used.insert(serial.clone()),
-                format!("disk `{serial}` is named twice"),
-            )?;
+            let is_first_use = used.insert(serial.clone());
+            require(is_first_use, format!("disk `{serial}` is named twice"))?;
         }
         let mut used = BTreeSet::from([machine.with_colons()]);
         for port in &resolved.bond {
+            let is_first_use = used.insert(port.clone());
             require(
-                used.insert(port.clone()),
+                is_first_use,
                 format!("interface {port} is in the bond twice; the boot interface is always part of it"),
             )?;
         }
@@ -357,6 +358,8 @@ mod tests {
 
     use super::*;
 
+    /// Resolves a layout for a machine that boots from disk `A` and `eth0`. Each disk's serial number is its
+    /// kernel name in upper case.
     fn resolve(layout: Value) -> Result<Layout, LayoutError> {
         let disk = |name: &str, gib: u64| Disk {
             name: name.into(),

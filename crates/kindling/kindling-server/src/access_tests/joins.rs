@@ -28,6 +28,7 @@ fn address(last_octet: u8) -> IpAddr {
     [127, 0, 0, last_octet].into()
 }
 
+/// Stores a node that has joined as the machine `NODE-1`. Empty `roles` mean all roles.
 async fn add_member(app: &App, node: &str, roles: &[String], address: IpAddr) {
     let record = MachineRecord {
         v: VERSION,
@@ -123,9 +124,13 @@ async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
 
     // `client` is the machine in the TLS handshake, and `last_octet` selects the new address.
     for (node, client, last_octet, expected) in [
+        // A control-plane node cannot move.
         ("control", "control-1", 4, ErrorKind::PermissionDenied),
+        // Another machine asks.
         ("compute", "control-1", 4, ErrorKind::PermissionDenied),
+        // The address belongs to `control`.
         ("compute", "compute-1", 2, ErrorKind::AlreadyExists),
+        // All checks pass.
         ("compute", "compute-1", 4, ErrorKind::Unavailable),
     ] {
         let leaf = LeafRequest {

@@ -40,6 +40,7 @@ fn identity(directory: &Path) -> Identity {
 /// Starts a mock health endpoint on each host and returns an evacuation that queries them. `missing[i]` lists
 /// the images that host `i` lacks; `null` makes its report unreadable.
 async fn evacuation_with(missing: &Value, identity: &Identity, tasks: &Tasks) -> Evacuation {
+    // The first host picks a free port, and the others use the same one.
     let mut port = 0;
     for (index, host) in hosts().into_iter().enumerate() {
         let report = json!({"missing_images": missing[index]});
@@ -69,13 +70,17 @@ async fn every_image_of_a_running_node_must_exist_on_another_node() {
     let identity = identity(directory.path());
     let tasks = Tasks::new();
     for (missing, expected_error) in [
+        // Each image is on at least one of the two remaining nodes.
         (json!([[], ["a"], []]), None),
         (json!([["a"], ["b"], []]), None),
         (json!([[], null, null]), None),
+        // The image is already lost.
         (json!([["a"], ["a"], ["a"]]), None),
+        // The departing node has the only known copy of an image.
         (json!([["a"], ["a"], []]), Some(ErrorKind::Conflict)),
         (json!([["a"], null, []]), Some(ErrorKind::Conflict)),
         (json!([["a", "b"], ["a", "b"], ["a"]]), Some(ErrorKind::Conflict)),
+        // The reports that would decide are unreadable.
         (json!([["a"], ["a"], null]), Some(ErrorKind::Unavailable)),
         (json!([null, null, []]), Some(ErrorKind::Unavailable)),
     ] {

@@ -1,5 +1,8 @@
 //! Tests the guards on operations that overwrite a machine's disks. A stale record must neither undo nor
 //! revive an approval or a wipe.
+//!
+//! A *wipe* withdraws an approval and erases what its installation wrote. A machine is *doubted* if it
+//! presents another secret after its approval.
 
 use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
@@ -40,7 +43,7 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
 }
 
 /// Returns a record in `stage` for a machine with data on disks `A` and `B`, whose installer has started to
-/// write to `A`.
+/// write to `A`. The record stores no secret, so it accepts any.
 fn partly_written_record(stage: &str) -> MetalRecord {
     let disk = |serial: &str| Disk {
         name: "sda".into(),

@@ -226,12 +226,17 @@ impl App {
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
                     .hint("remove some with `hearth metal forget`"));
             }
-            if !changed || self.store.put_metal(machine, revision, &next).await? {
-                if previous.as_ref().map(|previous| &previous.stage) != Some(&next.stage) {
-                    tracing::info!(%machine, stage = ?next.stage, "machine registered");
+            if changed {
+                let is_stored = self.store.put_metal(machine, revision, &next).await?;
+                if !is_stored {
+                    continue;
                 }
-                return Ok(to_api_action(next_action, netboot));
             }
+            let previous_stage = previous.as_ref().map(|previous| &previous.stage);
+            if previous_stage != Some(&next.stage) {
+                tracing::info!(%machine, stage = ?next.stage, "machine registered");
+            }
+            return Ok(to_api_action(next_action, netboot));
         }
     }
 
@@ -255,11 +260,11 @@ impl App {
                 .value
                 .report(&secret_digest, entry.clone())
                 .ok_or_else(not_approved)?;
-            if self
+            let is_stored = self
                 .store
                 .put_metal_with_report(machine, stored.revision, &next)
-                .await?
-            {
+                .await?;
+            if is_stored {
                 tracing::info!(%machine, step = %entry.step, outcome = %entry.outcome, "installation progress");
                 return Ok(());
             }
@@ -276,14 +281,11 @@ impl App {
             .value
             .claimable_plan(&digest(&claim.secret))
             .ok_or_else(not_approved)?;
-        self.invite(
-            Some(&plan.node),
-            &plan.roles,
-            TOKEN_TTL_S,
-            &format!("machine {}", claim.machine),
-            None,
-        )
-        .await
+        let actor_name = format!("machine {}", claim.machine);
+        // The approval authorizes this token, so it does not depend on a creator's permissions.
+        let creator = None;
+        self.invite(Some(&plan.node), &plan.roles, TOKEN_TTL_S, &actor_name, creator)
+            .await
     }
 
     async fn metal_view(&self, machine: Mac, record: MetalRecord) -> Result<MetalMachine, ApiError> {
@@ -412,7 +414,11 @@ impl App {
             // The removal is conditional on the record's revision. A concurrent join changes the record, so
             // the removal fails and the next attempt sees that the machine has joined.
             let unused = matches!(node_record.value.stage, NodeStage::Invited { .. });
-            if unused && self.store.remove(&plan.node, &node_record).await? {
+            if !unused {
+                continue;
+            }
+            let is_removed = self.store.remove(&plan.node, &node_record).await?;
+            if is_removed {
                 return Ok(());
             }
         }

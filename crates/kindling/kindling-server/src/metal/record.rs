@@ -213,6 +213,7 @@ impl MetalRecord {
             stage => stage.clone(),
         };
         let action = match &stage {
+            // A machine with data on a disk may be in use, so it boots its own system.
             Stage::Discovered if facts.disks.iter().any(|disk| disk.in_use) => NextAction::Leave,
             Stage::Discovered | Stage::Doubted(_) => NextAction::Wait,
             Stage::Approved(plan) | Stage::Installing(plan) => NextAction::Install(plan.clone()),
@@ -471,13 +472,20 @@ mod tests {
         "525400000007".parse().unwrap()
     }
 
-    fn disk(serial: &str, gib: u64, in_use: bool) -> Disk {
+    fn blank_disk(serial: &str, gib: u64) -> Disk {
         Disk {
             name: "sda".into(),
             serial: serial.into(),
             model: String::new(),
             size_bytes: gib << 30,
-            in_use,
+            in_use: false,
+        }
+    }
+
+    fn used_disk(serial: &str, gib: u64) -> Disk {
+        Disk {
+            in_use: true,
+            ..blank_disk(serial, gib)
         }
     }
 
@@ -488,8 +496,14 @@ mod tests {
         }
     }
 
-    fn approval(disk: Option<&str>, wipe: bool) -> InstallRequest {
-        serde_json::from_value(serde_json::json!({"node": "node07", "disk": disk, "wipe": wipe})).unwrap()
+    fn approval(disk: Option<&str>) -> InstallRequest {
+        serde_json::from_value(serde_json::json!({"node": "node07", "disk": disk, "wipe": false})).unwrap()
+    }
+
+    fn approval_with_wipe(disk: Option<&str>) -> InstallRequest {
+        let mut request = approval(disk);
+        request.wipe = true;
+        request
     }
 
     fn entry(step: Step, outcome: Outcome) -> LogEntry {
@@ -511,11 +525,11 @@ mod tests {
 
     #[test]
     fn a_blank_machine_waits_is_approved_and_installs_once() {
-        let disks = [disk("A", 100, false)];
+        let disks = [blank_disk("A", 100)];
         let discovered = waiting_record(&disks);
         assert!(discovered.starts_installer() && discovered.claimable_plan("k").is_none());
         let approved = discovered
-            .approve(&mac(), &approval(None, false), &Roles::default())
+            .approve(&mac(), &approval(None), &Roles::default())
             .unwrap();
         let (approved, action) = approved.register("k", facts(&disks), 2);
         let NextAction::Install(plan) = action else {
@@ -542,7 +556,7 @@ mod tests {
         );
         assert_eq!(partitioning.claimable_plan("other"), None);
         // After a power cut the disk holds a partial installation, which may be overwritten.
-        let partly_written = [disk("A", 100, true)];
+        let partly_written = [used_disk("A", 100)];
         let (partitioning, action) = partitioning.register("k", facts(&partly_written), 3);
         assert!(matches!(action, NextAction::Install(plan) if plan.may_wipe()));
         assert!(partitioning.starts_installer());
@@ -556,7 +570,7 @@ mod tests {
         let (_, action) = installed.register("k", facts(&partly_written), 4);
         assert_eq!(action, NextAction::Leave);
         assert_eq!(
-            installed.approve(&mac(), &approval(None, true), &Roles::default()),
+            installed.approve(&mac(), &approval_with_wipe(None), &Roles::default()),
             Err(TransitionError::Installed)
         );
 
@@ -569,16 +583,16 @@ mod tests {
 
     #[test]
     fn a_machine_with_data_is_recorded_but_boots_its_own_system() {
-        let disks = [disk("A", 100, true), disk("B", 100, false)];
+        let disks = [used_disk("A", 100), blank_disk("B", 100)];
         let (discovered, action) = MetalRecord::new(facts(&disks), 1).register("k", facts(&disks), 1);
         assert_eq!(action, NextAction::Leave);
         assert!(!discovered.starts_installer());
         assert_eq!(
-            discovered.approve(&mac(), &approval(Some("A"), false), &Roles::default()),
+            discovered.approve(&mac(), &approval(Some("A")), &Roles::default()),
             Err(TransitionError::InUse("A".into()))
         );
         let approved = discovered
-            .approve(&mac(), &approval(Some("A"), true), &Roles::default())
+            .approve(&mac(), &approval_with_wipe(Some("A")), &Roles::default())
             .unwrap();
         // No installer was waiting, so the next caller is accepted with any secret.
         let (approved, action) = approved.register("k2", facts(&disks), 9);
@@ -590,9 +604,9 @@ mod tests {
 
     #[test]
     fn a_different_secret_requires_a_new_approval() {
-        let disks = [disk("A", 100, false)];
+        let disks = [blank_disk("A", 100)];
         let approved = waiting_record(&disks)
-            .approve(&mac(), &approval(None, false), &Roles::default())
+            .approve(&mac(), &approval(None), &Roles::default())
             .unwrap();
         let (doubted, action) = approved.register("other", facts(&disks), 2);
         assert_eq!(action, NextAction::Wait);
@@ -602,7 +616,7 @@ mod tests {
             None
         );
         let reapproved = doubted
-            .approve(&mac(), &approval(None, false), &Roles::default())
+            .approve(&mac(), &approval(None), &Roles::default())
             .unwrap();
         let (_, action) = reapproved.register("other", facts(&disks), 3);
         assert!(matches!(action, NextAction::Install(_)));
@@ -610,17 +624,17 @@ mod tests {
         let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
             .unwrap();
-        let (doubted, _) = partitioning.register("other", facts(&[disk("A", 100, true)]), 4);
+        let (doubted, _) = partitioning.register("other", facts(&[used_disk("A", 100)]), 4);
         assert_eq!(
-            doubted.approve(&mac(), &approval(None, false), &Roles::default()),
+            doubted.approve(&mac(), &approval(None), &Roles::default()),
             Err(TransitionError::InUse("A".into()))
         );
     }
 
     #[test]
     fn an_approval_or_wipe_from_a_restored_backup_touches_no_disk() {
-        let approved = waiting_record(&[disk("A", 100, false)])
-            .approve(&mac(), &approval(None, true), &Roles::default())
+        let approved = waiting_record(&[blank_disk("A", 100)])
+            .approve(&mac(), &approval_with_wipe(None), &Roles::default())
             .unwrap();
         let installing = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
@@ -635,7 +649,7 @@ mod tests {
                     ..record.clone()
                 };
                 record.withdraw_stale_decision(1);
-                let (_, action) = record.register("k", facts(&[disk("A", 100, true)]), 2);
+                let (_, action) = record.register("k", facts(&[used_disk("A", 100)]), 2);
                 action == NextAction::Leave
             });
             assert_eq!(leaves, [false, false, true], "{record:?}");
@@ -645,8 +659,8 @@ mod tests {
     #[test]
     fn an_approval_fixes_the_roles_of_the_token() {
         let roles = Roles::parse(&["compute".to_owned()]).unwrap();
-        let approved = waiting_record(&[disk("A", 100, false)])
-            .approve(&mac(), &approval(None, false), &roles)
+        let approved = waiting_record(&[blank_disk("A", 100)])
+            .approve(&mac(), &approval(None), &roles)
             .unwrap();
         let partitioning = approved
             .report("k", entry(Step::Partition, Outcome::Begun))
@@ -656,9 +670,9 @@ mod tests {
 
     #[test]
     fn an_approval_with_a_fingerprint_must_match_the_waiting_machine() {
-        let discovered = waiting_record(&[disk("A", 100, false)]);
+        let discovered = waiting_record(&[blank_disk("A", 100)]);
         let approve_with = |secret_digest: &str| {
-            let mut request = approval(None, false);
+            let mut request = approval(None);
             request.fingerprint = Some(fingerprint(secret_digest));
             discovered.approve(&mac(), &request, &Roles::default())
         };
@@ -668,9 +682,9 @@ mod tests {
 
     #[test]
     fn every_disk_of_a_layout_is_protected_and_erased() {
-        let disks = [disk("A", 100, false), disk("B", 100, false), disk("C", 100, true)];
+        let disks = [blank_disk("A", 100), blank_disk("B", 100), used_disk("C", 100)];
         let mut discovered = MetalRecord::new(facts(&disks), 1);
-        let mut request = approval(Some("naa.5a"), false);
+        let mut request = approval(Some("naa.5a"));
         request.layout.mirror = Some("B".into());
         request.layout.data_disks = vec!["C".into()];
         let roles = Roles::default();
@@ -716,7 +730,7 @@ mod tests {
     fn selected_disk(disks: &[Disk], serial: Option<&str>) -> Result<String, TransitionError> {
         let discovered = MetalRecord::new(facts(disks), 1);
         match discovered
-            .approve(&mac(), &approval(serial, false), &Roles::default())?
+            .approve(&mac(), &approval(serial), &Roles::default())?
             .stage
         {
             Stage::Approved(plan) => Ok(plan.disk),
@@ -726,10 +740,10 @@ mod tests {
 
     #[test]
     fn the_disk_must_be_named_if_several_are_usable() {
-        let a = disk("A", 100, false);
-        let b = disk("B", 100, false);
-        let small = disk("S", 1, false);
-        let no_serial = disk("", 100, false);
+        let a = blank_disk("A", 100);
+        let b = blank_disk("B", 100);
+        let small = blank_disk("S", 1);
+        let no_serial = blank_disk("", 100);
         assert_eq!(
             selected_disk(&[a.clone(), small.clone(), no_serial.clone()], None),
             Ok("A".into())
@@ -753,7 +767,7 @@ mod tests {
 
     #[test]
     fn a_waiting_machine_changes_its_record_once_a_minute() {
-        let disks = [disk("A", 100, false)];
+        let disks = [blank_disk("A", 100)];
         let discovered = waiting_record(&disks);
         let (after_59_s, _) = discovered.register("k", facts(&disks), 60);
         assert_eq!(after_59_s, discovered);

@@ -85,6 +85,7 @@ mod tests {
             for (peer, status) in [
                 (None, 403),
                 (Some("node/node02"), 403),
+                // Kindling passes the access check, and its malformed request is then refused.
                 (Some("service/kindling"), 400),
             ] {
                 let mut request = Request::builder()

@@ -32,7 +32,9 @@ pub(super) async fn check(app: &App, release: &Release) -> Result<Compatibility,
         .hint("`hearth cluster releases` shows the releases that each machine has")
     })?;
     let cluster_level = iam_client::feature_level::read(app.store.client()).await?;
-    let blocker = |id, description: &str| UnreadableRecords::new(id, description, RESTORE_HINT, true);
+    let blocks_rollback = true;
+    let blocker =
+        |id, description: &str| UnreadableRecords::new(id, description, RESTORE_HINT, blocks_rollback);
     let mut compatibility = Compatibility::default();
     compatibility.unreadable = if build_level == FeatureLevel::UNSUPPORTED {
         vec![blocker(

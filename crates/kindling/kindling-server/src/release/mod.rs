@@ -113,6 +113,7 @@ pub(crate) async fn call_supervisor(directory: &Path, trial: Option<Trial>) -> R
     };
     match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
         Ok(Ok(response)) => response.map_err(|reason| ApiError::new(ErrorKind::FailedPrecondition, reason)),
+        // The supervisor does not respond while it is trying a new release.
         Ok(Err(_)) | Err(_) => Err(ApiError::new(
             ErrorKind::Unavailable,
             "this node is starting its processes",

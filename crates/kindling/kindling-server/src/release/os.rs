@@ -152,6 +152,10 @@ mod tests {
 
     use super::*;
 
+    /// The name under which each file of [`signed_image`] is uploaded: the start of its SHA-256.
+    const RELEASE: &str = "abababababababab";
+
+    /// Returns an image whose signing key is derived from `seed`.
     fn signed_image(seed: u8) -> SignedImage {
         let files = ARTIFACTS.map(|name| Artifact {
             name: name.to_owned(),
@@ -172,14 +176,16 @@ mod tests {
         let is_accepted =
             |image: &SignedImage| verify_image(image, dir.path(), &dir.path().join(KEY_FILE)).is_ok();
         assert!(!is_accepted(&signed_image(2)), "nothing was uploaded");
-        fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
-        assert!(is_accepted(&signed_image(1)));
+        fs::write(dir.path().join(RELEASE), "").unwrap();
+        assert!(is_accepted(&signed_image(1)), "the first key becomes trusted");
         let mut tampered = signed_image(1);
         let mut other = signed_image(2);
         tampered.manifest.push(' ');
-        assert!(!is_accepted(&tampered) && !is_accepted(&other));
+        assert!(!is_accepted(&tampered));
+        assert!(!is_accepted(&other));
         other.replace_key = true;
-        assert!(is_accepted(&other) && !is_accepted(&signed_image(1)));
+        assert!(is_accepted(&other));
+        assert!(!is_accepted(&signed_image(1)), "the first key was replaced");
     }
 
     #[test]
@@ -187,7 +193,7 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        fs::write(scenario.dir().join("ab".repeat(8)), "").unwrap();
+        fs::write(scenario.dir().join(RELEASE), "").unwrap();
         scenario.assume_durable();
         verify_image(&signed_image(1), scenario.dir(), &scenario.dir().join(KEY_FILE)).unwrap();
         scenario.acknowledge("trust the first key");
@@ -197,7 +203,7 @@ mod tests {
     fn an_unreadable_key_is_not_treated_as_missing() {
         let dir = tempfile::tempdir().unwrap();
         let key_file = dir.path().join(KEY_FILE);
-        fs::write(dir.path().join("ab".repeat(8)), "").unwrap();
+        fs::write(dir.path().join(RELEASE), "").unwrap();
         fs::write(&key_file, [0xff]).unwrap();
         assert!(verify_image(&signed_image(1), dir.path(), &key_file).is_err());
         fs::remove_file(&key_file).unwrap();

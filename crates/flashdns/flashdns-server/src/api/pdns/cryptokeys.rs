@@ -25,12 +25,14 @@ const KSK_FLAGS: u16 = 257;
 /// In a DNSKEY, the public key follows the flags, the protocol and the algorithm.
 const PUBLIC_KEY_OFFSET: usize = 4;
 
+/// Returns the zone's DNSSEC status, or `None` if FlashDNS has no keys for this zone.
 async fn status(call: &PdnsCall, target: &TargetZone) -> Result<Option<DnssecStatus>, ApiError> {
-    if target.zone.is_none() {
+    let is_secondary = target.zone.is_none();
+    if is_secondary {
         return Ok(None);
     }
     match call.app.signed_zone(&call.ctx, &target.details.id).await {
-        // A project's built-in zone is signed as part of the domain.
+        // The zone is unsigned (`NotFound`), or is a project's part of the domain (`InvalidArgument`).
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::InvalidArgument) => Ok(None),
         other => other.map(Some),
     }
@@ -42,13 +44,13 @@ pub(super) async fn nsec3param(call: &PdnsCall, target: &TargetZone) -> Result<O
     if !target.details.signed || call.open(GET, &target.details.id).is_err() {
         return Ok(None);
     }
-    let denial = status(call, target).await?.map(|status| status.denial);
-    Ok(denial
-        .filter(|denial| denial.mode == DenialMode::Nsec3)
-        .map(|denial| {
-            let salt = if denial.salt.is_empty() { "-" } else { &denial.salt };
-            format!("1 0 {} {salt}", denial.iterations)
-        }))
+    let denial = match status(call, target).await? {
+        Some(status) if status.denial.mode == DenialMode::Nsec3 => status.denial,
+        _ => return Ok(None),
+    };
+    let salt = if denial.salt.is_empty() { "-" } else { &denial.salt };
+    // The hash algorithm is 1 (SHA-1), and the flags are 0 (no opt-out).
+    Ok(Some(format!("1 0 {} {salt}", denial.iterations)))
 }
 
 /// Parses and validates the request's `nsec3param`. `is_signed` is the zone's state before the request.
@@ -80,12 +82,18 @@ async fn sign(call: &PdnsCall, id: &str) -> Result<DnssecStatus, ApiError> {
         .await
 }
 
+/// Deletes a zone's keys without waiting for the parent zone to remove its DS.
+async fn unsign_at_once(call: &PdnsCall, id: &str) -> Result<(), ApiError> {
+    let force = true;
+    call.app.unsign_zone(&call.ctx, id, force).await
+}
+
 /// Applies the `dnssec` and `nsec3param` fields of a zone object.
 pub(super) async fn apply(call: &PdnsCall, id: &str, request: &PowerDnsZoneRequest) -> Result<(), ApiError> {
     let before = status(call, &call.open(GET, id)?).await?;
     let nsec3 = parse_nsec3param(request, before.is_some())?;
     let current = match (before, request.dnssec) {
-        (Some(_), Some(false)) => return call.app.unsign_zone(&call.ctx, id, true).await,
+        (Some(_), Some(false)) => return unsign_at_once(call, id).await,
         (Some(status), _) => status.denial,
         (None, Some(true)) => sign(call, id).await?.denial,
         (None, _) => return Ok(()),
@@ -235,9 +243,13 @@ pub(super) async fn create(call: PdnsCall, body: Body) -> PdnsResult<(StatusCode
 
     // Signing a zone creates two keys. Respond with the one that has the requested role.
     let is_new = |key: &PowerDnsCryptokey| existing_keys.iter().all(|old| old.id != key.id);
+    let has_role = |key: &PowerDnsCryptokey| match role {
+        KeyRole::Zsk => key.flags == ZSK_FLAGS,
+        KeyRole::Ksk => key.flags == KSK_FLAGS,
+    };
     let created = to_cryptokeys(&status)
         .into_iter()
-        .find(|key| is_new(key) && (key.keytype == "zsk") == (role == KeyRole::Zsk));
+        .find(|key| is_new(key) && has_role(key));
     let exists = || ApiError::new(ErrorKind::AlreadyExists, "the zone already has this key");
     Ok((StatusCode::CREATED, Json(created.ok_or_else(exists)?)))
 }
@@ -265,7 +277,9 @@ pub(super) async fn get(call: PdnsCall) -> PdnsResult<Json<PowerDnsCryptokey>> {
     responses((status = 204, description = "The key is in this state"))
 )]
 pub(super) async fn update(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> {
-    let key = take_key(&call, &mut all_keys(&call, &call.managed_target(SIGN)?).await?)?;
+    let target = call.managed_target(SIGN)?;
+    let mut keys = all_keys(&call, &target).await?;
+    let key = take_key(&call, &mut keys)?;
     let request: PowerDnsCryptokeyRequest = json(body).await?;
     if request.active != Some(key.active) || request.published == Some(false) {
         return unprocessable(MANAGED_KEYS_MESSAGE);
@@ -285,9 +299,10 @@ pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
     let target = call.managed_target(SIGN)?;
     let mut keys = all_keys(&call, &target).await?;
     take_key(&call, &mut keys)?;
-    if keys.iter().any(|other| other.keytype != "zsk") {
+    let leaves_a_ksk = keys.iter().any(|other| other.keytype != "zsk");
+    if leaves_a_ksk {
         return unprocessable(MANAGED_KEYS_MESSAGE);
     }
-    call.app.unsign_zone(&call.ctx, &target.details.id, true).await?;
+    unsign_at_once(&call, &target.details.id).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -104,7 +104,8 @@ pub(super) struct TargetZone {
 }
 
 fn authenticate(parts: &Parts, app: &App) -> Option<KnownKey> {
-    let (name, secret) = parts.headers.get("x-api-key")?.to_str().ok()?.split_once(':')?;
+    let api_key = parts.headers.get("x-api-key")?.to_str().ok()?;
+    let (name, secret) = api_key.split_once(':')?;
     let name: DnsName = name.parse().ok()?;
     app.keys
         .load()
@@ -216,6 +217,7 @@ impl PdnsCall {
                 })
             }
             Err(error) if error.kind != ErrorKind::FailedPrecondition => Err(error),
+            // The zone exists, but is outside the key's limits.
             _ => Err(Denied::Invisible.into()),
         }
     }

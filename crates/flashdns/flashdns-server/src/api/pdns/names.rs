@@ -29,12 +29,16 @@ pub fn from_id(id: &str) -> String {
     let mut parts = id.split('=');
     let mut reference = parts.next().unwrap_or_default().to_owned();
     for part in parts {
-        let escape = part
-            .split_at_checked(2)
-            .and_then(|(hex, rest)| Some((u8::from_str_radix(hex, 16).ok()?, rest)));
-        let (character, rest) = escape.map_or(('=', part), |(byte, rest)| (byte.into(), rest));
-        reference.push(character);
-        reference.push_str(rest);
+        if let Some((hex, rest)) = part.split_at_checked(2)
+            && let Ok(byte) = u8::from_str_radix(hex, 16)
+        {
+            reference.push(char::from(byte));
+            reference.push_str(rest);
+        } else {
+            // This `=` does not start an escape.
+            reference.push('=');
+            reference.push_str(part);
+        }
     }
     reference
 }
@@ -53,11 +57,9 @@ pub(super) fn parse_canonical(text: &str) -> Result<DnsName, ApiError> {
         return Err(invalid(format!("DNS Name '{text}' is not canonical")).hint("add the trailing dot"));
     }
     let formatted = format_name(&name);
-    if formatted
-        .strip_prefix("*.")
-        .unwrap_or(&formatted)
-        .contains(['\\', '*'])
-    {
+    let without_wildcard = formatted.strip_prefix("*.").unwrap_or(&formatted);
+    // Formatting escapes each unsupported character with a backslash.
+    if without_wildcard.contains(['\\', '*']) {
         return Err(
             invalid(format!("Name '{text}' contains unsupported characters")).hint(
                 "write an internationalized name in its `xn--` form; for other names use `hearth dns record`",

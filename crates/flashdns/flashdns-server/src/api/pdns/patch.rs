@@ -43,10 +43,10 @@ pub(super) async fn patch(call: PdnsCall, body: Body) -> PdnsResult<StatusCode> 
         for change in &changes {
             change.apply(names.entry(change.name.clone()).or_default());
         }
-        if names
+        let removes_soa = names
             .get(zone.name())
-            .is_some_and(|apex| apex.set(Rtype::SOA).is_none())
-        {
+            .is_some_and(|apex| apex.set(Rtype::SOA).is_none());
+        if removes_soa {
             return Err(invalid("the SOA of a zone cannot be removed or disabled"));
         }
         names
@@ -77,8 +77,12 @@ fn parse_changes(parser: &RrSetParser, patch: &Patch) -> Result<Vec<RrSetChange>
             .records
             .as_ref()
             .is_some_and(|records| records.served.is_some());
-        if (parser.is_strict || adds_records) && !seen.insert((change.name.clone(), change.rtype, kind)) {
-            return Err(invalid(format!("{} is in the request twice", label())));
+        // Built-in zones are parsed leniently: they accept a repeated change that adds no records.
+        if parser.is_strict || adds_records {
+            let is_first = seen.insert((change.name.clone(), change.rtype, kind));
+            if !is_first {
+                return Err(invalid(format!("{} is in the request twice", label())));
+            }
         }
         changes.push((adds_records, change));
     }

@@ -32,6 +32,7 @@ fn format_content(rtype: Rtype, rdata: &[u8]) -> String {
             };
             Vec::from_iter(formatted.split(' ').map(unquote)).join(" ")
         }
+        // Only names are unescaped. Data with quoted strings keeps its escapes.
         _ if formatted.contains('"') => formatted,
         _ => names::unescape_slashes(&formatted),
     }
@@ -88,7 +89,8 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
             account: Some(comment.account.clone()),
             modified_at: comment.modified_at_s.try_into().ok(),
         });
-    let records = served.iter().map(|rdata| record(rdata, false));
+    let served_records = served.iter().map(|rdata| record(rdata, false));
+    let disabled_records = disabled.map(|rdata| record(rdata, true));
     PowerDnsRrSet {
         name: names::format_name(name),
         rtype: text::format_type(rtype),
@@ -97,7 +99,7 @@ fn to_rrset(name: &DnsName, data: &NameData, rtype: Rtype) -> PowerDnsRrSet {
             .or_else(|| annotation.map(|annotation| annotation.ttl_s))
             .unwrap_or(0),
         comments: comments.collect(),
-        records: records.chain(disabled.map(|rdata| record(rdata, true))).collect(),
+        records: served_records.chain(disabled_records).collect(),
     }
 }
 
@@ -136,6 +138,7 @@ impl RrSetParser {
             names::parse(&rrset.name)
         }?;
         let rtype = text::parse_type(&rrset.rtype).map_err(|error| invalid(error.to_string()))?;
+        // Start with a deletion, which replaces the records with none.
         let mut change = RrSetChange {
             name,
             rtype,
@@ -145,16 +148,17 @@ impl RrSetParser {
         };
         if kind == ChangeType::Replace {
             let context = |reason| invalid(format!("RRset {} IN {}: {reason}", rrset.name, rrset.rtype));
-            let records = rrset
-                .records
-                .as_deref()
-                .map(|records| self.parse_records(rtype, rrset.ttl, records));
-            change.records = records.transpose().map_err(context)?;
-            let comments = rrset
-                .comments
-                .as_ref()
-                .map(|list| list.iter().map(|comment| self.parse_comment(comment)).collect());
-            change.comments = comments.transpose().map_err(context)?;
+            change.records = match &rrset.records {
+                Some(records) => Some(self.parse_records(rtype, rrset.ttl, records).map_err(context)?),
+                None => None,
+            };
+            if let Some(comments) = &rrset.comments {
+                let parsed: Result<Vec<Comment>, String> = comments
+                    .iter()
+                    .map(|comment| self.parse_comment(comment))
+                    .collect();
+                change.comments = Some(parsed.map_err(context)?);
+            }
         }
         Ok(change)
     }
@@ -256,7 +260,8 @@ impl RrSetChange {
                 .as_ref()
                 .map_or_else(Vec::new, |set| set.rdatas().to_vec());
             annotation.spellings.clone_from(&records.spellings);
-            if records.served.is_none() && records.disabled.is_none() {
+            let deletes_rrset = records.served.is_none() && records.disabled.is_none();
+            if deletes_rrset {
                 annotation.comments.clear();
             }
         }

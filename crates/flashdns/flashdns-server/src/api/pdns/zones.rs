@@ -1,4 +1,6 @@
 //! The PowerDNS API for listing, reading, creating and deleting zones, and for actions such as NOTIFY.
+//!
+//! For a secondary zone, `TargetZone::zone` is `None`, and `details.copy` has its primaries and refresh status.
 
 use axum::{
     Json,
@@ -124,16 +126,16 @@ struct ZoneQuery {
     rrset_type: Option<String>,
 }
 
+/// Returns a zone with all its settings, and with the RRsets that the query and the key's limits select.
 async fn describe(call: &PdnsCall, target: &TargetZone, query: ZoneQuery) -> Result<PowerDnsZone, ApiError> {
     let details = &target.details;
     let stored = |key| metadata::first_value(target, key);
-    let transfer_keys = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
-    let transfer_keys = transfer_keys.chain(
-        details
-            .secondary
-            .iter()
-            .flat_map(|secondary| &secondary.transfer_keys),
-    );
+    let keys_as_primary = details.primary.iter().flat_map(|primary| &primary.transfer_keys);
+    let keys_as_secondary = details
+        .secondary
+        .iter()
+        .flat_map(|secondary| &secondary.transfer_keys);
+    let transfer_keys = keys_as_primary.chain(keys_as_secondary);
     let secondary_key = details.copy.iter().flat_map(|copy| &copy.key);
     let mut zone = PowerDnsZone {
         soa_edit_api: stored(metadata::SOA_EDIT_API).or_else(|| Some("DEFAULT".to_owned())),
@@ -183,13 +185,11 @@ struct ListQuery {
     responses((status = 200, description = "Success", body = Vec<PowerDnsZone>))
 )]
 pub(super) async fn list(call: PdnsCall) -> PdnsResult<Json<Vec<PowerDnsZone>>> {
-    let name_filter = call
-        .query::<ListQuery>()?
-        .zone
-        .as_deref()
-        .map(names::parse_canonical)
-        .transpose()?;
-    let name_filter = name_filter.map(|name| name.to_string());
+    let query: ListQuery = call.query()?;
+    let name_filter = match &query.zone {
+        Some(name) => Some(names::parse_canonical(name)?.to_string()),
+        None => None,
+    };
     let mut targets = call.targets("dns.zone.list")?;
     targets.retain(|target| {
         name_filter
@@ -367,9 +367,11 @@ async fn initial_records(
             .map_or(&[][..], RrSet::rdatas)
             .iter()
             .filter_map(|wire| DnsName::from_wire(wire).ok());
-        let defaults = call
-            .app
-            .default_apex(apex, servers.collect(), request.serial.unwrap_or(0).max(1))?;
+        let serial = match request.serial {
+            None | Some(0) => 1,
+            Some(serial) => serial,
+        };
+        let defaults = call.app.default_apex(apex, servers.collect(), serial)?;
         data.sets
             .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
     }
@@ -386,6 +388,7 @@ async fn initial_records(
     responses((status = 204, description = "Deleted"))
 )]
 pub(super) async fn delete(call: PdnsCall) -> PdnsResult<StatusCode> {
+    // `delete_zone` checks the permission to delete.
     let target = call.managed_target("dns.zone.get")?;
     if target.zone.is_some_and(|zone| zone.primary().is_none()) {
         return unprocessable(
@@ -467,12 +470,8 @@ pub(super) async fn retrieve(call: PdnsCall) -> PdnsResult<Json<PowerDnsResult>>
     if target.zone.is_some() {
         return unprocessable(format!("`{}` is not a secondary zone", target.details.name));
     }
-    if let Some(secondary) = call
-        .app
-        .secondaries
-        .load()
-        .get(&names::parse(&target.details.name)?)
-    {
+    let name = names::parse(&target.details.name)?;
+    if let Some(secondary) = call.app.secondaries.load().get(&name) {
         secondary.refresh.wake.notify_one();
     }
     Ok(Json(PowerDnsResult {

@@ -98,11 +98,12 @@ pub(super) fn messages(body: &Value) -> String {
     }
     for entry in entries {
         parts.extend(entry["Message"].as_str().or_else(|| entry["MessageId"].as_str()));
-        parts.extend(
-            entry["Resolution"]
-                .as_str()
-                .filter(|text| !text.starts_with("None")),
-        );
+        // Redfish writes "None." where there is no resolution.
+        if let Some(resolution) = entry["Resolution"].as_str()
+            && !resolution.starts_with("None")
+        {
+            parts.push(resolution);
+        }
     }
     parts.join(" ")
 }

@@ -32,6 +32,7 @@ pub(super) fn power_state(system: &Value) -> State {
 /// is sent. The list is empty if the machine is already in the requested state, because BMCs refuse such a
 /// reset.
 fn plan(action: Action, state: State, allowed: &[String]) -> Result<Vec<&'static str>, RedfishError> {
+    // Each candidate is a sequence of reset types. The first that the BMC fully allows is chosen.
     // `PushPowerButton` toggles, so it is a candidate only where the state is certain.
     let candidates: &[&[&str]] = match (action, state) {
         (Action::On, State::On | State::PoweringOn)
@@ -137,6 +138,8 @@ mod tests {
     #[test]
     fn the_plan_follows_the_state_and_the_allowed_reset_types() {
         let all_types = "On ForceOn ForceOff GracefulShutdown ForceRestart PowerCycle PushPowerButton";
+        // `expected` lists the reset types to send. `Some("")` means that none is needed, and `None` that the
+        // action is refused.
         for (action, state, allowed, expected) in [
             (Action::On, State::Off, all_types, Some("On")),
             (Action::On, State::Off, "ForceOn PushPowerButton", Some("ForceOn")),

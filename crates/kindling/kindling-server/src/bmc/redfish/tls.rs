@@ -181,13 +181,17 @@ mod tests {
         let ca = |authority: &Authority| Some(Trust::Ca(authority.cert_pem().to_owned()));
         let pin = |bytes: &[u8]| Some(Trust::Fingerprint(hex::encode(Sha256::digest(bytes))));
 
-        assert!(accepts(ca(&authority), "bmc7.example", 0));
-        assert!(!accepts(ca(&authority), "bmc8.example", 0));
-        assert!(!accepts(ca(&authority), "bmc7.example", 7200));
-        assert!(!accepts(ca(&foreign), "bmc7.example", 0));
-        assert!(!accepts(Some(Trust::Ca(String::new())), "bmc7.example", 0));
-        assert!(accepts(pin(leaf.as_ref()), "bmc8.example", 7200));
-        assert!(!accepts(pin(b"another certificate"), "bmc7.example", 0));
-        assert!(!accepts(None, "bmc7.example", 0));
+        let name = "bmc7.example";
+        let wrong_name = "bmc8.example";
+        let at_once = 0;
+        let after_expiry = 7200;
+        assert!(accepts(ca(&authority), name, at_once));
+        assert!(!accepts(ca(&authority), wrong_name, at_once));
+        assert!(!accepts(ca(&authority), name, after_expiry));
+        assert!(!accepts(ca(&foreign), name, at_once));
+        assert!(!accepts(Some(Trust::Ca(String::new())), name, at_once));
+        assert!(accepts(pin(leaf.as_ref()), wrong_name, after_expiry));
+        assert!(!accepts(pin(b"another certificate"), name, at_once));
+        assert!(!accepts(None, name, at_once));
     }
 }
