@@ -75,7 +75,9 @@ fn has_packed_relocations() -> bool {
             .strip_prefix("glibc ")?
             .split('.')
             .map(|number| number.parse::<u32>().ok());
-        Some((numbers.next()??, numbers.next()??))
+        let major = numbers.next().flatten()?;
+        let minor = numbers.next().flatten()?;
+        Some((major, minor))
     };
     std::env::var_os("HOST") == std::env::var_os("TARGET") && glibc_version() >= Some((2, 36))
 }

@@ -43,14 +43,16 @@ pub(crate) fn port_holder(port: u16) -> Option<PortHolder> {
 /// Finds the process that listens on `port`: looks up the socket's inode in /proc/net/tcp, then searches the
 /// open files of all readable processes for that inode.
 fn find_listener(port: u16) -> Option<PortHolder> {
+    const TCP_LISTEN: &str = "0A";
     let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
         let text = fs::read_to_string(table).ok()?;
         text.lines().skip(1).find_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            let (_, port_hex) = fields.get(1)?.rsplit_once(':')?;
-            // State `0A` is TCP_LISTEN, and field 9 is the inode.
-            let is_listener = *fields.get(3)? == "0A" && u16::from_str_radix(port_hex, 16).ok()? == port;
-            let inode = *fields.get(9)?;
+            let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
+                return None;
+            };
+            let (_, port_hex) = local_address.rsplit_once(':')?;
+            let is_listener = state == TCP_LISTEN && u16::from_str_radix(port_hex, 16).ok()? == port;
             is_listener.then(|| inode.to_owned())
         })
     })?;

@@ -3,6 +3,8 @@
 //! A new one is needed when the role is new on this node, when the public name has changed, or when the
 //! current certificate has lapsed: it is outside its validity period because the machine was off or its clock
 //! was wrong.
+//!
+//! Aegis, the identity service, issues certificates. Kindling, which admits machines, replaces lapsed ones.
 
 use std::time::{Duration, Instant};
 
@@ -89,7 +91,8 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     let has_certificate = Identity::load(&layout.tls(&process.name)).is_ok();
 
     // Routine renewal is left to the running process.
-    if has_certificate && (!process.role.public || pki::is_current(layout, process)) {
+    let needs_public_name = || process.role.public && !pki::is_current(layout, process);
+    if has_certificate && !needs_public_name() {
         return Ok(());
     }
     let started_at = Instant::now();
@@ -141,6 +144,7 @@ async fn request_certificate(layout: &Layout, process: &Process) -> Result<()> {
         };
         client("kindling")?.issue_certificate(&request).await?
     } else {
+        // Without Kindling, the node can only renew its own certificate, for a process with that identity.
         let holder = layout
             .process(&layout.operator())
             .filter(|holder| holder.identity == process.identity);

@@ -87,6 +87,7 @@ mod tests {
     fn a_large_log_is_renamed_and_three_old_ones_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("a.log");
+        // Each file is recognised by how far it exceeds the limit. The last one is not rotated.
         for extra in [1, 2, 3, 4, 0] {
             File::create(&log)
                 .unwrap()

@@ -132,6 +132,7 @@ impl Source {
             FileEdits::Ignore => from_spec.clone(),
         };
         let one_line = |error: toml::de::Error| error.to_string().trim_end().replace('\n', " ");
+        // Blame the spec if it is invalid by itself, and otherwise the edits in the file.
         table.try_into().map_err(|error| {
             let file = layout.conf(&process.name);
             if let Err(error) = from_spec.try_into::<C>() {

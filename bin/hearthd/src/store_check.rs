@@ -74,7 +74,7 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
 }
 
 /// Frees space on a full disk by calling `release` on the disk reserve of each of the node's Chainfire
-/// members.
+/// members. The reserve is space that a member has allocated in advance for this case.
 pub(crate) fn release_disk_reserves(data_dir: &Path, release: fn(&Path)) {
     let Ok(layout) = Layout::load(data_dir) else {
         return;

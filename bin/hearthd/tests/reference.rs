@@ -77,10 +77,8 @@ impl Sources {
         candidates.max_by_key(|(path, _)| {
             let stem = path.with_extension("");
             let near = near.with_extension("");
-            (
-                stem.iter().zip(&near).take_while(|(a, b)| a == b).count(),
-                path.ends_with("config.rs"),
-            )
+            let shared_components = stem.iter().zip(&near).take_while(|(a, b)| a == b).count();
+            (shared_components, path.ends_with("config.rs"))
         })
     }
 
@@ -282,18 +280,19 @@ fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
         .unwrap();
     let (before_run, _) = arm.split_once("::run").unwrap();
     let module = before_run.rsplit([' ', '\n']).next().unwrap();
-    let mut path = module.split("::");
-    let source = sources.crate_source(path.next().unwrap());
-    // A server may re-export the configuration of one of its parts.
-    let lib = fs::read_to_string(source.join("lib.rs")).unwrap();
-    let part = lib
+    let mut segments = module.split("::");
+    let server_source = sources.crate_source(segments.next().unwrap());
+    // A server may re-export the configuration of another crate. Crate names have an underscore.
+    let lib = fs::read_to_string(server_source.join("lib.rs")).unwrap();
+    let reexport = lib
         .lines()
-        .find_map(|line| line.strip_prefix("pub use ")?.split_once("::config::{Config"))
-        .filter(|(part, _)| part.contains('_'));
-    let source = part.map_or(source, |(part, _)| sources.crate_source(part));
-    sources
-        .find("Config", &path.fold(source, |path, part| path.join(part)))
-        .unwrap()
+        .find_map(|line| line.strip_prefix("pub use ")?.split_once("::config::{Config"));
+    let mut module_path = match reexport {
+        Some((origin, _)) if origin.contains('_') => sources.crate_source(origin),
+        _ => server_source,
+    };
+    module_path.extend(segments);
+    sources.find("Config", &module_path).unwrap()
 }
 
 fn roles_section() -> String {
@@ -373,6 +372,7 @@ fn process_keys_section(sources: &Sources) -> String {
                     &mut page,
                 );
             } else if role.name == "flashdns" {
+                // The shared tables are documented once, with this role as the example.
                 let rows = shared.entry(table.clone()).or_default();
                 write_key_rows(sources, item, &format!("ROLE.{table}."), values.get(&table), rows);
             }

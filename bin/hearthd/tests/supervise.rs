@@ -301,6 +301,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let supervisor = node.start_supervisor();
 
     // Sends a request to the supervisor. The response is the status from before the requested trial.
+    // The request `null` asks only for the status.
     let request = |trial: &str| {
         let mut stream = wait("the socket", || {
             UnixStream::connect(releases.join("supervisor.sock")).ok()
@@ -320,6 +321,7 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
         request(&format!(r#"{{"release":"{release}"}}"#));
         request("null")
     };
+    // Returns a script whose plan has the process `added`, and that executes `run` when started as it.
     let with_added = |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
 
     let refusal = request(r#"{"release":"000000000000000f"}"#);

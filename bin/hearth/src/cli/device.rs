@@ -54,11 +54,8 @@ fn parse_device(text: &str) -> Result<MappedDevice, &'static str> {
     let (node, addresses) = text.split_once('=').ok_or("write it like node01=0000:01:00.0")?;
     // lspci omits the PCI domain.
     let normalize_address = |address: &str| {
-        let domain = if address.matches(':').count() == 1 && address.contains('.') {
-            "0000:"
-        } else {
-            ""
-        };
+        let is_short_pci_address = address.matches(':').count() == 1 && address.contains('.');
+        let domain = if is_short_pci_address { "0000:" } else { "" };
         format!("{domain}{}", address.trim().to_ascii_lowercase())
     };
     let mut device = MappedDevice::default();

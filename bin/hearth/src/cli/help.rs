@@ -63,6 +63,7 @@ const ALIASES: [(&str, &str); 2] = [("list", "ls"), ("delete", "rm")];
 pub(crate) fn command() -> Command {
     let command = with_aliases(listing::with_table_options(Cli::command()));
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
+    // `{header}` turns this style on, and `{header:#}` turns it off.
     let header = command.get_styles().get_header();
     for (heading, names) in GROUPS {
         let _ = writeln!(template, "\n{header}{heading}:{header:#}");

@@ -121,11 +121,8 @@ fn hints_and_docs_name_only_commands_that_exist() {
 
 /// Appends the reference section for `command` and its subcommands to `page`.
 fn write_reference(command: &Command, path: &str, page: &mut String) {
-    let level = if path.matches(' ').count() > 1 {
-        "###"
-    } else {
-        "##"
-    };
+    let is_nested_command = path.matches(' ').count() > 1;
+    let level = if is_nested_command { "###" } else { "##" };
     let about = command.get_long_about().or(command.get_about()).unwrap();
     writeln!(page, "\n{level} `{path}`\n\n{about}").unwrap();
     let aliases: Vec<String> = command

@@ -1,5 +1,8 @@
 //! `hearth config`: shows, changes and validates the node spec (conf/node.toml), from which the
 //! configuration of each of the node's processes is derived.
+//!
+//! An *override* is a process's setting that is stored in the spec. An *edit* is a manual change to a
+//! generated file in conf/, and takes precedence over the spec.
 
 use std::fs::File;
 use std::path::Path;
@@ -213,11 +216,11 @@ fn set_first_accepted(
     let mut first_error = None;
     for value in candidate_values(text) {
         let mut changed = file.clone();
-        match changed
-            .set(key, &value)
-            .map_err(Into::into)
-            .and_then(|()| accept(&changed))
-        {
+        let outcome = match changed.set(key, &value) {
+            Ok(()) => accept(&changed),
+            Err(error) => Err(error.into()),
+        };
+        match outcome {
             Ok(()) => {
                 *file = changed;
                 return Ok(());
@@ -235,7 +238,8 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
     let mut file = SpecFile::from_spec(&old.data, &old.spec)?;
     for (key, text) in changes {
         let Some(text) = text else {
-            if !file.unset(key)? && !old.has_edits(key)? {
+            let was_in_spec = file.unset(key)?;
+            if !was_in_spec && !old.has_edits(key)? {
                 let hint = "`hearth config show` lists what is set";
                 return Err(fail(ErrorKind::NotFound, format!("`{key}` is not set"), hint));
             }
@@ -291,7 +295,8 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     check_directories(&old, &new)?;
     new.save_spec()?;
     for (key, _) in changes {
-        if new.drop_edits(key)? {
+        let was_edited = new.drop_edits(key)?;
+        if was_edited {
             note(format!(
                 "reverted an edit of `{key}` in conf/, which would have taken precedence"
             ));
@@ -344,14 +349,15 @@ fn print_restart_advice(old: &Layout, new: &Layout) {
 fn outdated_processes(layout: &Layout) -> Vec<Process> {
     let mut processes = layout.processes();
     processes.retain(|process| {
-        let text = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
-        ProcessHandle::from_file(&layout.pid_file(&process.name)).is_some()
-            && text.parse().ok() != layout.config(process).ok()
+        let started_with = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
+        let is_running = ProcessHandle::from_file(&layout.pid_file(&process.name)).is_some();
+        is_running && started_with.parse().ok() != layout.config(process).ok()
     });
     processes.sort_by_key(|process| process.role.stage);
     processes
 }
 
+/// Validates the saved spec, and restarts the processes whose configuration has changed.
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated_processes(layout);

@@ -93,6 +93,7 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 }
 
 async fn readiness(pd: &Pd) -> Readiness {
+    // The orphans are not needed, but their reply also says whether databases can be created.
     match tokio::try_join!(pd.orphans(), pd.status()) {
         Ok((orphans, status)) => evaluate_readiness(&status, &orphans.not_ready),
         Err(error) => Readiness::Unavailable(format!("no placement driver is the leader ({error})")),
@@ -107,7 +108,7 @@ fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
             .silent_s
             .is_some_and(|seconds| seconds < STORE_SILENCE_TIMEOUT_S)
     });
-    let (regions, covered) = summary::regions(status);
+    let (regions, covers_all_keys) = summary::regions(status);
     let leaderless = regions
         .iter()
         .filter(|region| live.iter().all(|store| store.store != region.leader));
@@ -119,7 +120,7 @@ fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
         problems.push(not_ready.to_owned());
     }
     match leaderless.count() {
-        0 if covered => {}
+        0 if covers_all_keys => {}
         0 => problems.push("not every region has been reported".to_owned()),
         count => problems.push(format!("{count} of {} regions have no leader", regions.len())),
     }
@@ -168,8 +169,9 @@ mod tests {
             evaluate_readiness(&status(1, Some(0)), "not yet"),
             unavailable("not yet")
         );
+        let no_leader = 0;
         assert_eq!(
-            evaluate_readiness(&status(0, Some(0)), ""),
+            evaluate_readiness(&status(no_leader, Some(0)), ""),
             unavailable("1 of 1 regions have no leader")
         );
         assert_eq!(

@@ -35,6 +35,7 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     let deadline = started + Duration::from_secs(total_timeout_s);
     progress.show("stopping the guests");
     stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
+    // Keep the Chainfire quorum while other nodes are still shutting their HA guests down.
     let host_shutdown = options.host_shutdown.then_some(started);
     if let Err(error) = quorum_hold::wait(&layout, host_shutdown, deadline, &mut progress).await {
         progress.done(format!(
@@ -80,10 +81,11 @@ async fn stop_processes(layout: &Layout) {
     let mut names: Vec<String> = pid_files
         .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".pid")?.to_owned()))
         .collect();
+    let after_all_stages = u32::MAX;
     names.sort_by_key(|name| {
         layout
             .process(name)
-            .map_or(u32::MAX, |process| process.role.stage)
+            .map_or(after_all_stages, |process| process.role.stage)
     });
     for name in names.iter().rev() {
         if let Some(process) = ProcessHandle::from_file(&layout.pid_file(name)) {

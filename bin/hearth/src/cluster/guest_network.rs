@@ -9,6 +9,11 @@ use ipnet::Ipv4Net;
 
 use crate::failure::fail;
 
+/// The host's end of each guest interface has a name with this prefix.
+const GUEST_INTERFACE_PREFIX: &str = "hv";
+/// A network wider than this is taken for a default route, never for a subnet.
+const MIN_SUBNET_PREFIX_LEN: u8 = 8;
+
 #[derive(Debug)]
 struct Route<'a> {
     interface: &'a str,
@@ -66,6 +71,7 @@ fn is_attached_subnet(route: &Route<'_>) -> bool {
 
 /// Parses the contents of `/proc/net/route`.
 fn parse_routes(table: &str) -> Vec<Route<'_>> {
+    // The kernel prints an address's four bytes as one native-endian integer.
     let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
     let routes = table.lines().filter_map(|line| {
         let columns: Vec<&str> = line.split_whitespace().collect();
@@ -89,13 +95,13 @@ fn find_conflict<'a>(
 ) -> Option<&'a Route<'a>> {
     routes.iter().find(|route| {
         let routes_range_elsewhere = route.network == guest_range && route.has_gateway;
-        if route.interface.starts_with("hv") {
+        if route.interface.starts_with(GUEST_INTERFACE_PREFIX) {
             // The route leads to a guest of another cluster on this host.
             false
         } else if route.network.contains(&guest_range) && !routes_range_elsewhere {
             // A route that covers the whole range is usually a default route, a summary route or one that an
             // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
-            route.network.prefix_len() >= 8 && is_attached(route)
+            route.network.prefix_len() >= MIN_SUBNET_PREFIX_LEN && is_attached(route)
         } else {
             guest_range.contains(&route.network)
         }
@@ -110,15 +116,21 @@ mod tests {
     fn subnets_and_specific_routes_conflict_and_summary_routes_do_not() {
         let guests = "10.77.0.0/16".parse().unwrap();
         for (interface, network, has_gateway, attached, expected) in [
+            // Attached subnets inside, equal to and around the range conflict.
             ("eth0", "10.77.0.0/24", false, true, true),
             ("eth0", "10.77.0.0/16", false, true, true),
             ("eth0", "10.0.0.0/8", false, true, true),
+            // So do routes that send a part of the range, or exactly the range, to a gateway.
             ("eth0", "10.77.9.0/24", true, false, true),
             ("eth0", "10.77.0.0/16", true, false, true),
+            // A route that Hearth left behind.
             ("eth0", "10.77.0.0/16", false, false, false),
+            // A subnet beside the range.
             ("eth0", "10.78.0.0/16", false, true, false),
+            // A default route and a summary route.
             ("eth0", "0.0.0.0/0", true, true, false),
             ("tun0", "10.0.0.0/8", true, false, false),
+            // Another cluster's guest.
             ("hv0123", "10.77.0.2/32", false, false, false),
         ] {
             let routes = [Route {

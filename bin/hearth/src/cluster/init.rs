@@ -74,6 +74,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
         None => DEFAULT_NAME.parse()?,
     };
     let mut spec = NodeSpec::new(name);
+    // Without an address or a choice of roles, one machine runs a whole three-node cluster.
     let simulates_cluster = options.address.is_none() && options.only.is_empty();
     spec.local_nodes = options.nodes.unwrap_or(if simulates_cluster { 3 } else { 1 });
     // Never use two members: the failure of either would lose the quorum.
@@ -94,7 +95,9 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
 /// Fails if `address` does not belong to this machine, or is a loopback or unspecified address that others
 /// cannot reach.
 pub(crate) fn check_own_address(address: IpAddr) -> Result<()> {
-    if !address.is_loopback() && !address.is_unspecified() && UdpSocket::bind((address, 0)).is_ok() {
+    let is_reachable = !address.is_loopback() && !address.is_unspecified();
+    // Only an address of this machine can be bound.
+    if is_reachable && UdpSocket::bind((address, 0)).is_ok() {
         return Ok(());
     }
     Err(fail(
@@ -187,7 +190,8 @@ pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
     // These directories hold keys, password hashes and guest disks, so they are made private. An existing
     // data directory keeps its mode, because it may hold other files too.
     let is_new = !layout.data.exists();
-    for name in ["", "conf", "pki", "log", "run", "shared"] {
+    let data_dir_itself = "";
+    for name in [data_dir_itself, "conf", "pki", "log", "run", "shared"] {
         let path = layout.data.join(name);
         durable::create_dir_all(&path, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
@@ -198,7 +202,7 @@ pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
     }
     fs::set_permissions(layout.data.join("pki"), private())?;
     // With several machines, the directory is shared only if the operator mounts it on all of them, so the
-    // marker is not created automatically.
+    // marker is not created automatically. Nor is it in a drill (a trial restore beside the live cluster).
     let marker = layout.shared_dir().join(SHARED_MARKER_FILE);
     if layout.spec.address.is_none() && !marker.exists() && !pki::is_drill(layout) {
         durable::write(&marker, SHARED_MARKER_TEXT.as_bytes(), 0o666)
@@ -353,7 +357,8 @@ mod tests {
     fn a_port_in_use_is_reported_and_nothing_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let options = options();
-        let port = options.base_port.unwrap() + 10;
+        let aegis_offset = 10;
+        let port = options.base_port.unwrap() + aegis_offset;
         let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
         let error = run(&dir.path().join("data"), &options).unwrap_err().to_string();
         assert!(error.contains(&port.to_string()), "{error}");

@@ -1,5 +1,5 @@
 //! Sets up network boot on this node: publishes the installer's files through Kindling, and configures
-//! dnsmasq for DHCP and PXE.
+//! dnsmasq for DHCP and PXE. Kindling is the service that admits new machines.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -74,7 +74,8 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
         ]
         .map(|(key, value)| (key.to_owned(), value.into())),
     );
-    if set_netboot(&mut layout, netboot)? {
+    let has_changed = set_netboot(&mut layout, netboot)?;
+    if has_changed {
         restart_kindling(&layout).await?;
     }
     note(format!(
@@ -118,6 +119,7 @@ async fn restart_kindling(layout: &Layout) -> Result<()> {
         return Ok(());
     };
     if is_supervised {
+        // The supervisor starts it again.
         terminate(kindling).await;
         supervisor::wait_ready(layout).await?;
     } else if super::systemd::runs_per_process_units(layout) {
@@ -179,10 +181,8 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     }
     supervisor::start(&layout)?;
     let started = Instant::now();
-    while running()
-        .and_then(ProcessHandle::age_s)
-        .is_none_or(|age_s| age_s < MIN_DNSMASQ_UPTIME_S)
-    {
+    let uptime_s = || running().and_then(ProcessHandle::age_s).unwrap_or(0);
+    while uptime_s() < MIN_DNSMASQ_UPTIME_S {
         if started.elapsed() > PROCESS_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
@@ -274,11 +274,8 @@ pub(crate) fn dnsmasq_config(data: &Path, options: &Dhcp) -> Result<String> {
             "give the lower address as --first",
         ));
     }
-    if !options
-        .interface
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte))
-    {
+    let is_name_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
+    if !options.interface.bytes().all(is_name_byte) {
         return Err(fail(
             ErrorKind::InvalidArgument,
             format!("`{}` is not a valid interface name", options.interface),
@@ -306,6 +303,7 @@ fn render_dnsmasq_config(address: IpAddr, options: &Dhcp) -> String {
         .into_iter()
         .find(|name| Path::new(directory).join(name).exists())
         .unwrap_or(IPXE_UEFI[0]);
+    // Client architectures 7 and 9 are 64-bit UEFI. Only iPXE sends option 175.
     let dhcp_settings = match options.first.zip(options.last) {
         Some((first, last)) => format!(
             "# Authoritative: this network must have no other DHCP server.\n\

@@ -34,14 +34,13 @@ pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &C
 fn check_mount_point(data: &Path, accepted: &[String], is_known_ca: impl Fn(&Path) -> bool) -> Result<()> {
     let data = std::path::absolute(data)?;
     let ca = data.join("pki/ca.crt");
-    if Layout::exists(&data)
-        || ca.exists()
-        || !is_known_ca(&ca)
-        || accepted.iter().any(|name| name == WHOLE_NODE)
-    {
+    let has_vanished = !Layout::exists(&data) && !ca.exists() && is_known_ca(&ca);
+    let is_loss_accepted = accepted.iter().any(|name| name == WHOLE_NODE);
+    if !has_vanished || is_loss_accepted {
         return Ok(());
     }
     let cause = format!("`{}` held a cluster, and is now missing or empty", data.display());
+    // An empty directory is probably a mount point. Among other files, the cluster was probably deleted.
     let nearest_existing = data.ancestors().find(|path| path.symlink_metadata().is_ok());
     if nearest_existing.is_some_and(is_empty) {
         return Err(fail(
@@ -76,8 +75,9 @@ pub(super) fn check_keys(layout: &Layout) -> Result<()> {
 pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     let mut entries = fs::read_dir(&layout.data).into_iter().flatten().flatten();
     // Skip directories with a dot in their names: a restore or a recovery has set them aside.
-    let member =
-        entries.find(|entry| entry.path().extension().is_none() && entry.path().join("raft/DISK").exists());
+    let is_set_aside = |path: &Path| path.extension().is_some();
+    let has_raft_log = |path: &Path| path.join("raft/DISK").exists();
+    let member = entries.find(|entry| !is_set_aside(&entry.path()) && has_raft_log(&entry.path()));
     let missing_file = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
         .into_iter()
         .find(|file| !file.exists());
@@ -130,6 +130,7 @@ pub(super) fn report(layout: &Layout) -> Result<()> {
     for store in &missing {
         print_finding(layout, store);
     }
+    // A process that may join its cluster as a new member starts without its data.
     missing.retain(|store| !store.may_join);
     if missing.is_empty() {
         return Ok(());
@@ -206,6 +207,7 @@ mod tests {
             check_mount_point(data, &[], |_| false).unwrap();
         }
 
+        // With a file in it, the directory no longer looks like a mount point.
         write(&mount.path().join("other"));
         check_mount_point(&below, &[], |_| true).unwrap();
     }

@@ -38,7 +38,9 @@ pub(super) async fn wait(
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?
         .with_deadline(READ_TIMEOUT);
+    // Each running agent publishes its state under a session key.
     let own_session_key = format!("{SESSIONS}{}", layout.spec.name);
+    // A failure of the first read ends the wait, unless the host is powering off.
     let mut retry_until = Instant::now();
     if host_shutdown.is_some() {
         retry_until += OUTAGE_TIMEOUT;

@@ -120,8 +120,8 @@ fn entries_to_delete(layout: &Layout) -> BTreeSet<String> {
     let former = logs.filter_map(|log| Some(log.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
     let former =
         former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
-    // Keep `shared/` if its volumes may belong to other machines: in a restore drill, on a node that has an
-    // address for peers, or if it is a separate mount.
+    // Keep `shared/` if its volumes may belong to other machines: in a drill (a trial restore beside the live
+    // cluster), on a node that has an address for peers, or if it is a separate mount.
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
     let may_be_production =
         hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
@@ -164,6 +164,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Returns whether there is a backup repository at or below `path`, without following links.
 fn holds_repository(path: &Path) -> bool {
     let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
     !path.is_symlink()

@@ -134,10 +134,8 @@ impl Prober {
             .ok()?
             .status()
             .await;
-        Some((
-            responses.iter().filter(|(_, response)| response.is_ok()).count(),
-            members.len(),
-        ))
+        let reachable = responses.iter().filter(|(_, response)| response.is_ok()).count();
+        Some((reachable, members.len()))
     }
 
     /// Adds the Raft role, term and revision to the rows of the local Chainfire members.
@@ -160,13 +158,14 @@ impl Prober {
                 _ => "follower",
             };
             // Only local members have a row. Remote members contribute just to the count.
-            let port = endpoint
+            let local_port = endpoint
                 .strip_prefix("127.0.0.1:")
                 .and_then(|port| port.parse::<u16>().ok());
-            if let Some(row) = rows
+            let Some(port) = local_port else { continue };
+            let member_row = rows
                 .iter_mut()
-                .find(|row| port.is_some() && row.ports.first().copied() == port && row.ready)
-            {
+                .find(|row| row.ready && row.ports.first() == Some(&port));
+            if let Some(row) = member_row {
                 row.detail = format!(
                     "{role}, term {}, revision {}, {reachable} of {total} members reachable",
                     status.raft_term, status.revision
@@ -184,6 +183,7 @@ async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
             match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT)
                 .await
             {
+                // An older agent does not report its registration.
                 Ok(None | Some(true)) => {}
                 Ok(Some(false)) => "not registered".clone_into(&mut row.detail),
                 Err(error) => row.detail = format!("not registered, or not responding: {error}"),
@@ -239,6 +239,7 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
     health::require_healthy(&report)
 }
 
+/// Prints what runs this node's processes, and where its data and logs are.
 fn describe_node(layout: &Layout) {
     let supervisor = ProcessHandle::from_file(&layout.pid_file("supervisor"));
     let units = super::systemd::Units::for_node(layout);

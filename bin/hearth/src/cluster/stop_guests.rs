@@ -54,12 +54,16 @@ async fn try_stop_guests(
         }
     };
     tokio::select! {
-        report = control::stop_guests(&socket, guest_timeout_s, remaining_s()) => if report.is_ok() || control::responds(&socket).await {
-            return report;
-        },
+        report = control::stop_guests(&socket, guest_timeout_s, remaining_s()) => {
+            // An agent that failed but still responds is not bypassed: the caller retries.
+            if report.is_ok() || control::responds(&socket).await {
+                return report;
+            }
+        }
         () = unresponsive => {}
     }
-    if processes_using_dir(&layout.state_dir(agent)).is_empty() {
+    let has_guests = !processes_using_dir(&layout.state_dir(agent)).is_empty();
+    if !has_guests {
         return Ok(StopReport::default());
     }
 

@@ -1,4 +1,8 @@
 //! Detects and controls the systemd units that run this node, if it has any.
+//!
+//! Either `hearth.service` runs a supervisor for all processes, or each process has its own unit under
+//! `hearth.target`, started by `hearth-units.service`. In both cases, stopping `hearth-guests.service` shuts
+//! the guests down.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -89,6 +93,7 @@ impl Units {
             SERVICE_UNIT
         };
         let command = property(service, "ExecStart");
+        // The property reads `{ path=PROGRAM ; argv[]=PROGRAM ... --data-dir DIR ; ... }`.
         let path_after = |marker| {
             let (_, rest) = command.split_once(marker)?;
             rest.split(' ').next().map(PathBuf::from)
@@ -122,6 +127,7 @@ impl Units {
         let was_active = self.is_active();
         systemctl(&["start", self.name, GUESTS_UNIT])?;
         if was_active && self.is_per_process() {
+            // `start` does not run an active unit again, and the set of processes may have changed.
             systemctl(&["restart", TARGET_STARTER_UNIT])?;
         }
         Ok(self.is_active())

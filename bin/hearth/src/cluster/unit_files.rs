@@ -64,9 +64,9 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
         check_host(layout)?;
         install(layout)?;
     } else if should_install && has_generated_units() {
-        if supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
-            && layout.data == Path::new(PACKAGED_DATA_DIR)
-        {
+        let is_packaged_node = supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
+            && layout.data == Path::new(PACKAGED_DATA_DIR);
+        if is_packaged_node {
             // Our copies would shadow the package's units and their upgrades.
             uninstall()?;
         } else {
@@ -106,6 +106,7 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
 async fn move_services_into_units(layout: &Layout, units: &Units) -> Result<()> {
     note(format!("moving the services into {}", units.name));
     if units.is_per_process() {
+        // The units start the processes again when the node is started.
         return services::stop(layout).await;
     }
     // The processes of a killed supervisor keep running, and the unit's supervisor adopts them.
@@ -152,9 +153,11 @@ fn confirm_install() -> Result<bool> {
     }
     to_stderr!("Install systemd units, so that Hearth starts at boot and guests shut down cleanly? [Y/n] ");
     let mut answer = String::new();
-    Ok(io::stdin().read_line(&mut answer)? > 0 && matches!(answer.trim(), "" | "y" | "Y" | "yes"))
+    let is_end_of_input = io::stdin().read_line(&mut answer)? == 0;
+    Ok(!is_end_of_input && matches!(answer.trim(), "" | "y" | "Y" | "yes"))
 }
 
+/// Fails if the units cannot be installed on this machine.
 fn check_host(layout: &Layout) -> Result<()> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
     let (reason, hint) = if !systemd::is_init_system() {

@@ -61,6 +61,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Scan { node } => env.out.list(&client.get_node_host(&node).await?.devices),
         Command::List => {
             let list = match client.list_device_mappings(env.global.project.as_ref()).await {
+                // A user who may not see all mappings may still see those of the current project.
                 Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
                     client.list_device_mappings(Some(&project()?)).await?
                 }
@@ -71,6 +72,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Show { name } => show(env, &client.get_device_mapping(&name).await?),
         Command::Create(settings) => {
             let mut config = DeviceMappingConfig::default();
+            // The current project is the default, which the options may replace.
             config.projects.push(project()?.to_string());
             apply_settings(&settings, &mut config);
             show(env, &client.create_device_mapping(&settings.name, config).await?)

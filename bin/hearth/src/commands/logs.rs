@@ -60,7 +60,8 @@ async fn follow(env: &Env, probe: Option<&Probe>, mut query: LogQuery, mut last_
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         let newest = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
-        query.since_ms = query.since_ms.max(newest.map(|ms| ms.saturating_sub(OVERLAP_MS)));
+        let overlap_start_ms = newest.map(|ms| ms.saturating_sub(OVERLAP_MS));
+        query.since_ms = query.since_ms.max(overlap_start_ms);
         let page = fetch(env, probe, &query).await?;
         let new_errors = page
             .errors
@@ -98,6 +99,7 @@ fn unseen_entries(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogE
     unseen
 }
 
+/// Reads logs with this node's certificates if there is a `probe`, and otherwise through a monitor's API.
 async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<LogPage> {
     // A compute-only node's certificate cannot read other nodes' logs, so such a query goes to the monitor.
     let needs_monitor = |probe: &Probe| {

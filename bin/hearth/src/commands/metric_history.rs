@@ -92,11 +92,14 @@ pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<(
             points.filter_map(|point| Some((point.time_s.saturating_mul(1000), value(point)?))),
         );
         let values = || samples.iter().map(|(_, value)| *value);
+        let last = values().next_back()?;
+        let average = values().sum::<f64>() / samples.len() as f64;
+        let max = values().reduce(f64::max)?;
         Some(vec![
             name.to_owned(),
-            format(values().next_back()?),
-            format(values().sum::<f64>() / samples.len() as f64),
-            format(values().reduce(f64::max)?),
+            format(last),
+            format(average),
+            format(max),
             sparkline(&samples, since_ms, now_ms),
         ])
     });

@@ -87,7 +87,9 @@ async fn find<'a>(
 ) -> Result<(Option<&'a Name>, Operation), ClientError> {
     match client.get_operation(project, id).await {
         Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
-            Ok((None, client.get_cluster_operation(id).await.or(Err(error))?))
+            // If this fails too, report the project's error: most users may not read cluster operations.
+            let operation = client.get_cluster_operation(id).await.map_err(|_| error)?;
+            Ok((None, operation))
         }
         result => Ok((Some(project), result?)),
     }

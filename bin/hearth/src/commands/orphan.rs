@@ -90,6 +90,7 @@ impl Row for AnyOrphan {
 }
 
 fn details(orphan: &Orphan) -> String {
+    // A VM has an address, and a volume has none.
     let mut parts = match orphan.address {
         Some(address) => vec![
             address.to_string(),
@@ -251,6 +252,7 @@ async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) 
                 "specify a project with `--project`, or create one with `hearth project create`",
             ));
         }
+        // The database never belonged to a project.
         (None, _, None) => None,
     };
     let request = AdoptOrphanRequest {

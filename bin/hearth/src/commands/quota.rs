@@ -50,6 +50,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
 /// Applies the settings, if any, to the current project, and prints its quotas.
 async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.project()?;
+    // Only the kinds that PlasmaVMC stores have their own route for setting the limit.
     let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
     let mut compute = None;
     if settings.iter().any(is_compute) {
@@ -62,17 +63,14 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         let is_numeric = matches!(setting, (_, QuotaSetting::Explicit(Limit(Some(_)))));
         !(is_compute(setting) && is_numeric)
     });
+    // Tolerate an error if there was nothing to change in Aegis, or if the server is too old to have a
+    // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
+    let is_tolerated = |error: &anyhow::Error| {
+        aegis_settings.is_empty() || (aegis_settings.iter().all(is_compute) && is_not_found(error))
+    };
     let quotas = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
-        Ok(quotas) => Ok(quotas),
-        // Tolerate the error if there was nothing to change in Aegis, or if the server is too old to have a
-        // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
-        Err(error)
-            if aegis_settings.is_empty()
-                || (aegis_settings.iter().all(is_compute) && is_not_found(&error)) =>
-        {
-            Err(error)
-        }
-        Err(error) => return Err(error),
+        Err(error) if !is_tolerated(&error) => return Err(error),
+        result => result,
     };
 
     // Read PlasmaVMC's limits too, unless Aegis's list shows that the cluster has no PlasmaVMC.
@@ -168,6 +166,7 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
             QuotaSetting::Default => None,
             QuotaSetting::Explicit(Limit(limit)) => *limit,
         };
+        // A size may overflow `u32`, so only the arms for counts check this result.
         let count = limit.map(u32::try_from).transpose();
         match kind {
             Kind::Vms => limits.vms = count?,

@@ -1,4 +1,7 @@
 //! `hearth trash`: lists, restores and purges deleted VMs and volumes, and superseded disks.
+//!
+//! A superseded disk was replaced by another copy rather than deleted by a user. It may hold the only copy of
+//! some data, so `purge --all` keeps it.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
@@ -89,6 +92,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                     ));
                 } else if all || selected.contains(&item) {
                     match client.purge_trash_item(&project, &item.id).await {
+                        // The item has gone since it was listed.
                         Err(error) if all && error.is_not_found() => {}
                         Err(error) => return Err(error.into()),
                         Ok(()) => note(format!("purged `{}` ({})", item.name, item.id)),

@@ -130,15 +130,23 @@ async fn read_readiness(request: reqwest::RequestBuilder) -> reqwest::Result<Rea
 pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Option<(usize, Discovery)> {
     let mut probes = vec![];
     for (index, url) in urls.iter().enumerate() {
-        probes.push(async move { Some((index, request_discovery(client, url, PROBE_TIMEOUT).await.ok()??)) });
+        probes.push(async move {
+            let discovery = request_discovery(client, url, PROBE_TIMEOUT)
+                .await
+                .ok()
+                .flatten()?;
+            Some((index, discovery))
+        });
     }
+    // Start only the first probe. The others start once it has failed, or reported that it is not ready.
     let mut unstarted = probes.into_iter();
     let mut running: FuturesUnordered<_> = unstarted.next().into_iter().collect();
     let mut unready = vec![];
-    // `Some(None)` is a failed probe. A slow first probe is treated like one, but keeps running.
+    // A slow first probe is treated like a failed one, but keeps running.
+    let failed_probe = None;
     let mut response = tokio::time::timeout(PROBE_FANOUT_DELAY, running.next())
         .await
-        .unwrap_or(Some(None));
+        .unwrap_or(Some(failed_probe));
     while let Some(probe) = response {
         match probe {
             Some((index, discovery)) if discovery.ready => return Some((index, discovery)),

@@ -175,9 +175,10 @@ pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>,
     let mut cache = KnownNodes::new(settings);
     if let Some(discovery) = discovery {
         let strip_whitespace = |pem: &str| pem.split_whitespace().collect::<String>();
-        if !strip_whitespace(&read_ca(&settings.ca)?).contains(&strip_whitespace(&discovery.ca)) {
-            // The placeholder makes `update_from` store the cluster's CA.
-            cache.cluster_ca = Some(String::new());
+        let trusted_cas = strip_whitespace(&read_ca(&settings.ca)?);
+        let trusts_cluster_ca = trusted_cas.contains(&strip_whitespace(&discovery.ca));
+        if !trusts_cluster_ca {
+            cache.cluster_ca = Some(discovery.ca.clone());
         }
         cache.update_from(discovery);
     }
@@ -220,6 +221,7 @@ impl Endpoints {
                         preferred = urls.get(index).map(|url| (*url).to_owned());
                     }
                 }
+                // The API port has never responded, so do not delay every command by probing it.
                 None if stored.nodes.is_empty() && !settings.is_api_address() => {
                     updated.retry_at_s = now_s() + DISCOVERY_RETRY_INTERVAL_S
                 }
@@ -324,6 +326,7 @@ mod tests {
             nodes: Some(vec!["https://n".to_owned(), "http://plain".to_owned()]),
             ca: ca.to_owned(),
         };
+        // The cluster's CA rotates from ONE to TWO. Only the context that lacked ONE follows the rotation.
         for (ca_contents, expected_bundle) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
             fs::write(&ca, ca_contents).unwrap();
             save_discovery(&own_settings, Some(&discovery("ONE\n")), &file).unwrap();

@@ -124,10 +124,10 @@ impl Context {
                 .clone()
                 .unwrap_or_else(|| file.name_for(&settings.aegis, &previous));
             let mut settings = settings.clone();
-            if let Some(saved) = file
-                .contexts
-                .get(&name)
-                .filter(|saved| saved.aegis == settings.aegis && saved.ca == settings.ca)
+            // Signing in to the same cluster again keeps the default project.
+            if let Some(saved) = file.contexts.get(&name)
+                && saved.aegis == settings.aegis
+                && saved.ca == settings.ca
             {
                 settings.project.clone_from(&saved.project);
             }
@@ -144,6 +144,7 @@ impl Context {
         if name != previous {
             note(format!("switched from the context `{previous}` to `{name}`"));
         }
+        // A copy of the CA from an earlier sign-in may be outdated.
         let _ = fs::remove_file(self.side_file(&name, "ca"));
         *self.selected.lock().unwrap_or_else(PoisonError::into_inner) = Some(name);
         Ok(())
@@ -195,10 +196,9 @@ impl Context {
             }
             for (from, to) in self.side_files(old).iter().zip(self.side_files(new)) {
                 if from.exists() {
-                    write_private(
-                        &to,
-                        &fs::read(from).with_context(|| format!("cannot read `{}`", from.display()))?,
-                    )?;
+                    let contents =
+                        fs::read(from).with_context(|| format!("cannot read `{}`", from.display()))?;
+                    write_private(&to, &contents)?;
                 } else {
                     let _ = fs::remove_file(to);
                 }
@@ -229,7 +229,8 @@ impl Context {
     pub(crate) fn remove_with_ca(&self, ca: &Path) -> Result<()> {
         let _lock = self.lock()?;
         let mut file = self.read()?;
-        for (name, _) in Vec::from_iter(file.contexts.extract_if(.., |_, settings| settings.ca == ca)) {
+        let removed = Vec::from_iter(file.contexts.extract_if(.., |_, settings| settings.ca == ca));
+        for (name, _) in removed {
             self.remove_side_files(&name, &file);
         }
         self.write(&file)?;

@@ -64,6 +64,7 @@ impl ResponseCache {
             _ => return,
         }
         if parsed == sent {
+            // An earlier response may have parsed to the same value. The latest one wins.
             self.originals.remove(parsed);
         } else {
             self.originals.insert(parsed.clone(), sent.clone());
@@ -108,13 +109,22 @@ pub(super) fn has_unknown_values() -> bool {
 /// Replaces fallback values in a row's `cells` with the unknown values that `item`, a result of [`as_sent`],
 /// contains. Returns the unknown values for which no cell was found.
 pub(super) fn restore_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
-    let mut without_cell = responses().unknown_values.clone();
-    without_cell.retain(|unknown| {
-        contains_unknown(item, "", unknown) && !restore_in_cell(unknown, item, headings, cells)
-    });
+    let unknown_values = responses().unknown_values.clone();
+    let no_field = "";
+    let mut without_cell = Vec::new();
+    for unknown in unknown_values {
+        if !contains_unknown(item, no_field, &unknown) {
+            continue;
+        }
+        let has_cell = restore_in_cell(&unknown, item, headings, cells);
+        if !has_cell {
+            without_cell.push(unknown);
+        }
+    }
     without_cell
 }
 
+/// Returns whether `unknown` occurs at any depth in `json`, which is the value of the field `field`.
 fn contains_unknown(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
     match json {
         Value::String(text) => field == unknown.field && *text == unknown.value,

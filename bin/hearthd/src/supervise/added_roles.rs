@@ -34,7 +34,8 @@ pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
             for process in &mut processes {
                 process.tick(Instant::now());
             }
-            if tokio::time::timeout(5 * TICK, group.stopping()).await.is_ok() {
+            let is_stopping = tokio::time::timeout(5 * TICK, group.stopping()).await.is_ok();
+            if is_stopping {
                 stop_all(&mut processes).await;
                 break;
             }

@@ -8,6 +8,8 @@
 //! Processes run in their own sessions and are identified by pid and start time (DATA/run/NAME.pid): a supervisor that
 //! is killed leaves them running, and the next one adopts them. Signals go to one process each, never to a group, so
 //! an agent's guests are not affected.
+//!
+//! The *plan* lists the node's processes with their arguments, stages and readiness targets.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -69,7 +71,8 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
 
-    // Write the marker before the pid file, because `hearth up` replaces a supervisor that has no marker.
+    // The marker says that this supervisor can reload its plan. Write it before the pid file, because
+    // `hearth up` replaces a supervisor that has no marker.
     pidfile::write(&data_dir.join(FOLLOWS_SPEC_FILE), std::process::id())?;
     pidfile::write(&pid_file, std::process::id())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -106,7 +109,8 @@ impl Supervisor {
     async fn new(data_dir: &Path) -> Result<Supervisor> {
         let releases = ReleaseStore::open(data_dir)?;
         let program = releases.running_program();
-        let plan = if releases.selection.running == Release::default() {
+        let runs_installed_build = releases.selection.running == Release::default();
+        let plan = if runs_installed_build {
             Plan::prepare(data_dir)?
         } else {
             plan::query_plan(&program, data_dir).await?
@@ -128,12 +132,11 @@ impl Supervisor {
         entries.sort_by_key(|entry| entry.stage);
         let mut old = std::mem::take(&mut self.processes);
         for entry in entries {
-            self.processes.push(
-                match old.iter().position(|process| process.entry.name == entry.name) {
-                    Some(index) => old.remove(index).with_entry(entry),
-                    None => Process::new(entry, &self.data_dir, program.to_owned()),
-                },
-            );
+            let process = match old.iter().position(|process| process.entry.name == entry.name) {
+                Some(index) => old.remove(index).with_entry(entry),
+                None => Process::new(entry, &self.data_dir, program.to_owned()),
+            };
+            self.processes.push(process);
         }
         for process in old.iter_mut().rev() {
             tracing::info!(
@@ -236,7 +239,8 @@ impl Supervisor {
                 _ = exits.recv() => None,
                 Some(Ok((stream, _))) = async { Some(requests.as_ref()?.accept().await) } => Some(stream),
             };
-            if fs::remove_file(self.data_dir.join(RELOAD_FILE)).is_ok() {
+            let reload_requested = fs::remove_file(self.data_dir.join(RELOAD_FILE)).is_ok();
+            if reload_requested {
                 self.reload().await;
             }
             if let Some(stream) = request

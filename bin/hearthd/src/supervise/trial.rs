@@ -75,10 +75,13 @@ impl Supervisor {
     /// Rolls back if the previous supervisor exited during a trial.
     pub(super) async fn roll_back_interrupted_trial(&mut self) {
         if self.releases.selection.is_trying {
+            // It is not known how far the trial got, so restart every process and require none to reconnect.
+            let connected: &[String] = &[];
+            let restarted = self.hearthd_processes();
             self.roll_back(
                 self.entries(),
-                &[],
-                &self.hearthd_processes(),
+                connected,
+                &restarted,
                 "the upgrade was interrupted".to_owned(),
             )
             .await;
@@ -152,7 +155,8 @@ impl Supervisor {
         for name in self.hearthd_processes() {
             restarted.push(name.clone());
             self.process(&name)?.hearthd.clone_from(&program);
-            started.push((self.restart(&name, connected).await?, name));
+            let since = self.restart(&name, connected).await?;
+            started.push((since, name));
         }
         tokio::time::sleep(PROBATION).await;
         for (since, name) in started {

@@ -147,16 +147,20 @@ mod tests {
                 .map(|entry| format!("{} {}", &entry.time[17..19], entry.message));
             (lines.collect::<Vec<_>>().join("|"), needs_older_lines)
         };
+        // Each result holds the lines with their second, and whether older lines are needed.
+        let any_time = "";
+        let any_text = "";
         assert_eq!(
-            check("", "", 2),
+            check(any_time, any_text, 2),
             ("02 ERROR two|02 error: three".to_owned(), false)
         );
-        assert_eq!(check("", "one", 2), ("01 INFO one".to_owned(), true));
+        assert_eq!(check(any_time, "one", 2), ("01 INFO one".to_owned(), true));
         assert_eq!(
             check("2026-01-01T00:00:02", "o", 9),
             ("02 ERROR two|02 error: three".to_owned(), false)
         );
-        let long = select(&"€".repeat(5000), "n", "p", "", "", 1).0;
+        // A long line is cut at a character boundary, and `€` has three bytes.
+        let (long, _) = select(&"€".repeat(5000), "n", "p", any_time, any_text, 1);
         assert_eq!(long[0].message.len(), 4095);
     }
 }

@@ -116,7 +116,10 @@ fn mask_tokens(line: &str) -> String {
             .map(str::len)
             .skip(1)
             .eq([JOIN_SECRET_CHARS, JOIN_HASH_CHARS]);
-        if (is_long && (has_prefix || is_join_token)) || (after_bearer && word != "token") {
+        let looks_like_token = is_long && (has_prefix || is_join_token);
+        // The phrase "bearer token" is prose.
+        let is_bearer_value = after_bearer && word != "token";
+        if looks_like_token || is_bearer_value {
             result.push_str(MASK);
             result.push_str(&piece[word.len()..]);
         } else {

@@ -159,11 +159,8 @@ fn redact_toml(name: &str, value: &mut Value, secrets: &[String]) {
         Value::Table(table) => {
             for (key, inner) in table.iter_mut() {
                 // Everything nested under a secret name is treated as secret.
-                redact_toml(
-                    if is_secret_name(name) { name } else { key.as_str() },
-                    inner,
-                    secrets,
-                );
+                let inner_name = if is_secret_name(name) { name } else { key.as_str() };
+                redact_toml(inner_name, inner, secrets);
             }
         }
         Value::Array(items) => items.iter_mut().for_each(|item| redact_toml(name, item, secrets)),

@@ -111,7 +111,8 @@ fn read_certificate_file(path: &Path) -> Result<String, String> {
 /// this accepts any whitespace and any order of the chain.
 fn validity_period(text: &str, kind: CertificateKind) -> Option<(u64, u64)> {
     let candidates = text.split(BEGIN).skip(1).filter_map(|block| {
-        let base64: String = block.split_once(END)?.0.split_whitespace().collect();
+        let (body, _) = block.split_once(END)?;
+        let base64: String = body.split_whitespace().collect();
         let block = format!("{BEGIN}\n{base64}\n{END}\n");
         let (_, pem) = parse_x509_pem(block.as_bytes()).ok()?;
         let certificate = pem.parse_x509().ok()?;

@@ -55,6 +55,7 @@ impl Probe {
     pub async fn logs(&self, query: &LogQuery) -> Result<LogPage, ProbeError> {
         let mut members = self.members().await;
         if let Some(node) = &query.node {
+            // A single machine may run several nodes.
             let is_local = self.layout.spec.node_names().contains(node);
             members.retain(|member| member.name == *node || (is_local && self.is_self(member)));
             if members.is_empty() {
@@ -175,7 +176,8 @@ fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEnt
     // file (the link then reads like `socket:[N]`), its log is in the journal.
     let stderr = ProcessHandle::from_file(&layout.pid_file(selection.process))
         .and_then(|handle| std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).ok());
-    if !current.exists() || stderr.is_some_and(|target| target.is_relative()) {
+    let writes_to_journal = stderr.is_some_and(|target| target.is_relative());
+    if !current.exists() || writes_to_journal {
         return Ok(read_journal(layout, selection));
     }
     let rotated = (1..).map(|number| current.with_extension(format!("log.{number}")));
@@ -208,7 +210,8 @@ fn read_file(path: &Path, selection: &Selection<'_>, limit: usize) -> io::Result
         // A window that does not start at the beginning of the file may start mid-line, so its first line is
         // dropped.
         let text = if start > 0 {
-            text.split_once('\n').unwrap_or_default().1
+            let (_partial_line, whole_lines) = text.split_once('\n').unwrap_or_default();
+            whole_lines
         } else {
             &text
         };

@@ -86,8 +86,8 @@ impl Probe {
             };
             self.layout.spec.peers.iter().map(peer).collect::<Vec<_>>()
         });
-        let has_peers = self.layout.spec.runs("kindling");
-        members.retain(|member| has_peers && !self.is_self(member));
+        let may_query_peers = self.layout.spec.runs("kindling");
+        members.retain(|member| may_query_peers && !self.is_self(member));
         members.push(self.local_member());
         members.sort_by(|a, b| a.name.cmp(&b.name));
         members

@@ -83,6 +83,7 @@ impl Probe {
     }
 
     pub(crate) async fn readiness(&self, process: &Process) -> Result<(), Failure> {
+        // A process serves its health on its first port. Agents and guards have only a control socket.
         let Some(address) = process.listen(0) else {
             let accepts = control::accepts(&self.layout.control_socket(&process.name)).await;
             if accepts {
@@ -212,6 +213,7 @@ impl Probe {
                 continue;
             };
             for address in (0..).map_while(|index| process.listen(index)) {
+                // Read the pid file again, because the process may have started meanwhile.
                 if is_listening(address).await
                     && ProcessHandle::from_file(&self.layout.pid_file(name)).is_none()
                 {
@@ -238,9 +240,11 @@ impl Probe {
 fn add_report(facts: &mut NodeFacts, process: &Process, body: &str) -> Result<(), String> {
     match process.role.name {
         "plasmavmc" => facts.compute = Some(parse(body)?),
+        // A placement driver that is not the leader reports `null`.
         "flaredb-pd" => facts.flaredb = parse(body)?,
         "aegis" => facts.keys = Some(parse(body)?),
         "agent" => facts.agents.push(parse(body)?),
+        // The guard is the only other role with a report.
         _ => {
             let state = parse::<GuardStatus>(body)?.state;
             facts.guards.push(GuardFacts {

@@ -125,11 +125,8 @@ mod tests {
         };
         let accept = |token, lifetime_s: u64| {
             let (id, secret) = world.api_key(user, None, start_s + lifetime_s).unwrap();
-            assert!(decide(
-                token,
-                Ok(authorizer.authenticate(&secret, SystemTime::now()).unwrap()),
-                0
-            ));
+            let actor = authorizer.authenticate(&secret, SystemTime::now()).unwrap();
+            assert!(decide(token, Ok(actor), 0));
             id
         };
         let in_outage = |token, after_s| decide(token, Err(ErrorKind::Unavailable), after_s);
@@ -138,7 +135,8 @@ mod tests {
         accept(1, 2 * GRACE_S);
         accept(2, 1000);
         accept(3, GRACE_S);
-        world.revoke_api_key(accept(5, GRACE_S));
+        let revoked_key = accept(5, GRACE_S);
+        world.revoke_api_key(revoked_key);
         assert!(!decide(3, Err(ErrorKind::Unauthenticated), 1));
 
         assert!(in_outage(1, 999) && in_outage(2, 999));

@@ -83,6 +83,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
 async fn cache_members(node: Node) {
     loop {
         if let Ok(probe) = node.probe() {
+            // Fetching the list updates its cache on disk.
             probe.members().await;
         }
         next_tick(MEMBERS_PERIOD).await;

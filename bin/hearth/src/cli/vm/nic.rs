@@ -7,6 +7,7 @@ use plasmavmc_client::nics::{AllowedAddress, NicCreate};
 
 use crate::cli::wait::Wait;
 
+const PRIMARY_INDEX: u8 = 0;
 const RATE_UNITS: [(&str, u64); 4] = [
     ("Gbit", 1_000_000_000),
     ("Mbit", 1_000_000),
@@ -115,12 +116,12 @@ impl CreateNics {
             return self.nic;
         }
         let is_mergeable_primary =
-            |nic: &NicCreate| nic.index == Some(0) && nic.address.is_none() && nic.mac.is_none();
+            |nic: &NicCreate| nic.index == Some(PRIMARY_INDEX) && nic.address.is_none() && nic.mac.is_none();
         let primary_position = self.nic.iter().position(is_mergeable_primary);
         let mut primary = primary_position
             .map(|position| self.nic.remove(position))
             .unwrap_or_default();
-        primary.index = Some(0);
+        primary.index = Some(PRIMARY_INDEX);
         primary.address = self.address;
         primary.mac = self.mac;
         self.nic.insert(0, primary);
@@ -208,7 +209,8 @@ fn set_nic_option(
 
 fn set_once<T>(field: &mut Option<T>, parsed: Result<T, impl ToString>) -> Result<(), String> {
     let value = parsed.map_err(|error| error.to_string())?;
-    if field.replace(value).is_some() {
+    let previous = field.replace(value);
+    if previous.is_some() {
         return Err("it is given twice".to_owned());
     }
     Ok(())

@@ -32,6 +32,7 @@ fn hint(error: &str) -> &'static str {
     if error.contains("operating system") {
         "list the file systems with `hearth backup files BACKUP-ID`, and choose one with --filesystem"
     } else if error.contains("s a directory") {
+        // This matches both "Is a directory" and "is a directory".
         "download a directory with --tar"
     } else if error.contains("supermin") || error.contains("launch failed") {
         "libguestfs cannot start its VM, for which it needs a readable kernel in /boot; see `libguestfs-test-tool`"
@@ -65,6 +66,7 @@ impl BackupSource<'_> {
         command
             .env("LIBGUESTFS_BACKEND", "direct")
             .args(["--ro", "--no-progress-bars", "--format=raw"]);
+        // A `state` disk holds UEFI or TPM state, not a file system.
         for disk in self.backup.disks.iter().filter(|disk| disk.kind != "state") {
             let socket = sockets.path.join(servers.len().to_string());
             command

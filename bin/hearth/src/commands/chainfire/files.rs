@@ -251,11 +251,8 @@ pub(super) async fn export(access: &ClusterAccess, file: &Path, out: Output) -> 
 }
 
 pub(super) async fn convert(backup: &Path, file: &Path, out: Output) -> Result<()> {
-    show(
-        &run_tool(vec!["export".into(), backup.into(), file.into()]).await?,
-        file,
-        out,
-    )
+    let info: BackupInfo = run_tool(vec!["export".into(), backup.into(), file.into()]).await?;
+    show(&info, file, out)
 }
 
 async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result<()> {
@@ -276,7 +273,8 @@ async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result
     while let Some((chunk, remaining)) = chunks.next().await? {
         file.write_all(&chunk).with_context(write_error)?;
         received_bytes += chunk.len() as u64;
-        if received_bytes % PROGRESS_INTERVAL_BYTES < chunk.len() as u64 {
+        let passed_an_interval = received_bytes % PROGRESS_INTERVAL_BYTES < chunk.len() as u64;
+        if passed_an_interval {
             progress.show(format!(
                 "{} of {} MiB",
                 received_bytes >> 20,

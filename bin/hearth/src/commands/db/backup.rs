@@ -116,7 +116,8 @@ impl PartialFile {
         // is then a finished backup and must not be truncated, so check that `path` still refers to it.
         let is_still_at_path =
             || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
-        if matches!(out.try_lock(), Err(TryLockError::WouldBlock)) || !is_still_at_path().unwrap_or(false) {
+        let is_locked_elsewhere = matches!(out.try_lock(), Err(TryLockError::WouldBlock));
+        if is_locked_elsewhere || !is_still_at_path().unwrap_or(false) {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("another backup is being written to `{}`", path.display()),
@@ -151,8 +152,9 @@ impl Drop for PartialFile {
 pub(super) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, file: &Path) -> Result<()> {
     let keyspace = pd.keyspace(name).await.map_err(flaredb_failure)?;
     let databases = pd.databases().await.map_err(flaredb_failure)?;
-    // The platform's own keyspaces have no database record and no limits, so they use the defaults.
+    // Take the last database with this name: any earlier ones are still being deleted.
     let database = databases.into_iter().rfind(|database| database.name == name);
+    // The platform's own keyspaces have no database record and no limits, so they use the defaults.
     let database = database.unwrap_or_else(|| Database {
         name: name.to_owned(),
         ..Database::default()

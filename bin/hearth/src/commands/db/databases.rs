@@ -174,13 +174,12 @@ pub(super) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<(
     let newest = databases
         .into_iter()
         .rfind(|database| database.name == name.as_str());
-    show(
-        env,
-        newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?,
-    )
+    let database = newest.ok_or_else(|| flaredb_failure(Error::NoKeyspace(name.to_string())))?;
+    show(env, database)
 }
 
 pub(crate) fn show(env: &Env, database: Database) -> Result<()> {
+    // Zero selects the cluster's setting.
     let gc_life_time_s = Some(database.gc_life_time_s).filter(|seconds| *seconds > 0);
     show_view(env, &database.into(), gc_life_time_s)
 }

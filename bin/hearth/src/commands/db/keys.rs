@@ -131,8 +131,9 @@ impl KeyClient {
             KeyClient::Direct(kv) => {
                 // Appending a zero byte gives the smallest key after `after`.
                 let next = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
-                let mut content = kv.scan(prefix.max(&next), &prefix_end(prefix)).await?;
-                while let Some(item) = content.next().await? {
+                let start = prefix.max(&next);
+                let mut scan = kv.scan(start, &prefix_end(prefix)).await?;
+                while let Some(item) = scan.next().await? {
                     if pairs.len() == limit {
                         return Ok((pairs, true));
                     }
@@ -175,12 +176,12 @@ struct PairView {
 
 impl PairView {
     fn new(key: &[u8], value: Option<&[u8]>, is_hex: bool) -> PairView {
-        let fields = |bytes: &[u8]| match std::str::from_utf8(bytes) {
+        let text_or_hex = |bytes: &[u8]| match std::str::from_utf8(bytes) {
             Ok(text) if !is_hex => (Some(text.to_owned()), None),
             _ => (None, Some(hex::encode(bytes))),
         };
-        let (key, key_hex) = fields(key);
-        let (value, value_hex) = value.map(fields).unwrap_or_default();
+        let (key, key_hex) = text_or_hex(key);
+        let (value, value_hex) = value.map(text_or_hex).unwrap_or_default();
         PairView {
             key,
             key_hex,
@@ -255,7 +256,8 @@ fn read_input() -> Result<Vec<u8>> {
     limited
         .read_to_end(&mut input)
         .context("cannot read standard input")?;
-    if limited.limit() == 0 {
+    let reached_limit = limited.limit() == 0;
+    if reached_limit {
         let hint = "a key with its value must not exceed 8 MiB";
         return Err(fail(ErrorKind::InvalidArgument, "the value is too large", hint));
     }

@@ -44,7 +44,8 @@ fn outcomes(reply: &RecoverRegionsReply) -> Vec<DatabaseOutcome> {
     for region in reply.regions.iter().filter(|region| !region.database.is_empty()) {
         let outcome = by_database.entry(&region.database).or_default();
         outcome.database.clone_from(&region.database);
-        if region.survivor == 0 {
+        let has_no_replica_left = region.survivor == 0;
+        if has_no_replica_left {
             outcome.emptied += 1;
         } else {
             outcome.from_replica += 1;
@@ -63,12 +64,12 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
     }
     let old_stores = pd.status().await?.stores;
     missing.retain(|process| {
-        let mut stores = old_stores
+        let is_selected_by_id = old_stores
             .iter()
-            .filter(|store| store.name == process.cluster_name);
-        selected.is_empty()
-            || selected.contains(&process.cluster_name)
-            || stores.any(|store| selected.contains(&store.store.to_string()))
+            .filter(|store| store.name == process.cluster_name)
+            .any(|store| selected.contains(&store.store.to_string()));
+        let is_selected_by_name = selected.contains(&process.cluster_name);
+        selected.is_empty() || is_selected_by_name || is_selected_by_id
     });
     for process in &missing {
         layout.accept_loss(process)?;
@@ -77,7 +78,9 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
     crate::cluster::supervisor::wait_for(layout, &missing).await?;
     // Wait for each new store's first heartbeat. Until then, the recovery would count it as lost too.
     let is_awaiting_heartbeat = |store: &StoreStatus| {
-        store.silent_s.is_none() && old_stores.iter().all(|old| old.store != store.store)
+        let is_new = old_stores.iter().all(|old| old.store != store.store);
+        let has_sent_heartbeat = store.silent_s.is_some();
+        is_new && !has_sent_heartbeat
     };
     let first_heartbeats = async {
         while pd.status().await?.stores.iter().any(is_awaiting_heartbeat) {

@@ -171,6 +171,7 @@ impl Status {
                     region: planned.region,
                     description: match planned.held_s {
                         0 => planned.what.clone(),
+                        // An operator has paused the scheduling of this region.
                         s => format!("nothing for {s} s more"),
                     },
                 })

@@ -32,8 +32,10 @@ pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<Impor
         let content = read_key_file(path)?;
         let is_private = content.contains("PRIVATE KEY") || content.contains("Private-key-format");
         // A private key in a file such as `NAME.key` is another server's export, not one of BIND's files.
-        if has_bind_extension && (*path == private || !is_private) {
-            if !seen.insert(private.clone()) {
+        let is_foreign_export = is_private && *path != private;
+        if has_bind_extension && !is_foreign_export {
+            let is_new_key = seen.insert(private.clone());
+            if !is_new_key {
                 continue;
             }
             // An unreadable private key must be an error. Otherwise the key would silently be imported as
@@ -64,6 +66,7 @@ mod tests {
             dir.path().join(name)
         };
         let paths = [
+            // The text `k` in UTF-16.
             write("Kz.+013+00001.key", b"\xff\xfek\0"),
             write("Kz.+013+00001.private", b"Private-key-format"),
             write("Kz.+013+00001.state", b"s"),

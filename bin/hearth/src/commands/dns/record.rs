@@ -78,6 +78,7 @@ fn quote_txt(text: &str) -> String {
 /// TXT data is quoted again, because the shell has removed its quotes and spaces would otherwise split it
 /// into several strings. A target name without a dot is relative to the zone.
 fn to_presentation_format(rtype: &str, data: &str, zone: &str) -> String {
+    // The generic form of RFC 3597 is the same for all types.
     if data.starts_with("\\#") {
         return data.to_owned();
     }
@@ -85,7 +86,8 @@ fn to_presentation_format(rtype: &str, data: &str, zone: &str) -> String {
         "TXT" | "SPF" if !data.starts_with('"') => quote_txt(data),
         "CNAME" | "DNAME" | "ALIAS" | "NS" | "PTR" | "MX" | "SRV" => {
             let data = data.trim();
-            let (numbers, target) = data.split_at(data.rfind([' ', '\t']).map_or(0, |index| index + 1));
+            let last_word_start = data.rfind([' ', '\t']).map_or(0, |index| index + 1);
+            let (numbers, target) = data.split_at(last_word_start);
             let is_relative = !target.contains('.') && !target.bytes().all(|byte| byte.is_ascii_digit());
             if is_relative {
                 format!("{numbers}{}", qualify(target, zone))
@@ -172,7 +174,8 @@ async fn apply_change(
     change.vm = vm.clone();
     change.floating_ip.clone_from(&floating_ip);
     let follows_resource = vm.is_some() || floating_ip.is_some();
-    if client.change_records(&zone, vec![change]).await?.id.is_none() {
+    let change_id = client.change_records(&zone, vec![change]).await?.id;
+    if change_id.is_none() {
         note("nothing changed");
     } else if action == RecordAction::Delete {
         note(format!(

@@ -101,6 +101,7 @@ fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 /// Writes the zone's DNSSEC keys to `directory` as BIND's `.key` and `.private` files.
 pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, directory: &Path) -> Result<()> {
     let exported = match client.export_keys(zone).await {
+        // The server refused the ordinary token, so retry with one that is meant for credentials.
         Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
             let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
             env.context

@@ -38,6 +38,7 @@ impl Row for ZoneDetails {
     const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "visibility", "primaries"];
 
     fn cells(&self) -> Vec<String> {
+        // Only a secondary zone has `copy`, which says where it is transferred from.
         let primaries = self.copy.as_ref().map(|copy| {
             let primaries = copy.primaries.join(", ");
             match &copy.problem {
@@ -180,7 +181,8 @@ async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
         && let Some(zone) = &zone
         && let Some(primary) = &zone.primary
     {
-        let has_records = primary.names > 1 || has_user_records_at_apex(client, name, &zone.name).await?;
+        let has_names_below_apex = primary.names > 1;
+        let has_records = has_names_below_apex || has_user_records_at_apex(client, name, &zone.name).await?;
         if has_records || zone.signed {
             return Err(fail(
                 ErrorKind::FailedPrecondition,

@@ -1,4 +1,4 @@
-//! `hearth iam client`: manages OAuth clients.
+//! `hearth iam client`: manages OAuth clients. Some API calls name them *programs*.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -172,6 +172,7 @@ fn credential_fields(id: String, secret: Option<&String>, issuer: &str) -> [(&'s
 
 pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     let mut aegis = env.context.aegis().await?;
+    // Changing what a client's tokens grant, or its means to get tokens, counts as creating a credential.
     let needs_credentials_token = match &command {
         Client::Create { settings, .. } => changes_token_contents(settings, &[]),
         Client::Update { settings, clear, .. } => changes_token_contents(settings, clear),
@@ -202,7 +203,8 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             let label =
                 parse_client_name(&name).map_err(|reason| fail(ErrorKind::InvalidArgument, reason, ""))?;
             let mut request = OAuthClientCreate::new(label, redirect_uri);
-            request.client_id = Some(name).filter(|id| id != request.name.as_str());
+            let id_differs_from_name = name != request.name.as_str();
+            request.client_id = id_differs_from_name.then_some(name);
             request.public = public;
             request.logout_uris = logout_uri;
             request.settings = to_client_settings(*args, &[])?;

@@ -37,6 +37,7 @@ async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str)
             format!("the server's release cannot {feature}"),
             hint,
         )),
+        // A denied request also shows that the endpoint exists.
         Ok(_)
         | Err(ClientError::Api {
             kind: ErrorKind::PermissionDenied,

@@ -58,6 +58,7 @@ impl From<FederatedIdentityArgs> for wire::Link {
 
 pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
     let aegis = env.context.aegis().await?;
+    // A rotation has three steps: all processes trust the new CA, then it signs, then the old one is dropped.
     let (step, force, success_message) = match command {
         Authority::Show => return show(env, &aegis).await,
         Authority::Export => return print(aegis.authorities().await?.bundle.certificates.trim_end()),
@@ -111,8 +112,8 @@ async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
     env.out.show(&authorities, &fields)
 }
 
-/// Waits until no process is behind. A timeout is not an error here: Aegis then rejects the step and names
-/// the processes.
+/// Waits until every process has caught up with the previous step. A timeout is not an error here: Aegis then
+/// rejects the step and names the processes.
 async fn wait_for_processes(env: &Env) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();

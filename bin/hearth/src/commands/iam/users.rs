@@ -133,9 +133,10 @@ async fn create(
 ) -> Result<()> {
     let aegis = aegis_for_credentials(env).await?;
     // Fail before the user is created if there is no SMTP server to send the invitation.
-    if invitation
+    let sends_email = invitation
         .as_ref()
-        .is_some_and(|invitation| invitation.send_email)
+        .is_some_and(|invitation| invitation.send_email);
+    if sends_email
         && let Err(error) = aegis.smtp().await.map_err(anyhow::Error::from)
         && kind(&error) == Some(ErrorKind::NotFound)
     {
@@ -175,6 +176,7 @@ async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[
     };
     let mut user_attributes = aegis.user_attributes(name).await?;
     if has_changes {
+        // A key that is set loses its old values first, because it may be given several new ones.
         for key in unset.iter().chain(set.iter().map(|(key, _)| key)) {
             user_attributes.attributes.remove(key);
         }
@@ -434,6 +436,7 @@ pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin:
     // has the CA key, issue a temporary certificate.
     let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
         pki::name_machine(&layout, &pki::machine_name(&layout))?;
+        // That call has written the certificate and its key. These guards delete them when dropped.
         Some([
             TempPath::try_from_path(&files.key)?,
             TempPath::try_from_path(&files.cert)?,

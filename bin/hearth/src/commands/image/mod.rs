@@ -177,13 +177,15 @@ impl ImageCommands {
         }
     }
 
-    async fn get(&self, name: &ImageName, public: bool) -> Result<ProjectImage> {
+    /// Returns the project's image of that name, or else the public one.
+    async fn get(&self, name: &ImageName, public_only: bool) -> Result<ProjectImage> {
         match self.client.get_project_image(&self.project, name).await {
-            Ok(image) if image.public || !public => Ok(image),
+            Ok(image) if image.public || !public_only => Ok(image),
             Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
-            _ => Ok(self
-                .with_details(self.client.get_image(name.label()).await?.into())
-                .await),
+            _ => {
+                let public_image = self.client.get_image(name.label()).await?;
+                Ok(self.with_details(public_image.into()).await)
+            }
         }
     }
 
@@ -289,6 +291,7 @@ impl ImageCommands {
                 "to delete the public image of that name, add --public",
             )),
             Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
+            // The default project is not available, so only a public image can be meant.
             Err(_) => Ok(self.client.delete_image(name.label()).await?),
         }
     }

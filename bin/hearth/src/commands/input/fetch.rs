@@ -49,7 +49,8 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
         let message = format!("`{url}` cannot be downloaded securely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
     }
-    let client = client(!has_checksum)?;
+    let https_only = !has_checksum;
+    let client = client(https_only)?;
     let path = std::env::temp_dir().join(format!("hearth-fetch-{:032x}", rand::random::<u128>()));
     let write_error = || {
         format!(
@@ -89,10 +90,10 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
                         .with_context(write_error)?;
                     etag = response.headers().get(ETAG).cloned().filter(is_strong);
                 }
-                match write_body(response, &mut file, &mut downloaded_bytes, &mut progress)
+                let interruption = write_body(response, &mut file, &mut downloaded_bytes, &mut progress)
                     .await
-                    .with_context(write_error)?
-                {
+                    .with_context(write_error)?;
+                match interruption {
                     None => return Ok(download),
                     Some(transfer_error) => transfer_error,
                 }
@@ -113,7 +114,8 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
 /// Fetches a file of at most `max_bytes` into memory.
 pub(crate) async fn fetch_small(url: &str, max_bytes: usize) -> Result<Vec<u8>> {
     let download_error = || format!("cannot download `{url}`");
-    let response = client(!url.starts_with("http://"))?.get(url).send().await;
+    let https_only = !url.starts_with("http://");
+    let response = client(https_only)?.get(url).send().await;
     let mut response = ensure_success(url, response.with_context(download_error)?)?;
     let mut bytes = Vec::new();
     while let Some(chunk) = response.chunk().await.with_context(download_error)? {

@@ -17,8 +17,10 @@ pub(crate) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
     const FILE_KIND: &str = "SSH key file";
     let mut lines = Vec::new();
     for file in files {
-        // The argument may be a secret, so the error does not echo it.
-        if !file.exists() && file.to_string_lossy().contains(" AAAA") {
+        // The base64 part of every SSH public key starts with `AAAA`.
+        let looks_like_key = file.to_string_lossy().contains(" AAAA");
+        if !file.exists() && looks_like_key {
+            // The argument may be a secret, so the error does not echo it.
             return Err(fail(
                 ErrorKind::InvalidArgument,
                 "--ssh-key takes the name of a file, not the key itself",

@@ -54,10 +54,8 @@ pub(crate) async fn flatten_if_needed(file: &Path, compact: bool) -> Result<Opti
     let target = directory.path().join("disk.qcow2");
     let task =
         tokio::task::spawn_blocking(move || plasmavmc_image::flatten(&source, &target).map(|()| target));
-    Ok(Some((
-        task.await?.map_err(|error| import_failure(file, &error))?,
-        directory,
-    )))
+    let flattened = task.await?.map_err(|error| import_failure(file, &error))?;
+    Ok(Some((flattened, directory)))
 }
 
 /// Treats SIGTERM and a closed terminal like Ctrl-C, so that `work` removes its temporary files.

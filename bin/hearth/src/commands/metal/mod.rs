@@ -23,6 +23,8 @@ use crate::cluster::metal;
 use crate::failure::fail;
 use crate::output::{Row, escape_lines, note, print};
 
+/// Log entries are numbered from 1, so this position is before all of them.
+const LOG_START: u64 = 0;
 /// How often `watch` polls the machines.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -115,8 +117,10 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         Command::Bmc(command) => bmc::run(env, command).await,
         Command::Log { machine } => {
             let kindling = kindling().await?;
+            // This fails if the machine is unknown.
             kindling.metal_machine(&machine).await?;
-            env.out.list(&kindling.metal_log(&machine, 0).await?.entries)
+            env.out
+                .list(&kindling.metal_log(&machine, LOG_START).await?.entries)
         }
         Command::Watch { machine } => watch(env, machine.as_ref()).await,
         #[cfg(not(target_os = "linux"))]
@@ -150,12 +154,12 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
         }
         for machine in &machines {
             let previous = states.get(&machine.machine).copied();
-            let mut last_printed = previous.map_or(0, |(_, number)| number);
-            if machine
+            let mut last_printed = previous.map_or(LOG_START, |(_, number)| number);
+            let has_new_entries = machine
                 .last
                 .as_ref()
-                .is_some_and(|last| last.number > last_printed)
-            {
+                .is_some_and(|last| last.number > last_printed);
+            if has_new_entries {
                 for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
                     last_printed = entry.number;
                     print_log_entry(&machine.machine, &entry)?;

@@ -48,14 +48,20 @@ impl Row for NodeOsRow {
     fn cells(&self) -> Vec<String> {
         let os = self.os.as_ref();
         let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let built_at_s = os.and_then(|os| os.built_at_s);
+        let age_days = built_at_s.map(|built_at_s| now_s.saturating_sub(built_at_s) / 86_400);
+        let error = match os {
+            Some(os) => &os.failure,
+            None => &self.error,
+        };
         let cells = [
             Some(self.node.to_string()),
             os.map(|os| os.running.as_deref().unwrap_or("not bare metal").to_owned()),
-            os.and_then(|os| Some(format!("{}d", now_s.saturating_sub(os.built_at_s?) / 86_400))),
+            age_days.map(|days| format!("{days}d")),
             os.map(|os| os.kernel.clone()),
             os.and_then(|os| Some(os.spare.as_ref()?.to_string())),
             os.map(|os| format!("{:?}", os.activity).to_lowercase()),
-            os.map_or(&self.error, |os| &os.failure).clone(),
+            error.clone(),
         ];
         cells.map(Option::unwrap_or_default).into()
     }
@@ -78,11 +84,8 @@ pub(super) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
             env.out.list(&rows)
         }
         Os::Show { node } => {
-            let os = os_status(
-                env,
-                find_machine(&Machine::list_in_upgrade_order(env).await?, &node)?,
-            )
-            .await?;
+            let machines = Machine::list_in_upgrade_order(env).await?;
+            let os = os_status(env, find_machine(&machines, &node)?).await?;
             let row = NodeOsRow {
                 node,
                 os: Some(os.clone()),
@@ -305,6 +308,7 @@ async fn reboot(
     wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
     let host = match client.get_node(name).await {
+        // The node hosts no VMs, so there is nothing to drain.
         Err(error) if error.is_not_found() => None,
         result => Some(result?),
     };
@@ -387,12 +391,8 @@ async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
     let returning_vms = returning_vms
         .await
         .with_context(|| format!("{name} stays in maintenance"))?;
-    maintenance::wait_for_vms_to_return(
-        &env.context.plasmavmc().await?,
-        name,
-        returning_vms,
-        &MIGRATION_WAIT,
-    )
-    .await
-    .map(drop)
+    let client = env.context.plasmavmc().await?;
+    maintenance::wait_for_vms_to_return(&client, name, returning_vms, &MIGRATION_WAIT)
+        .await
+        .map(drop)
 }

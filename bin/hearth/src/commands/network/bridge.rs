@@ -73,6 +73,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
     match command {
         Command::List => {
             let list = match client.list_bridged_networks(env.global.project.as_ref()).await {
+                // A user who may not see all networks may still see those of the current project.
                 Err(error)
                     if matches!(
                         error.kind(),
@@ -181,11 +182,11 @@ fn apply_settings(
         config.grants = Some(grants);
     }
     config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
-    if settings.range.is_some()
+    let changes_addresses = settings.range.is_some()
         || settings.subnet.is_some()
         || settings.gateway.is_some()
-        || !settings.dns.is_empty()
-    {
+        || !settings.dns.is_empty();
+    if changes_addresses {
         let mut addresses = config.addresses.take().unwrap_or_default();
         addresses.range = settings.range.unwrap_or(addresses.range);
         addresses.subnet = settings.subnet.unwrap_or(addresses.subnet);

@@ -28,6 +28,11 @@ impl Row for NodeVm {
     }
 }
 
+/// Returns whether the server has given a reason why the VM cannot migrate.
+fn is_blocked(vm: &NodeVm) -> bool {
+    vm.stays.is_some()
+}
+
 /// Starts draining a node and lists the VMs that are still on it. With `--wait`, it first waits until only
 /// VMs that cannot migrate remain, and fails if there are any.
 pub(crate) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<()> {
@@ -40,11 +45,11 @@ pub(crate) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &
     let mut progress = Progress::new();
     let remaining = loop {
         match client.node_vms(name).await {
-            Ok(remaining) if !wait.wait || remaining.items.iter().all(|vm| vm.stays.is_some()) => {
+            Ok(remaining) if !wait.wait || remaining.items.iter().all(is_blocked) => {
                 break remaining.items;
             }
             Ok(remaining) => {
-                let migratable = remaining.items.iter().filter(|vm| vm.stays.is_none()).count();
+                let migratable = remaining.items.iter().filter(|vm| !is_blocked(vm)).count();
                 progress.show(format!("{name}: {migratable} VMs left to migrate"));
             }
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
@@ -63,7 +68,7 @@ pub(crate) async fn drain(env: &Env, client: &PlasmaClient, name: &Name, wait: &
     };
     drop(progress);
     env.out.list(&remaining)?;
-    let blocked = remaining.iter().filter(|vm| vm.stays.is_some()).count();
+    let blocked = remaining.iter().filter(|vm| is_blocked(vm)).count();
     if wait.wait && blocked > 0 {
         return Err(fail(
             ErrorKind::FailedPrecondition,

@@ -55,7 +55,9 @@ pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     } else {
         format!("removed `{name}`; on that machine, run `hearth reset`")
     });
-    if machine.is_some_and(|machine| machine.address.is_some() && !machine.compute_only) {
+    let had_joined_control_plane =
+        machine.is_some_and(|machine| machine.address.is_some() && !machine.compute_only);
+    if had_joined_control_plane {
         note(
             "it still has the CA key and the seal keys; keep it off the network, and replace them with `hearth cluster rotate-keys`",
         );
@@ -190,9 +192,11 @@ async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Resul
     let mut first_failure = None;
     loop {
         let result = request().await;
-        if !result.as_ref().is_err_and(is_outage)
-            || first_failure.get_or_insert_with(Instant::now).elapsed() >= FAILOVER_TIMEOUT
-        {
+        if !result.as_ref().is_err_and(is_outage) {
+            return result;
+        }
+        let outage_start = *first_failure.get_or_insert_with(Instant::now);
+        if outage_start.elapsed() >= FAILOVER_TIMEOUT {
             return result;
         }
         sleep(RETRY_INTERVAL).await;

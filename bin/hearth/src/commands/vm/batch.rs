@@ -69,6 +69,7 @@ pub(super) async fn run(
     action: Action,
     wait: Wait,
 ) -> Result<()> {
+    // A single VM is shown in detail, and its error is the command's own.
     if let [name] = &vms.names[..] {
         let vm = action.request(client, project, &parse_vm_name(name)?).await?;
         if let Action::Start(boot) = &action {
@@ -93,7 +94,10 @@ pub(super) async fn run(
     for name in &names {
         // Each request needs its own idempotency key, so derive one per VM.
         let client = match &env.global.idempotency_key {
-            Some(key) => client.with_idempotency_key(&hex::encode(Sha256::digest(format!("{key}/{name}")))),
+            Some(key) => {
+                let vm_key = hex::encode(Sha256::digest(format!("{key}/{name}")));
+                client.with_idempotency_key(&vm_key)
+            }
             None => client.clone(),
         };
         match action.request(&client, project, name).await {

@@ -17,7 +17,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     let partial = PartialDownload::create(&path, args.force)?;
     let write_error = || format!("cannot write `{}`", path.display());
     let mut export = client.export_vm(project, &name).await?;
-    let (_, header) = export.next().await?.unwrap_or_default();
+    // The stream's first extent describes the VM, and the others hold its disks.
+    let (_offset, header) = export.next().await?.unwrap_or_default();
     let vm = Description::from_header(&header)?;
     let mut writer = OvaWriter::new(partial.file.try_clone()?, vm.clone());
     let mut progress = Progress::new();

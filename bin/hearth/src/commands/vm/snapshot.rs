@@ -64,7 +64,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             let mut request = VmSnapshotCreate::new(name.as_str());
             request.description = description.unwrap_or_default();
             let mut snapshot = client.create_vm_snapshot(project, &vm, &request).await?;
-            if wait_if_requested(client, project, &snapshot, &wait).await? {
+            let has_finished = wait_if_requested(client, project, &snapshot, &wait).await?;
+            if has_finished {
                 snapshot = client.get_vm_snapshot(project, &vm, &name).await?;
             }
             show(env, &snapshot)
@@ -84,11 +85,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Delete { name, wait } => {
             let (vm, name) = parse_names(&name)?;
             let snapshot = client.delete_vm_snapshot(project, &vm, &name).await?;
-            let verb = if wait_if_requested(client, project, &snapshot, &wait).await? {
-                "deleted"
-            } else {
-                "deleting"
-            };
+            let has_finished = wait_if_requested(client, project, &snapshot, &wait).await?;
+            let verb = if has_finished { "deleted" } else { "deleting" };
             note(format!("{verb} the snapshot `{name}` of VM `{vm}`"));
             Ok(())
         }

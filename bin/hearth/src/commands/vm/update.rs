@@ -29,7 +29,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         update.labels.insert(key, None);
     }
     for (key, value) in args.label {
-        if update.labels.insert(key.clone(), Some(value)) == Some(None) {
+        let earlier_change = update.labels.insert(key.clone(), Some(value));
+        let is_also_removed = earlier_change == Some(None);
+        if is_also_removed {
             let message = format!("the label `{key}` is both set and removed");
             return Err(fail(
                 ErrorKind::InvalidArgument,

@@ -27,13 +27,15 @@ impl Row for VmUsage {
         };
         let hours = |seconds: u64| seconds as f64 / 3600.0;
         let gib = |bytes: u64| bytes as f64 / (1_u64 << 30) as f64;
+        let running_hours = hours(month.on_s);
+        let stored_hours = hours(month.here_s);
         vec![
             month.month.clone(),
             self.name.to_string(),
-            format!("{:.2}", hours(month.on_s)),
-            format!("{:.2}", hours(month.on_s) * f64::from(self.vcpus)),
-            format!("{:.2}", hours(month.on_s) * gib(self.memory_bytes)),
-            format!("{:.2}", hours(month.here_s) * gib(self.disk_bytes)),
+            format!("{running_hours:.2}"),
+            format!("{:.2}", running_hours * f64::from(self.vcpus)),
+            format!("{:.2}", running_hours * gib(self.memory_bytes)),
+            format!("{:.2}", stored_hours * gib(self.disk_bytes)),
             format!("{:.2}", hours(month.cpu_s)),
             bytes(month.received_bytes),
             bytes(month.sent_bytes),

@@ -108,6 +108,7 @@ pub(super) async fn wait_for_deletion(client: &PlasmaClient, vm: &VmDetails, wai
         note(format!("deleted the VM `{name}`"));
         return Ok(());
     }
+    // Older servers have no operations, so poll until the VM is gone.
     let started = Instant::now();
     while started.elapsed() < limit {
         match client.get_vm(project, name).await {

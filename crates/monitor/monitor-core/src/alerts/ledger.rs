@@ -110,7 +110,8 @@ impl Entry {
     /// another occurrence or by its resolution.
     fn update(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
         if !alert.is_event() {
-            if !self.confirm(Status::Firing, now_ms) {
+            let has_begun_firing = self.confirm(Status::Firing, now_ms);
+            if !has_begun_firing {
                 alert.status = self.alert.status;
                 alert.started_ms = self.alert.started_ms;
             }
@@ -134,8 +135,9 @@ impl Entry {
         let Some(receipt) = self.receipts.get(target) else {
             return alert.status == Status::Firing || alert.is_event();
         };
-        let has_changed = receipt.status != Some(alert.status)
-            || alert.is_event() && receipt.started_ms != alert.started_ms;
+        let is_new_occurrence = alert.is_event() && receipt.started_ms != alert.started_ms;
+        let has_changed = receipt.status != Some(alert.status) || is_new_occurrence;
+        // Resolutions and HA restarts are sent once, without reminders or a rate limit.
         if alert.status == Status::Resolved || alert.check == HA_RESTART {
             return has_changed;
         }
@@ -170,11 +172,12 @@ impl Ledger {
             self.observe_absence(&id, facts);
         }
         for (id, (alert, count)) in present {
-            if self.alerts.len() >= MAX_ALERTS && !alert.project.is_empty() && !self.alerts.contains_key(&id)
-            {
+            let is_new_project_alert = !alert.project.is_empty() && !self.alerts.contains_key(&id);
+            if self.alerts.len() >= MAX_ALERTS && is_new_project_alert {
                 continue;
             }
             let revision = self.next_revision(now_ms);
+            // A new finding is pending: it counts as resolved until a later check confirms it.
             let status = if alert.is_event() {
                 alert.status
             } else {
@@ -205,14 +208,12 @@ impl Ledger {
         let is_firing = entry.alert.status == Status::Firing;
         if !entry.alert.is_event() && (is_firing || entry.contradicted_since_ms.is_some()) {
             let may_persist = is_firing && observe::is_hidden(&entry.alert, facts);
-            entry.confirm(
-                if may_persist {
-                    Status::Firing
-                } else {
-                    Status::Resolved
-                },
-                facts.now_ms,
-            );
+            let assumed_status = if may_persist {
+                Status::Firing
+            } else {
+                Status::Resolved
+            };
+            entry.confirm(assumed_status, facts.now_ms);
             entry.revision = self.next_revision(facts.now_ms);
             entry.last_seen_ms = facts.now_ms;
         }
@@ -240,6 +241,7 @@ impl Ledger {
             if passes_filter(alert) && !predates_target {
                 due.push(alert.clone());
             } else if alert.is_event() {
+                // A receipt drops the event: the target counts as having received it.
                 entry.update_receipt(target, revision);
                 self.revision = revision;
             }

@@ -138,10 +138,11 @@ pub(super) fn is_hidden(alert: &Alert, facts: &ClusterFacts) -> bool {
             .as_ref()
             .is_some_and(|chainfire| chainfire.quorum)
     });
+    let source_reported = source_node(|_| true);
     let is_visible = if [NODE_DOWN.name, NODE_UNMONITORED.name, PROCESS_DOWN.name].contains(&check) {
-        source_node(|_| true)
+        source_reported
     } else if [NO_QUORUM.name, PROCESS_NOT_READY.name, CHECK_FAILED.name].contains(&check) {
-        has_quorum && source_node(|_| true)
+        has_quorum && source_reported
     } else if check.starts_with("dns-") {
         source_node(|node_facts| node_facts.dns.is_some())
     } else if check.starts_with("flaredb-") {

@@ -50,7 +50,10 @@ impl Monitor {
             },
             findings,
         );
-        let message = Message::new("c", self.ledger.due("ops", 1, now_ms, |_| !self.is_silenced))?;
+        let due = self
+            .ledger
+            .due("ops", TARGET_CREATED_MS, now_ms, |_| !self.is_silenced);
+        let message = Message::new("c", due)?;
         if !self.ledger.may_attempt("ops", now_ms) {
             return None;
         }
@@ -64,6 +67,7 @@ impl Monitor {
     }
 }
 
+const TARGET_CREATED_MS: u64 = 1;
 const NO_PROJECT: &str = "";
 const NOTHING: [&str; 0] = [];
 const FIRING: [&str; 1] = ["[c] critical: backup-failed"];
@@ -143,6 +147,7 @@ fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
             .concat(),
         );
     }
+    // Within the hour, only the first failed job, the first finding and its resolution are sent.
     assert_eq!(sent.len(), 3, "{sent:?}");
     assert_eq!(
         monitor.run(
@@ -181,10 +186,14 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
         }]
     };
     for (at_ms, running, expected) in [
+        // This restart predates the target.
         (0, true, ""),
+        // A restart fires, and is resolved when the VM runs.
         (5, false, "[c] critical: ha-restart on b"),
         (5, true, "[c] resolved: ha-restart on b"),
+        // The same restart does not fire again.
         (5, false, ""),
+        // A new restart is sent even if it has already succeeded.
         (6, true, "[c] resolved: ha-restart on b"),
     ] {
         monitor.compute.ha_restarts = restart(at_ms, running);
@@ -248,7 +257,7 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
     observe(20_000, &findings);
     observe(30_000, &findings);
 
-    let due = ledger.due("ops", 1, 30_000, |_| true);
+    let due = ledger.due("ops", TARGET_CREATED_MS, 30_000, |_| true);
     assert_eq!(due.len(), 5001);
     assert!(due.iter().all(|alert| alert.project != "late"));
 }

@@ -29,6 +29,7 @@ pub(super) fn check_all(facts: &ClusterFacts, findings: &mut Vec<Finding>) {
         .filter_map(|(_, node_facts)| node_facts.compute.as_ref())
         .collect();
     check_orphans(facts, &servers, findings);
+    // All servers read the same records, so one report is enough, except for their image files.
     let Some(compute) = servers.first() else { return };
     check_agent_connections(facts, compute, findings);
     check_lost_images(&servers, findings);
@@ -131,7 +132,8 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     let mut copies: BTreeMap<&str, usize> = BTreeMap::new();
     for server in servers {
         for image in BTreeSet::from_iter(&server.missing_images) {
-            *copies.entry(image).or_insert(servers.len()) -= 1;
+            let servers_with_image = copies.entry(image).or_insert(servers.len());
+            *servers_with_image -= 1;
         }
     }
     let mut by_project: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
@@ -190,7 +192,8 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
         }
     }
     for (node, names) in missing {
-        let fix = if node.is_empty() && !mounted {
+        let is_shared = node.is_empty();
+        let fix = if is_shared && !mounted {
             "mount the shared directory, with its file `.hearth-shared`, at `shared` in the nodes' data directories"
         } else {
             "check that the disk is mounted; otherwise restore it with `hearth vm restore`, or remove it with \

@@ -9,7 +9,7 @@ use crate::finding::{Finding, format_list};
 
 pub(super) fn check_all(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
     for vm in &compute.missing_disks {
-        let (detail, _) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
+        let (detail, _advice) = vm.reason.rsplit_once("; ").unwrap_or((&vm.reason, ""));
         let cause = format!("the VM {} lacks a disk: {detail}", vm.name);
         let fix = "mount its file system, and the VM recovers by itself; back up a running guest before you stop it; \
              if the data is lost, use a replica with `hearth vm replication failover`, or else run \

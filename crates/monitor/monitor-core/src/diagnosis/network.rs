@@ -1,4 +1,6 @@
 //! Checks that guests can reach each other across nodes.
+//!
+//! Each node probes each of its guest networks, and reports the MAC addresses of the nodes that replied.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,9 +81,11 @@ fn is_cut_off(
     // A bonded interface may reply from a MAC address other than its own, so a full number of replies counts
     // as success.
     let lacks_reply = |replies: &[String], other: &NetworkProbe| {
-        replies.len() + 1 < member_count && !replies.contains(&other.mac)
+        let other_members = member_count - 1;
+        replies.len() < other_members && !replies.contains(&other.mac)
     };
-    if node_probe.mac == peer_probe.mac || !lacks_reply(&peer_probe.replies, node_probe) {
+    let is_same_node = node_probe.mac == peer_probe.mac;
+    if is_same_node || !lacks_reply(&peer_probe.replies, node_probe) {
         return false;
     }
     if lacks_reply(&node_probe.replies, peer_probe) {

@@ -237,6 +237,7 @@ pub(super) fn check_processes(
             "start them with `hearth up` on the node",
         ));
     }
+    // The lost address or unusable certificate has its own finding, and explains the processes' state.
     if facts.is_isolated() {
         return;
     }

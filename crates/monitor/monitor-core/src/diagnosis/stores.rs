@@ -40,11 +40,12 @@ fn quorum_fix(facts: &ClusterFacts) -> String {
     let (running, stopped): (Vec<_>, Vec<_>) = processes
         .filter(|process| process.role == "chainfire")
         .partition(|process| process.health.pid.is_some());
-    let unknown = facts
+    let unreported_members = facts
         .machines
         .iter()
         .filter(|machine| machine.facts().is_none() && machine.roles != ["compute"]);
-    let (first_step, last_resort) = if running.len() > stopped.len() + unknown.count() {
+    let majority_runs = running.len() > stopped.len() + unreported_members.count();
+    let (first_step, last_resort) = if majority_runs {
         (
             "most members run, so do not restore anything",
             "check their disks, TCP port 2380 between them, and `hearth logs chainfire`",
@@ -115,7 +116,9 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
     let quota_fix = "delete keys and run `hearth chainfire compact`, or raise `chainfire.quota_bytes` \
                      (docs/guides/chainfire-storage.md)";
     let disk_full = members_with_error("NOSPACE: the disk");
-    let over_quota = members_with_error("alarm:NOSPACE");
+    // Both a full disk and an exceeded quota raise this alarm.
+    let alarmed = members_with_error("alarm:NOSPACE");
+    let is_over_quota = alarmed.iter().any(|member| !disk_full.contains(member));
     if !disk_full.is_empty() {
         let cause = format!(
             "Chainfire refuses writes (NOSPACE): the disk of {} is full",
@@ -132,7 +135,7 @@ fn check_alarms(members: &BTreeMap<&str, &MemberFacts>, findings: &mut Vec<Findi
         format::rounded_size(used),
         format::rounded_size(quota)
     );
-    if over_quota.iter().any(|member| !disk_full.contains(member)) {
+    if is_over_quota {
         findings
             .push(NOSPACE.cluster_finding(format!("Chainfire refuses writes (NOSPACE): {usage}"), quota_fix));
     } else if quota > 0 && used > quota / 100 * QUOTA_WARNING_PERCENT {

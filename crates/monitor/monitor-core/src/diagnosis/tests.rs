@@ -231,7 +231,7 @@ const FAULTS: &[(&str, &str, Injection)] = &[
         c.node(1).sync_latencies.push(latency("chainfire", 700))
     }),
     ("no-backup@", "3 days", |c| {
-        c.each_compute(|compute| compute.unprotected_ms = Some(3000 * DAY_S))
+        c.each_compute(|compute| compute.unprotected_ms = Some(3 * DAY_S * 1000))
     }),
     ("dns-zone-unserved@b", "example.org", |c| {
         c.node(1).dns.get_or_insert_default().unserved.push(zone())
@@ -600,9 +600,11 @@ const FAULTS: &[(&str, &str, Injection)] = &[
 /// Unusual states that must not raise a finding.
 const HARMLESS: &[Injection] = &[
     |_| {},
+    // A clock offset, a sync latency and a time without backups that are below their thresholds.
     |c| c.skew(1, 9),
     |c| c.node(1).sync_latencies.push(latency("chainfire", 499)),
     |c| c.each_compute(|compute| compute.unprotected_ms = Some(3_600_000)),
+    // A backup that is late, but within its grace period.
     |c| {
         c.each_compute(|compute| {
             let late = &mut compute.backups[0];
@@ -610,21 +612,26 @@ const HARMLESS: &[Injection] = &[
             late.grace_ms = Some(7_200_000);
         });
     },
+    // An image that two of the three servers have.
     |c| c.compute(1).missing_images.push("being-copied".to_owned()),
     |c| c.compute(0).missing_images.push("being-copied".to_owned()),
+    // A learner that does not respond.
     |c| {
         c.update_member(2, |member| {
             member.learner = true;
             member.responding = false;
         })
     },
+    // An agent that has not reported, which does not prove that its volumes are missing.
     |c| c.node(1).agents.clear(),
+    // A long backup that is still running before the next one is due.
     |c| {
         c.each_compute(|compute| {
             compute.backups[0].due_ms = Some(NOW_MS - 7_200_000);
             compute.backups[0].running = true;
         })
     },
+    // A small disk with few free bytes, but a large free share.
     |c| {
         let disk = &mut c.node(1).disks[0];
         disk.size_bytes = 8 * GIB;
@@ -746,6 +753,7 @@ fn a_client_without_a_report_diagnoses_the_api_addresses() {
 
 #[test]
 fn a_slow_response_is_not_mistaken_for_clock_offset() {
+    // The pairs are the start and end of a request, by the local clock and by the remote one.
     assert_eq!(clock_offset_ms((0, 90_000), (80_000, 81_000)), 0);
     assert_eq!(clock_offset_ms((0, 2000), (60_500, 61_500)), 59_500);
     assert_eq!(clock_offset_ms((60_000, 62_000), (500, 1500)), -59_500);
@@ -765,11 +773,10 @@ fn only_lost_stores_get_advice_that_discards_data() {
         c.database().down_stores.push("flaredb-1-b".into());
         c.node(1).sync_latencies.push(latency("flaredb-server", 2000));
     }));
-    assert!(!advises_data_loss(|c| c.each_node(|node| node
-        .chainfire
-        .as_mut()
-        .unwrap()
-        .quorum = false)));
+    assert!(!advises_data_loss(|c| {
+        // All members still run.
+        c.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
+    }));
     assert!(advises_data_loss(|c| {
         c.stop(1, CHAINFIRE);
         c.stop(2, CHAINFIRE);

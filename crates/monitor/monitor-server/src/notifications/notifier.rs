@@ -144,7 +144,8 @@ impl Notifier {
         let probe = app.node.probe()?;
         let rank = self.sync_with_peers(&probe, &settings).await;
         let wants_alerts = |target: &Target| target.enabled && target.kind != NotificationKind::Heartbeat;
-        if rank.position == 0 && settings.targets.values().any(wants_alerts) {
+        let is_first_monitor = rank.position == 0;
+        if is_first_monitor && settings.targets.values().any(wants_alerts) {
             let (facts, report) = &*app.health().await?;
             self.with_ledger(|ledger| ledger.observe(facts, &report.findings));
         }
@@ -160,9 +161,8 @@ impl Notifier {
                 .collect();
             join_all(deliveries).await;
         }
-        if rank.position == 0
-            && let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await
-        {
+        // After a key rotation, one monitor encrypts the settings again. A timeout is left to the next round.
+        if is_first_monitor && let Ok(Err(error)) = timeout(PEER_TIMEOUT, self.store.reseal()).await {
             tracing::warn!(
                 error = chain(&error),
                 "cannot encrypt the notification settings with the new key"
@@ -226,6 +226,7 @@ impl Notifier {
                 .delivery(target)
                 .delivered_ms
                 .is_none_or(|last| now_ms.abs_diff(last) >= HEARTBEAT_INTERVAL_MS);
+            // A heartbeat is a bare GET request, so the message's text is not used.
             return is_due.then(|| Message::test(&cluster));
         }
         let passes_filter = |alert: &Alert| {
@@ -251,6 +252,7 @@ impl Notifier {
         }
         let result = deliver::send(target, message).await;
         match &result {
+            // Heartbeats are not logged.
             Ok(()) if message.alerts.is_empty() => {}
             Ok(()) => tracing::info!(to = name, title = message.title, "sent a notification"),
             Err(error) => tracing::warn!(to = name, error, "cannot send a notification; retrying"),
@@ -285,12 +287,9 @@ async fn peer_state(_: MonitorRequest, Extension(notifier): Extension<Arc<Notifi
         .unwrap_or_else(PoisonError::into_inner)
         .elapsed()
         < STALL_TIMEOUT;
+    let has_targets = |settings: Settings| !settings.targets.is_empty();
     Json(PeerState {
-        can_send: is_working
-            && notifier
-                .store
-                .cached()
-                .is_ok_and(|settings| !settings.targets.is_empty()),
+        can_send: is_working && notifier.store.cached().is_ok_and(has_targets),
         ledger: notifier.with_ledger(|ledger| ledger.clone()),
     })
 }

@@ -21,6 +21,8 @@ const KEY: &str = "/aegis/monitor/v1/notifications";
 const VERSION: u32 = 1;
 const FORMAT: Format = Format::new("the notification settings", VERSION);
 const MAX_SETTINGS_BYTES: usize = 512 << 10;
+/// The modification revision that a transaction sees for a key that does not exist.
+const ABSENT_REVISION: i64 = 0;
 const WATCH_RETRY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -102,7 +104,7 @@ impl Store {
     async fn read_with_revision(&self) -> Result<(Settings, i64), ApiError> {
         match self.client.get(KEY).await {
             Ok(Some(kv)) => Ok((self.decode(&kv.value)?, kv.mod_revision)),
-            Ok(None) => Ok((Settings::default(), 0)),
+            Ok(None) => Ok((Settings::default(), ABSENT_REVISION)),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "a Chainfire member is too old for notifications",
@@ -113,7 +115,8 @@ impl Store {
     }
 
     pub(super) async fn read(&self) -> Result<Settings, ApiError> {
-        Ok(self.read_with_revision().await?.0)
+        let (settings, _) = self.read_with_revision().await?;
+        Ok(settings)
     }
 
     /// Applies `change` with compare-and-swap, so that a concurrent update is never lost. `change` runs again
@@ -130,7 +133,8 @@ impl Store {
             let txn = Txn::new()
                 .when([Compare::mod_revision(KEY).equal(revision)])
                 .then([Op::put(KEY, self.encode(settings)?)]);
-            if self.client.txn(txn).await.map_err(TableError::from)?.succeeded {
+            let response = self.client.txn(txn).await.map_err(TableError::from)?;
+            if response.succeeded {
                 return Ok(result);
             }
         }
@@ -142,6 +146,7 @@ impl Store {
         if sealed.is_empty() || self.sealer()?.open_current(KEY.as_bytes(), &sealed).is_some() {
             return Ok(());
         }
+        // Even an empty update writes the record with the current key.
         self.update(|_| Ok(())).await
     }
 
@@ -153,6 +158,7 @@ impl Store {
                 Ok(ListWatchUpdate::Snapshot(listing)) => listing.kvs.into_iter().next(),
                 Ok(ListWatchUpdate::Events { mut events, .. }) => match events.pop() {
                     Some(WatchEvent::Put { kv, .. }) => Some(kv),
+                    // The record was deleted.
                     Some(_) => None,
                     None => continue,
                 },

@@ -84,11 +84,9 @@ async fn create_notification_target(
         .map_err(|error| invalid(format!("invalid name: {error}")))?;
     let target = Target::new(request.kind, &request.settings)?;
     let created = app.notifier.store.update(|settings| {
-        if settings
-            .targets
-            .insert(name.to_string(), target.clone())
-            .is_some()
-        {
+        // An error discards this change, so the checks can follow the insertion.
+        let replaced = settings.targets.insert(name.to_string(), target.clone());
+        if replaced.is_some() {
             let message = format!("notification target `{name}` already exists");
             return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                 .hint("change it with `hearth notification target update`"));

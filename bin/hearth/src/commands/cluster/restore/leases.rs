@@ -40,9 +40,11 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
         }
     }
 
-    for lease in leases.into_iter().filter(|lease| *lease != 0) {
+    let no_lease = 0;
+    for lease in leases.into_iter().filter(|lease| *lease != no_lease) {
         if client.lease_time_to_live(lease).await?.granted_ttl <= MAX_PROCESS_LEASE_S {
             match client.lease_revoke(lease).await {
+                // The lease has expired meanwhile.
                 Err(chainfire_client::Error::LeaseNotFound) => {}
                 result => result?,
             }

@@ -60,7 +60,8 @@ fn check_data_directory(data: &Path, options: &Options, resumed: Option<&Restore
     };
     let is_data_dir_in_use =
         Layout::exists(data) || (data.join("pki/ca.crt").exists() && !data.join(RESTORING_FILE).exists());
-    if is_data_dir_in_use && resumed.is_none_or(is_other_backup) {
+    let is_same_restore = resumed.is_some_and(|choices| !is_other_backup(choices));
+    if is_data_dir_in_use && !is_same_restore {
         return Err(fail(
             ErrorKind::AlreadyExists,
             format!(
@@ -85,7 +86,8 @@ fn check_data_directory(data: &Path, options: &Options, resumed: Option<&Restore
 }
 
 fn describe_backup(source: &RestoreSource) {
-    let summary = source.metadata.summary(&source.manifest.id, 0);
+    let unused_size = 0;
+    let summary = source.metadata.summary(&source.manifest.id, unused_size);
     note(format!(
         "restoring the backup {} of {}",
         summary.id, summary.created_at
@@ -230,10 +232,8 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
     let mut last_progress_at = Instant::now();
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let restore: ClusterRestore = match rest
-            .strict_json(rest.request(reqwest::Method::GET, "/v1/cluster/restore"))
-            .await
-        {
+        let request = rest.request(reqwest::Method::GET, "/v1/cluster/restore");
+        let restore: ClusterRestore = match rest.strict_json(request).await {
             Err(_) if last_progress_at.elapsed() < STUCK_TIMEOUT => continue,
             restore => restore?,
         };
@@ -249,7 +249,8 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
             progress.show(format!("restoring {} ({remaining} left)", item.name));
         }
         if remaining == 0 || last_progress_at.elapsed() > STUCK_TIMEOUT {
-            return Ok((restore, remaining > 0));
+            let is_stuck = remaining > 0;
+            return Ok((restore, is_stuck));
         }
     }
 }

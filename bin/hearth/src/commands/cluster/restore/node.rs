@@ -44,6 +44,7 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
     let candidates = specs
         .iter()
         .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
+    // Only the first node has `joined == false`, which sorts first.
     candidates.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
         let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
         fail(
@@ -62,7 +63,8 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
     if options.drill || options.address.is_some() {
         spec.address = options.address;
     }
-    if options.drill && std::mem::take(&mut spec.public) != Default::default() {
+    if options.drill && spec.public != Default::default() {
+        spec.public = Default::default();
         dropped.push("the public name: it leads to the original cluster".to_owned());
     }
     if let Some(address) = spec.address {
@@ -80,11 +82,8 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
     spec.joined = false;
     spec.issuer = None;
     spec.peers = Vec::new();
-    if !options.drill
-        && spec.address != old_address
-        && spec.public.name.is_none()
-        && spec.public.url.is_none()
-    {
+    let is_issuer_the_address = spec.public.name.is_none() && spec.public.url.is_none();
+    if !options.drill && spec.address != old_address && is_issuer_the_address {
         dropped.push(
             "the token issuer: it is this machine's address now; update OIDC clients and identity providers"
                 .to_owned(),
@@ -123,6 +122,7 @@ fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
     dropped
 }
 
+/// Returns whether shared volumes keep their current contents. If any may have survived, the user must choose.
 fn keeps_shared_volumes(layout: &Layout, options: &Options, source: &RestoreSource) -> Result<bool> {
     // A drill restores shared volumes as local volumes.
     if options.drill {
@@ -202,6 +202,7 @@ pub(super) async fn create(
     write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
     write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
     write_files(&mut layout, source).await?;
+    // The incarnation tells this restored cluster apart from the original one.
     pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
     download_chainfire(&layout, source).await?;
     if layout.spec.address.is_some() {
@@ -217,6 +218,7 @@ pub(super) async fn create(
     Ok((layout, choices))
 }
 
+/// Extracts the node's keys and certificates from the backup, and saves the specs in [`SPECS_DIRECTORY`].
 async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
     for file in &source.manifest.files {
         let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {

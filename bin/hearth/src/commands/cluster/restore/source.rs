@@ -115,11 +115,12 @@ fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -
         ([], Some(_)) => "the newest backup holds no disks".to_owned(),
         (omitted, _) => format!("the newest backup is partial: it omits {}", omitted.join("; ")),
     };
+    let unused_size = 0;
     let alternative = best.map(|(backup, other)| {
         format!(
             ", or {} of {}, which holds more",
             backup.id,
-            other.summary(&backup.id, 0).created_at
+            other.summary(&backup.id, unused_size).created_at
         )
     });
     let hint = format!(

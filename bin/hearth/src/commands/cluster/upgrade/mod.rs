@@ -37,6 +37,10 @@ impl Row for ReleaseStatus {
 
     fn cells(&self) -> Vec<String> {
         let releases = self.releases.as_ref();
+        let error = match releases {
+            Some(releases) => &releases.failure,
+            None => &self.error,
+        };
         let cells = [
             Some(self.node.to_string()),
             releases.map(|releases| releases.running.to_string()),
@@ -44,7 +48,7 @@ impl Row for ReleaseStatus {
                 .and_then(|releases| releases.previous.as_ref())
                 .map(ToString::to_string),
             releases.map(|releases| releases.unready.join(", ")),
-            releases.map_or(&self.error, |releases| &releases.failure).clone(),
+            error.clone(),
         ];
         cells.map(Option::unwrap_or_default).into()
     }
@@ -188,10 +192,7 @@ async fn switch_machines(
     for machine in machines {
         let node = &machine.node;
         if let Some(binary) = binary
-            && !machine
-                .releases(env)
-                .await
-                .is_ok_and(|releases| releases.running == release)
+            && !is_known_to_run(env, machine, &release).await
         {
             progress.show(format!("uploading {release} to {node}"));
             let kindling = machine.kindling(env).await?;
@@ -210,6 +211,11 @@ async fn switch_machines(
     drop(progress);
     note(format!("all machines run {release}"));
     Ok(())
+}
+
+async fn is_known_to_run(env: &Env, machine: &Machine, release: &Release) -> bool {
+    let releases = machine.releases(env).await;
+    releases.is_ok_and(|releases| releases.running == *release)
 }
 
 /// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.

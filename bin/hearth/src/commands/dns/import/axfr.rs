@@ -66,9 +66,8 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
     });
 
     // DNS over TCP prefixes each message with its length.
-    stream
-        .write_all(&[&u16::try_from(query.len())?.to_be_bytes()[..], &query].concat())
-        .await?;
+    let length = u16::try_from(query.len())?.to_be_bytes();
+    stream.write_all(&[&length[..], &query].concat()).await?;
     let mut incoming = InboundTransfer::new(apex.clone(), id, Query::Axfr);
     let mut is_complete = false;
     while !is_complete {
@@ -88,9 +87,11 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
             (Ok(()), Ok(is_last)) => is_last,
         };
     }
+    // TSIG allows unsigned messages within a transfer, but the last one must be signed.
     if reply_verifier.is_some_and(|reply_verifier| !reply_verifier.is_covered()) {
         bail!(ReplyError::Unsigned);
     }
+    // Compared with an empty catalog, the changes are the whole zone.
     let zone = incoming
         .changes(&Catalog::new().snapshot(0))?
         .context("the server sent no zone")?;

@@ -72,7 +72,8 @@ pub(super) fn read_with_root(
                     other.display()
                 )));
             }
-            if paths.insert(name.clone(), path.clone()).is_none() {
+            let is_first_use = paths.insert(name.clone(), path.clone()).is_none();
+            if is_first_use {
                 note(format!("including `{}`", path.display()));
                 let text = read_text(&path, &mut budget)?;
                 pending.push((path, included_files(&text)));
@@ -119,12 +120,11 @@ mod tests {
         write("c", "c");
         let (_, includes) = read(&path("main"), None).unwrap();
         assert_eq!(Vec::from_iter(includes.keys()), ["b", "c", "sub/a"]);
+        // With a `b` in both directories, only --include-dir can decide.
         write("b", "another b");
         let error = read(&path("main"), None).unwrap_err().to_string();
         assert!(error.contains("`b` could be"), "{error}");
-        assert_eq!(
-            read(&path("main"), Some(directory.path())).unwrap().1["b"],
-            "another b"
-        );
+        let (_, includes) = read(&path("main"), Some(directory.path())).unwrap();
+        assert_eq!(includes["b"], "another b");
     }
 }

@@ -60,7 +60,10 @@ mod tests {
         for text in [bind, "hmac-sha256:xfr.://8=\n"] {
             assert_eq!(format!("{:?}", parse(text)), "Some(Key(xfr., hmac-sha256))");
         }
-        for text in ["", &bind.repeat(2), "none:xfr://8=", "hmac-sha256:xfr:*"] {
+        let two_keys = bind.repeat(2);
+        let unknown_algorithm = "none:xfr://8=";
+        let invalid_base64 = "hmac-sha256:xfr:*";
+        for text in ["", &two_keys, unknown_algorithm, invalid_base64] {
             assert!(parse(text).is_none(), "{text}");
         }
     }

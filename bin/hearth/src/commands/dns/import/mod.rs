@@ -39,7 +39,10 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
     let mut import = ImportZone::default();
     if let Some(path) = &args.file {
         (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
-        let apex = flashdns_core::user_input::parse_zone(args.zone.split('@').next().unwrap_or_default());
+        // A private zone is addressed as `NAME@PROJECT`.
+        let zone_name = args.zone.split('@').next().unwrap_or_default();
+        let apex = flashdns_core::user_input::parse_zone(zone_name);
+        // Warn if BIND's journal beside the file has changes that the file lacks.
         if let Ok(apex) = apex
             && let Err(error) = journal::check(&journal::with_suffix(path, ".jnl"), &apex, &import)
         {
@@ -57,11 +60,12 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
     }
     let client = env.context.flashdns().await?;
     let report = client.import_zone_with(&args.zone, &import).await?;
+    let has_lines = args.axfr.is_none();
     for (label, notes) in [("skipped", &report.skipped), ("warning", &report.warnings)] {
         for import_note in notes {
             note(format!(
                 "{label}: {}: {}",
-                describe_location(import_note, args.axfr.is_none()),
+                describe_location(import_note, has_lines),
                 import_note.reason
             ));
         }

@@ -1,4 +1,6 @@
 //! `hearth ip-pool`: manages the pools from which external addresses are allocated.
+//!
+//! A pool with a `node` holds that node's own address, which projects share by port.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};

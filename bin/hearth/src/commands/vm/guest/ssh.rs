@@ -33,6 +33,7 @@ fn default_user(os_id: &str) -> &str {
 /// either closed or the host's own SSH server.
 fn needs_fallback_port(address: IpAddr, args: &[OsString]) -> bool {
     let uses_default_port = || {
+        // `-G` prints the effective configuration without connecting.
         let settings = Command::new("ssh")
             .args(["-G", &address.to_string()])
             .args(args)
@@ -103,6 +104,7 @@ mod tests {
 
     #[test]
     fn fallback_port_is_used_if_open_and_no_port_is_specified() {
+        // Each test process uses its own loopback address, because the port is fixed.
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = IpAddr::from([127, 78, high, low]);
         let needs_fallback = |args: &str| {
@@ -111,6 +113,7 @@ mod tests {
         };
         assert!(!needs_fallback("true"));
         let _forward = std::net::TcpListener::bind((address, FALLBACK_SSH_PORT)).unwrap();
+        // This `-p` belongs to the remote command, not to `ssh`.
         assert!(needs_fallback("-i key mkdir -p 2222"));
         assert!(!needs_fallback("-p 2222 true"));
     }

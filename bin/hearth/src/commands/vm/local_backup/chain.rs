@@ -236,10 +236,14 @@ mod tests {
         for day in 0..3 {
             let name = file_name("web", OffsetDateTime::UNIX_EPOCH + time::Duration::days(day));
             let backing = chain.newest().unwrap_or_default();
-            let mut bytes = [QCOW2_MAGIC, 3_u32.to_be_bytes()].concat();
-            bytes.extend(if backing.is_empty() { 0_u64 } else { 20 }.to_be_bytes());
+            let version = 3_u32;
+            let header_bytes = 20_u64;
+            let backing_name_offset = if backing.is_empty() { 0 } else { header_bytes };
+            let filler = [7; 100];
+            let mut bytes = [QCOW2_MAGIC, version.to_be_bytes()].concat();
+            bytes.extend(backing_name_offset.to_be_bytes());
             bytes.extend(u32::try_from(backing.len()).unwrap().to_be_bytes());
-            bytes.extend(backing.bytes().chain([7; 100]));
+            bytes.extend(backing.bytes().chain(filler));
             fs::write(dir.path().join(&name), &bytes).unwrap();
             let sha256 = hex::encode(Sha256::digest(&bytes));
             chain.write_checksums(dir.path(), &name, &sha256).unwrap();
@@ -314,7 +318,8 @@ mod tests {
         let (dir, names) = chain_of_three();
         let list = dir.path().join(format!("{}.sha256", names[2]));
         let text = fs::read_to_string(&list).unwrap();
-        fs::write(&list, text.split_once('\n').unwrap().1).unwrap();
+        let (_oldest, newer_checksums) = text.split_once('\n').unwrap();
+        fs::write(&list, newer_checksums).unwrap();
         let verify = || Chain::verify(dir.path(), &names[2]).unwrap_err();
         assert!(matches!(verify(), ChainError::NoChecksum(name) if name == names[0]));
         fs::remove_file(&list).unwrap();

@@ -39,18 +39,23 @@ pub(super) async fn run(
         load_base_chain(directory, &disk).await?
     };
     let name = chain::file_name(&disk, time::OffsetDateTime::now_utc());
+    // An empty name asks for a full backup.
     let since = chain.newest().unwrap_or_default();
     let stream = client.backup(project, vm, volume, &name, since).await?;
     let path = directory.join(&name);
     let part_path = directory.join(format!("{name}.part"));
-    let result = async {
+    let store_backup = async {
         let (file, sha256) = receive(stream, &part_path).await?;
         let summary = finalize_backup(&chain, directory, &name, &file, &sha256)?;
         durable::commit(&file, &part_path, &path)?;
         anyhow::Ok(format!("{}: {summary}", bytes(file.metadata()?.len())))
     };
-    let result = result.await.inspect_err(|_| drop(fs::remove_file(&part_path)));
-    note(result.with_context(|| format!("no backup of `{disk}` was made"))?);
+    let result = store_backup.await;
+    if result.is_err() {
+        let _ = fs::remove_file(&part_path);
+    }
+    let summary = result.with_context(|| format!("no backup of `{disk}` was made"))?;
+    note(summary);
     print(&path.display().to_string())
 }
 

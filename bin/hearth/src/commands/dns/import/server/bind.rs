@@ -1,4 +1,7 @@
 //! Converts the zones of a BIND configuration into FlashDNS zones.
+//!
+//! A statement's `word(0)` is its keyword, and `word(1)` its name or value. Lookups take alternative keywords
+//! separated by spaces, as in `get("primaries masters")`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -60,7 +63,8 @@ fn unhandled_statements_note<'a>(statements: impl Iterator<Item = &'a Statement>
 
 /// Returns whether a `view` or `zone` statement has the class IN, which is the default.
 fn is_class_in(statement: &Statement) -> bool {
-    ["", "in"].contains(&statement.word(2).to_lowercase().as_str())
+    let class = statement.word(2).to_lowercase();
+    class.is_empty() || class == "in"
 }
 
 /// Returns the view that `--view` names, or else the only view. Returns `None` if there are no views.
@@ -101,10 +105,9 @@ fn collect_zones(config: &Statement, view: Option<&Statement>) -> Result<BTreeMa
         let name = user_input::parse_name(text)
             .map_err(anyhow::Error::msg)
             .with_context(|| format!("invalid zone name `{text}`"))?;
-        ensure!(
-            zones.insert(name, zone.clone()).is_none() || text == ".",
-            "the zone `{text}` is defined twice"
-        );
+        let is_new = zones.insert(name, zone.clone()).is_none();
+        // BIND allows a `redirect` zone for the root beside its `hint` zone.
+        ensure!(is_new || text == ".", "the zone `{text}` is defined twice");
     }
     Ok(zones)
 }
@@ -163,6 +166,7 @@ impl Bind {
         zone.get(name).or_else(|| self.defaults.get(name))
     }
 
+    /// Returns whether a setting is on, or `None` if neither the zone nor the defaults have it.
     fn is_enabled(&self, zone: &Statement, name: &'static str) -> Option<bool> {
         let value = self.setting(zone, name)?.word(1).to_lowercase();
         Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
@@ -256,6 +260,7 @@ impl Bind {
         let list = zone.get("primaries masters").context("it has no `primaries`")?;
         let (primaries, key) =
             read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
+        // Setting `primaries` turns this into a request for a secondary zone.
         let mut secondary = CreateZone::primary(name.to_string(), None);
         secondary.primaries = Some(primaries);
         secondary.key = key;
@@ -391,7 +396,8 @@ impl Bind {
         if is_being_unsigned {
             notes.push("BIND is unsigning it; check that the parent zone has no DS".to_owned());
         }
-        if (is_being_unsigned || !is_managed) && apex_rrset(Rtype::DNSKEY).is_none() {
+        let bind_keeps_signing = is_managed && !is_being_unsigned;
+        if !bind_keeps_signing && apex_rrset(Rtype::DNSKEY).is_none() {
             return Ok(SourceContents::Primary {
                 records,
                 signing: None,
@@ -407,6 +413,7 @@ impl Bind {
         directories.extend(file.parent().map(Into::into));
         directories.dedup();
         let keys = bind_keys::find_published_keys(&directories, name, apex_rrset(Rtype::DNSKEY), is_managed)?;
+        // A policy's definition has the same words as a reference to it, and a block.
         let policy = self.setting(zone, "dnssec-policy").and_then(|reference| {
             self.definitions
                 .find_all("dnssec-policy")

@@ -9,7 +9,9 @@ use super::source::{normalize_key_name, normalize_network};
 
 /// Bounds the expansion of lists that refer to each other.
 const MAX_ELEMENTS: usize = 4096;
-const ANY: [&str; 2] = ["0.0.0.0/0", "::/0"];
+const ANY_IPV4: &str = "0.0.0.0/0";
+const ANY: [&str; 2] = [ANY_IPV4, "::/0"];
+const DEFAULT_PORT: &str = "53";
 
 /// An access list that allows a client which matches any of the networks or keys.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -43,7 +45,9 @@ impl Acl {
             let Some(element) = pending.pop() else {
                 return Ok(acl);
             };
-            match (element.word(0).to_lowercase().as_str(), element.words.len()) {
+            let keyword = element.word(0).to_lowercase();
+            match (keyword.as_str(), element.words.len()) {
+                // An element without words is a nested list.
                 (_, 0) => pending.extend(reversed_elements(element)),
                 ("!", _) => bail!("it has a negation"),
                 ("key", 2) => acl.keys.push(normalize_key_name(element.word(1))?),
@@ -51,11 +55,12 @@ impl Acl {
                 ("localhost" | "localnets", 1) => acl.has_local = true,
                 (word, 1) => match normalize_network(word) {
                     Some(network) => acl.networks.push(network),
-                    None => pending.extend(reversed_elements(
-                        config
+                    None => {
+                        let named_acl = config
                             .find_named("acl", word)
-                            .with_context(|| format!("the ACL `{word}` is not defined"))?,
-                    )),
+                            .with_context(|| format!("the ACL `{word}` is not defined"))?;
+                        pending.extend(reversed_elements(named_acl));
+                    }
                 },
                 (word, _) => bail!("`{word}` is not supported"),
             }
@@ -64,7 +69,7 @@ impl Acl {
     }
 
     pub(super) fn allows_all(&self) -> bool {
-        self.networks.iter().any(|network| network == ANY[0])
+        self.networks.iter().any(|network| network == ANY_IPV4)
     }
 }
 
@@ -76,7 +81,7 @@ pub(super) fn read_server_list(
 ) -> Result<(Vec<String>, Option<String>)> {
     let mut entries = Vec::<(String, Option<String>)>::new();
     // Each element to expand comes with the port and key that it inherits from the enclosing lists.
-    let mut pending = vec![(list, "53", None)];
+    let mut pending = vec![(list, DEFAULT_PORT, None)];
     for _ in 0..MAX_ELEMENTS {
         let Some((element, port, key)) = pending.pop() else {
             let (addresses, mut keys): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
@@ -91,6 +96,7 @@ pub(super) fn read_server_list(
         let port = element.word_after("port").unwrap_or(port);
         let key = element.word_after("key").or(key);
         let word = element.word(0);
+        let is_outermost = std::ptr::eq(element, list);
         if let Ok(address) = word.parse::<IpAddr>() {
             let key = key
                 .or_else(|| server_key(config, address))
@@ -103,7 +109,8 @@ pub(super) fn read_server_list(
             if !entries.contains(&server) {
                 entries.push(server);
             }
-        } else if element.block.is_empty() && !std::ptr::eq(element, list) {
+        } else if element.block.is_empty() && !is_outermost {
+            // A word that is not an address names another list.
             let named_list = config.find_named("primaries masters remote-servers", word);
             pending.push((
                 named_list.with_context(|| format!("the list `{word}` is not defined"))?,
@@ -127,6 +134,7 @@ fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
     });
     let (_, most_specific) = matches.min_by_key(|(length, _)| *length)?;
     let keys = most_specific.get("keys")?;
+    // BIND accepts both `keys NAME;` and `keys { NAME; };`.
     Some(keys.block.first().map_or(keys.word(1), |key| key.word(0)))
 }
 
@@ -149,10 +157,13 @@ mod tests {
             ["10.0.0.0/8", "2001:db8::1/128", "k."]
         );
         for list in [
+            // Negations, in a named list and inline.
             "{ most; }",
             "{ !{ !lan; any; }; key k; }",
+            // A list that contains itself, and one that is not defined.
             "{ loop; }",
             "{ typo; }",
+            // A limit to one port and transport.
             "port 853 transport tls { any; }",
         ] {
             assert!(read(list).is_err(), "{list}");
@@ -168,6 +179,7 @@ mod tests {
         let (addresses, key) = read("{ up; ::1 key k; }").unwrap();
         assert_eq!(addresses, ["192.0.2.1:5300", "192.0.2.2:54", "[::1]:53"]);
         assert_eq!(key.unwrap(), "k.");
+        // The servers in `up` have a key, and `::1` has none.
         assert!(read("{ up; ::1; }").is_err());
     }
 }

@@ -12,6 +12,7 @@ use crate::commands::input::text_file;
 
 /// Lists the zone's `K*.key` files in `directory`, with their key tags.
 fn key_files_in(directory: &Path, zone: &DnsName) -> Result<Vec<(u16, PathBuf)>> {
+    // A slash is `\047` in a zone's name, and `%2F` in BIND's file names.
     let prefix = format!("K{}+", zone.to_string().replace("\\047", "%2F"));
     let mut files = Vec::new();
     for entry in directory
@@ -37,15 +38,13 @@ fn key_tag(path: &Path, prefix: &str) -> Option<u16> {
 /// Returns whether BIND currently publishes the key. BIND also has files for keys that it has removed from
 /// the zone or not yet added.
 fn is_published(public_key_file: &Path) -> Result<bool> {
-    let state = public_key_file.with_extension("state");
-    let text = text_file::read(
-        "DNSSEC key file",
-        if state.try_exists()? {
-            &state
-        } else {
-            public_key_file
-        },
-    )?;
+    let state_file = public_key_file.with_extension("state");
+    let file: &Path = if state_file.try_exists()? {
+        &state_file
+    } else {
+        public_key_file
+    };
+    let text = text_file::read("DNSSEC key file", file)?;
     let field = |name| text.split_whitespace().skip_while(|word| *word != name).nth(1);
     // Key files store times as `YYYYMMDDHHMMSS`, so the current time in that form can be compared as a
     // string.
@@ -55,10 +54,12 @@ fn is_published(public_key_file: &Path) -> Result<bool> {
     .to_string();
     now.retain(|c| c.is_ascii_digit());
     Ok(match field("DNSKEYState:") {
+        // These are BIND's terms for "being introduced" and "known to all resolvers".
         Some(state) => matches!(state, "rumoured" | "omnipresent"),
         None => {
-            field("Publish:").is_none_or(|time| *time <= *now)
-                && field("Delete:").is_none_or(|time| *time > *now)
+            let was_added = field("Publish:").is_none_or(|time| *time <= *now);
+            let was_deleted = field("Delete:").is_some_and(|time| *time <= *now);
+            was_added && !was_deleted
         }
     })
 }

@@ -79,7 +79,8 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
         if rest.starts_with('#') || rest.starts_with("//") {
             *rest = rest.trim_start_matches(|c| c != '\n');
         } else if let Some(comment) = rest.strip_prefix("/*") {
-            *rest = comment.split_once("*/").context("a comment is not closed")?.1;
+            let (_, after_comment) = comment.split_once("*/").context("a comment is not closed")?;
+            *rest = after_comment;
         } else {
             break;
         }
@@ -149,7 +150,9 @@ pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Pat
         paths: Paths { root, directory },
         remaining_bytes: MAX_TOTAL_BYTES,
     };
-    let block = reader.read_file(file, 0, "")?;
+    let depth = 0;
+    let no_parent = "";
+    let block = reader.read_file(file, depth, no_parent)?;
     Ok((
         Statement {
             words: Vec::new(),
@@ -177,13 +180,12 @@ impl Reader {
         self.remaining_bytes = remaining
             .with_context(|| format!("the configuration is larger than {} MiB", MAX_TOTAL_BYTES >> 20))?;
         let mut rest = text.as_str();
-        self.parse_block(&mut rest, depth, parent, false)
+        let in_braces = false;
+        self.parse_block(&mut rest, depth, parent, in_braces)
             .with_context(|| {
-                format!(
-                    "`{}`, line {}",
-                    path.display(),
-                    1 + text[..text.len() - rest.len()].matches('\n').count()
-                )
+                let consumed = &text[..text.len() - rest.len()];
+                let line = 1 + consumed.matches('\n').count();
+                format!("`{}`, line {line}", path.display())
             })
     }
 
@@ -232,12 +234,9 @@ impl Reader {
                 }
                 Some(Token::Word(word)) => current.words.push(word.to_owned()),
                 Some(Token::Punctuation('{')) => {
-                    let inner = self.parse_block(
-                        rest,
-                        depth + 1,
-                        current.words.first().map_or("list", String::as_str),
-                        true,
-                    )?;
+                    // A block without a keyword needs a stand-in, because an empty one means the top level.
+                    let keyword = current.words.first().map_or("list", String::as_str);
+                    let inner = self.parse_block(rest, depth + 1, keyword, true)?;
                     current.block.extend(inner);
                     has_block = true;
                 }
@@ -259,6 +258,7 @@ impl Reader {
                     }
                     has_block = false;
                 }
+                // What remains is `}` or the end of the file.
                 _ if current != Statement::default() => bail!("`;` is missing"),
                 None if in_braces => bail!("`}}` is missing; the file may be incomplete"),
                 Some(_) if !in_braces => bail!("unexpected `}}`"),

@@ -123,6 +123,7 @@ fn server_addresses(texts: &[String]) -> Result<Vec<String>> {
 
 impl PowerDns {
     pub(super) async fn open(url: &Url, key_file: &Path) -> Result<Self> {
+        // Accept the URL with or without the API's path, and keep a proxy's prefix before it.
         let prefix = url
             .path()
             .split("/api/v1")
@@ -240,6 +241,7 @@ impl PowerDns {
                 return Ok(None);
             }
             ("slave" | "secondary" | "consumer", _) => {
+                // Setting `primaries` turns this into a request for a secondary zone.
                 let mut secondary = CreateZone::primary(name.to_string(), None);
                 secondary.primaries = Some(server_addresses(&details.masters)?);
                 let key_names = metadata.remove("AXFR-MASTER-TSIG").unwrap_or_default();
@@ -271,13 +273,11 @@ impl PowerDns {
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
-        let mut options = self.zone_options(
-            metadata,
-            matches!(contents, SourceContents::Primary { .. }),
-            notes,
-        )?;
-        let notifies = (self.is_enabled("primary") || self.is_enabled("master"))
-            && !self.setting("only-notify").is_empty();
+        let is_primary = matches!(contents, SourceContents::Primary { .. });
+        let mut options = self.zone_options(metadata, is_primary, notes)?;
+        let server_is_primary = self.is_enabled("primary") || self.is_enabled("master");
+        // With an empty `only-notify`, PowerDNS notifies none of a zone's name servers.
+        let notifies = server_is_primary && !self.setting("only-notify").is_empty();
         options.notify_nameservers = Some(notifies && matches!(kind.as_str(), "master" | "primary"));
         let mut tsig_keys = Vec::new();
         for name in referenced_key_names(&contents, &options) {
@@ -291,6 +291,7 @@ impl PowerDns {
         }))
     }
 
+    /// Returns the zone's published keys. Only the active ones get their private key, so only they will sign.
     async fn signing_keys(&self, zone_path: &str) -> Result<Vec<ImportedKey>> {
         let mut keys = Vec::new();
         for cryptokey in self
@@ -323,7 +324,8 @@ impl PowerDns {
         is_primary: bool,
         notes: &mut Vec<String>,
     ) -> Result<ZoneUpdate> {
-        // Combines one kind of metadata with the server-wide setting for it, whose name is empty if there is none.
+        const NO_SETTING: &str = "";
+        // Removes one kind of metadata, and combines it with the server-wide setting for it.
         let mut take_values =
             |kind, setting| [metadata.remove(kind).unwrap_or_default(), self.setting(setting)].concat();
         let normalize_keys = |names: Vec<String>| {
@@ -333,7 +335,7 @@ impl PowerDns {
                 .collect::<Result<Vec<_>>>()
         };
         let mut sources = take_values("ALLOW-AXFR-FROM", "allow-axfr-ips");
-        let mut transfer_keys = normalize_keys(take_values("TSIG-ALLOW-AXFR", ""))?;
+        let mut transfer_keys = normalize_keys(take_values("TSIG-ALLOW-AXFR", NO_SETTING))?;
 
         // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
@@ -369,14 +371,13 @@ impl PowerDns {
         }
         if is_primary && self.is_enabled("dnsupdate") {
             let sources = take_values("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
-            let names = take_values("TSIG-ALLOW-DNSUPDATE", "");
-            match (sources.is_empty(), names.is_empty()) {
-                (false, false) => {
-                    options.allow_update = Some(sources);
-                    options.update_keys = Some(normalize_keys(names)?);
-                }
-                (false, true) => notes.push("not imported: dynamic updates without a key".to_owned()),
-                (true, _) => {}
+            let key_names = take_values("TSIG-ALLOW-DNSUPDATE", NO_SETTING);
+            let accepts_updates = !sources.is_empty();
+            if accepts_updates && key_names.is_empty() {
+                notes.push("not imported: dynamic updates without a key".to_owned());
+            } else if accepts_updates {
+                options.allow_update = Some(sources);
+                options.update_keys = Some(normalize_keys(key_names)?);
             }
         }
 

@@ -43,12 +43,8 @@ pub(super) fn normalize_network(text: &str) -> Option<String> {
     };
     let mut candidates =
         (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
-    Some(
-        candidates
-            .find_map(|text| text.parse::<IpNet>().ok())?
-            .trunc()
-            .to_string(),
-    )
+    let network = candidates.find_map(|text| text.parse::<IpNet>().ok())?;
+    Some(network.trunc().to_string())
 }
 
 pub(super) fn normalize_key_name(text: &str) -> Result<String> {

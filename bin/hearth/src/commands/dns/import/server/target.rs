@@ -46,9 +46,10 @@ fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     let zone = json!(zone);
     let options = json!(options);
     options.as_object().into_iter().flatten().all(|(name, desired)| {
+        // An option is in one of these sections of the details, depending on the kind of zone.
         let actual = ["primary", "secondary", "copy"]
             .into_iter()
-            .find_map(|part| zone.get(part)?.get(name));
+            .find_map(|section| zone.get(section)?.get(name));
         actual.unwrap_or(&Value::Array(Vec::new())) == desired
     })
 }
@@ -63,13 +64,19 @@ fn has_same_signing_config(status: &DnssecStatus, keys: &[ImportedKey], denial: 
         .filter_map(|key| key.dnskey.as_deref());
     // The DNSKEY data of a KSK begins with the flags 257 and the protocol 3.
     let mut ksks = signing_dnskeys.filter(|text| text.contains("257 3 "));
-    status.denial.mode == denial.mode
-        && ksks.all(|text| {
-            status
-                .keys
-                .iter()
-                .any(|key| strip_whitespace(text).contains(&strip_whitespace(&key.dnskey)))
-        })
+    let has_key = |text: &str| {
+        let text = strip_whitespace(text);
+        status
+            .keys
+            .iter()
+            .any(|key| text.contains(&strip_whitespace(&key.dnskey)))
+    };
+    status.denial.mode == denial.mode && ksks.all(has_key)
+}
+
+/// A public zone's id is its name, whereas a private zone's is `NAME@PROJECT`.
+fn is_public(zone: &ZoneDetails) -> bool {
+    zone.id == zone.name
 }
 
 impl<'a> Target<'a> {
@@ -78,7 +85,7 @@ impl<'a> Target<'a> {
         let mut zones = client.list_zone_details().await?;
         // If two zones have the same name, requests for that name address the public one. Sort it last, so
         // that the map keeps it.
-        zones.sort_by_key(|zone| zone.id == zone.name);
+        zones.sort_by_key(is_public);
         Ok(Self {
             existing: zones.into_iter().map(|zone| (zone.name.clone(), zone)).collect(),
             project: env.project()?,
@@ -147,8 +154,9 @@ impl<'a> Target<'a> {
     ) -> Result<Option<&'static str>> {
         match &mut zone.contents {
             SourceContents::Secondary(secondary) => {
+                let is_secondary = existing.copy.is_some();
                 ensure!(
-                    existing.copy.is_some(),
+                    is_secondary,
                     "a primary zone has this name; leave it out with --zones"
                 );
                 zone.options.primaries = secondary.primaries.clone();
@@ -158,7 +166,7 @@ impl<'a> Target<'a> {
                 let is_primary_in_project =
                     existing.primary.is_some() && existing.project.as_ref() == Some(&self.project);
                 ensure!(
-                    is_primary_in_project && existing.id == existing.name,
+                    is_primary_in_project && is_public(existing),
                     "a zone of this name exists and is not a public primary zone of the project `{}`",
                     self.project
                 );
