@@ -55,7 +55,11 @@ impl Batcher {
     /// an error, the request may or may not have been applied.
     pub(crate) async fn call(&self, request: BatchedRequest) -> Result<Option<BatchedResponse>, Status> {
         let (reply, response) = oneshot::channel();
-        if request.encoded_len() > MAX_REQUEST_BYTES || self.calls.send((request, reply)).await.is_err() {
+        if request.encoded_len() > MAX_REQUEST_BYTES {
+            return Ok(None);
+        }
+        let is_queued = self.calls.send((request, reply)).await.is_ok();
+        if !is_queued {
             return Ok(None);
         }
         match response.await {
@@ -78,6 +82,7 @@ async fn run_streams(connection: Channel, mut queue: mpsc::Receiver<(BatchedRequ
     }
 }
 
+/// One open `BatchCommands` stream. Dropping it fails the requests in flight.
 struct Stream {
     requests: mpsc::Sender<BatchCommandsRequest>,
     responses: Streaming<BatchCommandsResponse>,
@@ -112,7 +117,11 @@ impl Stream {
         queue: &mut mpsc::Receiver<(BatchedRequest, ReplySender)>,
     ) {
         let mut last_response_at = Instant::now();
-        while self.send(calls) {
+        loop {
+            let is_open = self.send(calls);
+            if !is_open {
+                return;
+            }
             let free_slots = MAX_IN_FLIGHT - self.in_flight.len();
             let max_silence = if self.in_flight.is_empty() {
                 IDLE_TIMEOUT
@@ -137,6 +146,7 @@ impl Stream {
     fn send(&mut self, calls: &mut Vec<(BatchedRequest, ReplySender)>) -> bool {
         // The channel cannot be full, because each message in it holds at least one in-flight request.
         let Ok(permit) = self.requests.try_reserve() else {
+            // With nothing to send, go on: responses may still arrive.
             return calls.is_empty();
         };
         let mut message = BatchCommandsRequest::default();

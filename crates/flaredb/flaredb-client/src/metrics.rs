@@ -114,8 +114,9 @@ fn block_key(metric: &str, begin_ms: u64) -> Vec<u8> {
 
 fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
     let version = Versioned::decode(value.clone()).map_or(1, |stored| stored.version);
+    let no_location = "";
     FORMAT
-        .check("", version)
+        .check(no_location, version)
         .map_err(|error| Error::Invalid(error.to_string()))?;
     T::decode(value).map_err(|_| Error::Invalid("cannot read a stored metric".to_owned()))
 }
@@ -125,7 +126,8 @@ fn decode<T: Message + Default>(value: Bytes) -> Result<T> {
 pub async fn read_metadata(raw: &Raw) -> Result<BTreeMap<String, MetricMetadata>> {
     let pairs = raw.scan(&[SEPARATOR], &[SEPARATOR + 1], MAX_BLOCKS).await?;
     let decode_entry = |pair: Pair| -> Result<_> {
-        let name = String::from_utf8_lossy(pair.key.get(1..).unwrap_or_default()).into_owned();
+        let after_separator = pair.key.get(1..).unwrap_or_default();
+        let name = String::from_utf8_lossy(after_separator).into_owned();
         Ok((name, decode(pair.value)?))
     };
     pairs.into_iter().map(decode_entry).collect()
@@ -139,6 +141,7 @@ pub async fn read_samples(
     metric: &str,
     since_ms: u64,
 ) -> Result<BTreeMap<String, Vec<(u64, f64)>>> {
+    // A block that began before `since_ms` can still hold later samples.
     let begin = block_key(metric, since_ms.saturating_sub(BLOCK_MS));
     let end = [metric.as_bytes(), &[SEPARATOR + 1]].concat();
     let mut samples_by_labels: BTreeMap<String, Vec<(u64, f64)>> = BTreeMap::new();

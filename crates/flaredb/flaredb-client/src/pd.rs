@@ -48,6 +48,7 @@ struct Inner {
     identity: Option<Identity>,
     /// Index into `channels()` of the placement driver to try first.
     current: AtomicUsize,
+    /// Timeout of a call, including all retries.
     deadline: Duration,
 }
 
@@ -114,14 +115,17 @@ impl Pd {
             let address = url.trim_start_matches("http://");
             let mut leader = self.0.leader.lock().unwrap_or_else(PoisonError::into_inner);
             let mut known = self.0.endpoints.iter().chain(leader.as_ref());
-            if known.any(|(known_address, _)| known_address == address) {
+            let is_known = known.any(|(known_address, _)| known_address == address);
+            if is_known {
                 return false;
             }
             let Ok(channel) = connection(address, self.0.identity.as_ref()) else {
                 return false;
             };
             *leader = Some((address.to_owned(), channel));
-            self.0.current.store(self.0.endpoints.len(), Ordering::Relaxed);
+            // `channels()` lists the reported leader after the configured endpoints.
+            let leader_index = self.0.endpoints.len();
+            self.0.current.store(leader_index, Ordering::Relaxed);
             return true;
         }
         false
@@ -148,6 +152,7 @@ impl Pd {
             let error = match timeout(attempt_timeout, attempt(channel.clone())).await {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(status)) => match Error::from_status(&status) {
+                    // `from_status` treats `NotFound` as transient, but a retry would get the same response.
                     Error::Unavailable(_) if status.code() == Code::NotFound => {
                         return Err(Error::NoKeyspace(status.message().to_owned()));
                     }
@@ -189,7 +194,8 @@ impl Pd {
                     Err(_) => return Err(Error::Unknown("timed out".to_owned())),
                 }
             }
-            if !self.find_leader().await {
+            let found_new_leader = self.find_leader().await;
+            if !found_new_leader {
                 return Err(last_error);
             }
         }
@@ -278,12 +284,11 @@ impl Pd {
             .into_inner();
         let has_error = reply.header.as_ref().and_then(|h| h.error.as_ref()).is_some();
         match reply.keyspace {
-            Some(meta) if !has_error => {
-                let keyspacepb::keyspace_meta::Keyspace::Id(id) = meta
-                    .keyspace
-                    .unwrap_or(keyspacepb::keyspace_meta::Keyspace::Id(0));
-                Ok(KeyspaceId(id))
-            }
+            Some(meta) if !has_error => match meta.keyspace {
+                Some(keyspacepb::keyspace_meta::Keyspace::Id(id)) => Ok(KeyspaceId(id)),
+                // An absent ID stands for protobuf's default, 0.
+                None => Ok(flaredb_core::keys::DEFAULT),
+            },
             _ => Err(Error::NoKeyspace(name.to_owned())),
         }
     }
@@ -485,7 +490,8 @@ fn route(
 ) -> Result<Route> {
     let region = region.ok_or_else(|| Error::Unavailable("no region is known for the key yet".to_owned()))?;
     let region = from_wire(region).map_err(|e| Error::Invalid(e.to_string()))?;
-    let leader = leader.map(|l| l.store_id).filter(|id| *id != 0);
+    // Store ID 0 means that the leader is unknown.
+    let leader = leader.map(|peer| peer.store_id).filter(|id| *id != 0);
     Ok(Route { region, leader })
 }
 

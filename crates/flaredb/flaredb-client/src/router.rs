@@ -172,6 +172,7 @@ impl Router {
         }
     }
 
+    /// Sends the request once, and evicts what a failure shows to be stale from the caches.
     async fn attempt<T, F>(
         &self,
         key: &Bytes,
@@ -218,6 +219,7 @@ impl Router {
             Ok(Ok(reply)) => match reply.region_error {
                 None if reply.error.is_empty() => Ok((reply.value, route)),
                 None => Err(AttemptError::Permanent(Error::Invalid(reply.error))),
+                // Unlike other region errors, this one would recur on every retry.
                 Some(error) if error.raft_entry_too_large.is_some() => {
                     Err(AttemptError::Permanent(Error::Invalid(error.message)))
                 }
@@ -228,6 +230,7 @@ impl Router {
             },
             Ok(Err(status)) => {
                 self.invalidate(&route);
+                // The store may have moved, so the next attempt looks up its address again.
                 lock(&self.0.stores).remove(&store);
                 Err(match Error::from_status(&status) {
                     Error::Unavailable(reason) if never_sent(&status) => AttemptError::NotApplied(reason),
@@ -289,6 +292,7 @@ impl Router {
         }
     }
 
+    /// Returns the cached connection to a store, or creates it.
     async fn store(&self, id: u64) -> Result<(Channel, Batcher)> {
         let cached = lock(&self.0.stores).get(&id).cloned();
         if let Some(connection) = cached {

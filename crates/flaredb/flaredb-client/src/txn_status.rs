@@ -221,8 +221,8 @@ impl LockResolver {
         let Some(lock) = status.lock_info else {
             return Ok(match status.commit_version {
                 // Older TiKV releases report a running transaction only by its TTL.
-                0 if status.lock_ttl > 0 => TxnStatus::Running,
-                0 => TxnStatus::RolledBack,
+                ROLLBACK_TS if status.lock_ttl > 0 => TxnStatus::Running,
+                ROLLBACK_TS => TxnStatus::RolledBack,
                 committed_at => TxnStatus::Committed(committed_at),
             });
         };
@@ -242,7 +242,7 @@ impl LockResolver {
                     return Ok(TxnStatus::Running);
                 }
                 (Some(secondary_lock), _) => commit_ts = commit_ts.max(secondary_lock.min_commit_ts),
-                (None, 0) => return Ok(TxnStatus::RolledBack),
+                (None, ROLLBACK_TS) => return Ok(TxnStatus::RolledBack),
                 (None, committed_at) => return Ok(TxnStatus::Committed(committed_at)),
             }
         }
@@ -329,10 +329,13 @@ mod tests {
         };
         for (status, expected) in [
             (failed, None),
+            // Without a lock, the commit timestamp decides, or else the TTL.
             (unlocked(0, 0), Some(TxnStatus::RolledBack)),
             (unlocked(0, 1), Some(TxnStatus::Running)),
             (unlocked(7, 0), Some(TxnStatus::Committed(7))),
+            // 100 ms have passed. An expired two-phase lock is left for the store to roll back.
             (locked(false, 99), Some(TxnStatus::Running)),
+            // An async commit is decided here, but only once its lock has expired.
             (locked(true, 100), Some(TxnStatus::Running)),
             (locked(true, 99), Some(TxnStatus::Committed(9))),
         ] {

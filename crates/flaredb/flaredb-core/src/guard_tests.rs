@@ -30,6 +30,7 @@ fn three_regions() -> [Region; 3] {
     })
 }
 
+/// Builds a map that knows only these of the three regions.
 fn map_of(ids: &[u64]) -> RegionMap {
     let mut map = RegionMap::default();
     for region in three_regions() {
@@ -40,6 +41,7 @@ fn map_of(ids: &[u64]) -> RegionMap {
     map
 }
 
+/// Returns `source` frozen, which is the first step of merging it into `target`.
 fn frozen_for(source: &Region, target: &Region) -> Region {
     let merging = PendingMerge {
         target: target.id,
@@ -50,6 +52,7 @@ fn frozen_for(source: &Region, target: &Region) -> Region {
 
 #[test]
 fn an_unknown_region_anywhere_in_a_keyspace_stops_collection() {
+    // Every region is settled, that is free of locks, up to timestamp 9. A result of 0 collects nothing.
     assert_eq!(collectable_ts(&map_of(&[1, 2, 3]), DEFAULT, |_| 9), 9);
     for known in [[2, 3], [1, 3], [1, 2]] {
         assert_eq!(collectable_ts(&map_of(&known), DEFAULT, |_| 9), 0, "{known:?}");
@@ -102,10 +105,12 @@ fn a_key_in_a_gap_is_not_attributed_to_a_neighbor() {
 fn only_a_later_epoch_replaces_a_known_region() {
     let [first, _, _] = three_regions();
     for (id, version, conf_ver, expected) in [
+        // The map has region 1 at version 5 and `conf_ver` 3. The version is compared first.
         (1, 4, 9, ReportOutcome::Stale),
         (1, 5, 2, ReportOutcome::Stale),
         (1, 5, 4, ReportOutcome::Changed { replaced: vec![] }),
         (1, 6, 1, ReportOutcome::Changed { replaced: vec![] }),
+        // Another region with the same range needs a higher version.
         (7, 4, 9, ReportOutcome::Stale),
         (7, 5, 9, ReportOutcome::Stale),
         (7, 6, 1, ReportOutcome::Changed { replaced: vec![1] }),
@@ -131,7 +136,8 @@ fn a_frozen_region_neither_splits_nor_absorbs() {
     let [first, middle, last] = three_regions();
     let split_key = b"x\0\0\0k";
     middle.split(split_key, 4).unwrap();
-    assert_eq!(middle.split(split_key, 0), Err(SplitError::SameId));
+    let invalid_id = 0;
+    assert_eq!(middle.split(split_key, invalid_id), Err(SplitError::SameId));
     assert_eq!(middle.check_can_absorb(&last), Ok(()));
 
     let frozen = frozen_for(&middle, &first);
@@ -148,9 +154,9 @@ fn a_region_absorbs_only_a_source_that_was_frozen_for_its_id_and_epoch() {
     let [target, source, _] = three_regions();
     for (id, version, conf_ver, is_absorbed) in [
         (1, 5, 3, true),
-        (3, 5, 3, false),
-        (1, 4, 3, false),
-        (1, 5, 2, false),
+        (3, 5, 3, false), // another target
+        (1, 4, 3, false), // an older version
+        (1, 5, 2, false), // an older `conf_ver`
     ] {
         let merging = PendingMerge {
             target: id,
@@ -177,6 +183,7 @@ fn regions_with_a_learner_or_outside_a_keyspace_do_not_merge() {
     assert_eq!(low.check_can_absorb(&with_learner), Err(MergeError::Placement));
     assert_eq!(with_learner.check_can_absorb(&low), Err(MergeError::Placement));
 
+    // Unbounded regions reach outside the keyspace.
     low.start = Bytes::new();
     high.end = Bytes::new();
     assert_eq!(low.check_can_absorb(&high), Err(MergeError::NotAdjacent));
@@ -202,6 +209,7 @@ fn merge_and_split_preserve_gc_timestamp_and_absorbed_ids() {
 #[test]
 fn stale_map_does_not_mark_a_replica_as_leftover() {
     let [local, _, _] = three_regions();
+    // The map lists no replica on store 1. That counts only if its `conf_ver` is at least the replica's.
     for (conf_ver, expected) in [(2, false), (3, true)] {
         let without_store = Region {
             epoch: Epoch { conf_ver, ..EPOCH },
@@ -210,6 +218,7 @@ fn stale_map_does_not_mark_a_replica_as_leftover() {
         };
         assert_eq!(is_leftover(&local, 1, Some(&without_store), None), expected);
     }
+    // The map has another region for the range. That counts only if its version is higher.
     for (version, expected) in [(5, false), (6, true)] {
         let other = Region {
             id: 7,

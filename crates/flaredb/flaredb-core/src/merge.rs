@@ -123,7 +123,8 @@ impl Region {
                 absorbed.push(*id);
             }
         }
-        absorbed.drain(..absorbed.len().saturating_sub(MAX_ABSORBED));
+        let excess = absorbed.len().saturating_sub(MAX_ABSORBED);
+        absorbed.drain(..excess);
         Ok(Region {
             start,
             end,
@@ -339,7 +340,8 @@ mod tests {
         moved.set_replicas(Vec::new());
         let third = region(3, "a", "b", 1);
         let third = third.absorb(&target.freeze(for_target(&third)).unwrap()).unwrap();
-        for observed in [&low, &moved, &target.thaw(), &third] {
+        let fenced = target.thaw();
+        for observed in [&low, &moved, &fenced, &third] {
             assert_eq!(merge_status(&frozen, observed), MergeStatus::Aborted);
         }
         assert_eq!(
@@ -361,10 +363,13 @@ mod tests {
         for (observed, stores, overdue, expected) in [
             (Some(&target), &all, false, MergeAction::Absorb),
             (Some(&target), &all, true, MergeAction::Absorb),
+            // Store 3 is not ready.
             (Some(&target), &some, false, MergeAction::Wait),
             (Some(&target), &some, true, MergeAction::Fence),
+            // The target's current state is unknown.
             (Some(&old), &all, true, MergeAction::Wait),
             (None, &all, true, MergeAction::Wait),
+            // The target's epoch has advanced: first without the merge, then through it.
             (Some(&target.thaw()), &all, false, MergeAction::Thaw),
             (
                 Some(&target.absorb(&frozen).unwrap()),

@@ -16,6 +16,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::map::Entry;
 use crate::region::Region;
 
+/// The value of [`Entry::leader`] until a leader has reported.
+const NO_LEADER: u64 = 0;
+
 /// The scheduler's view of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreView {
@@ -199,8 +202,9 @@ impl StoreLoads {
             let is_off_target =
                 merge_target.is_some_and(|merge_target| merge_target.replica(*store).is_none());
             let store_weight = self.replica_weights.get(store);
+            let is_unavailable = store_weight.is_none();
             (
-                store_weight.is_none(),
+                is_unavailable,
                 self.voters_in_zone(voters, *store),
                 is_off_target,
                 store_weight,
@@ -232,7 +236,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
 
     let is_schedulable = |entry: &&&Entry| {
         let frozen = entry.region.merging.is_some();
-        entry.leader != 0 && !frozen && !options.excluded_regions.contains(&entry.region.id)
+        entry.leader != NO_LEADER && !frozen && !options.excluded_regions.contains(&entry.region.id)
     };
 
     // Repairs come first.
@@ -243,6 +247,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
             .find(|(source, _)| source.region.id == entry.region.id);
         let merge_target = merge_pair.map(|(_, target)| &target.region);
         if let Some(step) = repair_step(entry, merge_target, options.replicas, &loads) {
+            // Count the planned replica, so that this pass does not send every repair to the same store.
             if let Step::AddLearner(store) = step
                 && let Some(store_weight) = loads.replica_weights.get_mut(&store)
             {
@@ -333,11 +338,8 @@ fn repair_step(
         return loads.removal_step(&voters, leader, store);
     }
     if voters.len() > replicas {
-        return loads.removal_step(
-            &voters,
-            leader,
-            loads.pick_voter_to_remove(&voters, leader, merge_target)?,
-        );
+        let surplus = loads.pick_voter_to_remove(&voters, leader, merge_target)?;
+        return loads.removal_step(&voters, leader, surplus);
     }
 
     // The replica count is right. Add a learner if moving a voter there would even out the zones.
@@ -380,7 +382,7 @@ fn merge_candidates<'a>(
             && is_healthy
             && entry.measured
             && entry.load < BUSY_REQUESTS_PER_S
-            && entry.leader != 0
+            && entry.leader != NO_LEADER
     };
     let mut pairs: Vec<(&Entry, &Entry)> = Vec::new();
     let mut last_paired_id = 0;
@@ -388,12 +390,8 @@ fn merge_candidates<'a>(
         let neighbours = low.region.merged_range(&high.region).is_some();
         let fits =
             low.bytes + high.bytes <= thresholds.max_bytes && low.keys + high.keys <= thresholds.max_keys;
-        if last_paired_id == low.region.id
-            || !neighbours
-            || !fits
-            || !is_mergeable(low)
-            || !is_mergeable(high)
-        {
+        let is_already_paired = last_paired_id == low.region.id;
+        if is_already_paired || !neighbours || !fits || !is_mergeable(low) || !is_mergeable(high) {
             continue;
         }
         last_paired_id = high.region.id;
@@ -455,17 +453,17 @@ fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Optio
 fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     let (fullest_store, max_count) = loads.leader_counts.iter().max_by_key(|(_, count)| **count)?;
     let led_regions = regions.iter().filter(|entry| entry.leader == *fullest_store);
-    let moves = led_regions.flat_map(|entry| {
-        let voters = entry.region.replicas.iter().filter(|r| !r.learner);
-        voters.filter_map(move |r| {
-            loads
-                .leader_counts
-                .get(&r.store)
-                .map(|count| (*count, r.store, *entry))
-        })
-    });
-    let (min_count, to, entry) =
-        moves.min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
+    let mut moves = Vec::new();
+    for entry in led_regions {
+        for voter in entry.region.replicas.iter().filter(|r| !r.learner) {
+            if let Some(count) = loads.leader_counts.get(&voter.store) {
+                moves.push((*count, voter.store, *entry));
+            }
+        }
+    }
+    let (min_count, to, entry) = moves
+        .into_iter()
+        .min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
     (*max_count >= min_count + IMBALANCE_THRESHOLD).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
@@ -481,10 +479,11 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     emptiest.sort_unstable();
 
     // Keep the emptiest store of each zone, if it is far enough below the fullest store.
-    let mut zones = BTreeSet::new();
-    emptiest.retain(|(target_weight, store)| {
-        max_weight >= target_weight + IMBALANCE_THRESHOLD && zones.insert(loads.zone(*store))
-    });
+    let mut seen_zones = BTreeSet::new();
+    emptiest.retain(|(_, store)| seen_zones.insert(loads.zone(*store)));
+    emptiest.retain(|(target_weight, _)| max_weight >= target_weight + IMBALANCE_THRESHOLD);
+
+    // Take the first of these stores to which some region is worth moving.
     emptiest.into_iter().find_map(|(target_weight, store)| {
         let movable = regions
             .iter()
@@ -494,6 +493,7 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
             voters.push(store);
             let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
             let store_weight = *loads.replica_weights.get(&source_store)?;
+            // Skip a move that would leave the target fuller than the source.
             if store_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
                 return None;
             }

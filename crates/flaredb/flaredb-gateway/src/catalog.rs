@@ -20,6 +20,7 @@ const GET_PERMISSION: &str = "db.database.get";
 
 struct Entry {
     database: Database,
+    /// Limits the database to [`MAX_CONCURRENT_REQUESTS`].
     slots: Arc<Semaphore>,
 }
 
@@ -78,10 +79,10 @@ fn find_authorized<'a>(
         .hint("list your databases with `hearth db list`")
     };
     let entry = entries.databases.get(name).ok_or_else(not_found)?;
-    match actions
+    let decision = actions
         .iter()
-        .try_for_each(|action| check_permission(ctx, action, &entry.database))
-    {
+        .try_for_each(|action| check_permission(ctx, action, &entry.database));
+    match decision {
         Ok(()) => Ok(entry),
         Err(denied) if check_permission(ctx, GET_PERMISSION, &entry.database).is_ok() => Err(denied.into()),
         Err(_) => Err(not_found()),
@@ -139,6 +140,7 @@ impl Catalog {
         Ok(entries.clone())
     }
 
+    /// Returns the databases that the caller may see, from a freshly fetched list.
     pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<Database>, ApiError> {
         let entries = self.entries(ctx, Duration::ZERO).await?;
         let databases = entries.databases.values().map(|entry| &entry.database);

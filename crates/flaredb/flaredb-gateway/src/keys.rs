@@ -228,7 +228,8 @@ fn conditions_hold(headers: &HeaderMap, current: Option<&[u8]>) -> bool {
             .as_ref()
             .is_some_and(|tag| etag_matches(headers, header, tag))
     };
-    (!headers.contains_key(IF_MATCH) || header_matches(IF_MATCH)) && !header_matches(IF_NONE_MATCH)
+    let if_match_holds = !headers.contains_key(IF_MATCH) || header_matches(IF_MATCH);
+    if_match_holds && !header_matches(IF_NONE_MATCH)
 }
 
 /// Returns the permissions that a write needs. A conditional write reveals something about the current value,
@@ -260,8 +261,11 @@ async fn write(
     }
     let current = keys.get(key).await?;
     let current = current.as_deref();
-    if conditions_hold(headers, current) && keys.compare_and_set(key, current, value, *ttl_s).await? {
-        return Ok(());
+    if conditions_hold(headers, current) {
+        let is_written = keys.compare_and_set(key, current, value, *ttl_s).await?;
+        if is_written {
+            return Ok(());
+        }
     }
     Err(ApiError::new(
         ErrorKind::FailedPrecondition,
@@ -289,9 +293,11 @@ pub(crate) async fn list_keys(
             |_| flaredb_client::Error::Unavailable("the keys could not be read in time".to_owned());
         return read.map_err(timeout_error)?.map(Json);
     }
+    // Raw keys can be listed without reading their values. `page` drops those beyond the prefix.
+    let unbounded_end = b"";
     let keys = database
         .raw
-        .keys(&listing.start()?, b"", listing.limit()? + 1)
+        .keys(&listing.start()?, unbounded_end, listing.limit()? + 1)
         .await?;
     listing.page(keys, listing.limit()?).map(Json)
 }

@@ -52,7 +52,8 @@ impl App {
         let lock = self.admission.lock().await;
         let mut databases = self.project_databases().await?;
         databases.retain(|(owner, _)| *owner == project);
-        if databases.iter().all(|(_, other)| other != name) {
+        let is_new_to_project = databases.iter().all(|(_, other)| other != name);
+        if is_new_to_project {
             Limits::read(&self.chainfire, project)
                 .await?
                 .admit_one(ResourceKind::Databases, databases.len())?;

@@ -1,5 +1,7 @@
 //! Enforces the size limit of stored metrics. Every block period gets an equal share of the limit, and a
 //! series is admitted to a block only if all its samples will fit.
+//!
+//! A block holds one metric's samples for a period of [`BLOCK_MS`].
 
 use std::collections::HashSet;
 
@@ -22,8 +24,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     pub(crate) fn new(max_bytes: u64, keep_s: u64, period_s: u64) -> Self {
-        // A block lives for `keep_s` after its last write.
-        let block_bytes = max_bytes / (keep_s.saturating_mul(1000) / BLOCK_MS + 2);
+        // A block lives for `keep_s` after its last write. Add one period for the block that is being filled,
+        // and one for rounding.
+        let stored_periods = keep_s.saturating_mul(1000) / BLOCK_MS + 2;
+        let block_bytes = max_bytes / stored_periods;
         Self {
             block_bytes,
             samples_per_block: BLOCK_MS / period_s.saturating_mul(1000) + 1,
@@ -45,6 +49,7 @@ impl Budget {
             return true;
         }
         let cost = |text: &str| text.len() as u64 + OVERHEAD_BYTES + self.samples_per_block * SAMPLE_BYTES;
+        // A metric's first series also pays for the block's key and the shared sample times.
         let metric_cost = if self.admitted.contains(metric) {
             0
         } else {

@@ -165,6 +165,7 @@ impl Databases for DatabaseService {
             .submit(|reply| Event::DeleteDatabase(name, reply))
             .await?;
         let view = self.wait_for_stores(id, Instant::now(), |_| true).await?;
+        // The database has no view if it was erased during the wait.
         let placeholder = Database {
             keyspace: id.0,
             state: DatabaseState::Deleting.into(),
@@ -173,12 +174,15 @@ impl Databases for DatabaseService {
         Ok(Response::new(view.unwrap_or(placeholder)))
     }
 
+    /// Sets or removes a barrier, which keeps a keyspace's old versions from garbage collection.
     async fn hold(&self, request: Request<HoldRequest>) -> Result<Response<HoldReply>, Status> {
         let access = access(&self.shared, &self.grants, &request)?;
         let request = request.into_inner();
         let id = KeyspaceId(request.keyspace);
         let existing = self.shared.term()?.cluster().keyspaces();
-        if !access.allows(Some(id)) || existing.iter().all(|(_, existing)| *existing != id) {
+        let exists = existing.iter().any(|(_, other)| *other == id);
+        if !access.allows(Some(id)) || !exists {
+            // The client puts this text into its message "there is no keyspace".
             return Err(Status::not_found(format!("number {}", id.0)));
         }
         let safe_point = SafePointRequest {
@@ -461,6 +465,8 @@ impl StateOwner {
         self.write_database(record).await
     }
 
+    /// Persists a record and then publishes it. Storage format 2 is used only while some database has its
+    /// own GC life time, because older releases refuse that format.
     pub(crate) async fn write_database(&self, record: DatabaseRecord) -> Result<(), TermError> {
         let needs_format_v2 = {
             let cluster = self.term.cluster();
@@ -509,6 +515,7 @@ impl StateOwner {
         record.quota_bytes = request.quota_bytes.unwrap_or(record.quota_bytes);
         record.quota_rps = request.quota_rps.unwrap_or(record.quota_rps);
         record.gc_life_time_s = request.gc_life_time_s.unwrap_or(record.gc_life_time_s);
+        // An empty list leaves the identities unchanged, except in a revocation.
         if request.revoke_credentials || !request.identities.is_empty() {
             record.identities = request.identities;
         }
@@ -516,6 +523,8 @@ impl StateOwner {
             .project
             .map(ProjectRecord::from)
             .or_else(|| record.project.clone());
+        // A new generation revokes the client certificates. A move needs one too, or moving back would make
+        // old certificates valid again.
         if request.revoke_credentials || project != record.project {
             record.project = project;
             record.generation = new_generation();
@@ -618,6 +627,7 @@ pub(crate) async fn erase_deleted_databases(shared: &Shared, own_address: &str, 
         Ok(pd) => pd,
         Err(error) => {
             tracing::error!(%error, "cannot erase deleted databases; correct `advertise`");
+            // Returning would end the leader's term.
             return std::future::pending().await;
         }
     };

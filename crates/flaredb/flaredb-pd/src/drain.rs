@@ -92,7 +92,8 @@ impl StateOwner {
     /// Deletes a store's record. The store is first marked as not to be readmitted, so that a crash between
     /// the two writes cannot let it rejoin.
     pub(crate) async fn remove_store(&self, id: u64) -> Result<(), TermError> {
-        self.mark_store_reconciled(id, 0).await?;
+        let no_rules_revision = 0;
+        self.mark_store_reconciled(id, no_rules_revision).await?;
         self.storage.delete_store(id).await?;
         self.term.cluster().stores.remove(&id);
         Ok(())
@@ -102,6 +103,7 @@ impl StateOwner {
         &mut self,
         request: ChangeStoreRequest,
     ) -> Result<Result<ChangeStoreReply, Status>, TermError> {
+        // A retired store was already removed with its machine, so there is nothing to drain or remove.
         if request.change() != StoreChange::Undrain && self.term.cluster().is_retired(&request.store) {
             return Ok(Ok(ChangeStoreReply::default()));
         }

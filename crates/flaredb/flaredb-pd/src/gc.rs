@@ -156,9 +156,9 @@ impl StateOwner {
         let mut cluster = self.term.cluster();
         cluster.barriers.insert(name, record);
         let first_keyspace = ids.first().copied();
-        Ok(Ok(cluster
-            .earliest_barrier(first_keyspace, now_ms)
-            .map_or(current_safe_point, |earliest| earliest.ts)))
+        let earliest = cluster.earliest_barrier(first_keyspace, now_ms);
+        let readable_from = earliest.map_or(current_safe_point, |barrier| barrier.ts);
+        Ok(Ok(readable_from))
     }
 
     async fn delete_expired_barriers(&self, now_ms: u64) -> Result<(), TermError> {
@@ -224,6 +224,7 @@ impl StateOwner {
         let points = keyspaces.into_iter().map(|id| SafePoint {
             keyspace: id.0,
             safe_point: cluster.safe_point(id),
+            // Stores collect up to this timestamp, so 0 suspends collection.
             settled: if all_stores_support_gc {
                 cluster.collectable(id)
             } else {
@@ -244,8 +245,10 @@ mod tests {
     fn barriers_of_one_keyspace_leave_room_for_the_others() {
         let full: Vec<String> = (0..MAX_BARRIERS).map(|number| format!("0/{number}")).collect();
         for (name, expected) in [
+            // Keyspace 0 is full, but its barriers can be renewed.
             ("0/new", false),
             ("0/7", true),
+            // Other scopes are unaffected.
             ("16/new", true),
             ("all/new", true),
         ] {

@@ -78,16 +78,16 @@ impl Leader {
     /// Call this only after requests can no longer see the term. Otherwise a request could get an earlier
     /// timestamp than the next leader has already issued.
     async fn revoke(&self, lease_id: i64) {
-        while !matches!(
-            self.client.lease_revoke(lease_id).await,
-            Ok(()) | Err(chainfire_client::Error::LeaseNotFound)
-        ) {
-            sleep(RETRY_INTERVAL).await;
+        loop {
+            match self.client.lease_revoke(lease_id).await {
+                Ok(()) | Err(chainfire_client::Error::LeaseNotFound) => return,
+                Err(_) => sleep(RETRY_INTERVAL).await,
+            }
         }
     }
 
     /// Campaigns, loads the state, and serves as leader until the term ends. `Ok` means that the lease was
-    /// lost.
+    /// lost. `lease_id` receives the term's lease, so that the caller can revoke it after an error too.
     async fn run_term(
         &self,
         events: &mut mpsc::Receiver<Event>,
@@ -108,11 +108,13 @@ impl Leader {
         let mut stored = storage.load().await?;
         restore::begin_term(&self.client, &storage, &mut stored, now_ms()).await?;
         let mut cluster = stored.cluster;
-        // The revision is not persisted. Starting from the wall clock makes it increase across terms.
+        // The rules are each database's access and quotas. Their revision is not persisted; starting from the
+        // wall clock makes it increase across terms.
         cluster.rules_revision = now_ms();
         cluster.first_rules_revision = cluster.rules_revision;
         cluster.update_ready_databases();
-        if cluster.record.id == 0 {
+        let is_new_cluster = cluster.record.id == 0;
+        if is_new_cluster {
             // The ID is non-zero, and small enough for clients that store it in a signed integer.
             cluster.record.id = rand::random::<u64>() >> 2 | 1;
             storage.save_cluster(&cluster.record, &[]).await?;
@@ -177,6 +179,7 @@ impl StateOwner {
                 }
             }
             if may_delete {
+                // Wake the task that erases deleted databases.
                 self.term.deletions.notify_one();
             }
         }

@@ -49,8 +49,10 @@ impl<'a> Lookup<'a> {
         let v1 = match api {
             Api::V1(mode) => Some(mode),
             Api::V2 { fallback: true } if !lookups.is_empty() => {
-                let last = term.cluster().databases.keys().next_back().copied();
-                version1::guess_v1_mode(lookups, &access, last.unwrap_or(METRICS))
+                let last_database = term.cluster().databases.keys().next_back().copied();
+                // `METRICS` has the highest ID of the built-in keyspaces.
+                let last_keyspace = last_database.unwrap_or(METRICS);
+                version1::guess_v1_mode(lookups, &access, last_keyspace)
             }
             Api::V2 { .. } => None,
         };
@@ -78,6 +80,7 @@ impl<'a> Lookup<'a> {
             .map_err(|error| self.wrong_port(&error))
     }
 
+    /// Explains an undecodable key by its likely cause: only raw API V1 clients send unencoded keys.
     fn wrong_port(&self, error: &KeyError) -> Status {
         let served = match self.codec {
             Codec::V1(..) => "transactional API V1",
@@ -145,7 +148,9 @@ impl<'a> Lookup<'a> {
         };
         let read = |map: &RegionMap| {
             if map.find(&key).is_some_and(|entry| entry.region.start == first) {
-                return (None, true);
+                // The caller's first region has no predecessor to wait for.
+                let is_complete = true;
+                return (None, is_complete);
             }
             let region_entry = map.find_before(&key).cloned();
             let is_complete = region_entry.is_some();
@@ -182,8 +187,8 @@ impl<'a> Lookup<'a> {
             // The key up to which regions were seen. `None` is the end of the key space.
             let mut covered_until = Some(&start);
             for entry in map.overlapping(&start, &end) {
-                is_complete &=
-                    covered_until.is_some_and(|covered_until| entry.region.start <= *covered_until);
+                let leaves_no_gap = covered_until.is_some_and(|key| entry.region.start <= *key);
+                is_complete &= leaves_no_gap;
                 covered_until = if entry.region.end.is_empty() {
                     None
                 } else {

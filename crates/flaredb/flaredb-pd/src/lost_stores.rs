@@ -33,6 +33,7 @@ fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Sta
             ))
         })
     };
+    // A retired store was already removed with its machine, so naming it is not an error.
     named
         .iter()
         .filter(|name| !cluster.is_retired(name))
@@ -42,7 +43,8 @@ fn lost_stores(cluster: &Cluster, named: &[String]) -> Result<BTreeSet<u64>, Sta
 
 pub(crate) fn has_quorum(region: &Region, lost: &BTreeSet<u64>) -> bool {
     let voters = || region.replicas.iter().filter(|replica| !replica.learner);
-    2 * voters().filter(|voter| !lost.contains(&voter.store)).count() > voters().count()
+    let surviving = voters().filter(|voter| !lost.contains(&voter.store)).count();
+    2 * surviving > voters().count()
 }
 
 /// Returns the store of the surviving replica that is likely to have the most data.
@@ -63,6 +65,7 @@ struct Replacement {
     store: u64,
 }
 
+/// Chooses a store for each region that has no quorum. Fails if the region's survivor is down.
 fn plan(cluster: &Cluster, lost: &BTreeSet<u64>, dry_run: bool) -> Result<Vec<Replacement>, Status> {
     let live_stores = cluster.stores.values().filter(|store| store.is_alive());
 

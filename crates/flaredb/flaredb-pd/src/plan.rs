@@ -41,6 +41,7 @@ impl Term {
             id: store.record.id,
             alive: heartbeat_age < HEARTBEAT_TIMEOUT && !store.stopping,
             draining: store.record.draining,
+            // Only the scheduler needs the zone; `plan` fills it in.
             zone: 0,
             dead: heartbeat_age >= self.settings.dead_after,
         }
@@ -167,6 +168,7 @@ impl Term {
                 version: region.epoch.version,
                 act: Some(act),
                 address: address.unwrap_or_default(),
+                // Only a split needs an ID for a new region.
                 id: 0,
             })
         };

@@ -12,7 +12,9 @@
 //! | keyspace IDs | They continue after the last keyspace split that the regions' leaders report. |
 //! | certificate generations, owners | The newest rules on a store's disk replace those from the backup. |
 //!
-//! The rules are each database's access and quotas, of which every store keeps a copy.
+//! The rules are each database's access and quotas, of which every store keeps a copy. A term is one leader's
+//! time in office; the lost terms are those after the backup. A window is the span of timestamps that a leader
+//! has reserved. An orphan is a keyspace that the stores have but the records lacked.
 
 use chainfire_client::Client;
 use chainfire_client::wire::etcdserverpb::RangeRequest;
@@ -64,6 +66,7 @@ pub(crate) async fn begin_term(
             return Ok(());
         }
         Some(_) => Origin::Restored,
+        // The first leader assigns the cluster ID, so there has been none.
         None if state.cluster.record.id == 0 => Origin::Fresh,
         None => Origin::Unknown,
     };
@@ -92,6 +95,7 @@ fn next_id(stored_next_id: u64, now_ms: u64) -> u64 {
     now_ms.max(stored_next_id + JUMP)
 }
 
+/// Returns the millisecond at which timestamps continue after a restore.
 fn next_window(stored_until_ms: u64, now_ms: u64) -> u64 {
     if stored_until_ms > now_ms + CLOCK_ERROR_MS {
         stored_until_ms + CLOCK_ERROR_JUMP_MS
@@ -116,7 +120,8 @@ impl Cluster {
             let Some(last) = last.filter(|entry| self.is_reconciled(entry.leader)) else {
                 return Err("the region that new databases are cut from has no leader".to_owned());
             };
-            next = next.max(keyspace_of(&last.region.start).map_or(0, |(_, id)| id.0));
+            let first_unsplit = keyspace_of(&last.region.start).map_or(0, |(_, id)| id.0);
+            next = next.max(first_unsplit);
         }
         Ok(next)
     }
@@ -148,17 +153,18 @@ impl Cluster {
                 && record.changed_at_revision <= rules.revision
         });
         let corrected = from_backup.filter_map(|record| {
+            // A record with a known revision passed the filter above. For the others, compare the creation
+            // time, which works because revisions start from the wall clock.
+            let predates_rules = record.changed_at_revision > 0 || record.created_at_ms < rules.revision;
             let corrected = match rules.databases.iter().find(|rule| rule.keyspace == record.id) {
                 Some(rule) if rule.name == record.name => with_access_of(record, rule),
                 // The database was deleted after the backup. It comes back empty, but its certificates stay
                 // invalid.
-                None if record.changed_at_revision > 0 || record.created_at_ms < rules.revision => {
-                    DatabaseRecord {
-                        generation: new_generation(),
-                        identities: Vec::new(),
-                        ..record.clone()
-                    }
-                }
+                None if predates_rules => DatabaseRecord {
+                    generation: new_generation(),
+                    identities: Vec::new(),
+                    ..record.clone()
+                },
                 _ => return None,
             };
             (corrected != *record).then_some(corrected)
@@ -181,6 +187,7 @@ fn with_access_of(record: &DatabaseRecord, rule: &Rule) -> DatabaseRecord {
         return record.clone();
     };
     let project = match &record.project {
+        // A database without a project has `root` in its identity.
         _ if *project == "root" => None,
         Some(current) if current.id == *project => Some(current.clone()),
         // Rules carry no project names; access is decided by the id.
@@ -431,6 +438,7 @@ mod tests {
 
     #[test]
     fn a_store_is_readmitted_only_after_a_restore_and_never_after_its_removal() {
+        // Store 2 is marked as reconciled, as a removed store is.
         for (origin, replicas, store, expected) in [
             (Origin::Fresh, 1, 1, false),
             (Origin::Unknown, 0, 1, false),
@@ -468,6 +476,7 @@ mod tests {
                 ..Entry::default()
             });
         }
+        // Only the revisions 10 to 12 are from this term.
         for (has_heartbeat, rules, expected) in [
             (true, 9, None),
             (true, 12, Some(10)),

@@ -69,7 +69,8 @@ impl PlacementService {
             return Ok(());
         }
         let members = Members::load(&self.client, &self.this_member).await?;
-        if members.all.iter().all(is_leaving) {
+        let has_no_successor = members.all.iter().all(is_leaving);
+        if has_no_successor {
             return Ok(());
         }
         term.resignation.notify_one();
@@ -136,7 +137,8 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
         if !all_down_are_lost {
             return Ok((Action::Wait, region_count));
         }
-        if !(leaving_are_down && without_quorum.iter().all(has_full_copy)) {
+        let can_recover = leaving_are_down && without_quorum.iter().all(has_full_copy);
+        if !can_recover {
             return Err(format!(
                 "{} of its regions have no quorum, because these stores are down: {down_names}; start them, or run \
                  `hearth db recover` if their disks are lost",
@@ -187,11 +189,11 @@ impl StateOwner {
         if stores.is_empty() {
             return Ok(Ok(RetireReply::default()));
         }
-        let (action, regions) =
-            match decide_action(&self.term, &stores.iter().map(|store| store.id).collect()) {
-                Ok(decision) => decision,
-                Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
-            };
+        let leaving: BTreeSet<u64> = stores.iter().map(|store| store.id).collect();
+        let (action, regions) = match decide_action(&self.term, &leaving) {
+            Ok(decision) => decision,
+            Err(reason) => return Ok(Err(Status::invalid_argument(reason))),
+        };
         match action {
             Action::Wait => {}
             Action::Drain if regions == 0 && request.remove => {
@@ -212,13 +214,11 @@ impl StateOwner {
             Action::Recover => {
                 self.record_retired_names(&stores).await?;
                 let stores = stores.iter().map(|store| store.id.to_string()).collect();
-                if let Err(status) = self
-                    .recover_regions(RecoverRegionsRequest {
-                        stores,
-                        dry_run: false,
-                    })
-                    .await?
-                {
+                let recovery = RecoverRegionsRequest {
+                    stores,
+                    dry_run: false,
+                };
+                if let Err(status) = self.recover_regions(recovery).await? {
                     return Ok(Err(status));
                 }
             }

@@ -39,6 +39,7 @@ impl StateOwner {
             .cloned();
         let id = match &existing {
             Some(store) => store.record.id,
+            // A new store sends ID 0. This one claims an ID, but its disk is unknown.
             None if request.store != 0 => {
                 let message = format!("store {} is not part of this cluster", request.store);
                 return Ok(Err(Status::invalid_argument(message)));
@@ -93,11 +94,14 @@ impl StateOwner {
         };
         let Some(stores) = stores else { return Ok(()) };
         let keyspaces = BUILT_IN.map(|(_, id)| id);
-        let count = u32::try_from(initial_layout(&keyspaces, &stores, 1).len()).unwrap_or(MAX_IDS);
+        // Lay the regions out with provisional IDs first, to learn how many IDs they need.
+        let region_count = initial_layout(&keyspaces, &stores, 1).len();
+        let count = u32::try_from(region_count).unwrap_or(MAX_IDS);
         let Ok(last) = self.alloc(count).await? else {
             return Ok(());
         };
-        let regions = initial_layout(&keyspaces, &stores, last + 1 - u64::from(count));
+        let first_id = last + 1 - u64::from(count);
+        let regions = initial_layout(&keyspaces, &stores, first_id);
 
         // One write saves the flag and the regions, so a crash leaves both or neither.
         record.bootstrapped = true;

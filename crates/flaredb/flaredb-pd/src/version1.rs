@@ -26,10 +26,8 @@ pub(crate) fn guess_v1_mode(lookups: &[&[u8]], access: &Access, last_keyspace: K
     let has_full_access = *access == Access::All;
     let non_empty_keys = lookups.iter().filter(|key| !key.is_empty());
     // Only V1 raw clients look up keys that are not encoded.
-    let Ok(decoded) = non_empty_keys
-        .map(|key| keys::decode_boundary(key))
-        .collect::<Result<Vec<_>, _>>()
-    else {
+    let decoded: Result<Vec<_>, _> = non_empty_keys.map(|key| keys::decode_boundary(key)).collect();
+    let Ok(decoded) = decoded else {
         return Some(Mode::Raw);
     };
     let Some(first) = decoded.first() else {
@@ -37,6 +35,7 @@ pub(crate) fn guess_v1_mode(lookups: &[&[u8]], access: &Access, last_keyspace: K
         // may see the ranges between keyspaces.
         return if has_full_access { None } else { Some(Mode::Raw) };
     };
+    // A V1 key such as `xylophone` parses as a V2 prefix too, so the keyspace ID must be plausible.
     let keyspace = first
         .get(..keys::PREFIX_BYTES)
         .and_then(|prefix| keys::keyspace_of(prefix).ok());
@@ -54,10 +53,12 @@ mod tests {
     #[test]
     fn only_keys_of_existing_keyspaces_count_as_v2() {
         let mode_of = |lookups: &[&[u8]]| guess_v1_mode(lookups, &Grants::plaintext_access(), KeyspaceId(7));
+        // A key is not encoded, or all are empty.
         assert_eq!(mode_of(&[b"k1"]), Some(Mode::Raw));
         assert_eq!(mode_of(&[b"r\0\0\0k"]), Some(Mode::Raw));
         assert_eq!(mode_of(&[b""]), Some(Mode::Raw));
         assert_eq!(mode_of(&[&encode(b"a"), b"b"]), Some(Mode::Raw));
+        // The keys are encoded, but name no keyspace up to 7.
         for key in [&b""[..], b"xylophone", b"x\0\0\x08k", b"r\x01\x02\x03k"] {
             assert_eq!(mode_of(&[&encode(key), b""]), Some(Mode::Txn), "{key:?}");
         }

@@ -93,6 +93,7 @@ fn acquire_wait_permit<'a>(
         return None;
     };
     let permit = lock_waiters.try_acquire().ok();
+    // The timeout is in milliseconds. 0 selects the default, and a negative value means not to wait.
     if permit.is_none() && request.wait_timeout >= 0 {
         request.wait_timeout = 1;
     }

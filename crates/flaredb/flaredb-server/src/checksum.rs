@@ -29,8 +29,9 @@ pub(crate) async fn checksum(
     let view = store.read_view(context, access, Mode::Raw).await?;
     response_size::scan(store, view, move |store, view| {
         let mut total = kv::RawChecksumResponse::default();
+        let reverse = false;
         for range in &request.ranges {
-            for pair in raw::live_pairs(store, view, &range.start_key, &range.end_key, false)? {
+            for pair in raw::live_pairs(store, view, &range.start_key, &range.end_key, reverse)? {
                 let (key, value) = pair?;
                 let key = key.get(prefix_len..).unwrap_or_default();
                 let mut digest = CRC.digest();

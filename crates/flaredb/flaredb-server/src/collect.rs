@@ -162,6 +162,7 @@ impl Collector {
                 }
             }
         }
+        // Report the progress at once, so that this round can already collect further.
         if has_advanced && let Some(newer) = self.exchange_safe_points().await {
             points = newer;
         }
@@ -230,9 +231,11 @@ impl Collector {
                 return Ok(0);
             };
             if scan.locks.is_empty() {
+                // Any remaining lock belongs to a running transaction. Stop just before the oldest.
                 return Ok(scan.oldest.map_or(safe_point, |oldest| oldest - 1));
             }
-            if !self.resolve_locks(region, scan.locks, &mut running).await {
+            let is_resolved = self.resolve_locks(region, scan.locks, &mut running).await;
+            if !is_resolved {
                 return Ok(0);
             }
         }
@@ -445,7 +448,8 @@ fn scan_chunk_blocking(
     chunk_records: usize,
 ) -> Result<ScannedChunk, StorageError> {
     let snapshot = tables.engine.snapshot()?;
-    let range = Tables::table_bounds(from, &region.end, true);
+    let encoded = true;
+    let range = Tables::table_bounds(from, &region.end, encoded);
     let mut counter = GarbageCounter::new(safe_point);
     let mut keys = Vec::new();
     let mut finish_key = |key: Bytes, counter: &mut GarbageCounter| {
@@ -589,6 +593,7 @@ mod tests {
             start: "b".into(),
             ..Region::default()
         };
+        // At safe point 4, versions 1 to 3 are garbage. A chunk of 6 records ends after the second key.
         let first = scan_chunk_blocking(&tables, &region, b"b", 4, 6).unwrap();
         assert_eq!(first.keys, [("b".into(), 3), ("c".into(), 3)]);
         assert_eq!(first.next_key, Some("d".into()));
@@ -611,6 +616,7 @@ mod tests {
         // Writes since the last scan become garbage once the safe point reaches the time of that scan.
         assert!(!progress.should_scan(199, 1));
         assert!(progress.should_scan(200, 1));
+        // Known garbage waits until the safe point is halfway from 100 to 200.
         progress.next_garbage_ts = 101;
         assert!(!progress.should_scan(149, 0));
         assert!(progress.should_scan(150, 0));

@@ -130,7 +130,8 @@ fn raw_page(store: &Store, view: &ReadView, start: &Bytes, end: &Bytes) -> Resul
 }
 
 /// Reads one page of transactional data as of `request.ts`. The page ends early at a lock that blocks the
-/// read; the response then lists the blocking locks, which the caller must resolve.
+/// read; the response then lists the blocking locks, which the caller must resolve. The locks of the
+/// transactions in `request.passed` are ignored.
 fn txn_page(
     mvcc: &Mvcc<'_>,
     region: &Region,
@@ -146,14 +147,16 @@ fn txn_page(
         return Err(Status::out_of_range(message).into());
     }
     let mut page = Page::default();
-    let mut keys = mvcc.keys(start, end, false)?;
+    let reverse = false;
+    let no_expiry = 0;
+    let mut keys = mvcc.keys(start, end, reverse)?;
     while let Some(key) = keys.next()? {
         if page.ends_at(&key) {
             break;
         }
         match txn::get(mvcc, &key, ts, &request.passed)? {
             Ok(None) => {}
-            Ok(Some(value)) => page.add(key, value, 0),
+            Ok(Some(value)) => page.add(key, value, no_expiry),
             Err(KeyError::Locked(..)) => {
                 page.reply.obstacles = blocking_locks(mvcc, &key, end, request)?;
                 page.reply.next = key;
@@ -228,6 +231,7 @@ mod tests {
         tables.engine.write(batch).unwrap();
         let snapshot = tables.engine.snapshot().unwrap();
         let mvcc = Mvcc::new(&tables, &snapshot);
+        // Reads at timestamp 7. Returns the keys, the start of the next page, and the blocking transactions.
         let read = |from: &str, passed: &[u64]| {
             let request = ReadRequest {
                 ts: 7,
@@ -244,6 +248,7 @@ mod tests {
             (keys, page.next, locked)
         };
         assert_eq!(read("", &[]), (vec!["a".into()], "b".into(), vec![]));
+        // The value of `c` and the lock on `f` are newer than the read.
         assert_eq!(read("b", &[]), (vec!["b".into()], "d".into(), vec![5, 6]));
         let rest = read("d", &[5, 6]);
         assert_eq!(rest, (vec!["d".into()], Bytes::new(), vec![]));

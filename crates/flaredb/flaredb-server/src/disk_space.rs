@@ -18,9 +18,8 @@ pub(crate) async fn run(store: &Store, period: Duration) {
         } else {
             tracing::warn!("the disk is too full to trim the Raft log; delete other files, or enlarge it");
         }
-        if let Ok(Err(error)) =
-            tokio::task::spawn_blocking(move || engine.reclaim(ReclaimMode::Background)).await
-        {
+        let reclaimed = tokio::task::spawn_blocking(move || engine.reclaim(ReclaimMode::Background)).await;
+        if let Ok(Err(error)) = reclaimed {
             tracing::warn!(%error, "cannot reclaim disk space");
         }
     }

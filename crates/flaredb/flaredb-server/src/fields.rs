@@ -32,7 +32,8 @@ fn check_enum_value<T: TryFrom<i32>>(name: &str, value: i32) -> Result<(), Strin
         .map_err(|_| unsupported(&format!("`{name}` {value}")))
 }
 
-// A macro, because the table has to expand to exhaustive patterns.
+// Implements `Fields` for each row of the table below. `check` first destructures the message without `..`,
+// so that an unlisted field does not compile. It then checks `parts`, `enums`, `refused` and `and`, in order.
 macro_rules! fields {
     ($($kind:ident { $($served:ident)* } $(parts [$($part:ident)*])? $(enums [$($choice:ident: $of:ident)*])?
        $(hints [$($hint:ident)*])? $(refused [$($refused:ident)*])? $(and $rule:ident)?;)*) => {

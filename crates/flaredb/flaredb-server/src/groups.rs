@@ -1,6 +1,9 @@
 //! Starts and stops this store's Raft groups. There is one group for each region in the engine, and one for
 //! each region that the store is joining. A group is removed when its region has been merged away or no
 //! longer has a replica on this store.
+//!
+//! In a merge, a source region is *frozen* until its target *absorbs* it, or until it is *thawed* again. A
+//! *hibernating* region is idle and sends no Raft messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -169,7 +172,9 @@ impl GroupManager {
             // The leader of the parent region campaigns at once. Otherwise the new region would have no
             // leader until the election timeout.
             let parent = store.registry.matching(|r| r.end == region.start).pop();
-            if parent.is_some_and(|r| store.leader_term(r.id).is_ok() || self.campaigns.contains_key(&r.id)) {
+            let leads_or_campaigns_for_parent =
+                parent.is_some_and(|r| store.leader_term(r.id).is_ok() || self.campaigns.contains_key(&r.id));
+            if leads_or_campaigns_for_parent {
                 self.campaigns.insert(region.id, 0);
                 store.raft.campaign(region.id);
             }

@@ -22,6 +22,7 @@ use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 
 const VERSION: u64 = 5;
 const NOW_S: u64 = 100;
+const NO_EXPIRY: u64 = 0;
 
 fn region(id: u64, start: &'static str, end: &'static str) -> Region {
     Region {
@@ -151,7 +152,7 @@ fn writes(key: &'static str) -> Vec<CommandAction> {
         commit_ts: 11,
     };
     vec![
-        put(key, 0),
+        put(key, NO_EXPIRY),
         CommandAction::Raw(RawWrite {
             deletes: keys(),
             ..RawWrite::default()
@@ -211,6 +212,7 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
             );
         }
     }
+    // A command from a later release decodes without an action, and must stop the replica.
     for unknown in [None, Some(CommandAction::Txn(TxnCommand { action: None }))] {
         Replica::new(&[region(1, "b", "m")])
             .apply_at_version(VERSION, unknown)
@@ -253,7 +255,8 @@ fn transaction_at_or_before_safe_point_is_rejected() {
 #[test]
 fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     let mut replica = Replica::new(&[region(1, "b", "m")]);
-    let keys = [("c", NOW_S), ("d", NOW_S + 1), ("e", 0), ("k", NOW_S)];
+    // `c` and `k` have expired, but the split below moves `k` to region 2.
+    let keys = [("c", NOW_S), ("d", NOW_S + 1), ("e", NO_EXPIRY), ("k", NOW_S)];
     for (key, ends_at_s) in keys {
         replica.apply(put(key, ends_at_s));
     }
@@ -294,7 +297,7 @@ fn a_split_is_durable_before_the_new_region_starts() {
 fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
     let snapshot_of = |region| {
         let mut sender = Replica::new(&[region]);
-        sender.apply(put("d", 0));
+        sender.apply(put("d", NO_EXPIRY));
         sender.snapshot().to_vec()
     };
     let complete = snapshot_of(region(1, "b", "m"));
@@ -313,7 +316,7 @@ fn restore_rejects_incomplete_foreign_and_overlapping_snapshots() {
     invalid_snapshots.extend((0..complete.len()).map(|length| complete[..length].to_vec()));
 
     let mut replica = Replica::new(&[region(1, "c", "m"), region(2, "m", "z")]);
-    replica.apply(put("e", 0));
+    replica.apply(put("e", NO_EXPIRY));
     for snapshot in &invalid_snapshots {
         replica.restore(snapshot).unwrap_err();
         assert!(replica.has_key("e"));
@@ -370,7 +373,9 @@ fn store_does_not_join_a_region_from_an_outdated_description() {
     };
     for (region, may_join) in [
         (added_again.clone(), true),
+        // The description is from before the removal.
         (removed, false),
+        // It overlaps the local region 2.
         (
             Region {
                 end: "n".into(),
@@ -378,6 +383,7 @@ fn store_does_not_join_a_region_from_an_outdated_description() {
             },
             false,
         ),
+        // It does not list this store.
         (
             Region {
                 replicas: Vec::new(),
@@ -479,6 +485,7 @@ fn an_unreadable_value_is_neither_expired_nor_absent() {
         replica.apply(CommandAction::Raw(RawWrite {
             puts: vec![Put {
                 key: "d".into(),
+                // A stored value needs at least the eight bytes of its expiry time.
                 value: "short".into(),
             }],
             ..RawWrite::default()
@@ -525,7 +532,7 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
     let mut source = RegionMachine::open(2, replica.tables.clone(), registry).unwrap();
     replica.apply_at_version(VERSION, absorb).unwrap();
     replica
-        .apply_at_version(VERSION + 1, Some(put("r\0\0\0n", 0)))
+        .apply_at_version(VERSION + 1, Some(put("r\0\0\0n", NO_EXPIRY)))
         .unwrap();
     assert!(source.has_ended());
     source.remove().unwrap();
@@ -535,9 +542,11 @@ fn removing_an_absorbed_replica_leaves_its_keys_to_the_target() {
 #[test]
 fn tenant_accesses_only_regions_entirely_within_its_keyspace() {
     let tenant = Access::Some([DEFAULT].into());
+    // A raw key starts with `r` and a three-byte keyspace ID, which is 0 for `DEFAULT`.
     for (start, end, mode, is_permitted) in [
         ("r\0\0\0", "r\0\0\x01", Mode::Raw, true),
         ("r\0\0\0", "r\0\0\x01", Mode::Txn, false),
+        // These regions are in the next keyspace, or reach into it.
         ("r\0\0\x01", "r\0\0\x02", Mode::Raw, false),
         ("r\0\0\0", "r\0\0\x01a", Mode::Raw, false),
         ("r\0\0\0", "", Mode::Raw, false),

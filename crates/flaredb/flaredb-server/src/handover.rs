@@ -52,6 +52,7 @@ impl WriteGate {
 /// Transfers leadership of all regions and drains the writes in flight.
 pub(crate) async fn run(store: &Store) {
     let deadline = Instant::now() + TRANSFER_TIMEOUT + REDIRECT_GRACE_PERIOD;
+    // `maybe_done` lets the future be awaited again below, even if it finishes in this first period.
     let mut handover = pin!(maybe_done(hand_over_all(store)));
     let _ = timeout(ACCEPT_WRITES_PERIOD, &mut handover).await;
     // Writes must be drained even after the transfers: one proposed earlier may still await its outcome. This
@@ -62,14 +63,12 @@ pub(crate) async fn run(store: &Store) {
 
 async fn hand_over_all(store: &Store) {
     let transfers = stream::iter(store.registry.all()).map(|region| hand_over(store, region.id));
-    let results = timeout(
-        TRANSFER_TIMEOUT,
-        transfers
-            .buffer_unordered(MAX_CONCURRENT_TRANSFERS)
-            .collect::<Vec<_>>(),
-    )
-    .await;
-    match results.map(|transfers| transfers.into_iter().flatten().count()) {
+    let all_transfers = transfers
+        .buffer_unordered(MAX_CONCURRENT_TRANSFERS)
+        .collect::<Vec<_>>();
+    let results = timeout(TRANSFER_TIMEOUT, all_transfers).await;
+    let transferred_count = results.map(|outcomes| outcomes.into_iter().flatten().count());
+    match transferred_count {
         Ok(0) => {}
         Ok(regions) => {
             tracing::info!(regions, "transferred leadership before shutdown");

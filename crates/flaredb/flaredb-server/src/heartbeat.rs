@@ -131,6 +131,7 @@ impl HeartbeatTask {
                 self.bootstrap().await?;
                 BOOTSTRAP_POLL_INTERVAL
             };
+            // Regular heartbeats use the shared tick, so that an idle process wakes up less often.
             let due = if interval == HEARTBEAT_INTERVAL {
                 next_tick(HEARTBEAT_INTERVAL)
             } else {
@@ -211,9 +212,11 @@ impl HeartbeatTask {
             replicas: u32::try_from(self.store.registry.lock().len()).unwrap_or(u32::MAX),
             rules: Some(self.store.rules.to_wire()),
         };
-        if let Some(rules) = self.pd.reconcile(&request).await?.or(offered)
-            && let Err(error) = self.store.rules.set(rules)
-        {
+        let returned = self.pd.reconcile(&request).await?;
+        let Some(rules) = returned.or(offered) else {
+            return Ok(());
+        };
+        if let Err(error) = self.store.rules.set(rules) {
             tracing::error!(%error, "cannot persist the database rules; check the disk");
         }
         Ok(())
@@ -225,7 +228,8 @@ impl HeartbeatTask {
         let now = Instant::now();
         let led = self.store.raft.led_groups();
         // `led` is sorted by region ID. Start after the last repeated region and wrap around.
-        let (before, after) = led.split_at(led.partition_point(|(id, _)| *id <= sent.last_repeated));
+        let resume_index = led.partition_point(|(id, _)| *id <= sent.last_repeated);
+        let (before, after) = led.split_at(resume_index);
         let mut by_keyspace: BTreeMap<KeyspaceId, usize> = BTreeMap::new();
         let is_limited = self.store.rules.has_rate_limits();
         let mut reports = Vec::new();
@@ -444,8 +448,10 @@ mod tests {
         };
         for (conf_ver, version, merging, is_current) in [
             (3, 5, None, true),
+            // The replicas differ.
             (4, 5, None, false),
             (2, 5, None, false),
+            // The boundaries differ.
             (3, 6, None, false),
             (3, 4, None, false),
             (3, 5, Some(PendingMerge::default()), false),

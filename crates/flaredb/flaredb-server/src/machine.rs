@@ -3,6 +3,8 @@
 //!
 //! A region's data, description and applied index are written in one engine batch, so they agree after a
 //! crash. Entries that were applied but not yet synced are then applied again from the log.
+//!
+//! In a merge, a source region is *frozen* until its target *absorbs* it, or until it is *thawed* again.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -187,7 +189,8 @@ impl RegionRegistry {
 
     /// Marks the region for a new measurement, for example after a split, a snapshot or a large deletion.
     pub(crate) fn invalidate_size(&self, id: u64) {
-        self.record_writes(id, UNMEASURED, UNMEASURED, 0);
+        let deleted_keys = 0;
+        self.record_writes(id, UNMEASURED, UNMEASURED, deleted_keys);
     }
 }
 
@@ -326,8 +329,9 @@ impl RegionMachine {
         };
         // A command proposed before a split or merge may name keys that the region no longer owns, so it
         // applies only at the version it was proposed for. A frozen region accepts nothing but a thaw.
-        let is_frozen = region.merging.is_some() && !matches!(command.action, Some(CommandAction::Thaw(_)));
-        if command.version != region.epoch.version || is_frozen {
+        let is_frozen = region.merging.is_some();
+        let is_thaw = matches!(command.action, Some(CommandAction::Thaw(_)));
+        if command.version != region.epoch.version || (is_frozen && !is_thaw) {
             return Ok(Outcome::stale());
         }
         let outcome = match command.action {
@@ -385,7 +389,8 @@ impl RegionMachine {
             return Outcome::stale();
         }
         for range in write.ranges {
-            let range = Tables::table_bounds(&range.start, &range.end, false);
+            let encoded = false;
+            let range = Tables::table_bounds(&range.start, &range.end, encoded);
             pending.batch.delete_range(&self.tables.raw, as_slices(&range));
             pending.keys += 1;
             // The number of deleted keys is unknown.
@@ -706,9 +711,10 @@ impl StateMachine for RegionMachine {
         let sink = sink
             .downcast::<RegionSnapshotSink>()
             .map_err(|_| StorageError::Corrupt("snapshot (another machine's)"))?;
-        let (region, merged) = sink.install(self.region.as_ref(), index, !self.bug_skips_restore_sync())?;
+        let sync = !self.bug_skips_restore_sync();
+        let (region, absorbed_ids) = sink.install(self.region.as_ref(), index, sync)?;
         self.applied = index;
-        for id in merged {
+        for id in absorbed_ids {
             self.registry.mark_absorbed(id);
         }
         self.registry.set(&region);

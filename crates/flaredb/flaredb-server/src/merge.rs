@@ -1,5 +1,8 @@
 //! Drives the merges of the frozen regions that this store leads, until each is absorbed by its target or
 //! thawed. See `flaredb_core::merge` for the protocol.
+//!
+//! A frozen region serves no requests. To abort a merge, the target is first *fenced*: its epoch advances, so
+//! that it can no longer absorb the source. The source is then *thawed* and serves again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -255,7 +258,8 @@ mod tests {
         assert_eq!(has_replica(Ok(&encoded[..]), 7), Some(true));
         assert_eq!(has_replica(Ok(&b""[..]), 7), Some(false));
         assert_eq!(has_replica(Err(Code::Unimplemented), 7), Some(false));
-        assert_eq!(has_replica(Ok(&b"\x07"[..]), 7), None);
+        let not_protobuf = &b"\x07"[..];
+        assert_eq!(has_replica(Ok(not_protobuf), 7), None);
         for code in [Code::Unavailable, Code::DataLoss, Code::PermissionDenied] {
             assert_eq!(has_replica(Err(code), 7), None, "{code:?}");
         }

@@ -69,7 +69,8 @@ impl<'a> Mvcc<'a> {
         let locks = self
             .snapshot
             .range(&self.tables.lock, as_slices(&key_bounds(start, end)))?;
-        let range = Tables::table_bounds(start, end, true);
+        let encoded = true;
+        let range = Tables::table_bounds(start, end, encoded);
         let writes = self.snapshot.range(&self.tables.write, as_slices(&range))?;
         Ok(MergedKeys {
             locks,
@@ -91,6 +92,7 @@ impl Reader for Mvcc<'_> {
     }
 
     fn write(&self, key: &[u8], ts: u64) -> Result<Option<(u64, Write)>, StorageError> {
+        // Newer versions sort first, so the range runs from `ts` down to timestamp 0.
         let from = encode_versioned_key(key, ts);
         let to = encode_versioned_key(key, 0);
         let range = (Bound::Included(from.as_ref()), Bound::Included(to.as_ref()));

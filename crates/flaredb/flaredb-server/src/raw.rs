@@ -81,6 +81,7 @@ pub(crate) async fn write(
     store.check_keys(&region, &deletes)?;
     store.check_keys(&region, puts.iter().map(|(key, ..)| key))?;
     check_write_size(&region, puts.iter().map(|(_, value, _)| value.len()).sum())?;
+    // A full database still accepts deletes, which free space.
     if !puts.is_empty() {
         store.rules.check_size_quota(&region, access)?;
     }
@@ -121,6 +122,7 @@ pub(crate) async fn delete_range(
     Ok(())
 }
 
+/// Returns whether the value was swapped, and the previous value.
 pub(crate) async fn compare_and_swap(
     store: &Store,
     access: &Access,

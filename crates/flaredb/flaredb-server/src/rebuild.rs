@@ -1,4 +1,5 @@
-//! Creates the regions that `hearth db recover` has placed on this store.
+//! Creates the regions that `hearth db recover` has placed on this store. Each replaces a region that lost its
+//! quorum.
 //!
 //! ```text
 //!   no replica of those keys here --> the region is created at once, empty
@@ -64,10 +65,9 @@ fn pending_replacements(
             overlap(replica, &region)
                 && rebuild_count(replica.epoch.version) >= rebuild_count(region.epoch.version)
         };
-        if region.epoch.conf_ver == REBUILT_CONF_VER
-            && !local.iter().any(is_already_rebuilt)
-            && tables.tombstone(region.id)?.is_none()
-        {
+        let is_replacement = region.epoch.conf_ver == REBUILT_CONF_VER;
+        // A tombstone means that the replacement was here and has since moved to other stores.
+        if is_replacement && !local.iter().any(is_already_rebuilt) && tables.tombstone(region.id)?.is_none() {
             new.push(region);
         }
     }
@@ -83,6 +83,7 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
         tables.delete_region(&mut batch, region);
     }
     for region in new {
+        // Keep the garbage collection timestamp, so that reads of removed versions are still rejected.
         let collected = old
             .iter()
             .filter(|replica| overlap(replica, region))
@@ -105,7 +106,8 @@ fn replace(tables: &Tables, new: &[Region], old: &[Region]) -> Result<(), Storag
     Ok(tables.engine.persist()?)
 }
 
-/// Spawns a task that asks the placement driver for replacement regions whenever the rules change.
+/// Spawns a task that asks the placement driver for replacement regions whenever the rules change. The rules
+/// are each database's access and quotas; a recovery raises their revision as a signal to the stores.
 pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: PathBuf) {
     let stop = tasks.clone();
     tasks.spawn("rebuild", Kind::Critical, async move {
@@ -170,6 +172,7 @@ pub(crate) fn finish(directory: &Path, store: u64, tables: &Tables) -> Result<()
     for region in old_replicas {
         let group = groups::config(&region, tables, &Arc::default(), &Addresses::default())?;
         match offline::force_apply(&host, Arc::new(DefaultFileSystem), group) {
+            // A replica without a log has nothing to apply.
             Ok(_) | Err(OfflineError::NoGroup(_)) => {}
             Err(error @ OfflineError::Open(_)) => return Err(error.into()),
             // The entries applied so far are still the best available copy.
@@ -273,6 +276,7 @@ mod tests {
 
         // A replacement that has moved to other stores must not be recreated here as an empty region.
         replace(&tables, &[], &new).unwrap();
-        assert!(offer(&replacement).0.is_empty());
+        let (recreated, _) = offer(&replacement);
+        assert!(recreated.is_empty());
     }
 }

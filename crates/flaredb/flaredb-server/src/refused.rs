@@ -25,6 +25,7 @@ fn non_retryable_region_error(reason: String) -> errorpb::Error {
     }
 }
 
+/// Implements [`Refused`] for the listed responses, by setting the named field to the closure's result.
 macro_rules! refused {
     ($field:ident = $make:expr; $($kind:ident)*) => {
         $(impl Refused for kv::$kind {

@@ -62,6 +62,7 @@ pub(crate) async fn split_if_exceeded(store: &Store, region: &Region, refusal: R
         Err(error) => error.into(),
         // The region is small enough, so the request must name the same keys many times.
         Ok(false) => Refusal::LimitReached(message),
+        // A split was attempted. If it has not taken effect, the client backs off and retries.
         Ok(true) => match store.registry.get(region.id) {
             Some(current) if current.epoch.version == region.epoch.version => {
                 convert::busy("the region is being split").into()

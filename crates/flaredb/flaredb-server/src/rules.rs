@@ -185,7 +185,10 @@ impl Rules {
         }
         let current = self.current();
         let database = region.keyspace().and_then(|(_, id)| current.databases.get(&id));
-        let Some((database, bucket)) = database.and_then(|d| Some((d, d.bucket.as_ref()?))) else {
+        let Some(database) = database else {
+            return Ok(());
+        };
+        let Some(bucket) = &database.bucket else {
             return Ok(());
         };
         let admission = bucket
@@ -335,7 +338,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join(FILE);
         Rules::load(dir.path(), &[]).unwrap();
-        fs::write(&path, [7]).unwrap();
+        let not_protobuf = [7_u8];
+        fs::write(&path, not_protobuf).unwrap();
         Rules::load(dir.path(), &[]).unwrap_err();
         fs::remove_file(&path).unwrap();
         fs::create_dir(&path).unwrap();

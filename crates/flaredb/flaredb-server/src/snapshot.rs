@@ -67,6 +67,7 @@ impl RegionSnapshotSource {
         }
     }
 
+    /// Appends frames until `out` has at least `max` bytes or the snapshot ends.
     fn fill(&mut self, out: &mut BytesMut, max: usize) -> Result<(), StorageError> {
         if self.next_table.is_none() {
             write_frame(out, KIND_DESCRIPTION, &[], &self.region.encode_to_vec());
@@ -97,7 +98,8 @@ impl RegionSnapshotSource {
                 Some((keyspace, encoded)) => {
                     let range = Tables::table_bounds(&self.region.start, &self.region.end, *encoded);
                     let range = self.snapshot.range(keyspace, as_slices(&range))?;
-                    self.current_table = Some((u8::try_from(table_index + 1).unwrap_or(KIND_END), range));
+                    let frame_kind = u8::try_from(table_index + 1).unwrap_or(KIND_END);
+                    self.current_table = Some((frame_kind, range));
                     self.next_table = Some(table_index + 1);
                 }
             }
@@ -111,6 +113,7 @@ impl SnapshotSource for RegionSnapshotSource {
         if self.finished {
             return Ok(None);
         }
+        // Leave room for the last frame, which may go past `max`.
         let mut out = BytesMut::with_capacity(max + max / 4);
         self.fill(&mut out, max)?;
         Ok(Some(out.freeze()))
@@ -142,6 +145,7 @@ impl RegionSnapshotSink {
         Ok(sink)
     }
 
+    /// Adds the deletion of this region's staged chunks to `batch`.
     fn clear(&self, batch: &mut Batch) {
         let from = chunk_key(self.region, 0);
         let to = chunk_key(self.region, u64::MAX);
@@ -156,7 +160,8 @@ impl RegionSnapshotSink {
         let snapshot = self.tables.engine.snapshot()?;
         let mut buffer = BytesMut::new();
         for chunk in snapshot.prefix(&self.tables.incoming, &self.region.to_be_bytes())? {
-            buffer.extend_from_slice(&chunk?.1);
+            let (_, chunk_bytes) = chunk?;
+            buffer.extend_from_slice(&chunk_bytes);
             if let Some((kind, _, value)) = take_frame(&mut buffer) {
                 return match Region::decode(value) {
                     Ok(region) if kind == KIND_DESCRIPTION && region.id == self.region => Ok(region),
@@ -213,7 +218,7 @@ impl RegionSnapshotSink {
 
     /// Replaces the local replica with the snapshot and syncs it. Everything is written in one batch, so a
     /// crash leaves either the old replica or the new one. Returns the region and the IDs of the local
-    /// regions that it has absorbed.
+    /// regions that it has absorbed in merges. `sync` is false only when a test injects that bug.
     pub(crate) fn install(
         &self,
         previous: Option<&Region>,
@@ -229,7 +234,8 @@ impl RegionSnapshotSink {
         let mut saw_end = false;
         let mut buffer = BytesMut::new();
         for chunk in snapshot.prefix(&self.tables.incoming, &prefix)? {
-            buffer.extend_from_slice(&chunk?.1);
+            let (_, chunk_bytes) = chunk?;
+            buffer.extend_from_slice(&chunk_bytes);
             while let Some((kind, key, value)) = take_frame(&mut buffer) {
                 match (kind, &region) {
                     _ if saw_end => return Err(damaged()),
@@ -298,6 +304,8 @@ impl SnapshotSink for RegionSnapshotSink {
     }
 
     fn can_restore(&mut self) -> Result<bool, MachineError> {
-        Ok(self.absorbed_regions(&self.staged_region()?)?.is_some())
+        let description = self.staged_region()?;
+        let is_range_free = self.absorbed_regions(&description)?.is_some();
+        Ok(is_range_free)
     }
 }

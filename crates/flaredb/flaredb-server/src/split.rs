@@ -133,6 +133,7 @@ pub(crate) async fn split_if_larger(
     bytes: u64,
     keys: u64,
 ) -> Result<bool, StorageError> {
+    // A measurement uses only the two size limits.
     let limits = SplitLimits {
         bytes,
         keys,
@@ -210,7 +211,8 @@ fn measure(tables: &Tables, region: &Region, limits: SplitLimits) -> Result<Meas
             let (key, value) = pair?;
             let size = (key.len() + value.len()) as u64;
             let user_key = if encoded {
-                keys::decode(&key).map_err(|_| StorageError::Corrupt("key"))?.0
+                let (decoded, _timestamp) = keys::decode(&key).map_err(|_| StorageError::Corrupt("key"))?;
+                decoded
             } else {
                 key
             };
@@ -272,6 +274,7 @@ mod tests {
         let (tables, region) = region_with_keys(100);
         let measure_with = |bytes, keys| measure(&tables, &region, limits(bytes, keys)).unwrap();
         assert_eq!(measure_with(1 << 20, 100).split_keys, Vec::<Bytes>::new());
+        // Each pair has 16 bytes. A part ends just above half the limit, here after 21 keys.
         let too_many_keys = measure_with(1 << 20, 40);
         assert_eq!(too_many_keys.keys, 100);
         assert_eq!(too_many_keys.bytes, 1_600);

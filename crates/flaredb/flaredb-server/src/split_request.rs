@@ -59,6 +59,7 @@ pub(crate) async fn split(
     }
     parts.push(to_wire(&lower));
     parts.reverse();
+    // kvproto's older fields can describe only a split into two.
     let (left, right) = match parts.as_slice() {
         [left, right] => (Some(left.clone()), Some(right.clone())),
         _ => (None, None),

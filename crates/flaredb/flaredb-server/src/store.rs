@@ -206,10 +206,8 @@ impl Store {
             }
             flaredb_core::keys::keyspace_of(key).map_err(|e| Status::invalid_argument(e.to_string()))?;
             // Sample keys to find the median for load-based splitting.
-            if self
-                .checked_keys
-                .fetch_add(1, Ordering::Relaxed)
-                .is_multiple_of(SAMPLE_EVERY)
+            let keys_seen = self.checked_keys.fetch_add(1, Ordering::Relaxed);
+            if keys_seen.is_multiple_of(SAMPLE_EVERY)
                 && let Some(entry) = self.registry.lock().get_mut(&region.id)
             {
                 entry.load.sample(key);
@@ -260,7 +258,9 @@ impl Store {
         &self,
         read: impl FnOnce(&Mvcc<'_>) -> Result<T, StorageError>,
     ) -> Result<T, Refusal> {
-        Ok(read(&Mvcc::new(&self.tables, &self.tables.engine.snapshot()?))?)
+        let snapshot = self.tables.engine.snapshot()?;
+        let mvcc = Mvcc::new(&self.tables, &snapshot);
+        Ok(read(&mvcc)?)
     }
 
     /// Proposes a command to the region's log and waits until it has been applied on this store.
@@ -273,6 +273,7 @@ impl Store {
         let data = Bytes::from(command.encode_to_vec());
         check_write_size(region, data.len())?;
         let Some(_in_flight) = self.writes.enter() else {
+            // The store is shutting down. This error makes the client try another replica.
             return Err(convert::not_leader(region.id, None).into());
         };
         let applied = match self.raft.propose(region.id, data).await {

@@ -3,6 +3,8 @@
 //! Stores of different releases apply the same entries, even after a downgrade, so the meaning of an entry
 //! must never change. The leader implements newer kvproto features by combining several entries with reads of
 //! keys that the transaction has locked.
+//!
+//! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -55,6 +57,7 @@ pub(crate) async fn propose_txn(
         .ok_or_else(|| Status::internal("the state machine did not answer").into())
 }
 
+/// Returns the request's region, if the store may serve it to this caller and it contains all `keys`.
 fn admit_keys(
     store: &Store,
     access: &Access,
@@ -137,6 +140,7 @@ pub(crate) async fn heart_beat(
     let primary = std::slice::from_ref(&request.primary_lock);
     let region = admit_keys(store, access, request.context.as_ref(), primary)?;
     let lock = store.read_applied(|mvcc| mvcc.lock(&request.primary_lock))?;
+    // A `min_commit_ts` of 0 means that the transaction does not support raising it.
     if lock.is_some_and(|lock| lock.min_commit_ts != 0 && lock.min_commit_ts < request.min_commit_ts) {
         // Raise the lock's `min_commit_ts` by checking its status, as a reader just below the requested
         // timestamp would.
@@ -226,6 +230,7 @@ pub(crate) async fn resolve(
     }
     decisions.extend(request.txn_infos.iter().map(|info| TxnDecision {
         start_ts: info.txn,
+        // kvproto's `status` is the commit timestamp, or 0 for a rollback.
         commit_ts: info.status,
     }));
     let action = TxnAction::Resolve(Resolve {

@@ -1,6 +1,9 @@
 //! Applies transaction commands by evaluating the rules of `flaredb_core::txn` against the state before the
 //! command. Every replica applies the same commands in the same order, one at a time, so no latches are
 //! needed.
+//!
+//! `Claim` and `Unclaim` take and release pessimistic locks. `Seal` fixes the minimum commit timestamp of an
+//! async commit's locks. An outcome's `number` holds a different value for each kind of command.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb as kv;
@@ -43,9 +46,9 @@ pub(crate) fn evaluate(
         TxnAction::Commit(request) => commit(mvcc, region, request)?,
         TxnAction::Seal(request) => {
             match txn::seal(mvcc, &request.keys, request.start_ts, request.commit_ts)? {
-                Ok((latest, changes)) => {
+                Ok((min_commit_ts, changes)) => {
                     let outcome = TxnOutcome {
-                        number: latest,
+                        number: min_commit_ts,
                         ..TxnOutcome::default()
                     };
                     (changes, outcome)
@@ -56,6 +59,7 @@ pub(crate) fn evaluate(
         TxnAction::Rollback(request) => from_result(txn::rollback(mvcc, &request.keys, request.start_ts)?),
         TxnAction::Cleanup(request) => {
             match txn::cleanup(mvcc, &request.key, request.start_ts, request.now_ts)? {
+                // For a cleanup, a committed transaction is a result and not an error.
                 Err(KeyError::Committed(_, _, committed_ts)) => {
                     let outcome = TxnOutcome {
                         commit_ts: committed_ts,

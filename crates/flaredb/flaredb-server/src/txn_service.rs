@@ -1,4 +1,7 @@
 //! Builds the responses of kvproto's transactional RPCs from the outcomes of [`crate::txn`].
+//!
+//! An outcome's `number` depends on the command: the minimum commit timestamp of a prewrite, the
+//! `for_update_ts` of a pessimistic lock, or the lock's TTL after a heartbeat or status check.
 
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_core::access::Access;

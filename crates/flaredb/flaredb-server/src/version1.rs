@@ -208,6 +208,7 @@ impl V1View {
         let (first, end) = keys::bounds(mode, keyspace);
         request.for_each_key(&mut |key| *key = keys::prefixed(mode, keyspace, key));
         request.for_each_range_end(&mut |range_end| {
+            // An empty, unbounded end has just become the bare prefix.
             if *range_end == first {
                 *range_end = end.clone();
             }
@@ -275,7 +276,8 @@ impl ApiV1Adapter {
         let access = store.rules.access(caller)?;
         let keyspace = access.v1_keyspace();
         let keyspace = keyspace.map_err(|error| Status::permission_denied(error.to_string()))?;
-        // Reject regions outside the view: a scan there would return nothing and appear complete.
+        // Reject regions outside the view: a scan there would return nothing and appear complete. A region that
+        // the caller may not access is left to the handler, which denies permission.
         if let Some((region_mode, region_keyspace)) = store.keyspace_of(context)
             && (region_mode != mode || region_keyspace != keyspace)
             && access.allows(Some(region_keyspace))

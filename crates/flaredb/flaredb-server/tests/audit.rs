@@ -112,11 +112,12 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     let mut cluster = Cluster::start(&Options::one_store());
     let iam = cluster.raw("service/aegis", "iam").await;
     let audit = AuditFixture::start(&cluster, iam.clone()).await;
+    // The log already has one record.
     audit.write_records(799).await;
     let written = audit.records(0).await.unwrap();
     assert_eq!(written.len(), 800);
 
-    // Archive from two callers at once, while a third reads.
+    // Archive from two callers at once, while a third reads. The oldest 512 records move, and 288 stay.
     let (first_moved, second_moved, read) = tokio::join!(
         audit.aegis.maintain_audit_log(),
         audit.aegis.maintain_audit_log(),

@@ -29,6 +29,7 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &A
     let mut balances = [BALANCE; ACCOUNTS];
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
+        // Arbitrary strides vary the pair of accounts.
         let from = round * 7 % ACCOUNTS;
         let to = (round * 11 + 13) % ACCOUNTS;
         round += 1;
@@ -66,6 +67,7 @@ fn subject(cluster: &Cluster, keyspace: KeyspaceId) -> Subject {
 fn database_named(name: &str) -> Database {
     Database {
         name: name.to_owned(),
+        // Any non-zero value shows that the header records the quota.
         quota_bytes: 1,
         ..Database::default()
     }
@@ -260,6 +262,7 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
         let restoring = backup.restore(&copy, |totals| {
             pairs_read.store(totals.pairs(), Ordering::Relaxed)
         });
+        // Raw pairs come first in the file, so they are all written by this point.
         let interruption = async {
             while pairs_read.load(Ordering::Relaxed) < totals.raw + 10 {
                 tokio::time::sleep(Duration::from_millis(1)).await;
@@ -273,7 +276,7 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
     let already_present = backup.restore(&copy, |_| {}).await.unwrap();
     assert!(already_present >= 150, "{already_present}");
 
-    // Repeating the restore changes nothing.
+    // Repeating the restore changes nothing. Only the expired key `short` may be missing.
     assert!(backup.restore(&copy, |_| {}).await.unwrap() >= totals.pairs() - 1);
 
     // The raw keys keep their TTLs, and each client's accounts keep their total.
@@ -285,6 +288,7 @@ async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8
         let number: u32 = String::from_utf8(item.value.to_vec()).unwrap().parse().unwrap();
         assert_eq!(item.ends_at_s == 0, number.is_multiple_of(2), "{item:?}");
     }
+    // The three keys besides the accounts are checked next.
     assert_eq!(accounts.len(), CLIENTS * ACCOUNTS + 3);
     assert_eq!(accounts["large"].len(), 300_000);
     assert_eq!(accounts["half-1"].as_str(), "x");

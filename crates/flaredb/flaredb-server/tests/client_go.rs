@@ -10,7 +10,8 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use crate::common::{Cluster, Options, until};
 use crate::databases::{client_identity_of, create, create_request};
 
-/// A running instance of the Go program in `tests/compat/client-go`.
+/// A running instance of the Go program in `tests/compat/client-go`. It reads the name of a step from
+/// each line of its input, and prints `ok STEP` when that step has passed.
 struct GoClient {
     child: Child,
     replies: BufReader<ChildStdout>,
@@ -61,6 +62,7 @@ impl Drop for GoClient {
 fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/client-go");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
+    // Runs a Go command, and returns its error output if it fails.
     let go = |verb: &[&str]| {
         let mut command = Command::new("nice");
         command
@@ -132,6 +134,7 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         region_max_keys: 200,
         ..Options::default()
     });
+    // Wait until the database is up.
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
 

@@ -17,6 +17,10 @@ use hearth_service::client::{ChannelOptions, channel};
 use test_env::wait;
 use tonic::transport::Channel;
 
+const NO_TTL: u64 = 0;
+const UNLIMITED: u64 = 0;
+
+/// Describes a database that `tenant/NAME` may access. A quota of 0 means no limit.
 pub(crate) fn create_request(name: &str, quota_bytes: u64, quota_rps: u64) -> CreateRequest {
     CreateRequest {
         name: name.to_owned(),
@@ -75,12 +79,13 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     let pd = cluster.pd();
 
     // `acme` has a size quota and `slow` has a rate limit. A name must be unused and valid.
-    let created = create(&pd, create_request("acme", 64 << 10, 0)).await;
+    let created = create(&pd, create_request("acme", 64 << 10, UNLIMITED)).await;
+    // There is one region for raw keys and one for transactional keys.
     assert_eq!(created.regions, 2);
     assert_eq!(created.identities, ["tenant/acme"]);
-    let slow = create(&pd, create_request("slow", 0, 1)).await;
+    let slow = create(&pd, create_request("slow", UNLIMITED, 1)).await;
     for (name, expected) in [("acme", "already"), ("iam", "already"), ("Ä", "character")] {
-        let request = create_request(name, 0, 0);
+        let request = create_request(name, UNLIMITED, UNLIMITED);
         let error = retry_transient(|| pd.create_database(&request))
             .await
             .unwrap_err();
@@ -92,7 +97,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
 
     // A certificate opens only the databases that it was granted.
     let acme = open(&cluster, "tenant/acme", "acme").await.unwrap();
-    retry_transient(|| acme.put(b"k", b"v", 0)).await.unwrap();
+    retry_transient(|| acme.put(b"k", b"v", NO_TTL)).await.unwrap();
     assert_eq!(
         retry_transient(|| acme.get(b"k")).await.unwrap().as_deref(),
         Some(&b"v"[..])
@@ -149,7 +154,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     .await;
 
     // Reusing the name creates a new, empty database.
-    let recreated = create(&pd, create_request("acme", 0, 0)).await;
+    let recreated = create(&pd, create_request("acme", UNLIMITED, UNLIMITED)).await;
     assert!(recreated.keyspace > slow.keyspace);
     assert!(
         open(&cluster, &client_identity_of(&created), "acme")
@@ -171,7 +176,7 @@ async fn check_size_quota(acme: &Raw, default: &Raw) {
     let mut attempts = 0u32;
     let mut written = 0;
     let quota_error = loop {
-        let result = acme.put(&attempts.to_be_bytes(), &value, 0).await;
+        let result = acme.put(&attempts.to_be_bytes(), &value, NO_TTL).await;
         attempts += 1;
         match result {
             Ok(()) => written += 1,
@@ -186,7 +191,9 @@ async fn check_size_quota(acme: &Raw, default: &Raw) {
         "{quota_error:?}"
     );
     assert!(written >= 8, "full after {written} values");
-    retry_transient(|| default.put(b"room", &value, 0)).await.unwrap();
+    retry_transient(|| default.put(b"room", &value, NO_TTL))
+        .await
+        .unwrap();
     assert!(retry_transient(|| acme.get(b"k")).await.unwrap().is_some());
     for number in 0..attempts {
         let key = number.to_be_bytes();
@@ -194,7 +201,7 @@ async fn check_size_quota(acme: &Raw, default: &Raw) {
     }
     let remaining = deadline.saturating_duration_since(Instant::now());
     wait::until_async("the emptied database accepts writes", remaining, async || {
-        acme.put(b"again", b"v", 0).await
+        acme.put(b"again", b"v", NO_TTL).await
     })
     .await;
 }
@@ -255,7 +262,7 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
     retry_transient(|| default.get(b"k")).await.unwrap();
 }
 
-/// A database's limits and permitted identities can be changed.
+/// A database's limits and permitted identities can be changed. This revokes the credentials of `slow`.
 async fn check_update(cluster: &Cluster, pd: &Pd) {
     let request = ChangeRequest {
         name: "slow".to_owned(),
@@ -282,11 +289,11 @@ async fn check_update(cluster: &Cluster, pd: &Pd) {
         matches!(with_old_identity, Err(Error::NoKeyspace(_))),
         "{with_old_identity:?}"
     );
-    let missing = ChangeRequest {
+    let of_built_in = ChangeRequest {
         name: "iam".to_owned(),
         ..ChangeRequest::default()
     };
-    let result = retry_transient(|| pd.change_database(&missing)).await;
+    let result = retry_transient(|| pd.change_database(&of_built_in)).await;
     assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
 }
 
@@ -314,6 +321,7 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     };
     assert_eq!(held_by().await, ["slow"]);
     let client = Pd::connect(&endpoints, Some(cluster.identity("tenant/new"))).unwrap();
+    // A TTL of 0 releases the hold.
     let request = hold(0);
     retry_transient(|| client.hold(&request)).await.unwrap();
     assert_eq!(held_by().await, [""; 0]);
@@ -384,7 +392,8 @@ async fn check_foreign_access_is_denied(cluster: &Cluster, keyspace: KeyspaceId)
 }
 
 /// Sends the requests in one batch, plus an empty request that must succeed. Asserts that none of the others
-/// is served, and returns how many were denied access to their keyspace.
+/// is served, and returns how many were denied access to their keyspace. Returns `None` if the stream fails or
+/// a response is missing.
 async fn count_denied(connection: &Channel, requests: &[Cmd]) -> Option<usize> {
     let empty = Cmd::Empty(BatchCommandsEmptyRequest::default());
     let commands = requests.iter().cloned().chain([empty]);

@@ -69,6 +69,7 @@ async fn a_rollback_without_keys_releases_only_that_transactions_pessimistic_loc
     }
     assert_eq!(db.prewrite(&put("written", "v"), "a", abandoned, 1).await, []);
     assert_eq!(db.pessimistic_lock("other", "other", other, NO_WAIT).await, []);
+    // A rollback from before the locks were taken releases none. A later one leaves only the prewritten key.
     for (for_update_ts, remaining_locks) in [(abandoned - 1, 13), (u64::MAX, 1)] {
         let rollback = kv::PessimisticRollbackRequest {
             start_version: abandoned,
@@ -94,6 +95,7 @@ async fn prewrite_checks_conflicts_only_on_the_requested_keys() {
     request.for_update_ts = start;
     for (action, is_retry, conflicts) in [
         (DoConstraintCheck, false, true),
+        // A retried request may be stale, so it is checked anyway.
         (SkipPessimisticCheck, true, true),
         (SkipPessimisticCheck, false, false),
     ] {
@@ -127,6 +129,7 @@ async fn a_false_assertion_commits_nothing() {
     use kv::Assertion::{Exist, NotExist};
     let (_cluster, db) = start().await;
     let written = db.write(put("there", "old")).await;
+    // `failure` is the commit timestamp that the error reports, which is 0 for a key without a version.
     for (name, assertion, failure) in [
         ("there", NotExist, Some(written)),
         ("absent", Exist, Some(0)),
@@ -167,6 +170,7 @@ async fn a_forced_lock_reports_its_conflict() {
             ..Default::default()
         };
         lock.mutations[0].set_op(kv::Op::PessimisticLock);
+        // A repeated request gets the same result.
         for _ in 0..2 {
             let result = call!(db.kv_pessimistic_lock(lock)).results.remove(0);
             assert_eq!(result.locked_with_conflict_ts, newer);
@@ -229,14 +233,9 @@ async fn reads_follow_their_options() {
     };
     assert_eq!(get("a", kv::IsolationLevel::Si, false).await.value, long);
     assert!(get("b", kv::IsolationLevel::Si, false).await.not_found);
-    assert!(
-        get("a", kv::IsolationLevel::Si, true)
-            .await
-            .error
-            .unwrap()
-            .locked
-            .is_some()
-    );
+    // A lock has no commit timestamp, so it still blocks a read that asks for one.
+    let with_commit_ts = get("a", kv::IsolationLevel::Si, true).await;
+    assert!(with_commit_ts.error.unwrap().locked.is_some());
 
     // `Rc` ignores locks. `RcCheckTs` fails on a pending or newer change.
     let read_committed = get("a", kv::IsolationLevel::Rc, true).await;
@@ -343,6 +342,7 @@ async fn unsupported_fields_are_rejected_by_name() {
     );
 }
 
+/// A request gets a region error if it names another store, another region version, or no epoch.
 async fn check_misrouted_request_is_rejected(db: &Txn) {
     let (stub, route) = db.locate(&key("a")).await.unwrap();
     let version = db.now().await;

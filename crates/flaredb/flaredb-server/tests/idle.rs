@@ -1,5 +1,5 @@
 //! Tests that idle regions hibernate and wake up on demand. `./test --full` measures 10 000 idle regions for
-//! a minute.
+//! a minute. A hibernating region sends no Raft messages; settings and metrics call it sleeping.
 
 use std::time::{Duration, Instant};
 
@@ -10,6 +10,8 @@ use flaredb_core::keys::{DEFAULT, Mode, bounds};
 use test_env::wait;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+
+const NO_TTL: u64 = 0;
 
 /// Returns the number of hibernating regions from a store's metrics.
 async fn sleeping_region_count(address: &str) -> Option<u64> {
@@ -70,7 +72,7 @@ async fn report_idle_usage(cluster: &Cluster) {
 async fn create_regions(cluster: &mut Cluster, db: &Raw, target_count: usize) {
     let key = |number: usize| format!("k{number:08}").into_bytes();
     for number in 0..target_count {
-        retry_transient(|| async { db.put(&key(number), b"x", 0).await })
+        retry_transient(|| async { db.put(&key(number), b"x", NO_TTL).await })
             .await
             .unwrap();
     }
@@ -106,7 +108,7 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
     };
     let mut cluster = Cluster::start(&options);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
-    retry_transient(|| db.put(b"k", b"1", 0)).await.unwrap();
+    retry_transient(|| db.put(b"k", b"1", NO_TTL)).await.unwrap();
     if let Some(large_region_count) = large_region_count {
         create_regions(&mut cluster, &db, large_region_count).await;
     }
@@ -118,7 +120,7 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"1"[..])
     );
-    retry_transient(|| db.put(b"k", b"2", 0)).await.unwrap();
+    retry_transient(|| db.put(b"k", b"2", NO_TTL)).await.unwrap();
     wait_until_all_hibernate(&mut cluster).await;
 
     // The leader of a hibernating region sends no heartbeats, but its failure must still be detected.
@@ -140,7 +142,7 @@ async fn idle_regions_hibernate_and_wake_on_demand() {
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"2"[..])
     );
-    retry_transient(|| db.put(b"k", b"3", 0)).await.unwrap();
+    retry_transient(|| db.put(b"k", b"3", NO_TTL)).await.unwrap();
     assert_eq!(
         retry_transient(|| db.get(b"k")).await.unwrap().as_deref(),
         Some(&b"3"[..])

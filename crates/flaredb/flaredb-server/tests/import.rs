@@ -48,6 +48,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     assert_eq!(db.commit("i1", start, db.now().await).await, None);
     assert_eq!(db.prewrite(&put("i3", "lost"), "i3", db.now().await, 1).await, []);
 
+    // `prefixed_count` is the number of keys that start with `i`. The uncommitted `i3` is not among them.
     for (mode, address, prefixed_count) in [
         (Mode::Raw, &cluster.v1_raw_address, 300),
         (Mode::Txn, &cluster.v1_txn_address, 2),
@@ -94,15 +95,8 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     }
 
     // The import preserves TTLs, and leaves no service safe point behind.
-    let expiring = copy
-        .kv(Mode::Raw)
-        .scan(b"j", b"k")
-        .await
-        .unwrap()
-        .next()
-        .await
-        .unwrap()
-        .unwrap();
+    let mut cursor = copy.kv(Mode::Raw).scan(b"j", b"k").await.unwrap();
+    let expiring = cursor.next().await.unwrap().unwrap();
     assert!(expiring.ends_at_s > hearth_service::clock::now_s());
     let status = retry_transient(|| target.pd.status()).await.unwrap();
     assert!(

@@ -21,7 +21,8 @@ pub(crate) async fn check_request_limits(cluster: &Cluster) {
                 ..Default::default()
             }))
         };
-        let responses = batch(store, vec![put(20 << 20), None, put(1)]).await?;
+        let unknown_command = None;
+        let responses = batch(store, vec![put(20 << 20), unknown_command, put(1)]).await?;
         let [
             Some(Response::RawPut(huge)),
             unknown,
@@ -49,6 +50,7 @@ pub(crate) async fn check_request_limits(cluster: &Cluster) {
         };
         let error = store.split_region(request).await?.into_inner().region_error;
         match error {
+            // A store reports a refused split as this region error, because clients retry all the others.
             Some(error) if error.raft_entry_too_large.is_some() => Ok(error.message),
             other => check_region_error(&other).map(|()| String::new()),
         }
@@ -67,6 +69,7 @@ async fn a_scan_beyond_one_response_is_paged_by_region() {
         key: Bytes::copy_from_slice(&number.to_be_bytes()),
         value: Bytes::new(),
     };
+    // One response holds at most 65 536 pairs.
     let pairs: Vec<Pair> = (0..70_000).map(pair).collect();
     retry_transient(|| raw.put_all(&pairs, 0)).await.unwrap();
     let client = V1Client::connect(&cluster, &cluster.v1_raw_address, Mode::Raw, None).await;

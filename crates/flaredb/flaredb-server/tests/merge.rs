@@ -67,7 +67,9 @@ async fn small_regions_merge_while_clients_write() {
     for round in 0..rounds {
         let stop = AtomicBool::new(false);
         let write_count = AtomicUsize::new(0);
-        let writer = write_paced_until(&db, &stop, &write_count, 0, 10, pause);
+        let writer_id = 0;
+        let key_count = 10;
+        let writer = write_paced_until(&db, &stop, &write_count, writer_id, key_count, pause);
         let work = async {
             fill(&db, KEYS).await;
             wait_for_region_count(&mut cluster, "the region splits", |region_count| {

@@ -11,6 +11,8 @@ use flaredb_client::{Error, Raw};
 use flaredb_core::region::first_gap_or_overlap;
 use test_env::wait;
 
+const NO_TTL: u64 = 0;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn raw_operations_work_and_access_is_enforced() {
     let mut cluster = Cluster::start(&Options::default());
@@ -19,7 +21,7 @@ async fn raw_operations_work_and_access_is_enforced() {
 
     assert_eq!(db.get(b"k").await, Ok(None));
     for number in 0..20u8 {
-        db.put(&[b'k', number], &[number], 0).await.unwrap();
+        db.put(&[b'k', number], &[number], NO_TTL).await.unwrap();
     }
     assert_eq!(db.get(&[b'k', 7]).await.unwrap().as_deref(), Some(&[7u8][..]));
     db.delete(&[b'k', 7]).await.unwrap();
@@ -30,13 +32,13 @@ async fn raw_operations_work_and_access_is_enforced() {
     assert_eq!(db.scan(&[b'k', 5], &[b'k', 10], 3).await.unwrap().len(), 3);
 
     // Compare-and-swap succeeds only if the expected value matches.
-    let swap = db.compare_and_swap(b"c", None, Some(b"1"), 0).await.unwrap();
+    let swap = db.compare_and_swap(b"c", None, Some(b"1"), NO_TTL).await.unwrap();
     assert!(swap.swapped);
     assert!(swap.previous.is_none());
-    let swap = db.compare_and_swap(b"c", None, Some(b"2"), 0).await.unwrap();
+    let swap = db.compare_and_swap(b"c", None, Some(b"2"), NO_TTL).await.unwrap();
     assert!(!swap.swapped && swap.previous.as_deref() == Some(b"1"));
     assert!(
-        db.compare_and_swap(b"c", Some(b"1"), Some(b"2"), 0)
+        db.compare_and_swap(b"c", Some(b"1"), Some(b"2"), NO_TTL)
             .await
             .unwrap()
             .swapped
@@ -51,7 +53,7 @@ async fn raw_operations_work_and_access_is_enforced() {
     .await;
     assert!(db.get(b"long").await.unwrap().is_some());
     assert!(
-        db.compare_and_swap(b"t", None, Some(b"new"), 0)
+        db.compare_and_swap(b"t", None, Some(b"new"), NO_TTL)
             .await
             .unwrap()
             .swapped
@@ -88,7 +90,7 @@ async fn check_access_control(cluster: &mut Cluster, db: &Raw) {
 
     // A client that knows a region's route must still present the right certificate to the store.
     let iam = cluster.raw("service/aegis", "iam").await;
-    iam.put(b"secret", b"x", 0).await.unwrap();
+    iam.put(b"secret", b"x", NO_TTL).await.unwrap();
     common::assert_forged_requests_denied(cluster).await;
     assert_eq!(iam.get(b"secret").await.unwrap().as_deref(), Some(&b"x"[..]));
     assert_eq!(db.get(b"secret").await, Ok(None));
@@ -180,6 +182,7 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
     let acknowledged = check_writers(&db, written).await;
     assert!(acknowledged > 100, "only {acknowledged} keys were acknowledged");
     wait_for_full_coverage(&cluster).await;
+    // A new cluster has nine regions.
     wait::until_async("regions split", WAIT_TIMEOUT, async || {
         regions(&cluster).await.len() > 9
     })
@@ -188,6 +191,7 @@ async fn nothing_acknowledged_is_lost_when_stores_are_killed() {
 }
 
 /// The client sends the write on a `BatchCommands` stream, whose responses cannot express an unknown outcome.
+/// The store must end the stream instead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn write_without_quorum_reports_an_unknown_outcome() {
     let mut cluster = Cluster::start(&Options::default());
@@ -197,8 +201,11 @@ async fn write_without_quorum_reports_an_unknown_outcome() {
     // Retry until a write reaches a store that still considers itself the leader. On a busy machine it may
     // have stepped down already.
     common::until("a write has an unknown outcome", async || {
-        common::retry_transient(|| db.put(b"k", b"1", 0)).await.unwrap();
-        let leader = pd.region(b"r\0\0\0k").await.unwrap().leader;
+        common::retry_transient(|| db.put(b"k", b"1", NO_TTL))
+            .await
+            .unwrap();
+        let key_with_keyspace_prefix = b"r\0\0\0k";
+        let leader = pd.region(key_with_keyspace_prefix).await.unwrap().leader;
         let mut others = pd.status().await.unwrap().stores;
         others.retain(|store| Some(store.store) != leader);
         let signal = |signal| {
@@ -209,7 +216,7 @@ async fn write_without_quorum_reports_an_unknown_outcome() {
             }
         };
         signal(nix::sys::signal::SIGSTOP);
-        let result = db.put(b"k", b"2", 0).await;
+        let result = db.put(b"k", b"2", NO_TTL).await;
         signal(nix::sys::signal::SIGCONT);
         matches!(result, Err(Error::Unknown(message)) if message.contains("ended before the response"))
     })

@@ -113,9 +113,9 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     cluster.pd.start();
 
     // Creating a database works immediately after the restore, even with a store down.
-    let shop = create(&pd, "payroll").await;
-    assert!(shop.keyspace > junk.keyspace);
-    assert_eq!(get(&cluster, &shop).await, None);
+    let new_payroll = create(&pd, "payroll").await;
+    assert!(new_payroll.keyspace > junk.keyspace);
+    assert_eq!(get(&cluster, &new_payroll).await, None);
     assert!(retry_transient(|| pd.alloc_ids(1)).await.unwrap() > last_id);
     assert!(retry_transient(|| pd.timestamp()).await.unwrap() > last_timestamp);
     assert!(
@@ -130,7 +130,8 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
         async || {
             let status = retry_transient(|| pd.status()).await.unwrap();
             let reporting = status.stores.iter().filter(|store| store.silent_s.is_some());
-            reporting.count() == 4 && summary::regions(&status).1
+            let (_, covers_all_keys) = summary::regions(&status);
+            reporting.count() == 4 && covers_all_keys
         },
     )
     .await;

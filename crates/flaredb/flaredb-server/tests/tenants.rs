@@ -20,6 +20,7 @@ use tonic::transport::Channel;
 use crate::common::{Cluster, Options, retry_transient};
 use crate::databases::{create, create_request};
 
+/// The other tenant's value. The checks search responses for `neighbor`; the tenant's own value is `mine`.
 const SECRET: &str = "the neighbor's value";
 
 /// The raw or transactional key range of a database, in which the key `k` is set.
@@ -78,6 +79,7 @@ macro_rules! send {
 
 type Responses = Vec<(&'static str, String)>;
 
+/// Sends each kind of raw request for `key` to the region of `own`.
 async fn raw_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &Bytes) -> Responses {
     let key = || key.clone();
     let pair = kv::KvPair {
@@ -130,6 +132,7 @@ async fn raw_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &By
     ]
 }
 
+/// Sends each kind of transactional request for `key` to the region of `own`.
 async fn txn_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &Bytes, ts: u64) -> Responses {
     let key = || key.clone();
     let mutations = |op: kv::Op| {
@@ -257,6 +260,7 @@ async fn txn_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &By
     ]
 }
 
+/// Asserts that every response rejects its key as outside the region, or none does if `expected` is false.
 fn assert_key_refused(responses: Responses, expected: bool) {
     for (name, response) in responses {
         assert_eq!(
@@ -336,6 +340,7 @@ async fn check_store_cannot_impersonate(channel: Channel, receiver: own::Sender)
     assert_eq!(error.message(), "the sender did not identify itself");
 
     let other = receiver.store + 1;
+    // `cluster` and `store` are what the stream's sender claims to be. `from` is the author of its message.
     for (cluster, store, from, refusal) in [
         (receiver.cluster, other, other, None),
         (receiver.cluster, 0, 0, Some("the sender claims to be this store")),

@@ -16,16 +16,25 @@ async fn upstream_integration_tests_pass() {
     let program = build();
 
     // Ten keys per region, as in the TiKV configuration that the client's own tests use.
+    let region_max_keys = 10;
+    let split_first = true;
+    let expected_passes = 25;
+    let filter_args = ["--skip", LARGE_BATCH_TEST, "--skip", REVERSE_SCAN_TEST];
     run_tests(
         &program,
-        10,
-        true,
-        &["--skip", LARGE_BATCH_TEST, "--skip", REVERSE_SCAN_TEST],
-        25,
+        region_max_keys,
+        split_first,
+        &filter_args,
+        expected_passes,
     )
     .await;
-    run_tests(&program, 10_000, false, &[LARGE_BATCH_TEST], 1).await;
-    run_tests(&program, 10_000, false, &[REVERSE_SCAN_TEST], 1).await;
+
+    for test in [LARGE_BATCH_TEST, REVERSE_SCAN_TEST] {
+        let region_max_keys = 10_000;
+        let split_first = false;
+        let expected_passes = 1;
+        run_tests(&program, region_max_keys, split_first, &[test], expected_passes).await;
+    }
 }
 
 /// This test writes 100 000 keys, so it needs larger regions to get about twenty of them instead of
@@ -79,6 +88,7 @@ fn run_checked(command: &mut Command) -> String {
 fn build() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3).unwrap();
     let current_exe = std::env::current_exe().unwrap();
+    // This test runs from `TARGET/PROFILE/deps/`.
     let target = current_exe.ancestors().nth(3).unwrap().join("compat/tikv-client");
     let source = target.join("source");
 

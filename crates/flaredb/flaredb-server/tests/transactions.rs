@@ -10,6 +10,12 @@ use crate::common;
 use crate::common::txn::{NO_WAIT, Txn, put};
 use crate::common::{Cluster, Options, WAIT_TIMEOUT};
 
+const NO_TTL: u64 = 0;
+/// The shortest lock wait that still reaches the deadlock detector.
+const SHORT_WAIT_MS: i64 = 1;
+/// Lets the store choose how long to wait for a lock.
+const DEFAULT_WAIT: i64 = 0;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     let mut cluster = Cluster::start(&Options::default());
@@ -55,7 +61,8 @@ async fn check_deadlock_detection(db: &Txn) {
     for member in 0..MEMBERS {
         let start = db.now().await;
         assert_eq!(
-            db.pessimistic_lock(&key(member), &key(member), start, 1).await,
+            db.pessimistic_lock(&key(member), &key(member), start, SHORT_WAIT_MS)
+                .await,
             []
         );
         starts.push(start);
@@ -68,7 +75,7 @@ async fn check_deadlock_detection(db: &Txn) {
         assert!(Instant::now() < deadline, "no deadlock was reported");
         for (member, start) in starts.iter().enumerate() {
             let errors = db
-                .pessimistic_lock(&key(member + 1), &key(member), *start, 1)
+                .pessimistic_lock(&key(member + 1), &key(member), *start, SHORT_WAIT_MS)
                 .await;
             if let Some(deadlock) = &errors[0].deadlock {
                 break 'found (member, deadlock.clone());
@@ -121,7 +128,7 @@ async fn check_lock_waits(db: &Txn) {
             })
             .await;
         };
-        let (errors, ()) = tokio::join!(db.pessimistic_lock(&name, &name, waiter, 0), release);
+        let (errors, ()) = tokio::join!(db.pessimistic_lock(&name, &name, waiter, DEFAULT_WAIT), release);
         if errors.is_empty() {
             return;
         }
@@ -169,27 +176,23 @@ async fn check_single_key_operations(cluster: &Cluster, db: &Txn) {
 
     // Leave a lock as a crashed client would.
     assert_eq!(db.prewrite(&put("n3", "lost"), "n3", db.now().await, 1).await, []);
-    common::retry_transient(|| keys.set(b"n3", Some(b"1"), 0))
+    common::retry_transient(|| keys.set(b"n3", Some(b"1"), NO_TTL))
         .await
         .unwrap();
     assert_eq!(
-        keys.compare_and_set(b"n3", Some(b"lost"), None, 0).await,
+        keys.compare_and_set(b"n3", Some(b"lost"), None, NO_TTL).await,
         Ok(false)
     );
     assert_eq!(
-        keys.compare_and_set(b"n3", Some(b"1"), Some(b"2"), 0).await,
+        keys.compare_and_set(b"n3", Some(b"1"), Some(b"2"), NO_TTL).await,
         Ok(true)
     );
-    common::retry_transient(|| keys.set(b"n1", None, 0))
+    common::retry_transient(|| keys.set(b"n1", None, NO_TTL))
         .await
         .unwrap();
-    assert!(
-        keys.set(b"n3", Some(b"3"), 60)
-            .await
-            .unwrap_err()
-            .to_string()
-            .contains("TTL")
-    );
+    // A transactional key cannot have a TTL.
+    let error = keys.set(b"n3", Some(b"3"), 60).await.unwrap_err();
+    assert!(error.to_string().contains("TTL"));
     let scanned = common::pairs(&keys, b"n", b"o").await;
     assert_eq!(scanned, [("n2".into(), "new".into()), ("n3".into(), "2".into())]);
     assert_eq!(common::pairs(&keys, b"n", b"n3").await.len(), 1);

@@ -23,14 +23,20 @@ use crate::{import, limits};
 const KEYS: [&[u8]; 9] = [
     b"",
     b"*id",
-    b"r\0\0\0*id",
+    LOW_SPLIT_KEY,
     b"x\0\0\0*id",
     b"x\0\0\x01",
     b"r\x01\x02\x03id",
-    b"u\0\0\0\0\0\0\0\xfe",
-    b"x\0\0\0*id\0\xfe",
+    ENCODED_LOOKALIKE,
+    HIGH_SPLIT_KEY,
     b"\xff\xff\xff\xff\xff",
 ];
+
+/// The keys at which the test splits each database into three regions.
+const LOW_SPLIT_KEY: &[u8] = b"r\0\0\0*id";
+const HIGH_SPLIT_KEY: &[u8] = b"x\0\0\0*id\0\xfe";
+/// A raw key that is also a valid memory-comparable encoding.
+const ENCODED_LOOKALIKE: &[u8] = b"u\0\0\0\0\0\0\0\xfe";
 
 fn address(cluster: &Cluster, mode: Mode) -> &str {
     match mode {
@@ -95,14 +101,14 @@ async fn check_arbitrary_keys(client: &V1Client, stored: &Raw, mode: Mode) {
 /// RPC that returns regions.
 async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     let before = client.all().await;
-    let low = client.encode(KEYS[2]);
-    let high = client.encode(KEYS[7]);
+    let low = client.encode(LOW_SPLIT_KEY);
+    let high = client.encode(HIGH_SPLIT_KEY);
     let unbounded = Bytes::new();
     let (store, stale_context) = retry_until_ok(|| async {
-        let (mut store, context) = client.locate(KEYS[2]).await?;
+        let (mut store, context) = client.locate(LOW_SPLIT_KEY).await?;
         let request = kv::SplitRegionRequest {
             context: context.clone(),
-            split_keys: vec![KEYS[2].into()],
+            split_keys: vec![LOW_SPLIT_KEY.into()],
             is_raw_kv: mode == Mode::Raw,
             ..Default::default()
         };
@@ -158,7 +164,7 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     // The other lookups translate boundaries too.
     let mut pd = client.pd.clone();
     let middle = pd
-        .get_prev_region(client.lookup(KEYS[7]))
+        .get_prev_region(client.lookup(HIGH_SPLIT_KEY))
         .await
         .unwrap()
         .into_inner()
@@ -214,7 +220,8 @@ async fn check_wrong_port_is_reported(cluster: &Cluster) {
             .message()
             .contains("v1_raw_port")
     );
-    let (error, _) = raw.scan(KEYS[6]).await.unwrap();
+    // The placement driver can decode this key, so it is the store that notices the wrong port.
+    let (error, _) = raw.scan(ENCODED_LOOKALIKE).await.unwrap();
     assert!(error.unwrap().message.contains("v1_raw_port"));
     let txn = V1Client::connect(cluster, &cluster.v1_raw_address, Mode::Txn, None).await;
     assert!(txn.put(b"k", b"1").await.contains("v1_txn_port"));
@@ -270,20 +277,22 @@ async fn check_member_list_and_http_api(cluster: &Cluster) {
             .map(|byte| format!("{byte:02X}"))
             .collect::<String>()
     };
-    let middle = get(&format!("region/key/{}?format=hex", hex(KEYS[2]))).unwrap();
+    let middle = get(&format!("region/key/{}?format=hex", hex(LOW_SPLIT_KEY))).unwrap();
     for (path, pointer, expected) in [
         ("health", "/0/health", Value::from(true)),
         ("members", "/leader/client_urls/0", url.as_str().into()),
         ("leader", "/name", "pd-1".into()),
         ("version", "/version", "v8.5.0".into()),
         ("stores", "/count", 3.into()),
+        // Only the operator sees sizes and counts.
         ("stores", "/stores/0/status", serde_json::json!({})),
         ("cluster", "/max_peer_count", 3.into()),
         ("cluster/status", "/is_initialized", true.into()),
         ("config", "/replication/max-replicas", 3.into()),
         ("config/replicate", "/max-replicas", 3.into()),
         ("gc/safepoint", "/service_gc_safe_points", serde_json::json!([])),
-        ("regions", "/regions/1/start_key", hex(KEYS[2]).into()),
+        ("regions", "/regions/1/start_key", hex(LOW_SPLIT_KEY).into()),
+        // The encoded key `s` lies between the two split keys.
         (
             "regions/key?key=s%00%00%00%00%00%00%00%F8&limit=1",
             "/regions/0/id",
@@ -292,7 +301,7 @@ async fn check_member_list_and_http_api(cluster: &Cluster) {
         (
             &format!("region/id/{}", middle["id"]),
             "/end_key",
-            hex(KEYS[7]).into(),
+            hex(HIGH_SPLIT_KEY).into(),
         ),
         (
             &format!("store/{}", middle["leader"]["store_id"]),

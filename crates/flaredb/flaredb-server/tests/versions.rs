@@ -1,5 +1,8 @@
 //! Garbage collection of old MVCC versions: it runs automatically, and never removes a version that a running
 //! transaction or a service may still read.
+//!
+//! A keyspace's `safe_point` follows the clock. Versions are collected only up to its `settled` timestamp,
+//! which stays below the start of any transaction that still holds a lock.
 
 use std::collections::BTreeMap;
 
@@ -176,6 +179,7 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
 
     // A service cannot move the safe point back to versions that are already collected.
     assert!(update_safe_point(600, 1).await > 1);
+    // A TTL of 0 releases the service safe point.
     update_safe_point(0, 0).await;
     wait_for_keyspace(cluster, |status| status.settled > old).await;
 }

@@ -83,7 +83,7 @@ impl BulkWriter {
             };
             let has_timed_out = last_progress_at.elapsed() >= RETRY_TIMEOUT;
             match result {
-                // No item was written, because a lock is in the way.
+                // `Ok(0)` means that no item was written, because a lock is in the way.
                 Ok(0) if has_timed_out => {
                     let message = format!("a transaction holds the key `{}`", first.key.escape_ascii());
                     return Err(Error::Unavailable(message));
@@ -104,15 +104,17 @@ impl BulkWriter {
         let now_s = physical_ms(now) / 1_000;
         let put = |target: RequestTarget| {
             let batch = leading_items_in(&target.region, items);
-            // Skip values that have already expired.
+            // Skip values that have already expired. An `ends_at_s` of 0 means no expiry, and gives a TTL
+            // of 0, which means the same.
             let unexpired = batch
                 .iter()
                 .filter(|item| item.ends_at_s == 0 || item.ends_at_s > now_s);
             let (pairs, ttls): (Vec<_>, Vec<_>) = unexpired
                 .map(|item| (to_kv_pair(item), item.ends_at_s.saturating_sub(now_s)))
                 .unzip();
+            // Skipped values count as written, so that the caller moves past them.
             let count = batch.len();
-            let is_empty = pairs.is_empty();
+            let all_expired = pairs.is_empty();
             let mut stub = TikvClient::new(target.connection);
             let request = kv::RawBatchPutRequest {
                 context: Some(target.context),
@@ -121,7 +123,7 @@ impl BulkWriter {
                 ..Default::default()
             };
             async move {
-                if is_empty {
+                if all_expired {
                     return Ok(StoreReply::new(None, count));
                 }
                 let reply = stub.raw_batch_put(request).await?.into_inner();

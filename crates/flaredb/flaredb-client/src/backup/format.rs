@@ -179,6 +179,7 @@ impl<R: Read> Reader<R> {
             last_key: None,
         };
         let magic: [u8; MAGIC.len()] = match reader.read_array() {
+            // A file that is shorter than the magic is no backup at all, not a truncated one.
             Err(BackupError::Cut) => return Err(BackupError::Foreign),
             read => read?,
         };
@@ -275,10 +276,11 @@ impl<R: Read> Reader<R> {
         if self.read_array::<DIGEST_BYTES>()? != digest {
             return Err(BackupError::Damaged);
         }
-        match self.input.read(&mut [0])? {
-            0 => Ok(()),
-            _ => Err(BackupError::Damaged),
+        let trailing_bytes = self.input.read(&mut [0])?;
+        if trailing_bytes > 0 {
+            return Err(BackupError::Damaged);
         }
+        Ok(())
     }
 }
 
@@ -340,6 +342,7 @@ mod tests {
         for length in 0..file.len() {
             let error = read(&file[..length]).unwrap_err();
             let expected = match length {
+                // The file ends within the magic.
                 0..16 => matches!(error, BackupError::Foreign),
                 _ => matches!(error, BackupError::Cut),
             };
@@ -358,14 +361,17 @@ mod tests {
     fn wrong_order_or_count_is_rejected_despite_valid_checksum() {
         for (second_key, extra_raw, extra_transactional, is_valid) in [
             ("c", 0, 0, true),
+            // The second key repeats the first, `b`, or sorts before it.
             ("b", 0, 0, false),
             ("a", 0, 0, false),
+            // The trailer counts one pair too many.
             ("c", 1, 0, false),
             ("c", 0, 1, false),
         ] {
             let mut file = Vec::new();
             let mut writer = Writer::new(&mut file, &Header::default(), Settings::default()).unwrap();
             writer.add(&item(Mode::Raw, "b", "", 0)).unwrap();
+            // Bypass the writer's own check of the order.
             writer.last_key = None;
             writer.add(&item(Mode::Raw, second_key, "", 0)).unwrap();
             writer.totals.raw += extra_raw;

@@ -5,6 +5,8 @@
 //!   restore:  verify the file -> check that the keyspace holds nothing else -> write the missing pairs
 //! ```
 //!
+//! A GC hold is a lease at the placement driver that keeps old versions from being garbage-collected.
+//!
 //! An interrupted restore can be run again: the pairs that it has written are a subset of the file, and are
 //! left in place.
 
@@ -30,6 +32,8 @@ pub use crate::deprecated::Subject;
 /// TTL of the GC hold. If a backup dies without releasing its hold, old versions are retained this much
 /// longer.
 const GC_HOLD_TTL_S: u32 = 300;
+/// Setting a hold with this TTL releases it.
+const RELEASE_TTL_S: u32 = 0;
 const GC_HOLD_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 
 /// An error from a backup or a restore.
@@ -68,6 +72,7 @@ pub struct KeyspaceHandle {
 }
 
 impl KeyspaceHandle {
+    /// Returns a cursor over the whole keyspace as of `ts`.
     fn content(&self, ts: u64) -> KeyspaceCursor {
         KeyspaceCursor::new(&self.pd, self.identity.clone(), self.keyspace, ts)
     }
@@ -89,7 +94,7 @@ impl KeyspaceHandle {
 
     /// Releases the hold. If that fails, the hold expires by its TTL.
     async fn release_gc_hold(&self, ts: u64) {
-        if let Err(error) = self.set_gc_hold(ts, 0).await {
+        if let Err(error) = self.set_gc_hold(ts, RELEASE_TTL_S).await {
             tracing::debug!(%error, "old versions are held for some minutes more");
         }
     }
@@ -237,7 +242,8 @@ impl<R: Read + Seek> Backup<R> {
         let mut existing = handle.content(handle.pd.timestamp().await?);
         let mut existing_count = 0;
         if let Some(first) = existing.next().await? {
-            existing_count = self.merge(existing, Some(first), None, &mut |_| {}).await?;
+            let no_writer = None;
+            existing_count = self.merge(existing, Some(first), no_writer, &mut |_| {}).await?;
         }
 
         // The second pass writes the missing pairs.
@@ -252,7 +258,7 @@ impl<R: Read + Seek> Backup<R> {
 
     /// Walks the file and the database in key order, and passes the pairs that are only in the file to
     /// `missing`. Fails at the first pair of the database that is not in the file. Returns the number of
-    /// pairs that are in both.
+    /// pairs that are in both. `first` is the pair that the caller has already taken from `existing`.
     async fn merge(
         &mut self,
         mut existing: KeyspaceCursor,
@@ -275,6 +281,7 @@ impl<R: Read + Seek> Backup<R> {
                     existing_count += 1;
                     next = existing.next().await?;
                 }
+                // The database lacks this pair. Keep its next pair, if any, for the next comparison.
                 later => {
                     next = later;
                     if let Some(writer) = missing.as_deref_mut() {

@@ -131,6 +131,7 @@ impl Import {
             progress(summary);
         }
         writer.flush().await?;
+        // A successful renewal proves that the source collected nothing of the snapshot during the copy.
         self.reader
             .renew_safe_point()
             .await
@@ -179,7 +180,9 @@ async fn apply(
         KeyDiff::Missing(desired) => (desired, None),
         KeyDiff::Both { desired, existing } => (desired, Some(existing)),
         KeyDiff::Extra(existing) => {
-            keys.set(&existing.key, None, 0).await?;
+            // Setting no value deletes the key.
+            let no_ttl = 0;
+            keys.set(&existing.key, None, no_ttl).await?;
             summary.deleted += 1;
             return Ok(());
         }
@@ -222,6 +225,7 @@ impl DiffCursor<'_> {
         };
         let mut desired = None;
         let mut existing = None;
+        // Advance the side with the smaller key, or both sides if the keys are equal.
         if order.is_le() {
             let next = self.source.next().await.map_err(ImportError::Source)?;
             desired = std::mem::replace(&mut self.desired, next);

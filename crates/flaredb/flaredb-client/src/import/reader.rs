@@ -27,6 +27,8 @@ const MAX_SCAN_PAIRS: u32 = 256;
 const MAX_CONCURRENT_TTL_READS: usize = 32;
 /// TTL of the service safe point, which is how long it outlives an import that was killed.
 const SAFE_POINT_TTL_S: i64 = 600;
+/// Setting a service safe point with this TTL removes it.
+const RELEASE_TTL_S: i64 = 0;
 const SAFE_POINT_RENEW_INTERVAL: Duration = Duration::from_secs(60);
 const SAFE_POINT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a running transaction may block the read.
@@ -48,6 +50,7 @@ pub(super) struct Reader {
     /// Start timestamps of the transactions that commit after the snapshot, whose locks can be ignored.
     bypassed_txns: Vec<u64>,
     page: VecDeque<Item>,
+    /// Start of the next page. `None` after the last page, and before [`Reader::rewind`] is called.
     next: Option<Bytes>,
 }
 
@@ -114,7 +117,7 @@ impl Reader {
         if let Some(ts) = self.timestamp() {
             let released = tokio::time::timeout(
                 SAFE_POINT_RELEASE_TIMEOUT,
-                self.remote.update_service_safe_point(ts, 0),
+                self.remote.update_service_safe_point(ts, RELEASE_TTL_S),
             )
             .await;
             if !matches!(released, Ok(Ok(_))) {
@@ -148,7 +151,11 @@ impl Reader {
                 continue;
             };
             // The items before the lock are returned first. The next page then starts at the lock.
-            if self.page.is_empty() && !Box::pin(self.resolve(&lock)).await? {
+            if !self.page.is_empty() {
+                continue;
+            }
+            let is_resolved = Box::pin(self.resolve(&lock)).await?;
+            if !is_resolved {
                 if started_at.elapsed() >= LOCK_WAIT_TIMEOUT {
                     let message = format!("a transaction holds the key `{}`", lock.key.escape_ascii());
                     return Err(Error::Unavailable(message));
@@ -221,11 +228,10 @@ impl Reader {
                 .try_collect()
                 .await?
         };
-        let mut previous = None;
+        let mut previous_key: Option<Bytes> = None;
         for (pair, ttl_s) in pairs.into_iter().zip(ttls) {
-            let is_ascending = previous
-                .replace(pair.key.clone())
-                .is_none_or(|previous| previous < pair.key);
+            let is_ascending = previous_key.is_none_or(|previous| previous < pair.key);
+            previous_key = Some(pair.key.clone());
             if !is_ascending || pair.key < *from || !self.is_before_end(&pair.key) {
                 return Err(Error::Invalid(
                     "it returned keys out of order, or outside the range".to_owned(),

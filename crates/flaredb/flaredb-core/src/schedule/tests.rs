@@ -59,6 +59,7 @@ fn merge_options() -> ScheduleOptions {
     }
 }
 
+/// Runs one scheduling pass, and returns each step with its region's ID.
 fn plan(stores: &[StoreView], entries: &[Entry], options: &ScheduleOptions) -> Vec<(u64, Step)> {
     let refs: Vec<&Entry> = entries.iter().collect();
     let operators = schedule(stores, &refs, options).into_iter();
@@ -249,15 +250,18 @@ fn small_neighbours_are_merged() {
     };
     let small = [sized(1, 3, 20), sized(2, 4, 30), sized(3, 1, 10)];
     check(&small, &[(1, Step::MergeInto(2))]);
+    // Together, these have too many keys.
     check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
+    // Together, these have too many bytes.
     check(&[sized(1, 1, 60), sized(2, 1, 50)], &[]);
 
-    // No merge if the regions are not adjacent or not in one keyspace, if one is too young, has a new leader
-    // or none, is unmeasured, frozen or busy, or if a store is silent.
+    // The regions are not adjacent.
     check(&[sized(1, 1, 1), sized(3, 1, 1)], &[]);
+    // The first region starts outside the keyspace.
     let mut apart = small.clone();
     apart[0].region.start = bytes::Bytes::from_static(b"r\0\0");
     check(&apart[..2], &[]);
+    // The middle region is too young, has a new leader, or is unmeasured, frozen, leaderless or busy.
     for change in [
         |e: &mut Entry| e.boundaries_since_ms = 999_500,
         |e: &mut Entry| e.leader_since_ms = 999_500,
@@ -375,6 +379,7 @@ proptest::proptest! {
         merge_enabled: bool,
     ) {
         let view = |(id, (zone, state)): (u64, (usize, i32))| {
+            // At most two stores are dead, and stores 1 to 3 always stay usable.
             let dead = id > 7 && state == 0;
             let draining = id > 3 && state == 1;
             StoreView { id, alive: !dead, dead, draining, zone: zone % zones }

@@ -1,4 +1,6 @@
 //! The second phase of a transaction: commit, rollback and lock resolution.
+//!
+//! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use bytes::Bytes;
 
@@ -32,6 +34,7 @@ fn commit_lock<R: Reader>(
 ) -> Result<(), R::Error> {
     let mut write = write_for_lock(lock);
     if write.kind() == WriteKind::Lock {
+        // Let readers jump over this record to the last put or delete, or to 0 if there is none.
         let previous_change = last_change(reader, key, commit_ts.saturating_sub(1))?;
         write.last_change_ts = Some(previous_change.map_or(0, |(record_ts, _)| record_ts));
     }
@@ -39,7 +42,8 @@ fn commit_lock<R: Reader>(
     // would let readers skip this commit.
     let mut next = reader.write(key, u64::MAX)?;
     while let Some((record_ts, mut newer)) = next.take_if(|(record_ts, _)| *record_ts > commit_ts) {
-        if newer.last_change_ts.take().is_some() {
+        if newer.last_change_ts.is_some() {
+            newer.last_change_ts = None;
             out.push(Change::PutWrite(key.clone(), record_ts, newer));
         }
         next = reader.write(key, record_ts - 1)?;

@@ -53,15 +53,10 @@ pub fn pessimistic_lock<R: Reader>(
     };
     let mut errors = Vec::new();
     for (key, index) in request.keys.iter().zip(0u32..) {
-        match lock_key(
-            reader,
-            request,
-            key,
-            request.must_be_absent.contains(&index),
-            &mut acquired,
-        )? {
-            Ok(()) => {}
-            Err(error) => errors.push(error),
+        let must_be_absent = request.must_be_absent.contains(&index);
+        let result = lock_key(reader, request, key, must_be_absent, &mut acquired)?;
+        if let Err(error) = result {
+            errors.push(error);
         }
     }
     Ok(if errors.is_empty() {
@@ -81,9 +76,11 @@ fn lock_key<R: Reader>(
     let existing_lock = reader.lock(key)?;
     match &existing_lock {
         Some(lock) if lock.start_ts != request.start_ts => return Ok(Err(lock.locked_error(key))),
+        // The transaction's prewrite has already replaced the pessimistic lock.
         Some(lock) if lock.kind() != LockKind::Pessimistic => {
             return Ok(Err(KeyError::PessimisticLockGone(key.clone(), request.start_ts)));
         }
+        // The transaction already holds the lock, which is refreshed below.
         Some(_) => {}
         None => {
             if let Err(error) = check_unlocked_key(reader, request, key)? {
@@ -95,7 +92,9 @@ fn lock_key<R: Reader>(
     if must_be_absent && value.is_some() {
         return Ok(Err(KeyError::Exists(key.clone())));
     }
-    if !(request.only_existing && value.is_none()) {
+    let should_lock = value.is_some() || !request.only_existing;
+    if should_lock {
+        // A delayed request must not lower the timestamp or the TTL of an existing lock.
         let for_update_ts = existing_lock
             .as_ref()
             .map_or(0, |lock| lock.for_update_ts)
@@ -133,14 +132,14 @@ fn check_unlocked_key<R: Reader>(
         primary: request.primary.clone(),
         reason,
     };
-    if commit_ts >= request.start_ts
-        && !matches!(
-            find_txn_record(reader, key, request.start_ts)?,
-            TxnRecord::Missing
-        )
-    {
-        return Ok(Err(conflict(ConflictReason::SelfRolledBack)));
+    if commit_ts >= request.start_ts {
+        let own_record = find_txn_record(reader, key, request.start_ts)?;
+        let has_ended = !matches!(own_record, TxnRecord::Missing);
+        if has_ended {
+            return Ok(Err(conflict(ConflictReason::SelfRolledBack)));
+        }
     }
+    // The newer records may all be rollbacks, which are not conflicts.
     if commit_ts > request.for_update_ts && changed_since(reader, key, request.for_update_ts + 1)? {
         return Ok(Err(conflict(ConflictReason::PessimisticRetry)));
     }

@@ -1,5 +1,7 @@
 //! Transaction heartbeats, and the status checks with which blocked clients resolve another transaction's
 //! locks.
+//!
+//! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use bytes::Bytes;
 
@@ -7,6 +9,9 @@ use super::{
     Change, KeyError, KeyResult, LockKind, LockView, Reader, TxnRecord, find_txn_record, roll_back_lock,
     write_rollback_record,
 };
+
+/// The commit timestamp reported for a transaction that has not committed.
+const NOT_COMMITTED: u64 = 0;
 
 /// Extends the TTL of the primary lock to at least `ttl_ms`, and returns the resulting TTL.
 pub fn heartbeat<R: Reader>(
@@ -110,34 +115,37 @@ pub fn check_status<R: Reader>(
         return Ok(Ok(PrimaryStatus {
             action: StatusAction::None,
             lock: Some(lock.view()),
-            commit_ts: 0,
+            commit_ts: NOT_COMMITTED,
             changes: Vec::new(),
         }));
     }
     if lock.is_expired(request.now_ts) {
         let mut changes = Vec::new();
+        // A pessimistic lock holds no data, so it can go without a rollback record.
         if request.for_pessimistic && lock.kind() == LockKind::Pessimistic {
             changes.push(Change::DeleteLock(key.clone()));
             return Ok(Ok(PrimaryStatus::without_lock(
                 StatusAction::ExpiredPessimisticLockRemoved,
-                0,
+                NOT_COMMITTED,
                 changes,
             )));
         }
         roll_back_lock(reader, key, &lock, &mut changes)?;
         return Ok(Ok(PrimaryStatus::without_lock(
             StatusAction::ExpiredRolledBack,
-            0,
+            NOT_COMMITTED,
             changes,
         )));
     }
     let mut changes = Vec::new();
     let mut action = StatusAction::None;
     let caller_ts = request.caller_start_ts;
-    if caller_ts == u64::MAX {
+    let caller_reads_newest = caller_ts == u64::MAX;
+    let caller_is_reader = caller_ts != 0;
+    if caller_reads_newest {
         // A read of the newest value may pass: the transaction is not committed yet, so it takes effect after that read began.
         action = StatusAction::MinCommitTsPushed;
-    } else if lock.min_commit_ts != 0 && caller_ts != 0 {
+    } else if lock.min_commit_ts != 0 && caller_is_reader {
         // Push only transactions that set `min_commit_ts`, because the others ignore it when they commit.
         if lock.min_commit_ts <= caller_ts {
             lock.min_commit_ts = caller_ts + 1;
@@ -148,7 +156,7 @@ pub fn check_status<R: Reader>(
     Ok(Ok(PrimaryStatus {
         action,
         lock: Some(lock.view()),
-        commit_ts: 0,
+        commit_ts: NOT_COMMITTED,
         changes,
     }))
 }
@@ -165,13 +173,17 @@ fn status_without_lock<R: Reader>(
             commit_ts,
             Vec::new(),
         )),
-        TxnRecord::RolledBack => Ok(PrimaryStatus::without_lock(StatusAction::None, 0, Vec::new())),
+        TxnRecord::RolledBack => Ok(PrimaryStatus::without_lock(
+            StatusAction::None,
+            NOT_COMMITTED,
+            Vec::new(),
+        )),
         TxnRecord::Missing if !request.roll_back_absent => {
             Err(KeyError::NoTxn(key.clone(), request.start_ts))
         }
         TxnRecord::Missing if request.for_pessimistic => Ok(PrimaryStatus::without_lock(
             StatusAction::AbsentUnchanged,
-            0,
+            NOT_COMMITTED,
             Vec::new(),
         )),
         TxnRecord::Missing => {
@@ -179,7 +191,7 @@ fn status_without_lock<R: Reader>(
             write_rollback_record(reader, key, request.start_ts, &mut changes)?;
             Ok(PrimaryStatus::without_lock(
                 StatusAction::AbsentRolledBack,
-                0,
+                NOT_COMMITTED,
                 changes,
             ))
         }
@@ -226,6 +238,7 @@ pub fn check_secondaries<R: Reader>(
                 TxnRecord::Missing => write_rollback_record(reader, key, start_ts, &mut changes)?,
             },
         }
+        // This key is rolled back, and with it the whole transaction.
         return Ok(SecondariesStatus {
             changes,
             ..SecondariesStatus::default()

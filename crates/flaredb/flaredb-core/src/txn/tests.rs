@@ -1,4 +1,7 @@
 //! Tests of individual transaction commands, and random bank transfers that check snapshot isolation.
+//!
+//! Bare numbers are timestamps, as in `prewrite(key, value, start_ts)` and `commit(key, start_ts, commit_ts)`.
+//! An async commit *seals* each lock after its prewrite, and is committed once all its locks are sealed.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -117,10 +120,9 @@ impl MemoryStore {
             }
             // The transaction may have committed and its record may have been collected since.
             Err(KeyError::NoLock(key, ts)) => {
-                let gc_check = self
-                    .check_not_collected([&key], ts)
-                    .map_err(|mut errors| errors.remove(0));
-                gc_check.and(Err(KeyError::NoLock(key, ts)))
+                self.check_not_collected([&key], ts)
+                    .map_err(|mut errors| errors.remove(0))?;
+                Err(KeyError::NoLock(key, ts))
             }
             Err(error) => Err(error),
         }
@@ -194,6 +196,7 @@ fn value_is_visible_from_its_commit_timestamp() {
         db.commit("a", 30, 30),
         Err(KeyError::CommitTooEarly { .. })
     ));
+    // A value that is too long to be stored inline behaves the same.
     let long = "x".repeat(MAX_INLINE_BYTES + 1);
     db.rollback("a", 30).unwrap();
     db.prewrite("a", &long, 31).unwrap();
@@ -285,6 +288,7 @@ fn pessimistic_locks_block_writers_but_not_readers() {
         }
     ));
     assert_eq!(db.lock_pessimistic("a", 12, 21), Ok(vec![Some("2".into())]));
+    // A rollback with an older `for_update_ts` leaves the lock in place.
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 20);
     assert_eq!(changes, vec![]);
     let Ok(changes) = pessimistic_rollback(&db, &["a".into()], 12, 21);
@@ -343,6 +347,7 @@ fn status_check_reports_live_expired_and_committed_transactions() {
     assert!(!blocks_read(&lock, b"k", 20, &[]));
     assert!(blocks_read(&lock, b"k", 30, &[]));
     assert!(!blocks_read(&lock, b"k", 30, &[10]));
+    // A read of the newest value passes only a primary lock that is not sealed.
     lock.primary = "k".into();
     assert!(!blocks_read(&lock, b"k", u64::MAX, &[]));
     assert!(blocks_read(&lock, b"j", u64::MAX, &[]));
@@ -371,6 +376,7 @@ struct Transfer {
     step: usize,
     balances: [i64; 2],
     is_finished: bool,
+    /// Whether all locks of an async commit are sealed, so that the client has reported success.
     acknowledged: bool,
 }
 
@@ -447,7 +453,8 @@ impl Transfer {
             self.is_finished = true;
             return ignore_too_old(db.commit_all(&keys.map(Bytes::from), self.start_ts, self.commit_ts));
         }
-        if self.step.is_multiple_of(2) {
+        let is_prewrite_step = self.step.is_multiple_of(2);
+        if is_prewrite_step {
             let request = Prewrite {
                 mutations: vec![Mutation {
                     op: Op::Put.into(),
@@ -538,8 +545,9 @@ impl Transfer {
             }
         };
         if let Err(error) = result {
+            let is_primary_committed = !self.plan.asynchronous && self.step >= 4;
             assert!(
-                !self.acknowledged && (self.step < 4 || self.plan.asynchronous),
+                !self.acknowledged && !is_primary_committed,
                 "a committed transaction cannot fail: {error:?}"
             );
             resolve_blocking_lock(db, &error, *clock);

@@ -18,6 +18,7 @@ use crate::state_owner::MAX_IDS;
 mod records;
 mod stores;
 
+/// The built-in keyspace `DEFAULT`.
 const KEYSPACE: KeyspaceId = BUILT_IN[0].1;
 
 /// Wins the election. The term is backdated far enough for every running store to have sent a heartbeat.
@@ -36,9 +37,10 @@ async fn become_leader(chainfire: &Chainfire) -> StateOwner {
         dead_after: never,
         merge_after: never,
     };
+    let tso_until_ms = 0;
     let mut term = Term::new(
         Cluster::default(),
-        0,
+        tso_until_ms,
         settings,
         lease.keep_alive_in(&chainfire.tasks),
     );
@@ -109,6 +111,7 @@ async fn ids_and_timestamps_are_persisted_and_a_deposed_leader_issues_none() {
         .unwrap();
     let successor = become_leader(&chainfire).await;
     assert!(matches!(owner.alloc(MAX_IDS).await, Err(TermError::Deposed)));
+    // An oracle without a window forces the renewal to write.
     *owner.term.oracle() = Oracle::new(0);
     assert!(matches!(
         renew_window(&owner.storage, &owner.term).await,
@@ -149,6 +152,7 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
     };
     let stored = async || owner.storage.load().await.unwrap().cluster;
 
+    // The time is second 100. The safe point moves neither into the future nor back.
     owner
         .update_safe_point(gc_request(101))
         .await
@@ -169,6 +173,7 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
         "a barrier below the safe point must get the safe point back"
     );
 
+    // A barrier stops requests for its keyspace, requests for all keyspaces, and the stores' GC rounds.
     assert_eq!(set_barrier(20, 600).await, ts_at(20));
     assert_eq!(stored().await.barriers.len(), 1);
     assert_eq!(
@@ -190,6 +195,7 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
         .unwrap();
     assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(20));
 
+    // A TTL of 0 removes the barrier. The safe point then trails the clock by the GC life time of 1 s.
     set_barrier(20, 0).await;
     owner
         .settle(SettleRequest::default(), ts_at(100))
@@ -205,10 +211,10 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
     let mut owner = become_leader(&chainfire).await;
     for (change, store, running, draining, is_allowed) in [
         (StoreChange::Drain, 1, &[1, 2, 3, 4][..], &[][..], true),
-        (StoreChange::Drain, 1, &[1, 2, 3], &[], false),
+        (StoreChange::Drain, 1, &[1, 2, 3], &[], false), // too few other stores run
         (StoreChange::Remove, 4, &[1, 2, 3, 4], &[4], true),
-        (StoreChange::Remove, 4, &[1, 2, 3, 4], &[], false),
-        (StoreChange::Remove, 1, &[1, 2, 3, 4], &[1], false),
+        (StoreChange::Remove, 4, &[1, 2, 3, 4], &[], false), // not draining
+        (StoreChange::Remove, 1, &[1, 2, 3, 4], &[1], false), // still has replicas
     ] {
         set_stores(&owner, running, draining);
         let request = ChangeStoreRequest {

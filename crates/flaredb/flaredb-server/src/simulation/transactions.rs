@@ -113,6 +113,7 @@ impl<L: Leader> Request<L> {
         Outcome::decode(response).ok()?.txn
     }
 
+    /// Writes the locks, and then completes a one-phase or async commit as the real handler does.
     async fn prewrite(&self, prewrite: Prewrite, one_phase: bool, max_commit_ts: u64) -> Option<TxnOutcome> {
         let early = EarlyCommit::for_prewrite(&prewrite, one_phase, max_commit_ts);
         let start_ts = prewrite.start_ts;
@@ -131,7 +132,11 @@ impl<L: Leader> Request<L> {
             Some(TxnAction::Secondaries(_)) if self.planted == Some(PlantedBug::LateSealFallsBack) => {
                 Some(outcome)
             }
-            Some(action) => Some(early.outcome(now_ts, self.propose_txn(action).await?)),
+            Some(action) => {
+                let applied = self.propose_txn(action).await?;
+                Some(early.outcome(now_ts, applied))
+            }
+            // The client falls back to a two-phase commit.
             None => Some(outcome),
         }
     }

@@ -1,4 +1,4 @@
-//! Handlers for `PessimisticLock` and `PessimisticRollback`.
+//! Handlers for `PessimisticLock` and `PessimisticRollback`. In the Raft log, they are `Claim` and `Unclaim`.
 
 use bytes::Bytes;
 use flaredb_client::wire::kvrpcpb::{self as kv, write_conflict::Reason};
@@ -53,7 +53,8 @@ pub(crate) async fn pessimistic_lock(
             outcome = force_lock(store, &region, lock_command.clone(), outcome).await?;
         }
         waiters::detect_deadlock(store, request, &mut outcome).await;
-        if !lock_wait::wait(store, &outcome.errors, deadline).await? {
+        let should_retry = lock_wait::wait(store, &outcome.errors, deadline).await?;
+        if !should_retry {
             return Ok(outcome);
         }
     }
@@ -76,7 +77,8 @@ async fn force_lock(
         let next = propose_txn(store, region, TxnAction::Claim(lock_command.clone())).await?;
         // If the retry skipped a missing key or found an existing one, that result may not hold at the
         // client's timestamp. Report the conflict instead.
-        let is_skipped = next.errors.is_empty() && next.number == 0;
+        let wrote_no_lock = next.number == 0;
+        let is_skipped = next.errors.is_empty() && wrote_no_lock;
         if is_skipped || next.errors.iter().any(|error| error.already_exist.is_some()) {
             break;
         }

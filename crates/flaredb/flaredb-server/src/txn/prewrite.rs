@@ -1,5 +1,8 @@
 //! The handler for `Prewrite`. It writes the locks, checks the client's assertions while they are held, and
 //! completes a one-phase or async commit.
+//!
+//! An *unchecked* key is one for which the client asks to skip the conflict check. `Claim` and `Unclaim` are
+//! the log commands that take and release pessimistic locks.
 
 use std::collections::BTreeSet;
 
@@ -70,10 +73,10 @@ pub(crate) async fn prewrite(
         store.rules.check_size_quota(&region, access)?;
     }
     // Heartbeats and readers may have raised the values in the primary's pessimistic lock.
-    let primary_lock = match mutations
+    let locked_primary = mutations
         .iter()
-        .find(|m| m.has_pessimistic_lock && m.key == request.primary_lock)
-    {
+        .find(|m| m.has_pessimistic_lock && m.key == request.primary_lock);
+    let primary_lock = match locked_primary {
         Some(primary) => store.read_applied(|mvcc| mvcc.lock(&primary.key))?,
         None => None,
     };
@@ -109,7 +112,11 @@ pub(crate) async fn prewrite(
     let now_ts = store.pd.timestamp().await;
     let now_ts = now_ts.map_err(|e| Status::unavailable(format!("no timestamp to commit with: {e}")))?;
     match early.action(now_ts) {
-        Some(action) => Ok(early.outcome(now_ts, propose_txn(store, &region, action).await?)),
+        Some(action) => {
+            let applied = propose_txn(store, &region, action).await?;
+            Ok(early.outcome(now_ts, applied))
+        }
+        // The client falls back to a two-phase commit.
         None => Ok(outcome),
     }
 }
@@ -157,6 +164,7 @@ async fn write_locks(
     let for_update_ts = if is_retry && request.for_update_ts > 0 {
         request.for_update_ts
     } else {
+        // No version is newer than this, so the lock meets no write conflict.
         u64::MAX
     };
     let start_ts = prewrite.start_ts;
@@ -219,12 +227,11 @@ fn find_violation(
     // A constraint requires that its key is unchanged after a timestamp. An assertion, which has no timestamp,
     // requires that its key exists or does not exist.
     let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
-        Some((
-            request.mutations.get(constraint.index as usize)?,
-            Some(constraint.expected_for_update_ts),
-        ))
+        let mutation = request.mutations.get(constraint.index as usize)?;
+        Some((mutation, Some(constraint.expected_for_update_ts)))
     });
-    for (mutation, unchanged_after) in constrained.chain(asserted.map(|mutation| (mutation, None))) {
+    let conditions = constrained.chain(asserted.map(|mutation| (mutation, None)));
+    for (mutation, unchanged_after) in conditions {
         let key = mutation.key.clone();
         if mvcc.lock(&key)?.is_none_or(|lock| lock.start_ts != start_ts) {
             // The lock was resolved in the meantime, so the transaction's outcome is already decided.
@@ -243,7 +250,8 @@ fn find_violation(
         let exists = last_change
             .as_ref()
             .is_some_and(|(_, write)| write.kind() == WriteKind::Put);
-        if exists != (mutation.assertion() == kv::Assertion::Exist) {
+        let must_exist = mutation.assertion() == kv::Assertion::Exist;
+        if exists != must_exist {
             let (existing_commit_ts, existing_start_ts) =
                 last_change.map_or((0, 0), |(commit_ts, write)| (commit_ts, write.start_ts));
             let failed = kv::AssertionFailed {

@@ -147,13 +147,15 @@ fn scan_range(store: &Store, view: &ReadView, request: &kv::ScanRequest) -> Resu
     if !high.is_empty() && low >= high {
         return Ok(Vec::new());
     }
-    let reader = TimestampReader::new(view, request.context.as_ref(), request.version, false);
+    let need_commit_ts = false;
+    let reader = TimestampReader::new(view, request.context.as_ref(), request.version, need_commit_ts);
     if let Some(error) = reader.too_old_error() {
         return Ok(vec![error_pair(error)]);
     }
     let mut keys = Mvcc::new(&store.tables, &view.snapshot).keys(&low, &high, request.reverse)?;
     let mut pairs = Vec::new();
     let mut size = ResponseSize::default();
+    // With a `sample_step` of n, only every n-th value is returned.
     let mut to_skip = 0;
     while pairs.len() < request.limit as usize {
         let Some(key) = keys.next()? else { break };

@@ -161,6 +161,7 @@ impl Cluster {
             pki.config_header(name, identity, &data_dir)
         };
         let server = |name: &str, role: &'static str, text: String| server(dir.path(), name, role, &text);
+        // Both kinds of server let `tenant/a` access keyspace 0, `DEFAULT`. Each fills in its own table name.
         let grants = "[[{table}.access]]\nidentity = \"tenant/a\"\nkeyspaces = [0]\n";
         let pd = server(
             "pd",

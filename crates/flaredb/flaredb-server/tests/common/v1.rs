@@ -28,7 +28,8 @@ pub async fn retry_until_ok<T, F: Future<Output = Result<T, Status>>>(call: impl
     wait::until_async("the call succeeds", WAIT_TIMEOUT, async || call().await).await
 }
 
-/// Sends requests in one message, and returns their responses in the same order.
+/// Sends requests in one message, and returns their responses in the same order. `None` is a request without
+/// a command, which is how a store sees a command that it does not know.
 pub async fn batch(
     mut store: TikvClient<Channel>,
     requests: Vec<Option<Request>>,
@@ -87,6 +88,7 @@ impl V1Client {
         }
     }
 
+    /// Builds the request that looks up the region of `key`.
     pub fn lookup(&self, key: &[u8]) -> pdpb::GetRegionRequest {
         pdpb::GetRegionRequest {
             region_key: self.encode(key),
@@ -156,7 +158,8 @@ impl V1Client {
             .await?
             .into_inner();
         let timestamp = stream.message().await?.unwrap().timestamp.unwrap();
-        Ok((timestamp.physical << flaredb_core::tso::LOGICAL_BITS | timestamp.logical).cast_unsigned())
+        let physical_bits = timestamp.physical << flaredb_core::tso::LOGICAL_BITS;
+        Ok((physical_bits | timestamp.logical).cast_unsigned())
     }
 
     /// Writes a key, raw or in a transaction. Returns the store's error message, which is empty on success.

@@ -43,6 +43,7 @@ impl Database for &Txn {
     }
 }
 
+/// The destination of one call: a key, and the store that leads its region.
 struct Store {
     stub: TikvClient<Channel>,
     context: Option<kv::Context>,
@@ -157,7 +158,9 @@ impl Store {
                     value: put.value,
                     ..Default::default()
                 };
-                (mutation, i32::from(put.has_pessimistic_lock))
+                // In kvproto, 0 is `SkipPessimisticCheck` and 1 is `DoPessimisticCheck`.
+                let pessimistic_action = i32::from(put.has_pessimistic_lock);
+                (mutation, pessimistic_action)
             })
             .unzip();
         let reply = call!(self.kv_prewrite(PrewriteRequest {

@@ -51,7 +51,9 @@ async fn timestamps_increase_across_pd_restarts_with_clock_jumps() {
     let kills = test_env::size(10_u64, 100);
     let first = retry_transient(|| pd.timestamp()).await.unwrap();
     let mut last = first;
-    for (_, offset) in (0..kills).zip([0, 1800, 0, 60].into_iter().cycle()) {
+    // The clock jumps forward and back in turn.
+    let clock_offsets_s = [0, 1800, 0, 60].into_iter().cycle();
+    for (_, offset) in (0..kills).zip(clock_offsets_s) {
         cluster.pd.environment = shifted_clock_env(offset);
         restart_pd(&mut cluster).await;
         for _ in 0..20 {
@@ -111,6 +113,7 @@ async fn run_register_client(db: &Raw, client: u32, started_at: Instant, stop: &
 /// Writes short-lived keys between and after the registers, so that regions keep splitting and merging.
 /// Counts the merges that it observes.
 async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
+    // A register's key is a big-endian `u64`. The ninth byte keeps these keys distinct from them.
     let pair = |n: u8| Pair {
         key: vec![0, 0, 0, 0, 0, 0, n % 2, n, 0].into(),
         value: "x".into(),
@@ -120,7 +123,8 @@ async fn churn(db: &Raw, pd: Pd, merge_count: &Cell<usize>, stop: &Cell<bool>) {
     for second in (0..).take_while(|_| !stop.get()) {
         if second % 12 == 0 {
             // A failed write is harmless: the next round repeats it.
-            let _ = db.put_all(&pairs, 3).await;
+            let ttl_s = 3;
+            let _ = db.put_all(&pairs, ttl_s).await;
         }
         if let Ok(status) = pd.status().await {
             if status.regions.len() < previous_region_count {
@@ -239,9 +243,11 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
             async_commit: true,
             ..Prewrite::default()
         };
-        TxnCall::Prewrite(prewrite, false, max_commit_ts)
+        let one_phase = false;
+        TxnCall::Prewrite(prewrite, one_phase, max_commit_ts)
     };
-    let min_commit_ts = send("early", prewrite("early", 0)).await.min_commit_ts;
+    let no_limit = 0;
+    let min_commit_ts = send("early", prewrite("early", no_limit)).await.min_commit_ts;
     assert!(min_commit_ts > start_ts);
 
     // Repeating a prewrite that succeeded in time returns the same result, even past `max_commit_ts`.
@@ -249,8 +255,9 @@ async fn check_late_async_prewrite_fails_permanently(db: &Txn) {
         send("early", prewrite("early", start_ts)).await.min_commit_ts,
         min_commit_ts
     );
+    // A first prewrite past the limit fails, and so do a retry and a commit.
     assert!(send("late", prewrite("late", start_ts)).await.error.is_some());
-    assert!(send("late", prewrite("late", 0)).await.error.is_some());
+    assert!(send("late", prewrite("late", no_limit)).await.error.is_some());
     assert!(
         send("late", TxnCall::Commit(start_ts, db.now().await))
             .await

@@ -88,7 +88,8 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
     let stop = Cell::new(false);
     let writing = join_all(clients.iter().map(async |db| {
         while !stop.get() {
-            let key = attempt_count.replace(attempt_count.get() + 1).to_be_bytes();
+            let key = attempt_count.get().to_be_bytes();
+            attempt_count.set(attempt_count.get() + 1);
             match db.put(&key, b"x", 0).await {
                 Ok(()) => write_count.set(write_count.get() + 1),
                 // The write was certainly not applied. The count at the end of the test checks this.
@@ -104,6 +105,7 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
         stop.set(true);
     };
     tokio::join!(writing, restarting);
+    // The keys are small big-endian numbers, so they all start with a zero byte.
     let stored = retry_transient(|| clients[0].scan(&[0], &[1], attempt_count.get())).await;
     assert_eq!(stored.unwrap().len(), write_count.get());
 }
@@ -156,7 +158,8 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
         }
         add_fourth_store(&mut cluster, &pd).await;
         until("the store is drained", async || {
-            matches!(pd.change_store("store-1", StoreChange::Drain).await, Ok(0))
+            let remaining_replicas = pd.change_store("store-1", StoreChange::Drain).await;
+            matches!(remaining_replicas, Ok(0))
         })
         .await;
         stop.set(true);
@@ -169,6 +172,7 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
     pd.change_store("store-1", StoreChange::Remove).await.unwrap();
     super::restart_pd(&mut cluster).await;
     assert_eq!(store_status(&pd, "store-1").await, None);
+    // Without the first two stores, every quorum needs the new store's replicas.
     cluster.stores[..2]
         .iter_mut()
         .for_each(crate::common::Server::kill);

@@ -1,5 +1,8 @@
 //! A Percolator client that follows the same steps as TiKV's client-go. At random, it stalls or abandons a
 //! transaction between two steps.
+//!
+//! An account is a list of numbers, and a branch is a group of accounts. Transfer `n` appends `n` to one
+//! account and `-n` to another of the same branch. An audit reads all accounts of a branch.
 
 use std::cell::RefCell;
 
@@ -18,6 +21,8 @@ use super::{
 /// Maximum number of attempts at one call, and at resolving the locks on one key.
 const MAX_ATTEMPTS: usize = 8;
 const RETRY_DELAY_MS: u64 = 100;
+/// The read timestamp that a writer passes when it resolves a lock.
+const NO_READ_TS: u64 = 0;
 /// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
@@ -141,7 +146,8 @@ impl<'a, D: Database> Client<'a, D> {
                 return Some(response.value);
             };
             let lock = error.locked?;
-            if self.resolve(&lock, ts).await? {
+            let may_bypass = self.resolve(&lock, ts).await?;
+            if may_bypass {
                 bypassed_locks.push(lock.lock_version);
             }
         }
@@ -169,6 +175,7 @@ impl<'a, D: Database> Client<'a, D> {
                 self.count_event("LockPushed");
                 return Some(true);
             }
+            // The transaction has ended. A commit timestamp of 0 means that it was rolled back.
             None if status.error.is_none() => status.commit_ts,
             Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
             _ => {
@@ -256,7 +263,7 @@ impl<'a, D: Database> Client<'a, D> {
         let Some(error) = response.error else {
             return Some(response.value);
         };
-        self.resolve(&error.locked?, 0).await;
+        self.resolve(&error.locked?, NO_READ_TS).await;
         None
     }
 
@@ -274,15 +281,15 @@ impl<'a, D: Database> Client<'a, D> {
         };
 
         // The limit is often so close that the commit misses it.
-        let max_commit_ts = self.timestamp().await + compose(MAX_TTL_MS >> self.rng.below(6), 0);
-        let mut batches: Vec<_> = transfer
-            .mutations
-            .chunks(if protocol == CommitProtocol::OnePhase {
-                2
-            } else {
-                1
-            })
-            .collect();
+        let now_ts = self.timestamp().await;
+        let allowed_ms = MAX_TTL_MS >> self.rng.below(6);
+        let max_commit_ts = now_ts + compose(allowed_ms, 0);
+        let keys_per_request = if protocol == CommitProtocol::OnePhase {
+            2
+        } else {
+            1
+        };
+        let mut batches: Vec<_> = transfer.mutations.chunks(keys_per_request).collect();
         // Real clients send the prewrites concurrently, so the secondary sometimes arrives first.
         if self.rng.chance(SECONDARY_FIRST_PER_MILLE) {
             batches.rotate_left(1);
@@ -337,6 +344,7 @@ impl<'a, D: Database> Client<'a, D> {
         conflicting_lock: Option<LockInfo>,
     ) -> Option<TxnOutcome> {
         let start_ts = transfer.prewrite.start_ts;
+        // This check rolls the key back unless it is validly locked or committed.
         let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
         if status.lock.is_some() || status.commit_ts != 0 {
             return None;
@@ -346,7 +354,7 @@ impl<'a, D: Database> Client<'a, D> {
         }
         // Readers ignore pessimistic locks, so writers have to resolve them.
         if let Some(lock) = conflicting_lock.filter(|lock| lock.lock_type() == Op::PessimisticLock) {
-            self.resolve(&lock, 0).await;
+            self.resolve(&lock, NO_READ_TS).await;
         }
         Some(TxnOutcome::Aborted)
     }
@@ -360,6 +368,7 @@ impl<'a, D: Database> Client<'a, D> {
                     self.count_event("TwoPhases");
                     return Some(TxnOutcome::Committed(response.commit_ts));
                 }
+                // A reader has pushed the minimum commit timestamp. Retry with a newer one.
                 Some(error) if error.commit_ts_expired.is_some() => {}
                 Some(_) => return Some(TxnOutcome::Aborted),
             }

@@ -6,7 +6,8 @@
 //! - The dependency graph has no cycle that snapshot isolation forbids (Adya's thesis, 4.3). The `adya` crate
 //!   checks this without using timestamps.
 //!
-//! An audit is a read-only transaction that reads all accounts of a branch.
+//! An audit is a read-only transaction that reads all accounts of a branch. An account is a list of numbers,
+//! and transfer `n` appends `n` to one account and `-n` to another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -166,6 +167,7 @@ impl History {
     fn operations(&self) -> Vec<Value> {
         let unfinished = self.transactions.iter().filter(|(_, txn)| txn.outcome.is_none());
         let mut begun = BTreeSet::new();
+        // A transaction with an unknown outcome has no end event, so it gets one after all the others.
         let events = self.events.iter().chain(unfinished.map(|(txn_id, _)| txn_id));
         let operation = |txn_id: &i64| {
             let txn = &self.transactions[txn_id];
@@ -230,6 +232,7 @@ mod tests {
 
     #[test]
     fn each_check_detects_its_own_anomalies() {
+        // Returns whether the sum, snapshot and cycle checks pass, in that order.
         let passes = |outcome, lists| {
             let history = audited_history(outcome, lists);
             [

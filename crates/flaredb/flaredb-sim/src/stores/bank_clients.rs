@@ -26,6 +26,7 @@ const FAILOVER_PER_MILLE: u64 = 3;
 
 /// What a client asks the simulator to do.
 enum SimRequest {
+    /// Sleeps for this many milliseconds.
     Pause(u64),
     Timestamp,
     Route(Bytes),
@@ -50,6 +51,7 @@ impl Mailbox {
     /// Posts a request and yields once. The result is in the mailbox when the client is polled again.
     async fn submit(&self, request: SimRequest) -> &Mailbox {
         self.request.set(Some(request));
+        // The first poll returns `Pending`, and the second `Ready`.
         let mut next = Poll::Pending;
         std::future::poll_fn(|_| std::mem::replace(&mut next, Poll::Ready(self))).await
     }
@@ -227,6 +229,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
     let requester = Requester::BankClient(client, request_id + 1);
     let round_trip_us = world.service.bank_clients.rng.between(50, 3_000);
     let wait_us = match mailbox.request.take() {
+        // The client has finished.
         None => return,
         Some(SimRequest::Pause(ms)) => ms * MS,
         Some(SimRequest::Timestamp) => {
@@ -240,6 +243,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
             mailbox.route.set(clients::route_admitted(world, &key));
             round_trip_us
         }
+        // The store is down. The client finds no result in its mailbox.
         Some(SimRequest::Propose(store, ..) | SimRequest::ReadBarrier(store, _))
             if world.view(store).is_none() =>
         {
@@ -257,6 +261,7 @@ pub(super) fn resume(world: &mut World<'_, Stores>, client: u32, request_id: u64
     world.schedule(world.now + wait_us, Event::BankClient(client, request_id + 1));
 }
 
+/// Puts a store's reply into the client's mailbox, and resumes the client at the simulated time `at`.
 pub(super) fn handle_reply(
     world: &mut World<'_, Stores>,
     client: u32,
@@ -281,6 +286,7 @@ pub(super) fn handle_reply(
             // stale.
             return resume(world, client, request_id);
         }
+        // A failed request leaves the mailbox empty.
         _ => {}
     }
     world.schedule(at, Event::BankClient(client, request_id));

@@ -26,11 +26,13 @@ const DRIVER_ROUTE_PER_MILLE: u64 = 700;
 enum RawRequest {
     Put(u64),
     Get,
+    /// The expected value and the new one.
     Cas(u64, u64),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct PendingOp {
+    /// The operation's ID.
     op: u64,
     key: u64,
     request: RawRequest,
@@ -147,7 +149,8 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     }
     let clients = &mut world.service.clients;
     let slot = clients.rng.below(ACTIVE_KEYS);
-    let key = world.now / KEY_EPOCH_US * ACTIVE_KEYS + slot;
+    let first_active_key = world.now / KEY_EPOCH_US * ACTIVE_KEYS;
+    let key = first_active_key + slot;
     let bytes = raw_key(key);
     let Some((store, region)) = route_admitted(world, &bytes) else {
         return schedule_next_operation(world, client, world.now + RETRY_DELAY_US);
@@ -265,6 +268,7 @@ pub(super) fn handle_reply(
             (Ok(ApplyResult::Done(swapped)), RawRequest::Cas(old, new)) => {
                 Some(Op::Cas(old, new, Some(swapped)))
             }
+            // The region changed before the command was applied, so the command had no effect.
             (Ok(_), _) => None,
             (Err(error), _) => return world.fail(format!("an answer cannot be read: {error}")),
         },

@@ -1,4 +1,10 @@
 //! The simulated placement driver, and the merge steps that stores take on their own.
+//!
+//! A merge *freezes* its source region until the target *absorbs* it. To abort the merge, the target is
+//! *fenced* by advancing its epoch, and the source is *thawed*.
+//!
+//! `world.view(node)` is a store's state, or `None` while it is down. `world.healed` is set once the simulator
+//! has stopped injecting faults.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -99,18 +105,17 @@ pub(super) fn send_heartbeat(world: &mut World<'_, Stores>, node: NodeId) {
     let delay = world.service.rng.between(200, 600) * MS;
     world.schedule(world.now + delay, Event::Heartbeat(node));
     let is_dropped = !world.healed && chance(world, LOST_HEARTBEAT_PER_MILLE);
-    if is_dropped || world.free_at(node) > world.now {
+    let is_store_busy = world.free_at(node) > world.now;
+    if is_dropped || is_store_busy {
         return;
     }
     let Some(view) = world.view(node) else { return };
     let store = view.store.clone();
     let mut regions = store.regions();
     regions.sort_by(|a, b| a.start.cmp(&b.start));
-    if let Some(pair) = regions
-        .iter()
-        .zip(regions.iter().skip(1))
-        .find(|(low, high)| low.overlaps(&high.start, &high.end))
-    {
+    let mut neighbors = regions.iter().zip(regions.iter().skip(1));
+    let overlapping = neighbors.find(|(low, high)| low.overlaps(&high.start, &high.end));
+    if let Some(pair) = overlapping {
         return world.fail(format!("store {node} holds keys twice: {pair:?}"));
     }
     let now = world.now;
@@ -170,6 +175,7 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
         let map = &world.service.driver.map;
         let mapped_region = map.get(id).map(|entry| &entry.region);
         let is_stale = match store.region(id) {
+            // The replica never received its first snapshot.
             None => mapped_region.is_none_or(|mapped_region| mapped_region.replica(node).is_none()),
             Some(local_region) => {
                 let target = local_region
@@ -183,7 +189,11 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
                     && merge::is_leftover(&local_region, node, mapped_region, region_at_start)
             }
         };
-        if is_stale && world.remove_group(node, id) {
+        if !is_stale {
+            continue;
+        }
+        let is_removed = world.remove_group(node, id);
+        if is_removed {
             set_group_running(world, node, id, false);
             world.faults.add_service_event("LeftoverRemoved", 1);
         }
@@ -337,7 +347,8 @@ fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region:
 pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
     let interval = world.service.rng.between(20, 150) * MS;
     world.schedule(world.now + interval, Event::PlanMergeSteps(node));
-    if world.free_at(node) > world.now {
+    let is_store_busy = world.free_at(node) > world.now;
+    if is_store_busy {
         return;
     }
     let Some(view) = world.view(node) else { return };
@@ -363,17 +374,17 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
         let target = local_target.or_else(|| {
             let mut remote_copies = (1..=world.options().members)
                 .filter_map(|store_id| query_region(world, node, store_id, merging.target));
-            remote_copies.find(|view| merge::merge_status(&source, view) != MergeStatus::Undecided)
+            remote_copies.find(|copy| merge::merge_status(&source, copy) != MergeStatus::Undecided)
         });
         // Find the stores that have both the target and a frozen copy of the source.
         let stores = target.iter().flat_map(|target| &target.replicas).map(|r| r.store);
         let stores = stores.filter(|store_id| {
-            query_region(world, node, *store_id, merging.target).is_some_and(|view| view.id == merging.target)
+            query_region(world, node, *store_id, merging.target).is_some_and(|copy| copy.id == merging.target)
         });
         let is_frozen = |store_id: &NodeId| {
-            let view = query_region(world, node, *store_id, source.id);
+            let source_copy = query_region(world, node, *store_id, source.id);
             world.service.bug == Some(Bug::AbsorbUnfrozen)
-                || view.is_some_and(|view| view.merging == source.merging)
+                || source_copy.is_some_and(|copy| copy.merging == source.merging)
         };
         let ready_stores: BTreeSet<NodeId> = stores.filter(is_frozen).collect();
 

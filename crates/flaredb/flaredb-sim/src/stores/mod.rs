@@ -317,7 +317,8 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
             }
             let applied = world.status(store, region.id).map(|status| status.applied);
             let state = (applied, digest(&view.store, region));
-            if *first_state.get_or_insert_with(|| state.clone()) != state {
+            let expected_state = first_state.get_or_insert_with(|| state.clone());
+            if *expected_state != state {
                 return Some(format!("region {} is not the same on its stores", region.id));
             }
         }
@@ -349,10 +350,8 @@ impl Service for Stores {
 
     fn open(&mut self, boot: &BootContext<'_>) -> Result<(Vec<GroupConfig>, RunningStore), String> {
         let planted = self.bug.and_then(Bug::planted);
-        let initial_region = self
-            .initial_region
-            .replica(boot.node)
-            .map(|_| self.initial_region.clone());
+        let has_initial_replica = self.initial_region.replica(boot.node).is_some();
+        let initial_region = has_initial_replica.then(|| self.initial_region.clone());
         let store = SimulatedStore::open(boot.node, boot.disk, initial_region.as_slice(), planted)?;
         let mut groups = Vec::new();
         for region in store.regions() {
@@ -417,6 +416,7 @@ impl Service for Stores {
     }
 
     fn on_request_lost(world: &mut World<'_, Stores>, requester: Requester) {
+        // A bank client relies on its own timeout, and the driver does not wait for replies.
         if let Requester::Client(client, op) = requester {
             clients::abandon_operation(world, client, op);
         }
@@ -455,6 +455,7 @@ impl Service for Stores {
         check.divergence.clone()
     }
 
+    /// Stores hold different regions, so their digests cannot be compared. `difference` does that per region.
     fn digest(_view: &RunningStore) -> Result<u64, String> {
         Err("regions are compared one by one".to_owned())
     }

@@ -127,6 +127,7 @@ fn check_key_history(
     Ok(())
 }
 
+/// Generates a key's records, the safe points to collect at, and the batch limit.
 fn key_histories() -> impl Strategy<Value = (Vec<WriteKind>, Vec<u64>, usize)> {
     (
         proptest::collection::vec(record(), 0..24),
@@ -148,7 +149,8 @@ enum Violation {
 /// Runs one garbage collection round. Each account acts as its own region, and the bits of `pick` select the
 /// ones to skip.
 fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: usize, violation: Violation) {
-    let mut safe_point = clock.saturating_sub(pick as u64 % 4);
+    let random_lag = pick as u64 % 4;
+    let mut safe_point = clock.saturating_sub(random_lag);
     if violation != Violation::LocksNotResolved {
         let old_locks = db.locks.iter().filter(|(_, lock)| lock.start_ts <= safe_point);
         let old_locks: Vec<(Bytes, Lock)> =
@@ -163,7 +165,11 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
             }
         }
     }
-    for number in (0..ACCOUNTS).filter(|number| pick >> number & 1 == 0) {
+    for number in 0..ACCOUNTS {
+        let is_skipped = (pick >> number) & 1 == 1;
+        if is_skipped {
+            continue;
+        }
         let key = Bytes::from(account(number));
         if safe_point < db.collected.get(&key).copied().unwrap_or(0) {
             continue;
@@ -183,20 +189,27 @@ fn run_gc_round(db: &mut MemoryStore, running: &[Transfer], clock: u64, pick: us
 fn resume_stalled_client(db: &mut MemoryStore, txn: &Transfer, clock: &mut u64) {
     let from = account(txn.plan.from);
     let to = account(txn.plan.to);
-    if txn.step != 2 || txn.plan.asynchronous {
+    let stopped_after_prewrite = txn.step == 2 && !txn.plan.asynchronous;
+    if !stopped_after_prewrite {
         return;
     }
     let value = (txn.balances[0] - txn.plan.amount).to_string();
     let primary = [(from.as_str(), Op::Put, value.as_str())];
     *clock += 1;
-    if db.prewrite_all(&primary, txn.start_ts, false).is_ok()
-        && db.commit(&from, txn.start_ts, *clock).is_ok()
-    {
+    let has_pessimistic_lock = false;
+    let prewritten = db.prewrite_all(&primary, txn.start_ts, has_pessimistic_lock);
+    if prewritten.is_err() {
+        return;
+    }
+    let committed = db.commit(&from, txn.start_ts, *clock);
+    if committed.is_ok() {
         // This may fail if another client has already resolved the lock.
         let _ = db.commit(&to, txn.start_ts, *clock);
     }
 }
 
+/// Interleaves transfers with collection, and checks the total balance. Each element of `order` picks the
+/// transfer that takes the next step.
 fn check_transfers(
     plans: Vec<TransferPlan>,
     order: &[usize],
@@ -237,6 +250,7 @@ fn check_transfers(
             prop_assert_eq!(sum(&mut db, clock), TOTAL);
         }
     }
+    // Check every snapshot that is still readable. The accounts exist from timestamp 2.
     let from = db.collected.values().copied().max().unwrap_or(2);
     for ts in from..=clock + 1 {
         prop_assert_eq!(sum(&mut db, ts), TOTAL, "at {}", ts);

@@ -1,5 +1,8 @@
 //! Tests of the safety checks that stop a request from committing, rolling back or taking over a lock when it
 //! must not.
+//!
+//! Bare numbers are timestamps. An async commit *seals* each lock after its prewrite, and is committed once
+//! all its locks are sealed.
 
 use super::*;
 
@@ -19,6 +22,8 @@ fn with_lock(lock: Lock) -> MemoryStore {
 
 #[test]
 fn a_request_changes_only_the_lock_of_its_own_transaction() {
+    // Each row has a name, the kind of lock that transaction 10 holds, and a request that is made for the
+    // transaction `ts` and returns its changes.
     type Request = fn(&MemoryStore, u64) -> Vec<Change>;
     let requests: [(&str, LockKind, Request); 9] = [
         ("commit", LockKind::Put, |db, ts| {
@@ -28,13 +33,18 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
             rollback(db, &[KEY.into()], ts).unwrap().unwrap_or_default()
         }),
         ("cleanup", LockKind::Put, |db, ts| {
-            cleanup(db, &KEY.into(), ts, 0).unwrap().unwrap_or_default()
+            let ignore_ttl = 0;
+            cleanup(db, &KEY.into(), ts, ignore_ttl)
+                .unwrap()
+                .unwrap_or_default()
         }),
         ("seal", LockKind::Put, |db, ts| {
-            seal(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default().1
+            let (_, changes) = seal(db, &[KEY.into()], ts, 50).unwrap().unwrap_or_default();
+            changes
         }),
         ("heartbeat", LockKind::Put, |db, ts| {
-            heartbeat(db, &KEY.into(), ts, 50).unwrap().unwrap_or_default().1
+            let (_, changes) = heartbeat(db, &KEY.into(), ts, 50).unwrap().unwrap_or_default();
+            changes
         }),
         ("secondaries", LockKind::Put, |db, ts| {
             check_secondaries(db, &[KEY.into()], ts).unwrap().changes
@@ -264,6 +274,7 @@ fn newer_rollback_record_does_not_mask_a_conflict() {
     db.prewrite(KEY, "first", 10).unwrap();
     db.commit(KEY, 10, 20).unwrap();
     db.rollback(KEY, 50).unwrap();
+    // A prewrite must start after the commit at 20. A lock's `for_update_ts` may also equal it.
     for (ts, may_write, may_lock) in [(19, false, false), (20, false, true), (21, true, true)] {
         assert_eq!(db.clone().prewrite(KEY, "second", ts).is_ok(), may_write, "{ts}");
         assert_eq!(db.clone().lock_pessimistic(KEY, 15, ts).is_ok(), may_lock, "{ts}");

@@ -1,5 +1,8 @@
 //! Tests that database, barrier and restore records grant only the intended access, and never release data
 //! that is still needed.
+//!
+//! The rules are each database's access and quotas, of which every store keeps a copy. A barrier holds back
+//! garbage collection. An orphan is a keyspace that the stores have but the leader had no record of.
 
 use chainfire_client::{Op, Txn};
 use flaredb_client::gateway;
@@ -103,6 +106,7 @@ async fn an_unreadable_record_ends_the_term(owner: &StateOwner, client: &Client)
         client.txn(Txn::new().then([Op::delete(key)])).await.unwrap();
     }
 
+    // In protobuf, this sets field 1, the record's version, to 2.
     let version_2 = "\u{8}\u{2}";
     for value in [garbage, version_2] {
         client.put(RESTORE_KEY, value).await.unwrap();
@@ -130,12 +134,12 @@ fn reconcile_request(store: u64, disk: u64) -> ReconcileRequest {
 async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut StateOwner) {
     owner.remove_store(4).await.unwrap();
     for (cluster, store, disk, is_accepted) in [
-        (CLUSTER_ID, 1, 9, false),
-        (CLUSTER_ID, 1, 1, true),
-        (CLUSTER_ID, 4, 4, false),
-        (CLUSTER_ID, 0, 5, false),
-        (CLUSTER_ID + 1, 5, 5, false),
-        (CLUSTER_ID, 5, 5, true),
+        (CLUSTER_ID, 1, 9, false),     // a member's ID with another disk
+        (CLUSTER_ID, 1, 1, true),      // a member
+        (CLUSTER_ID, 4, 4, false),     // removed above
+        (CLUSTER_ID, 0, 5, false),     // no store ID
+        (CLUSTER_ID + 1, 5, 5, false), // another cluster
+        (CLUSTER_ID, 5, 5, true),      // joined after the backup
     ] {
         let request = ReconcileRequest {
             cluster,
@@ -151,6 +155,7 @@ async fn only_a_store_of_this_cluster_is_readmitted(owner: &mut StateOwner) {
 }
 
 async fn only_the_newest_rules_correct_a_database(owner: &mut StateOwner) {
+    // Any other Chainfire cluster ID marks the record as coming from a backup.
     let lost_cluster = owner.term.cluster().restore.chainfire_cluster_id ^ 1;
     let from_backup = DatabaseRecord {
         changed_in_cluster: lost_cluster,
@@ -203,6 +208,7 @@ async fn moving_to_another_project_revokes_credentials_permanently(owner: &mut S
     };
     reset(owner);
     owner.write_database(shop_record()).await.unwrap();
+    // A name is not a project ID.
     owner
         .change_database(move_to(Some("web")))
         .await
@@ -218,6 +224,7 @@ async fn moving_to_another_project_revokes_credentials_permanently(owner: &mut S
         (None, true),
         (Some(first), true),
         (Some(second), false),
+        // Moving back does not make the certificate valid again.
         (Some(first), false),
     ] {
         owner.change_database(move_to(project)).await.unwrap().unwrap();
@@ -271,6 +278,7 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut StateOwner) {
     owner.write_database(orphan).await.unwrap();
     assert!(!is_admitted(owner, TENANT));
     owner.delete_database("shop").await.unwrap().unwrap_err();
+    // A built-in keyspace has this name.
     owner
         .adopt_orphan(adoption(SHOP, "iam"))
         .await
@@ -281,6 +289,7 @@ async fn an_orphan_is_adopted_without_its_credentials(owner: &mut StateOwner) {
     assert!(is_admitted(owner, gateway::IDENTITY));
     assert!(!is_admitted(owner, TENANT));
     assert!(!is_admitted(owner, &shop_client_identity(1)));
+    // The database is no longer an orphan.
     owner
         .adopt_orphan(adoption(SHOP, "other"))
         .await
@@ -351,6 +360,7 @@ async fn a_tenant_advances_and_sees_only_its_own_safe_point(owner: &StateOwner) 
 async fn nothing_is_collected_while_a_store_runs_an_older_release(owner: &StateOwner) {
     // Store 4 is silent, but it may come back.
     set_stores(owner, &[1, 2, 3], &[]);
+    // Collection needs feature level 1. Below it, the reply allows collection only up to timestamp 0.
     for (oldest_level, expected) in [(0, 0), (1, 5)] {
         for (id, store) in &mut owner.term.cluster().stores {
             store.feature_level = if *id == 4 { oldest_level } else { 1 };

@@ -61,6 +61,7 @@ fn removal_request(id: u64) -> RetireRequest {
     }
 }
 
+/// Asks to retire a machine's stores, and returns the effect on store `id`. Store N is on machine `nN`.
 async fn retire(owner: &mut StateOwner, id: u64, request: RetireRequest) -> Outcome {
     let reply = owner.retire(request).await.unwrap();
     let state = state_of(owner, id);
@@ -117,6 +118,7 @@ async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
         assert_eq!(state_of(owner, 4), expected, "{unreported:?}");
     }
 
+    // A learner delays the removal too.
     reset(owner, &[1, 2, 3], ALL_STORES);
     edit_region(owner, 100, |region| {
         region.replicas.push(Replica {
@@ -159,8 +161,10 @@ async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut Sta
 async fn only_the_named_machine_is_removed(owner: &mut StateOwner) {
     for (node, address, remove, expected) in [
         ("n4", "", false, Outcome::Draining),
+        // A part of the machine's name does not match.
         ("n", "192.0.2.5", true, Outcome::Unchanged),
         ("4", "", true, Outcome::Unchanged),
+        // The address alone does.
         ("other", "192.0.2.4", true, Outcome::Removed),
     ] {
         reset(owner, &[1, 2, 3], ALL_STORES);
@@ -178,11 +182,13 @@ async fn a_removal_loses_no_write(owner: &mut StateOwner) {
     for (voters, running, expected) in [
         (&[1, 2, 3][..], ALL_STORES, Outcome::Draining),
         (&[1, 2, 3], &[2, 3, 4], Outcome::Draining),
+        // Store 4, which would take the replicas, is down.
         (&[1, 2, 3], &[1, 2, 3], Outcome::Refused),
         // The only survivor of three voters may have missed writes. The survivor of two voters has all of
         // them.
         (&[1, 2, 3], &[3, 4], Outcome::Refused),
         (&[1, 2], &[2, 3, 4], Outcome::Removed),
+        // No voter that stays is running.
         (&[1, 2], &[1, 3, 4], Outcome::Refused),
         (&[1, 2], &[3, 4], Outcome::Refused),
         (&[1], &[2, 3, 4], Outcome::Refused),
@@ -223,6 +229,7 @@ async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut StateOwner) {
 }
 
 async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwner) {
+    // Store 4 cannot take the replicas while it is draining or stopping.
     reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.record.draining = true);
     drain(owner, "1").await.unwrap_err();
@@ -231,6 +238,7 @@ async fn a_drain_needs_other_stores_and_an_unambiguous_name(owner: &mut StateOwn
     edit_store(owner, 4, |store| store.stopping = true);
     drain(owner, "1").await.unwrap_err();
 
+    // A name that two stores share is ambiguous until one of them is silent.
     let name = "flaredb-1-n1";
     reset(owner, &[1, 2, 3], ALL_STORES);
     edit_store(owner, 4, |store| store.record.name = name.to_owned());
@@ -259,7 +267,8 @@ async fn a_recovery_skips_regions_with_a_quorum(owner: &mut StateOwner) {
 
     let cluster = owner.term.cluster();
     assert!(cluster.regions.get(102).is_none());
-    let replacement = &cluster.regions.find(b"s").unwrap().region;
+    let key_in_region_102 = b"s";
+    let replacement = &cluster.regions.find(key_in_region_102).unwrap().region;
     assert_eq!(replacement.replicas[0].store, 2, "the survivor has the data");
 }
 
@@ -293,6 +302,7 @@ async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut S
         store: 0,
         ..request
     };
+    // Use up IDs 1 to 4, which the fixture's stores took without allocating them.
     owner.alloc(4).await.unwrap().unwrap();
     let reply = owner.join(replaced).await.unwrap().unwrap();
     assert!(!ALL_STORES.contains(&reply.store));
@@ -300,6 +310,7 @@ async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut S
 }
 
 async fn only_current_reports_of_known_stores_are_stored(owner: &mut StateOwner) {
+    // Store 9 is unknown, and version 1 is older than the map's.
     for (store, version, is_stored) in [(9, 3, false), (1, 1, false), (1, 3, true)] {
         reset(owner, &[1, 2, 3], ALL_STORES);
         edit_region(owner, 103, |region| region.epoch.version = 2);
@@ -337,6 +348,7 @@ async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &StateOwner, clie
         this_member: serde_json::from_str::<Member>(own_member).unwrap(),
         grants: Arc::default(),
     };
+    // Without a successor, the leader stays.
     service.hand_over_if_removed(&removal_request(1)).await.unwrap();
 
     client
