@@ -28,7 +28,7 @@ use hearth_service::rest::RestError;
 use hearth_service::tls::Identity;
 use hearth_types::ErrorKind;
 use kindling_client::types::{
-    ClusterSettings, JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, PlannedProcess, SigningRequest,
+    ClusterSettings, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, PlannedProcess, SigningRequest,
     identities,
 };
 use kindling_client::{KindlingClient, Token};
@@ -144,7 +144,7 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
 
     // Fetch the CA certificate, which must match the hash in the token.
     let url = format!("https://{server}");
-    let authority = kindling_client::authority(&url, &token.authority).await?;
+    let authority = kindling_client::fetch_ca_certificate(&url, &token.authority).await?;
     init::create_directories(&layout)?;
     let ca = layout.pki("ca.crt");
     write_private(&ca, authority.as_bytes())?;
@@ -255,7 +255,7 @@ fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
 }
 
 /// Writes the certificates, and fetches the seal key of each service that has one.
-async fn store_credentials(layout: &Layout, url: &str, response: &JoinAnswer) -> Result<()> {
+async fn store_credentials(layout: &Layout, url: &str, response: &JoinResponse) -> Result<()> {
     for process in layout.processes() {
         let issued = response
             .certificates
@@ -299,7 +299,7 @@ async fn retry_while_unavailable<T>(call: impl AsyncFn() -> Result<T, RestError>
 /// Copies the cluster-wide settings and the list of peers into `spec`.
 fn inherit_cluster_settings(
     spec: &mut NodeSpec,
-    response: JoinAnswer,
+    response: JoinResponse,
     settings: Option<ClusterSettings>,
 ) -> Result<()> {
     let peers = response.others.into_iter();

@@ -20,7 +20,7 @@ pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&layout.tls("metrics"))?;
     let raw = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;
-    let names = metrics::names(&raw).await?;
+    let names = metrics::read_metadata(&raw).await?;
     let Some(metric) = command.name else {
         let rows = names.into_iter().map(|(name, metadata)| MetricInfo {
             name,
@@ -41,7 +41,7 @@ pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
 
     // A cumulative value says little by itself, so the table shows its rate.
     let is_cumulative = matches!(metadata.kind.as_str(), "counter" | "histogram");
-    let samples_by_labels = metrics::course(&raw, &metric, since_ms).await?;
+    let samples_by_labels = metrics::read_samples(&raw, &metric, since_ms).await?;
     let series = samples_by_labels.into_iter().map(|(labels, samples)| {
         let points = if is_cumulative {
             rates(&samples)

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant, SystemTime};
 use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
 use iam_client::wire::{SessionRequest, TokenResponse, WhoAmI};
-use iam_client::{AegisClient, DeviceWait, Session};
+use iam_client::{AegisClient, DevicePollResult, Session};
 
 use super::env::Env;
 use super::input::text_file::secret_from_stdin;
@@ -51,7 +51,7 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
         let identity = aegis.with_token(&key).whoami().await?;
-        settings.session = Some(Session::of_api_key(key));
+        settings.session = Some(Session::from_api_key(key));
         save(&settings)?;
         note(format!("acting as {}", identity.subject));
         return suggest_project(env, &identity);
@@ -180,8 +180,8 @@ async fn device_sign_in(aegis: &AegisClient, max_age: Option<u64>) -> Result<Tok
             .device_poll(&authorization.device_code, poll_interval)
             .await?
         {
-            DeviceWait::Done(tokens) => return Ok(tokens),
-            DeviceWait::Pending(next) => poll_interval = next,
+            DevicePollResult::Done(tokens) => return Ok(tokens),
+            DevicePollResult::Pending(next) => poll_interval = next,
         }
     }
     Err(iam_client::ClientError::DeviceExpired.into())

@@ -65,7 +65,7 @@ impl Environment {
             settings.ca = file.clone();
         }
         if let Some(key) = &self.api_key {
-            settings.session = Some(Session::of_api_key(key.clone()));
+            settings.session = Some(Session::from_api_key(key.clone()));
         }
         Ok(settings)
     }

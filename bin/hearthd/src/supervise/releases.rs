@@ -8,7 +8,7 @@ use anyhow::{Context, Result};
 use hearth_disk::durable;
 use hearth_service::format::Format;
 use hearth_service::pki::write_private;
-use kindling_client::release::{FOLDER, Release, SOCKET};
+use kindling_client::release::{RELEASES_DIR, Release, SOCKET};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
@@ -38,7 +38,7 @@ pub(super) struct ReleaseStore {
 
 impl ReleaseStore {
     pub(super) fn open(data_dir: &Path) -> Result<ReleaseStore> {
-        let directory = data_dir.join(KINDLING).join(FOLDER);
+        let directory = data_dir.join(KINDLING).join(RELEASES_DIR);
         let installed = std::env::current_exe().context("cannot find this program")?;
         let fingerprint = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
         let path = directory.join(SELECTION_FILE);
@@ -118,7 +118,7 @@ mod tests {
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let directory = dir.path().join(KINDLING).join(FOLDER);
+        let directory = dir.path().join(KINDLING).join(RELEASES_DIR);
         fs::create_dir_all(&directory).unwrap();
         fs::write(directory.join(SELECTION_FILE), r#"{"version":2}"#).unwrap();
         let error = ReleaseStore::open(dir.path()).err().unwrap().to_string();
@@ -142,7 +142,7 @@ mod tests {
     fn pruning_keeps_the_running_and_previous_releases() {
         let dir = tempfile::tempdir().unwrap();
         let mut store = ReleaseStore::open(dir.path()).unwrap();
-        let [old, previous, running] = [1, 2, 3].map(|byte| Release::of([byte; 32]));
+        let [old, previous, running] = [1, 2, 3].map(|byte| Release::from_sha256([byte; 32]));
         let retained = [
             store.program(&previous),
             store.program(&running),
@@ -169,7 +169,7 @@ mod tests {
         let mut store = reopen().unwrap();
         fs::create_dir_all(&store.directory).unwrap();
         store
-            .update_selection(|selection| selection.running = Release::of([1; 32]))
+            .update_selection(|selection| selection.running = Release::from_sha256([1; 32]))
             .unwrap();
         assert_eq!(reopen().unwrap().running_program(), store.running_program());
         store

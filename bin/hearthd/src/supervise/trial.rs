@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use futures::future::join_all;
 use hearth_node::plan::PlanEntry;
-use kindling_client::release::{Release, Releases, Trial};
+use kindling_client::release::{Release, UpgradeRequest, UpgradeStatus};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 
@@ -41,9 +41,9 @@ impl Supervisor {
             (&mut stream).take(MAX_REQUEST_BYTES).read_to_end(&mut request),
         )
         .await??;
-        let trial: Option<Trial> = serde_json::from_slice(&request)?;
+        let trial: Option<UpgradeRequest> = serde_json::from_slice(&request)?;
         let response = match &trial {
-            Some(Trial { release }) if !self.releases.program(release).is_file() => {
+            Some(UpgradeRequest { release }) if !self.releases.program(release).is_file() => {
                 Err(format!("this machine has no release {release}"))
             }
             _ => Ok(self.status().await),
@@ -51,7 +51,7 @@ impl Supervisor {
         // If the client has disconnected, this write fails and no trial is started.
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
-        if let (Some(Trial { release }), Ok(_)) = (trial, response) {
+        if let (Some(UpgradeRequest { release }), Ok(_)) = (trial, response) {
             self.run_trial(&release).await;
         }
         Ok(())
@@ -88,13 +88,13 @@ impl Supervisor {
         }
     }
 
-    async fn status(&self) -> Releases {
+    async fn status(&self) -> UpgradeStatus {
         let name_if_unready = async |process: &Process| {
             let is_ready = self.probe.is_ready(&process.entry.ready).await;
             (!is_ready).then(|| process.entry.name.clone())
         };
         let selection = self.releases.selection.clone();
-        Releases {
+        UpgradeStatus {
             running: selection.running,
             previous: selection.previous,
             failure: selection.failure,

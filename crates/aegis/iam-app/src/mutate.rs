@@ -100,7 +100,7 @@ impl Aegis {
             let version = self.policy_version().await?;
             self.inner
                 .authorizer
-                .at_least(version.revision, CATCH_UP_TIMEOUT)
+                .wait_for_revision(version.revision, CATCH_UP_TIMEOUT)
                 .await?;
             let Plan {
                 value,
@@ -117,7 +117,11 @@ impl Aegis {
                     tracing::info!(actor = audit_actor.name, action, target, "the policy changed");
                     // Wait so that the next request to this replica sees the change. A timeout is ignored,
                     // because the change is already committed.
-                    let _caught_up = self.inner.authorizer.at_least(revision, CATCH_UP_TIMEOUT).await;
+                    let _caught_up = self
+                        .inner
+                        .authorizer
+                        .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+                        .await;
                     return Ok(WithRevision { value, revision });
                 }
                 Err(StoreError::Conflict) => {}
@@ -171,7 +175,11 @@ impl Aegis {
     /// Waits until the snapshot contains every change that was acknowledged before this call.
     pub(crate) async fn catch_up(&self) -> Result<(), ApiError> {
         let revision = self.policy_version().await?.revision;
-        Ok(self.inner.authorizer.at_least(revision, CATCH_UP_TIMEOUT).await?)
+        Ok(self
+            .inner
+            .authorizer
+            .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+            .await?)
     }
 
     pub(crate) async fn policy_version(&self) -> Result<PolicyVersion, StoreError> {

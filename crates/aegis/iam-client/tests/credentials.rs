@@ -89,7 +89,7 @@ fn each_service_accepts_only_its_audiences() {
     let mut application = service.clone();
     application.audience = "wiki".to_owned();
     let audience_error = || Err(AuthnError::Token(TokenError::Audience));
-    for (config, audience, can_make_credentials) in [
+    for (config, audience, can_create_credentials) in [
         (&service, DEFAULT_AUDIENCE, Ok(false)),
         (&service, DNS_KEYS_AUDIENCE, Ok(true)),
         (&service, CREDENTIALS_AUDIENCE, audience_error()),
@@ -105,7 +105,7 @@ fn each_service_accepts_only_its_audiences() {
         let token = fixture.token(|claims| audience.clone_into(&mut claims.aud));
         let actor = authorizer.authenticate(&token, at(NOW_S));
         let outcome = actor.map(|actor| actor.can_create_credentials());
-        assert_eq!(outcome, can_make_credentials, "{audience} at {config:?}");
+        assert_eq!(outcome, can_create_credentials, "{audience} at {config:?}");
     }
 }
 

@@ -195,7 +195,7 @@ async fn bench_propagation() {
     let mut servers = Vec::new();
     for _ in 0..SERVERS {
         // `sign_in` returns tokens whose audience is Aegis, so these authorizers must accept that audience.
-        let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
+        let config = AuthorizerConfig::new(URL, DOMAIN).for_aegis();
         servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
 
@@ -251,7 +251,7 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
             .await;
         for authorizer in servers {
             authorizer
-                .at_least(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
+                .wait_for_revision(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
                 .await
                 .unwrap();
             let actor = authorizer.authenticate(&token, SystemTime::now());

@@ -16,8 +16,8 @@ use iam_client::wire::{
     SessionRequest, UserChange,
 };
 use iam_client::{
-    AegisClient, AuthnError, Authorizer, AuthorizerConfig, ClientError, Denied, DeviceWait, ResourceRef,
-    Role, Session, certs, trail,
+    AegisClient, AuthnError, Authorizer, AuthorizerConfig, ClientError, Denied, DevicePollResult,
+    ResourceRef, Role, Session, certs, trail,
 };
 use iam_server::{AegisConfig, Config};
 use test_cluster::{Member, Pki};
@@ -307,7 +307,7 @@ async fn permission_changes_reach_the_authorizer(
 
     // `at_least` also returns for a Chainfire revision at which no policy changed.
     let revision = authorizer.revision();
-    assert_eq!(authorizer.at_least(revision, WAIT_TIMEOUT).await, Ok(()));
+    assert_eq!(authorizer.wait_for_revision(revision, WAIT_TIMEOUT).await, Ok(()));
     let check = CheckRequest {
         subject: None,
         action: "iam.user.create".to_owned(),
@@ -316,7 +316,12 @@ async fn permission_changes_reach_the_authorizer(
     };
     let response = root.check(&check).await.unwrap();
     assert!(response.allowed);
-    assert_eq!(authorizer.at_least(response.revision, WAIT_TIMEOUT).await, Ok(()));
+    assert_eq!(
+        authorizer
+            .wait_for_revision(response.revision, WAIT_TIMEOUT)
+            .await,
+        Ok(())
+    );
 }
 
 async fn service_account_lifecycle(root: &AegisClient) {
@@ -360,7 +365,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .await
         .unwrap();
     assert!(
-        matches!(pending, DeviceWait::Pending(pause) if pause == interval),
+        matches!(pending, DevicePollResult::Pending(pause) if pause == interval),
         "{pending:?}"
     );
 
@@ -420,7 +425,7 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
 
     // The CLI gets a session, which it can refresh until it revokes it.
     tokio::time::sleep(interval).await;
-    let DeviceWait::Done(tokens) = client
+    let DevicePollResult::Done(tokens) = client
         .device_poll(&authorization.device_code, interval)
         .await
         .unwrap()
@@ -565,7 +570,9 @@ async fn a_stale_authorizer_denies_writes(mut cluster: Cluster, authorizer: &Aut
     assert_eq!(authorize("vmc.image.import"), Err(Denied::Stale));
     assert_eq!(authorize("vmc.node.list"), Ok(()), "reads must still be allowed");
     assert_eq!(
-        authorizer.at_least(i64::MAX, Duration::from_millis(100)).await,
+        authorizer
+            .wait_for_revision(i64::MAX, Duration::from_millis(100))
+            .await,
         Err(Denied::Stale)
     );
 

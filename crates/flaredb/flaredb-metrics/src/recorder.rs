@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use flaredb_client::metrics::{BLOCK_MS, Block, KEYSPACE, Meaning};
+use flaredb_client::metrics::{BLOCK_MS, Block, KEYSPACE, MetricMetadata};
 use flaredb_client::{Error, Raw};
 use futures::future::join_all;
 use hearth_service::client::{AddressError, ChannelOptions, channel};
@@ -43,7 +43,7 @@ pub(crate) struct Recorder {
     /// The current block of each metric, with the samples since `begin_ms`.
     blocks: BTreeMap<String, Block>,
     /// Type and help text of the metrics, where not yet written in this block period.
-    pending_metadata: BTreeMap<String, Meaning>,
+    pending_metadata: BTreeMap<String, MetricMetadata>,
     begin_ms: u64,
     budget: Budget,
     /// Whether the warning about the size limit has been logged.
@@ -132,13 +132,13 @@ impl Recorder {
         }
 
         // Group the samples of all processes by metric.
-        let mut metrics: BTreeMap<&str, (Meaning, Vec<_>)> = BTreeMap::new();
+        let mut metrics: BTreeMap<&str, (MetricMetadata, Vec<_>)> = BTreeMap::new();
         for ((process, _), text) in self.processes.iter().zip(&texts) {
             let Some(text) = text else {
                 tracing::debug!(process, "does not show its metrics");
                 continue;
             };
-            let mut metadata = Meaning::default();
+            let mut metadata = MetricMetadata::default();
             for line in parse_lines(text) {
                 match line {
                     Line::Help(_, help) => metadata.help = help.to_owned(),
@@ -165,7 +165,7 @@ impl Recorder {
         }
     }
 
-    fn add(&mut self, metric: &str, metadata: &Meaning, labels: &str, at_ms: u64, value: f64) {
+    fn add(&mut self, metric: &str, metadata: &MetricMetadata, labels: &str, at_ms: u64, value: f64) {
         if !self.budget.admit(metric, labels) {
             if !self.over_budget {
                 self.over_budget = true;

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use bytes::Bytes;
-use flaredb_client::Fate;
+use flaredb_client::TxnStatus;
 use flaredb_client::wire::own::{SafePoint, SettleRequest, Settled};
 use flaredb_core::keys::{self, KeyspaceId, Mode};
 use flaredb_core::region::Region;
@@ -188,7 +188,7 @@ impl Collector {
         let request = SettleRequest {
             regions: regions.collect(),
         };
-        match self.store.pd.settle(&request).await {
+        match self.store.pd.sync_safe_points(&request).await {
             Ok(reply) => {
                 let points = reply.keyspaces.into_iter();
                 Some(points.map(|point| (KeyspaceId(point.keyspace), point)).collect())
@@ -274,13 +274,13 @@ impl Collector {
         for (key, primary, start_ts) in locks {
             if !outcomes.contains_key(&start_ts) && !running.contains(&start_ts) {
                 match self.txn_status(region, &primary, start_ts, now).await {
-                    Fate::Running => {
+                    TxnStatus::Running => {
                         running.insert(start_ts);
                     }
-                    Fate::Committed(committed_ts) => {
+                    TxnStatus::Committed(committed_ts) => {
                         outcomes.insert(start_ts, committed_ts);
                     }
-                    Fate::RolledBack => {
+                    TxnStatus::RolledBack => {
                         outcomes.insert(start_ts, 0);
                     }
                 }
@@ -318,20 +318,20 @@ impl Collector {
 
     /// Returns a transaction's status. If it cannot be determined, the transaction counts as running, so its
     /// locks stay and hold back collection.
-    async fn txn_status(&self, region: &Region, primary: &Bytes, start_ts: u64, now: u64) -> Fate {
+    async fn txn_status(&self, region: &Region, primary: &Bytes, start_ts: u64, now: u64) -> TxnStatus {
         if keys::keyspace_of(primary).ok() != region.keyspace() {
             tracing::warn!(
                 region = region.id,
                 start_ts,
                 "a lock's primary key is in another keyspace; keeping the lock and old versions"
             );
-            return Fate::Running;
+            return TxnStatus::Running;
         }
-        match self.store.txn_resolver.of(primary, start_ts, now).await {
+        match self.store.txn_resolver.txn_status(primary, start_ts, now).await {
             Ok(status) => status,
             Err(error) => {
                 tracing::debug!(region = region.id, start_ts, %error, "the fate of a transaction is not known yet");
-                Fate::Running
+                TxnStatus::Running
             }
         }
     }

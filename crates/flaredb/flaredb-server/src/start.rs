@@ -10,7 +10,7 @@ use flaredb_client::wire::own::content_server::ContentServer;
 use flaredb_client::wire::own::peer_server::PeerServer;
 use flaredb_client::wire::own::{JoinReply, JoinRequest, Sender};
 use flaredb_client::wire::tikvpb::tikv_server::TikvServer;
-use flaredb_client::{Fates, Pd};
+use flaredb_client::{LockResolver, Pd};
 use hearth_service::health::{self, Health};
 use hearth_service::server::{BindError, Dispatch, Listener, ServeOptions, serve};
 use hearth_service::tasks::{Kind, RoleFuture, Tasks};
@@ -148,7 +148,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<ServerError> {
             raft: opened.raft,
             rules,
             pd: pd.clone(),
-            txn_resolver: Fates::new(pd.clone(), Some(identity.clone())),
+            txn_resolver: LockResolver::new(pd.clone(), Some(identity.clone())),
             metrics: Metrics::default(),
             waiters: Waiters::default(),
             writes: WriteGate::new(),

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use flaredb_client::wire::errorpb;
 use flaredb_client::wire::kvrpcpb::Context;
-use flaredb_client::{Fates, Pd};
+use flaredb_client::{LockResolver, Pd};
 use flaredb_core::access::Access;
 use flaredb_core::keys::{KeyspaceId, Mode};
 use flaredb_core::region::Region;
@@ -83,7 +83,7 @@ pub(crate) struct StoreInner {
     pub(crate) raft: HostHandle,
     pub(crate) rules: Rules,
     pub(crate) pd: Pd,
-    pub(crate) txn_resolver: Fates,
+    pub(crate) txn_resolver: LockResolver,
     pub(crate) metrics: Metrics,
     pub(crate) waiters: Waiters,
     pub(crate) writes: WriteGate,

@@ -73,7 +73,7 @@ pub(crate) async fn detect_deadlock(
     let report = WaitRequest {
         wait: Some(wait.clone()),
     };
-    match store.pd.wait(&report).await {
+    match store.pd.report_lock_wait(&report).await {
         Ok(reply) if !reply.circle.is_empty() => outcome.errors = vec![deadlock_error(wait, reply.circle)],
         Ok(_) => {}
         Err(error) => tracing::debug!(%error, "deadlocks are not looked for now"),

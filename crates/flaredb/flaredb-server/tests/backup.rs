@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use crate::common::txn::{Txn, delete, put};
 use crate::common::{Cluster, Options, WAIT_TIMEOUT, retry_transient};
-use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
+use flaredb_client::backup::{Backup, BackupError, Header, KeyspaceHandle, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database, DatabaseState};
-use flaredb_client::{Content, Item, KeyspaceId, Mode, Raw};
+use flaredb_client::{Item, KeyspaceCursor, KeyspaceId, Mode, Raw};
 use flaredb_core::keys::DEFAULT;
 use test_env::wait;
 
@@ -56,8 +56,8 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &A
     }
 }
 
-fn subject(cluster: &Cluster, keyspace: KeyspaceId) -> Subject {
-    Subject {
+fn subject(cluster: &Cluster, keyspace: KeyspaceId) -> KeyspaceHandle {
+    KeyspaceHandle {
         pd: cluster.pd(),
         identity: Some(cluster.identity("operator/root")),
         keyspace,
@@ -73,9 +73,9 @@ fn database_named(name: &str) -> Database {
     }
 }
 
-async fn read_all(subject: &Subject) -> Vec<Item> {
+async fn read_all(subject: &KeyspaceHandle) -> Vec<Item> {
     let now = retry_transient(|| subject.pd.timestamp()).await.unwrap();
-    let mut content = Content::new(&subject.pd, subject.identity.clone(), subject.keyspace, now);
+    let mut content = KeyspaceCursor::new(&subject.pd, subject.identity.clone(), subject.keyspace, now);
     let mut items = Vec::new();
     while let Some(item) = content.next().await.unwrap() {
         items.push(item);

@@ -310,7 +310,7 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     for (caller, has_access) in [("tenant/new", true), ("tenant/a", false)] {
         let client = Pd::connect(&endpoints, Some(cluster.identity(caller))).unwrap();
         let request = hold(600);
-        let held = retry_transient(|| client.hold(&request)).await;
+        let held = retry_transient(|| client.set_gc_hold(&request)).await;
         assert_eq!(held.is_ok_and(|from| from <= now), has_access, "{caller}");
     }
     let held_by = || async {
@@ -323,7 +323,7 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
     let client = Pd::connect(&endpoints, Some(cluster.identity("tenant/new"))).unwrap();
     // A TTL of 0 releases the hold.
     let request = hold(0);
-    retry_transient(|| client.hold(&request)).await.unwrap();
+    retry_transient(|| client.set_gc_hold(&request)).await.unwrap();
     assert_eq!(held_by().await, [""; 0]);
 }
 

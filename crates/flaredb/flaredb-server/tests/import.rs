@@ -1,6 +1,6 @@
 //! Import tests. The source is the keyspace DEFAULT of the same cluster, read only through kvproto.
 
-use flaredb_client::backup::Subject;
+use flaredb_client::backup::KeyspaceHandle;
 use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source, SourceTls, Summary};
 use flaredb_client::{KeyspaceId, Mode, Pair, Raw};
 
@@ -9,7 +9,7 @@ use crate::common::{Cluster, pairs, retry_transient};
 
 async fn run_import(
     source: &Source,
-    target: &Subject,
+    target: &KeyspaceHandle,
     on_conflict: OnConflict,
 ) -> Result<Summary, ImportError> {
     Import::open(source).await?.run(target, on_conflict, |_| {}).await
@@ -18,7 +18,7 @@ async fn run_import(
 /// Imports through API V1 and V2, in raw and transactional mode. Expects `default` and `keyspace` to have the
 /// same keys with different values, in several regions.
 pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw, keyspace: KeyspaceId) {
-    let target = Subject {
+    let target = KeyspaceHandle {
         pd: cluster.pd(),
         identity: Some(cluster.identity("operator/root")),
         keyspace,

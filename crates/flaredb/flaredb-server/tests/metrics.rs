@@ -32,7 +32,7 @@ async fn metrics_are_recorded_in_a_private_keyspace() {
         .unwrap();
     let raw = open(&cluster, "service/metrics").await.unwrap();
     wait_for_samples(&raw, 0).await;
-    let names = metrics::names(&raw).await.unwrap();
+    let names = metrics::read_metadata(&raw).await.unwrap();
     assert_eq!(names[METRIC].kind, "gauge");
     assert!(names[METRIC].help.starts_with("Hibernating regions"), "{names:?}");
 
@@ -72,17 +72,18 @@ fn config(cluster: &Cluster) -> flaredb_metrics::Config {
 
 /// Waits until each store has two samples since `since_ms`.
 async fn wait_for_samples(raw: &Raw, since_ms: u64) {
-    let series = wait::until_async(
-        "each store has samples",
-        WAIT_TIMEOUT,
-        async || match metrics::course(raw, METRIC, since_ms).await {
-            Ok(series) if series.len() == 3 && series.values().all(|samples| samples.len() >= 2) => {
-                Ok(series)
-            }
-            other => Err(format!("{other:?}")),
-        },
-    )
-    .await;
+    let series =
+        wait::until_async(
+            "each store has samples",
+            WAIT_TIMEOUT,
+            async || match metrics::read_samples(raw, METRIC, since_ms).await {
+                Ok(series) if series.len() == 3 && series.values().all(|samples| samples.len() >= 2) => {
+                    Ok(series)
+                }
+                other => Err(format!("{other:?}")),
+            },
+        )
+        .await;
     let labels: Vec<_> = series.keys().collect();
     assert_eq!(
         labels,

@@ -1,7 +1,7 @@
 //! Downloads the installation files into memory over plain HTTP, and verifies them against the signed
 //! manifest.
 //!
-//! An [`Order`] is the installation plan from Kindling. It has the files' URL and the manifest's public key.
+//! An [`InstallPlan`] is the installation plan from Kindling. It has the files' URL and the manifest's public key.
 
 use std::fs::File;
 use std::io::Write;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use kindling_client::KindlingClient;
 use kindling_client::manifest::{ARTIFACTS, Artifact, MANIFEST, Manifest, SIGNATURE};
-use kindling_client::metal::Order;
+use kindling_client::metal::InstallPlan;
 use sha2::{Digest, Sha256};
 
 /// Size limit of the manifest and of its signature.
@@ -24,10 +24,14 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Downloads all installation files into `dir`, and returns a log of their sizes and hashes. On success,
 /// every file matches the signed manifest.
-pub(crate) async fn download_all(kindling: &KindlingClient, order: &Order, dir: &Path) -> Result<String> {
+pub(crate) async fn download_all(
+    kindling: &KindlingClient,
+    order: &InstallPlan,
+    dir: &Path,
+) -> Result<String> {
     let text = download_small_file(kindling, order, MANIFEST).await?;
     let signature = String::from_utf8(download_small_file(kindling, order, SIGNATURE).await?)?;
-    let manifest = Manifest::verified(&text, &signature, &order.key)?;
+    let manifest = Manifest::verify_and_parse(&text, &signature, &order.key)?;
     let mut log = String::new();
     for name in ARTIFACTS {
         let artifact = manifest.artifacts.iter().find(|artifact| artifact.name == name);
@@ -42,12 +46,12 @@ pub(crate) async fn download_all(kindling: &KindlingClient, order: &Order, dir: 
 }
 
 /// Downloads the manifest or its signature in a single attempt.
-async fn download_small_file(kindling: &KindlingClient, order: &Order, name: &str) -> Result<Vec<u8>> {
+async fn download_small_file(kindling: &KindlingClient, order: &InstallPlan, name: &str) -> Result<Vec<u8>> {
     let url = format!("{}/{name}", order.artifacts);
     let read_body = async {
         let mut download = kindling.download(&url, 0).await?;
         let mut text = vec![];
-        while let Some(chunk) = download.piece().await? {
+        while let Some(chunk) = download.next_chunk().await? {
             text.extend_from_slice(chunk.as_ref());
             ensure!(text.len() <= MAX_MANIFEST_BYTES, "`{name}` is too long");
         }
@@ -67,7 +71,7 @@ struct PartialDownload {
 /// Downloads one file to `path`, resuming after broken connections, and checks its hash.
 async fn download_artifact(
     kindling: &KindlingClient,
-    order: &Order,
+    order: &InstallPlan,
     artifact: &Artifact,
     path: &Path,
 ) -> Result<()> {
@@ -108,7 +112,7 @@ impl PartialDownload {
         let download = tokio::time::timeout(IDLE_TIMEOUT, kindling.download(url, self.size_bytes)).await;
         let mut download = download.context("timed out waiting for a response")??;
         while self.size_bytes < limit {
-            let chunk = tokio::time::timeout(IDLE_TIMEOUT, download.piece()).await;
+            let chunk = tokio::time::timeout(IDLE_TIMEOUT, download.next_chunk()).await;
             let Some(chunk) = chunk.context("the download stalled")?? else {
                 break;
             };
@@ -196,8 +200,8 @@ mod tests {
         (files, key.public())
     }
 
-    fn order(artifacts: String, key: String) -> Order {
-        Order {
+    fn order(artifacts: String, key: String) -> InstallPlan {
+        InstallPlan {
             node: "node07".parse().unwrap(),
             disk: "A".into(),
             wipe: false,

@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use kindling_client::metal::{Devices, Disk, DiskIds, Facts, Interface};
+use kindling_client::metal::{Devices, Disk, DiskIds, HardwareInventory, Interface};
 
 use crate::disk;
 
@@ -225,7 +225,7 @@ impl Host {
     }
 
     /// Collects the hardware inventory that an administrator sees before approving the machine.
-    pub(crate) fn facts(&self) -> Facts {
+    pub(crate) fn facts(&self) -> HardwareInventory {
         let read_dmi = |name: &str| read_attribute(&self.sys.join("class/dmi/id").join(name));
         let memory = fs::read_to_string(self.proc.join("meminfo")).unwrap_or_default();
         let kib = memory
@@ -237,7 +237,7 @@ impl Host {
             .lines()
             .filter(|line| line.starts_with("processor"))
             .count();
-        Facts {
+        HardwareInventory {
             model: format!("{} {}", read_dmi("sys_vendor"), read_dmi("product_name"))
                 .trim()
                 .to_owned(),

@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_service::pki::write_private;
 use kindling_client::KindlingClient;
 use kindling_client::metal::layout::Layout;
-use kindling_client::metal::{Claim, Order, Outcome, Report, Step};
+use kindling_client::metal::{InstallPlan, InstallerCredentials, Outcome, Report, Step};
 
 use crate::host::Host;
 use crate::retry::with_retries;
@@ -28,14 +28,14 @@ pub(crate) struct Installer<'a> {
     /// `ADDRESS:PORT` of the Kindling server through which the installed system will join.
     pub(crate) kindling_address: &'a str,
     /// The MAC address and secret with which this machine authenticates to Kindling.
-    pub(crate) claim: Claim,
+    pub(crate) claim: InstallerCredentials,
     /// In-memory directory for the downloaded files.
     pub(crate) download_dir: &'a Path,
 }
 
 impl Installer<'_> {
     /// Runs all installation steps, from verifying the manifest to making the disks bootable.
-    pub(crate) async fn install(&self, order: &Order, layout: &Layout) -> Result<()> {
+    pub(crate) async fn install(&self, order: &InstallPlan, layout: &Layout) -> Result<()> {
         let download = fetch::download_all(self.kindling, order, self.download_dir);
         self.run_step(Step::Verify, download).await?;
         let storage = self

@@ -33,7 +33,9 @@ use clap::Parser;
 use hearth_service::pki::write_private;
 use hearth_types::ErrorKind;
 use kindling_client::KindlingClient;
-use kindling_client::metal::{Action, Claim, Hello, Installation, Registration, fingerprint};
+use kindling_client::metal::{
+    Action, BasicRegistration, Installation, InstallerCredentials, Registration, fingerprint,
+};
 use sha2::{Digest, Sha256};
 
 mod boot;
@@ -99,7 +101,7 @@ fn new_secret() -> String {
 }
 
 /// Prints the machine's MAC address and fingerprint on the console, so that an administrator can identify it.
-fn print_identity(claim: &Claim) {
+fn print_identity(claim: &InstallerCredentials) {
     println!(
         "hearth: machine {}, fingerprint {}",
         claim.machine,
@@ -119,7 +121,7 @@ async fn run(command_line: &Path) -> Result<()> {
         .disks()
         .iter()
         .find_map(|local_disk| disk::read_secret(&local_disk.device));
-    let claim = Claim {
+    let claim = InstallerCredentials {
         machine: settings.machine.clone(),
         secret: saved_secret.clone().unwrap_or_else(new_secret),
     };
@@ -198,12 +200,12 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
                 Some(ErrorKind::NotFound | ErrorKind::InvalidArgument)
             ) =>
         {
-            let hello = Hello {
+            let hello = BasicRegistration {
                 machine: registration.claim.machine,
                 secret: registration.claim.secret,
                 facts: registration.facts,
             };
-            Ok(installer.kindling.hello(&hello).await?.into())
+            Ok(installer.kindling.register_basic(&hello).await?.into())
         }
         action => Ok(action?),
     }
@@ -215,7 +217,7 @@ async fn connect(settings: &Settings) -> Result<KindlingClient> {
     let url = format!("https://{}", settings.kindling);
     let mut has_printed_error = false;
     let authority = loop {
-        match kindling_client::authority(&url, &settings.authority).await {
+        match kindling_client::fetch_ca_certificate(&url, &settings.authority).await {
             Ok(authority) => break authority,
             Err(error) if !has_printed_error => {
                 println!("hearth: {:#}; retrying", anyhow::Error::from(error))

@@ -41,7 +41,7 @@ pub(crate) struct System<'a> {
 pub(crate) fn image_id(files: &Path) -> Result<String> {
     let mut digest = Sha256::new();
     std::io::copy(&mut fs::File::open(files.join(SYSTEM))?, &mut digest)?;
-    Ok(Release::of(digest.finalize().into()).to_string())
+    Ok(Release::from_sha256(digest.finalize().into()).to_string())
 }
 
 impl System<'_> {

@@ -61,7 +61,7 @@ pub(crate) fn app(chainfire: &Chainfire, iam: &TestWorld) -> App {
         releases_dir: chainfire
             .directory()
             .join("kindling")
-            .join(kindling_client::release::FOLDER),
+            .join(kindling_client::release::RELEASES_DIR),
         address,
         registration_limiter: RegistrationLimiter::default(),
         bmcs: Bmcs::new(&client, Sealer::new(AEGIS_KEY), &chainfire.tasks, is_drill),

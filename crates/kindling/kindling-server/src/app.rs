@@ -12,7 +12,7 @@ use hearth_service::tls::Identity;
 use hearth_types::Name;
 use iam_client::{Authorizer, OpContext, ResourceRef};
 use kindling_client::cluster::Membership;
-use kindling_client::types::{MachineDetails, Neighbour, SealKey};
+use kindling_client::types::{ControlPlaneNode, MachineDetails, SealKey};
 
 use crate::config::Kindling;
 use crate::metal::RegistrationLimiter;
@@ -84,18 +84,18 @@ impl App {
     /// Returns the currently trusted CA certificates.
     pub(crate) fn ca_certificates(&self) -> Result<CaCertificates, ApiError> {
         let result = std::fs::read_to_string(&self.identity.files().ca).and_then(|pem| {
-            let pinned = kindling_client::pinned(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
+            let pinned = kindling_client::pinned_der(&pem).ok_or(std::io::ErrorKind::InvalidData)?;
             Ok(CaCertificates { pem, pinned })
         });
         result.map_err(|error| ApiError::internal("reading the CA certificate", error))
     }
 
     /// The nodes that have joined and run the control plane.
-    pub(crate) async fn control_plane(&self) -> Result<Vec<Neighbour>, ApiError> {
+    pub(crate) async fn control_plane(&self) -> Result<Vec<ControlPlaneNode>, ApiError> {
         let machines = self.store.machines().await?.into_iter();
         let nodes = machines.filter_map(|(node, stored)| match stored.value.stage {
             Stage::Joined { address, .. } if stored.value.roles.has_control_plane() => {
-                Some(Neighbour { node, address })
+                Some(ControlPlaneNode { node, address })
             }
             _ => None,
         });

@@ -83,7 +83,7 @@ async fn a_restore_removes_the_other_machines_once() {
 #[tokio::test]
 async fn a_release_is_stored_only_if_its_checksum_matches() {
     let directory = tempfile::tempdir().unwrap();
-    let release = Release::of(Sha256::digest("program").into());
+    let release = Release::from_sha256(Sha256::digest("program").into());
     for (upload, is_stored, file_count) in [("progra", false, 0), ("program", true, 1)] {
         let result = store_release(directory.path(), &release, upload.into()).await;
         assert_eq!(result.is_ok(), is_stored);

@@ -12,8 +12,8 @@ use hearth_types::Name;
 use iam_client::OpContext;
 use kindling_client::cluster::Membership;
 use kindling_client::types::{
-    JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MachineDetails, MachinePage, MadeToken, SealKey,
-    TokenRequest,
+    CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse, MachineDetails, MachinePage,
+    SealKey, TokenRequest,
 };
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -89,12 +89,12 @@ async fn get_authority(State(app): State<App>) -> Result<String, ApiError> {
 ///
 /// The token admits one machine, once, with the given roles. It replaces an unused token for the same node.
 #[utoipa::path(post, path = "/v1/tokens", tag = "machines", request_body = TokenRequest,
-    responses((status = 201, body = MadeToken), (status = 409, description = "The node is already in the cluster")))]
+    responses((status = 201, body = CreatedJoinToken), (status = 409, description = "The node is already in the cluster")))]
 async fn create_token(
     ctx: OpContext,
     State(app): State<App>,
     Json(request): Json<TokenRequest>,
-) -> Result<(StatusCode, Json<MadeToken>), ApiError> {
+) -> Result<(StatusCode, Json<CreatedJoinToken>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_token(&ctx, &request).await?)))
 }
 
@@ -114,13 +114,13 @@ async fn get_join_plan(
 ///
 /// Exchanges a join token for certificates. A retry with the same keys returns the same certificates.
 #[utoipa::path(post, path = "/v1/join", tag = "joining", request_body = JoinRequest,
-    responses((status = 200, body = JoinAnswer),
+    responses((status = 200, body = JoinResponse),
         (status = 403, description = "The token is unknown, expired or used, or does not grant a requested process")))]
 async fn join(
     State(app): State<App>,
     ConnectInfo(source): ConnectInfo<SocketAddr>,
     Json(request): Json<JoinRequest>,
-) -> Result<Json<JoinAnswer>, ApiError> {
+) -> Result<Json<JoinResponse>, ApiError> {
     app.join(&request, source.ip().to_canonical()).await.map(Json)
 }
 

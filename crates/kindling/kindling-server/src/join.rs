@@ -15,7 +15,7 @@ use iam_client::wire::IssueRequest;
 use iam_client::{AegisClient, ClientError, Creator, OpContext, ResourceRef};
 use kindling_client::Token;
 use kindling_client::types::{
-    Certificate, ClusterSettings, JoinAnswer, JoinPlan, JoinPlanRequest, JoinRequest, MadeToken,
+    Certificate, ClusterSettings, CreatedJoinToken, JoinPlan, JoinPlanRequest, JoinRequest, JoinResponse,
     PlannedProcess, TokenRequest,
 };
 
@@ -92,7 +92,7 @@ impl App {
         &self,
         ctx: &OpContext,
         request: &TokenRequest,
-    ) -> Result<MadeToken, ApiError> {
+    ) -> Result<CreatedJoinToken, ApiError> {
         ctx.check("vmc.node.update", &ResourceRef::Root)?;
         let ttl_s = request.ttl_s.unwrap_or(DEFAULT_TTL_S);
         if !TTL_RANGE_S.contains(&ttl_s) {
@@ -119,7 +119,7 @@ impl App {
         ttl_s: u64,
         actor_name: &str,
         creator: Option<Creator>,
-    ) -> Result<MadeToken, ApiError> {
+    ) -> Result<CreatedJoinToken, ApiError> {
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
@@ -160,7 +160,7 @@ impl App {
             let is_stored = self.store.put(&node, revision, &record).await?;
             if is_stored {
                 tracing::info!(%node, roles = roles.names().join(","), by = actor_name, expires_s, "join token created");
-                return Ok(MadeToken {
+                return Ok(CreatedJoinToken {
                     token: token.to_string(),
                     node,
                     expires_s,
@@ -212,7 +212,7 @@ impl App {
     /// Each pass of the loop advances the stored record by one stage. The record is bound to the machine's
     /// keys before any certificate is signed, so a token never yields certificates for two sets of keys.
     /// After a crash, the same request continues from the stored stage.
-    pub(crate) async fn join(&self, request: &JoinRequest, source: IpAddr) -> Result<JoinAnswer, ApiError> {
+    pub(crate) async fn join(&self, request: &JoinRequest, source: IpAddr) -> Result<JoinResponse, ApiError> {
         let node = &request.node;
         if request.address != source {
             let message = format!(
@@ -324,10 +324,10 @@ impl App {
         node: &Name,
         machine: String,
         certificates: Vec<Certificate>,
-    ) -> Result<JoinAnswer, ApiError> {
+    ) -> Result<JoinResponse, ApiError> {
         let mut others = self.control_plane().await?;
         others.retain(|other| other.node != *node);
-        Ok(JoinAnswer {
+        Ok(JoinResponse {
             machine,
             domain: self.config.domain.clone(),
             issuer: self.config.aegis_url.clone(),

@@ -128,7 +128,10 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             identity: identity.clone(),
             address: SocketAddr::new(address, config.kindling.listen.port()),
             config: config.kindling,
-            releases_dir: config.service.data_dir.join(kindling_client::release::FOLDER),
+            releases_dir: config
+                .service
+                .data_dir
+                .join(kindling_client::release::RELEASES_DIR),
             registration_limiter: RegistrationLimiter::default(),
             bmcs: crate::bmc::Bmcs::new(&client, sealer, &tasks, identity.is_drill()),
         });

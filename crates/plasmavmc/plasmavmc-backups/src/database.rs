@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
-use flaredb_client::backup::{BackupError, Subject, save};
+use flaredb_client::backup::{BackupError, KeyspaceHandle, save};
 use flaredb_client::wire::own::{Database, DatabaseState};
 use flaredb_client::{KeyspaceId, Pd};
 use hearth_backup::{BackupWriter, CHUNK_BYTES, scratch_file};
@@ -202,7 +202,7 @@ pub(crate) async fn dump(
     identity: &Identity,
     database: &Database,
 ) -> Result<File, ApiError> {
-    let subject = Subject {
+    let subject = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity.clone()),
         keyspace: KeyspaceId(database.keyspace),

@@ -488,12 +488,12 @@ pub async fn delete(
             // `revision`.
             change.guards.push(
                 Compare::mod_revision(backups::BACKUPS_PREFIX)
-                    .of_prefix()
+                    .with_prefix()
                     .less(revision + 1),
             );
             change.guards.push(
                 Compare::create_revision(plasmavmc_store::jobs::JOBS)
-                    .of_prefix()
+                    .with_prefix()
                     .less(revision + 1),
             );
             change.writes.extend([

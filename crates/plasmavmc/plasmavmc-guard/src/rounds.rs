@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use chainfire_client::{Client, ClientConfig, LeaderAnswer, Member};
+use chainfire_client::{Client, ClientConfig, LeaderProbeResult, Member};
 use hearth_service::clock::next_tick;
 use hearth_service::tasks::chain;
 use hearth_service::tls::Identity;
@@ -65,7 +65,7 @@ pub(crate) async fn poll_leaders(identity: Identity, shared: Arc<Shared>) {
             }
             if let Some(chainfire) = &chainfire {
                 let began_ms = now_ms();
-                let answers = chainfire.ask_leaders(ROUND_TIMEOUT).await;
+                let answers = chainfire.probe_leaders(ROUND_TIMEOUT).await;
                 let mut responses: Vec<MemberResponse> =
                     answers.into_iter().map(to_member_response).collect();
                 // Members that were not polled count as silent.
@@ -95,12 +95,12 @@ fn is_round_due(without_renewal_ms: Option<u64>, has_guests: bool) -> bool {
     }
 }
 
-const fn to_member_response(answer: LeaderAnswer) -> MemberResponse {
+const fn to_member_response(answer: LeaderProbeResult) -> MemberResponse {
     match answer {
-        LeaderAnswer::Nothing => MemberResponse::Nothing,
-        LeaderAnswer::Refused => MemberResponse::Refused,
-        LeaderAnswer::Leader => MemberResponse::Leader,
-        LeaderAnswer::NoLeader { for_ms } => MemberResponse::NoLeader { for_ms },
+        LeaderProbeResult::Nothing => MemberResponse::Nothing,
+        LeaderProbeResult::Refused => MemberResponse::Refused,
+        LeaderProbeResult::Leader => MemberResponse::Leader,
+        LeaderProbeResult::NoLeader { for_ms } => MemberResponse::NoLeader { for_ms },
     }
 }
 

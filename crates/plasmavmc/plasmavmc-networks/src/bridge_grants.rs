@@ -103,7 +103,7 @@ pub(crate) async fn check_withdrawn(
     }
     let unchanged_guard = |prefix| {
         Compare::mod_revision(format!("{prefix}{}/", bridge.number))
-            .of_prefix()
+            .with_prefix()
             .less(revision + 1)
     };
     Ok([keys::NETWORK_ADDRESSES, keys::STATIC_IPV6]

@@ -86,7 +86,7 @@ impl StreamLimiter {
         {
             slots.push(self.acquire_slot(tenant, MAX_PER_TENANT, "you have")?);
             // Only members count, so that an outsider cannot use up a project's slots.
-            if let Some(project) = project.filter(|project| access.sees(project.id)) {
+            if let Some(project) = project.filter(|project| access.can_see_project(project.id)) {
                 let holder = format!("project `{}` has", project.name);
                 slots.push(self.acquire_slot(
                     format!("{}/{operation}", project.id),

@@ -6,7 +6,7 @@ use std::io::{self, BufReader, BufWriter};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
-use flaredb_client::backup::{Backup, BackupError, Header, Subject, Totals, save};
+use flaredb_client::backup::{Backup, BackupError, Header, KeyspaceHandle, Totals, save};
 use flaredb_client::wire::own::{CreateRequest, Database};
 use flaredb_client::{Error, Pd, physical_ms};
 use hearth_disk::durable;
@@ -160,7 +160,7 @@ pub(super) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, f
         ..Database::default()
     });
     let partial_file = PartialFile::create(file.with_added_extension("part"))?;
-    let subject = Subject {
+    let subject = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,
@@ -208,7 +208,7 @@ pub(super) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
         }
         result => result.map_err(flaredb_failure)?,
     };
-    let subject = Subject {
+    let subject = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,

@@ -1,7 +1,7 @@
 //! `hearth db import`: copies the keys of another cluster into a database.
 
 use anyhow::Result;
-use flaredb_client::backup::Subject;
+use flaredb_client::backup::KeyspaceHandle;
 use flaredb_client::import::{ApiVersion, Import, ImportError, OnConflict, Source, SourceTls, Summary};
 use flaredb_client::wire::own::CreateRequest;
 use flaredb_client::{Error, Mode};
@@ -116,7 +116,7 @@ pub(super) async fn run(env: &Env, args: DbImport) -> Result<()> {
         note("TTLs are not copied; if the source has `enable-ttl`, run the import with --api v1ttl");
     }
 
-    let target = Subject {
+    let target = KeyspaceHandle {
         pd,
         identity: Some(identity),
         keyspace,

@@ -39,7 +39,7 @@ pub(super) async fn create(
     env: &Env,
     client: &DnsClient,
     key: &CreateKey,
-) -> Result<flashdns_client::types::MadeKey> {
+) -> Result<flashdns_client::types::CreatedTsigKey> {
     match client.create_key_with(key).await {
         Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
             let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;

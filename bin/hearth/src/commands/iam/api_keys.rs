@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use hearth_service::clock::now_ms;
-use iam_client::wire::{ApiKeyView, Limit, NewApiKey};
+use iam_client::wire::{AccessLimit, ApiKeyView, NewApiKey};
 
 use super::authorization::scope_or_current_project;
 use super::duration::format_duration;
@@ -40,7 +40,7 @@ pub(super) async fn run(env: &Env, command: Key) -> Result<()> {
         } => {
             let limit = match role {
                 None => None,
-                Some(role) => Some(Limit {
+                Some(role) => Some(AccessLimit {
                     role,
                     on: scope_or_current_project(env, ScopeArgs { on })?,
                 }),

@@ -6,8 +6,9 @@ use std::path::Path;
 
 use anyhow::Result;
 use iam_client::wire::{
-    Boundary as WireBoundary, CheckRequest, DenyView, Difference, FolderMove, FolderView, Found, Given,
-    Limit, NewDeny, NewFolder, NewOrganisation, OnWhich, OrganisationView, Simulate, WhatCan, WhoCan,
+    AccessLimit, AssumedAttributes, Boundary as WireBoundary, CheckRequest, DecisionChange, DenyView,
+    FolderMove, FolderView, NewDeny, NewFolder, NewOrganisation, OrganisationView, PermissionSearch,
+    ScopeSearch, SearchResults, SimulationRequest, SubjectSearch,
 };
 use iam_client::{Condition, Hours};
 use serde::Serialize;
@@ -56,7 +57,7 @@ impl Row for DenyView {
     }
 }
 
-impl Row for Difference {
+impl Row for DecisionChange {
     const HEADER: &'static [&'static str] = &["subject", "action", "scope", "result"];
     fn cells(&self) -> Vec<String> {
         let decision = if self.allowed { "allowed" } else { "denied" };
@@ -149,16 +150,16 @@ pub(super) fn scope_or_current_project(env: &Env, scope: ScopeArgs) -> Result<St
 
 /// Returns the request attributes (time, source address, MFA age) that a query assumes when it evaluates
 /// conditions.
-fn request_attributes(args: &AssumedContextArgs) -> Given {
-    Given {
+fn request_attributes(args: &AssumedContextArgs) -> AssumedAttributes {
+    AssumedAttributes {
         time_s: args.at,
         source: args.source,
         mfa_age_s: args.mfa_age,
-        ..Given::default()
+        ..AssumedAttributes::default()
     }
 }
 
-fn print_query_results(env: &Env, results: Found) -> Result<()> {
+fn print_query_results(env: &Env, results: SearchResults) -> Result<()> {
     let items: Vec<QueryResultRow> = results.items.into_iter().map(QueryResultRow).collect();
     env.out.list(&items)
 }
@@ -203,7 +204,12 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         } => {
             let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
-            print_query_results(env, aegis.who_can(&WhoCan { action, on, given }).await?)
+            print_query_results(
+                env,
+                aegis
+                    .search_subjects(&SubjectSearch { action, on, given })
+                    .await?,
+            )
         }
         Iam::WhatCan {
             subject,
@@ -212,7 +218,12 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         } => {
             let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
-            print_query_results(env, aegis.what_can(&WhatCan { subject, on, given }).await?)
+            print_query_results(
+                env,
+                aegis
+                    .search_permissions(&PermissionSearch { subject, on, given })
+                    .await?,
+            )
         }
         Iam::OnWhich {
             action,
@@ -220,20 +231,20 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
             attributes,
         } => {
             let given = request_attributes(&attributes);
-            let request = OnWhich {
+            let request = ScopeSearch {
                 subject,
                 action,
                 given,
             };
-            print_query_results(env, aegis.on_which(&request).await?)
+            print_query_results(env, aegis.search_scopes(&request).await?)
         }
         Iam::Simulate { file } => simulate(env, &file).await,
         Iam::Narrow { role, scope } => {
-            let limit = Limit {
+            let limit = AccessLimit {
                 role,
                 on: scope_or_current_project(env, scope)?,
             };
-            let token = aegis.narrow(&limit).await?;
+            let token = aegis.create_restricted_token(&limit).await?;
             let fields = [
                 ("token", token.access_token.clone()),
                 ("seconds", token.expires_in.to_string()),
@@ -269,7 +280,7 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
 
 async fn simulate(env: &Env, file: &Path) -> Result<()> {
     let text = text_file::read_up_to("list of changes", file, MAX_CHANGES_FILE_BYTES)?;
-    let request: Simulate = serde_json::from_str(&text).map_err(|error| {
+    let request: SimulationRequest = serde_json::from_str(&text).map_err(|error| {
         invalid_argument(
             format!("invalid list of changes: {error}"),
             "see docs/guides/identity.md for the format",
@@ -364,7 +375,7 @@ async fn boundary(env: &Env, command: Boundary) -> Result<()> {
     let (subject, limit) = match command {
         Boundary::Set { subject, role, scope } => {
             let on = scope_or_current_project(env, scope)?;
-            (subject, Some(Limit { role, on }))
+            (subject, Some(AccessLimit { role, on }))
         }
         Boundary::Clear { subject } => (subject, None),
     };

@@ -3,7 +3,7 @@
 use anyhow::Result;
 use hearth_types::ErrorKind;
 use iam_client::wire::{
-    ClaimMapping, ClientSecret, ClientSettings, OAuthClient, OAuthClientCreate, OAuthClientUpdate,
+    ClaimMapping, ClientSecretRequest, ClientSettings, OAuthClient, OAuthClientCreate, OAuthClientUpdate,
     RoleMapping,
 };
 
@@ -246,7 +246,7 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
                 .await
                 .map_or_else(|_| name.to_string(), |client| client_id(&client));
             let created = aegis
-                .create_program_secret(name.as_ref(), &ClientSecret { keep_old })
+                .create_oauth_client_secret(name.as_ref(), &ClientSecretRequest { keep_old })
                 .await?;
             env.out.show(
                 &created,
@@ -255,12 +255,12 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
         }
         Client::Keys { name, files } => {
             let keys = public_keys(&files)?;
-            aegis.set_program_keys(name.as_ref(), &keys).await?;
+            aegis.set_oauth_client_keys(name.as_ref(), &keys).await?;
             note(format!("`{name}` has {} public keys", keys.keys.len()));
             Ok(())
         }
         Client::Delete { name } => {
-            aegis.delete_program(name.as_ref()).await?;
+            aegis.delete_oauth_client(name.as_ref()).await?;
             note(format!("deleted the OAuth client `{name}`"));
             Ok(())
         }

@@ -30,9 +30,9 @@ impl Row for SignInView {
 pub(super) async fn run(env: &Env, command: Session) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Session::List { user } => env.out.list(&aegis.sign_ins(user.as_deref()).await?),
+        Session::List { user } => env.out.list(&aegis.sessions(user.as_deref()).await?),
         Session::End { id, user } => {
-            aegis.end_sign_in(user.as_deref(), &id).await?;
+            aegis.end_session(user.as_deref(), &id).await?;
             note(format!("revoked the session {id}"));
             Ok(())
         }

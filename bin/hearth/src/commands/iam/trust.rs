@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use iam_client::AegisClient;
-use iam_client::certs::FIRST_REPORT;
+use iam_client::certs::FIRST_REPORT_TIMEOUT;
 use iam_client::wire::{self, AuthorityChange, AuthorityStep};
 
 use crate::cli::iam::{Authority, FederatedIdentityArgs, Force, Issuer, Link};
@@ -83,7 +83,7 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
         // newly started processes time to send one.
         let mut progress = Progress::new();
         progress.show("waiting for processes that have just started");
-        tokio::time::sleep(FIRST_REPORT).await;
+        tokio::time::sleep(FIRST_REPORT_TIMEOUT).await;
     }
     if step != AuthorityStep::Prepare && !force {
         wait_for_processes(env).await?;

@@ -112,7 +112,7 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             show(env, &approved).await
         }
         Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?).await,
-        Command::Forget { machine } => Ok(kindling().await?.forget_metal(&machine).await?),
+        Command::Forget { machine } => Ok(kindling().await?.delete_metal(&machine).await?),
         Command::Os(command) => os::run(env, data, command).await,
         Command::Bmc(command) => bmc::run(env, command).await,
         Command::Log { machine } => {

@@ -4,7 +4,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authz::{Cap, Change, Node, Subject};
-use iam_client::wire::{Boundary, Limit};
+use iam_client::wire::{AccessLimit, Boundary};
 use iam_client::{Denied, OpContext, Snapshot};
 
 use crate::aegis::Aegis;
@@ -22,7 +22,7 @@ fn boundary_view(snapshot: &Snapshot, subject: &Subject, id: PrincipalId) -> Bou
         .and_then(|principal| principal.boundary);
     Boundary {
         subject: subject_path(snapshot, subject),
-        limit: cap.map(|cap| Limit {
+        limit: cap.map(|cap| AccessLimit {
             role: role_name(snapshot, cap.role),
             on: scope_path_of(snapshot, &cap.node),
         }),

@@ -10,7 +10,10 @@ use iam_authz::{
     Attributes, AuthenticatedBy, AuthzRequest, Context, Node, PolicyRef, Subject, allowed_actions,
     allowed_scopes, allowed_subjects, explain, is_scope_visible,
 };
-use iam_client::wire::{CheckAnswer, CheckRequest, Found, Given, OnWhich, WhatCan, WhoCan};
+use iam_client::wire::{
+    AssumedAttributes, CheckRequest, PermissionCheckResult, PermissionSearch, ScopeSearch, SearchResults,
+    SubjectSearch,
+};
 use iam_client::{OpContext, Snapshot};
 
 use crate::aegis::Aegis;
@@ -18,7 +21,7 @@ use crate::errors::{invalid, no_such, scope_denied};
 use crate::policy::paths::{parse_scope, parse_subject, policy_ref_path, scope_path_of, subject_path};
 
 /// Builds the evaluation context from a query's assumptions. The time defaults to now.
-pub(crate) fn assumed_context(assumptions: &Given, authenticated_by: AuthenticatedBy) -> Context {
+pub(crate) fn assumed_context(assumptions: &AssumedAttributes, authenticated_by: AuthenticatedBy) -> Context {
     let now = SystemTime::now()
         .duration_since(SystemTime::UNIX_EPOCH)
         .ok()
@@ -31,7 +34,7 @@ pub(crate) fn assumed_context(assumptions: &Given, authenticated_by: Authenticat
     }
 }
 
-pub(crate) fn assumed_attributes(assumptions: &Given) -> Attributes<'_> {
+pub(crate) fn assumed_attributes(assumptions: &AssumedAttributes) -> Attributes<'_> {
     Attributes {
         name: assumptions.name.as_deref(),
         tags: assumptions.tags.as_ref(),
@@ -73,7 +76,7 @@ impl Aegis {
         subject: Option<&str>,
         node: Node,
         scope_path: &str,
-        assumptions: &Given,
+        assumptions: &AssumedAttributes,
     ) -> Result<(Subject, Context), ApiError> {
         let actor = context.actor();
         let Some(path) = subject else {
@@ -90,10 +93,14 @@ impl Aegis {
     }
 
     /// Decides an access request and explains the decision.
-    pub fn check(&self, context: &OpContext, request: &CheckRequest) -> Result<CheckAnswer, ApiError> {
+    pub fn check(
+        &self,
+        context: &OpContext,
+        request: &CheckRequest,
+    ) -> Result<PermissionCheckResult, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = validate_action(&snapshot, &request.action)?;
-        self.authorizer().can_decide(action)?;
+        self.authorizer().check_freshness(action)?;
         let node = parse_scope(&snapshot, &request.on)?;
         let assumptions = request.given.clone().unwrap_or_default();
         let (subject, auth_context) = self.resolve_query_subject(
@@ -111,7 +118,7 @@ impl Aegis {
         };
         let explanation = explain(snapshot.world(), &authz_request);
         let names = |policies: &[PolicyRef]| policies.iter().map(policy_ref_path).collect();
-        Ok(CheckAnswer {
+        Ok(PermissionCheckResult {
             allowed: explanation.decision.allowed,
             because: names(&explanation.decision.determining),
             overruled: names(&explanation.overruled),
@@ -120,7 +127,7 @@ impl Aegis {
     }
 
     /// Lists the subjects that may perform an action on a scope.
-    pub fn who_can(&self, context: &OpContext, request: &WhoCan) -> Result<Found, ApiError> {
+    pub fn who_can(&self, context: &OpContext, request: &SubjectSearch) -> Result<SearchResults, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = validate_action(&snapshot, &request.action)?;
         let node = parse_scope(&snapshot, &request.on)?;
@@ -139,14 +146,18 @@ impl Aegis {
             .map(|subject| subject_path(&snapshot, subject))
             .collect();
         items.sort();
-        Ok(Found {
+        Ok(SearchResults {
             items,
             revision: snapshot.revision(),
         })
     }
 
     /// Lists the actions that a subject may perform on a scope.
-    pub fn what_can(&self, context: &OpContext, request: &WhatCan) -> Result<Found, ApiError> {
+    pub fn what_can(
+        &self,
+        context: &OpContext,
+        request: &PermissionSearch,
+    ) -> Result<SearchResults, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let node = parse_scope(&snapshot, &request.on)?;
         let (subject, auth_context) = self.resolve_query_subject(
@@ -165,7 +176,7 @@ impl Aegis {
             auth_context,
             attributes,
         );
-        Ok(Found {
+        Ok(SearchResults {
             items: actions.into_iter().map(str::to_owned).collect(),
             revision: snapshot.revision(),
         })
@@ -173,7 +184,7 @@ impl Aegis {
 
     /// Lists the scopes on which a subject may perform an action. For another subject, the result is limited
     /// to the scopes whose bindings the caller may list.
-    pub fn on_which(&self, context: &OpContext, request: &OnWhich) -> Result<Found, ApiError> {
+    pub fn on_which(&self, context: &OpContext, request: &ScopeSearch) -> Result<SearchResults, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let action = validate_action(&snapshot, &request.action)?;
         let actor = context.actor();
@@ -206,7 +217,7 @@ impl Aegis {
             .map(|node| scope_path_of(&snapshot, node))
             .collect();
         items.sort();
-        Ok(Found {
+        Ok(SearchResults {
             items,
             revision: snapshot.revision(),
         })

@@ -3,7 +3,7 @@
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{BindingId, DenyId, Name};
 use iam_authz::{AuthenticatedBy, Change, Group, Node, Project, ResourceRef, access_changes};
-use iam_client::wire::{Difference, NewBinding, NewDeny, Simulate, Simulation, Trial};
+use iam_client::wire::{DecisionChange, NewBinding, NewDeny, SimulatedChange, Simulation, SimulationRequest};
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
@@ -26,11 +26,15 @@ fn may_list_bindings(context: &OpContext, node: Node) -> bool {
 
 /// Converts a proposed change into a [`Change`]. If the caller may not list the bindings of its scope, the
 /// error is the same as for a scope that does not exist.
-fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) -> Result<Change, ApiError> {
+fn resolve_proposal(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    proposal: &SimulatedChange,
+) -> Result<Change, ApiError> {
     let world = snapshot.world();
     let check_scope = |on: &str| check_can_list_bindings(context, parse_scope(snapshot, on)?, on);
     match proposal.clone() {
-        Trial::CreateBinding {
+        SimulatedChange::CreateBinding {
             subject,
             role,
             on,
@@ -46,7 +50,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             let id = BindingId::from_uuid(Uuid::now_v7());
             resolve_binding(snapshot, id, &new).map(Change::PutBinding)
         }
-        Trial::DeleteBinding { id } => {
+        SimulatedChange::DeleteBinding { id } => {
             let missing = || no_such("binding", &id.to_string());
             let binding = world.binding(id).ok_or_else(missing)?;
             if !may_list_bindings(context, binding.node) {
@@ -54,7 +58,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             }
             Ok(Change::RemoveBinding(id))
         }
-        Trial::PutGroup { name, members } => {
+        SimulatedChange::PutGroup { name, members } => {
             context.check("iam.group.list", &ResourceRef::Root)?;
             let (id, _) = world
                 .groups()
@@ -68,7 +72,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             world.check_group(id, &group).map_err(graph_error)?;
             Ok(Change::PutGroup(id, group))
         }
-        Trial::PutRole { name, actions } => {
+        SimulatedChange::PutRole { name, actions } => {
             let missing = || no_such("role", name.as_str());
             let (id, old) = world.role_by_name(&name).ok_or_else(missing)?;
             if !may_list_bindings(context, old.owner) {
@@ -77,7 +81,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             let role = build_custom_role(world, &old.name, old.owner, &actions)?;
             Ok(Change::PutRole(id, role))
         }
-        Trial::MoveProject {
+        SimulatedChange::MoveProject {
             project,
             organisation,
             folder,
@@ -88,7 +92,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             organisation.as_ref(),
             folder.as_ref(),
         ),
-        Trial::CreateDeny {
+        SimulatedChange::CreateDeny {
             on,
             actions,
             subjects,
@@ -106,7 +110,7 @@ fn resolve_proposal(context: &OpContext, snapshot: &Snapshot, proposal: &Trial) 
             let id = DenyId::from_uuid(Uuid::now_v7());
             resolve_deny(snapshot, id, &new).map(Change::PutDeny)
         }
-        Trial::DeleteDeny { id } => {
+        SimulatedChange::DeleteDeny { id } => {
             let missing = || no_such("deny policy", &id.to_string());
             let deny = world.deny(id).ok_or_else(missing)?;
             if !may_list_bindings(context, deny.node) {
@@ -164,7 +168,11 @@ impl Aegis {
     ///
     /// # Errors
     /// 400 for more than twenty changes.
-    pub async fn simulate(&self, context: &OpContext, request: &Simulate) -> Result<Simulation, ApiError> {
+    pub async fn simulate(
+        &self,
+        context: &OpContext,
+        request: &SimulationRequest,
+    ) -> Result<Simulation, ApiError> {
         if request.changes.is_empty() || request.changes.len() > MAX_SIMULATED_CHANGES {
             return Err(invalid(format!(
                 "a simulation takes 1 to {MAX_SIMULATED_CHANGES} changes"
@@ -193,7 +201,7 @@ impl Aegis {
         let visible_differences = differences
             .iter()
             .filter(|entry| may_list_bindings(context, entry.node))
-            .map(|entry| Difference {
+            .map(|entry| DecisionChange {
                 subject: subject_path(&after, &entry.subject),
                 action: entry.action.clone(),
                 on: scope_path_of(&after, &entry.node),

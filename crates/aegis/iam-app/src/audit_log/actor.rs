@@ -24,10 +24,10 @@ pub struct AuditActor {
 impl AuditActor {
     pub(crate) fn from_context(context: &OpContext) -> Self {
         let actor = context.actor();
-        let passed_checks = context.passed();
+        let passed_checks = context.passed_checks();
         let allowed_by: BTreeSet<_> = passed_checks
             .iter()
-            .flat_map(Allowed::by)
+            .flat_map(Allowed::policies)
             .map(policy_ref_path)
             .collect();
         Self {

@@ -12,7 +12,7 @@ use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{Principal, ResourceRef, Subject};
 use iam_client::records::{ApiKeyRecord, VERSION, api_key_key};
-use iam_client::wire::{ApiKeyView, Limit, NewApiKey, NewApiKeySecret};
+use iam_client::wire::{AccessLimit, ApiKeyView, NewApiKey, NewApiKeySecret};
 use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
@@ -116,7 +116,7 @@ fn view(snapshot: &Snapshot, id: Uuid, key: &ApiKeyRecord, holder: &Subject) -> 
         id,
         name: key.name.clone(),
         subject: subject_path(snapshot, holder),
-        limit: key.cap.map(|cap| Limit {
+        limit: key.cap.map(|cap| AccessLimit {
             role: cap.role.to_string(),
             on: scope_path_of(snapshot, &cap.node),
         }),
@@ -133,7 +133,7 @@ fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uu
 
 pub(crate) fn valid_key_views(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
     let now_s = now_s();
-    let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.holder(key, now_s).is_some());
+    let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.api_key_owner(key, now_s).is_some());
     valid_keys
         .map(|(id, key)| view(snapshot, id, key, holder))
         .collect()
@@ -207,7 +207,7 @@ impl Aegis {
                 .world()
                 .principal(principal)
                 .map(|entry: &Principal| entry.epoch);
-            let is_valid = |key: &ApiKeyRecord| snapshot.holder(key, now_s).is_some();
+            let is_valid = |key: &ApiKeyRecord| snapshot.api_key_owner(key, now_s).is_some();
             let valid_keys: Vec<_> = keys_of(snapshot, principal)
                 .filter(|(_, key)| is_valid(key))
                 .collect();

@@ -4,7 +4,7 @@ use hearth_api::Json;
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use iam_client::wire::authzen::{
-    ActionName, Decision, Entity, Evaluation, EvaluationsAnswer, Found, Options, Tuple,
+    ActionName, Decision, Entity, EntityRef, Evaluation, EvaluationsResponse, Options, SearchResponse,
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -79,7 +79,7 @@ pub(super) struct Batch {
 #[derive(Serialize, ToSchema)]
 #[serde(untagged)]
 pub(super) enum EvaluationsResult {
-    Batch(EvaluationsAnswer),
+    Batch(EvaluationsResponse),
     Single(Decision),
 }
 
@@ -104,7 +104,9 @@ pub(super) async fn evaluations(
     }
     let semantic = body.options.unwrap_or_default().evaluations_semantic;
     let evaluations = aegis.evaluate_all(&context, &body.defaults, body.evaluations, semantic)?;
-    Ok(Json(EvaluationsResult::Batch(EvaluationsAnswer { evaluations })))
+    Ok(Json(EvaluationsResult::Batch(EvaluationsResponse {
+        evaluations,
+    })))
 }
 
 /// Search subjects
@@ -112,12 +114,12 @@ pub(super) async fn evaluations(
 /// AuthZEN search for the subjects of a type that may perform an action.
 #[utoipa::path(post, path = "/access/v1/search/subject", tag = "authzen", security(("bearer" = [])),
     request_body = Evaluation,
-    responses((status = 200, description = "At most 1000 subjects", body = Found<Tuple>)))]
+    responses((status = 200, description = "At most 1000 subjects", body = SearchResponse<EntityRef>)))]
 pub(super) async fn search_subject(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<AccessRequest>,
-) -> Result<Json<Found<Tuple>>, ApiError> {
+) -> Result<Json<SearchResponse<EntityRef>>, ApiError> {
     Ok(Json(aegis.search_subjects(&context, &body)?))
 }
 
@@ -126,12 +128,12 @@ pub(super) async fn search_subject(
 /// AuthZEN search for the resources of a type on which a subject may perform an action.
 #[utoipa::path(post, path = "/access/v1/search/resource", tag = "authzen", security(("bearer" = [])),
     request_body = Evaluation,
-    responses((status = 200, description = "At most 1000 resources", body = Found<Tuple>)))]
+    responses((status = 200, description = "At most 1000 resources", body = SearchResponse<EntityRef>)))]
 pub(super) async fn search_resource(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<AccessRequest>,
-) -> Result<Json<Found<Tuple>>, ApiError> {
+) -> Result<Json<SearchResponse<EntityRef>>, ApiError> {
     Ok(Json(aegis.search_resources(&context, &body)?))
 }
 
@@ -140,11 +142,11 @@ pub(super) async fn search_resource(
 /// AuthZEN search for the actions that a subject may perform on a resource.
 #[utoipa::path(post, path = "/access/v1/search/action", tag = "authzen", security(("bearer" = [])),
     request_body = Evaluation,
-    responses((status = 200, description = "The actions", body = Found<ActionName>)))]
+    responses((status = 200, description = "The actions", body = SearchResponse<ActionName>)))]
 pub(super) async fn search_action(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<AccessRequest>,
-) -> Result<Json<Found<ActionName>>, ApiError> {
+) -> Result<Json<SearchResponse<ActionName>>, ApiError> {
     Ok(Json(aegis.search_actions(&context, &body)?))
 }

@@ -20,12 +20,12 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Decides whether a subject may perform an action on a scope, and names the deciding policies.
 #[utoipa::path(post, path = "/v1/check", tag = "rights",
     request_body = wire::CheckRequest,
-    responses((status = 200, description = "The decision", body = wire::CheckAnswer)))]
+    responses((status = 200, description = "The decision", body = wire::PermissionCheckResult)))]
 pub(super) async fn check(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<wire::CheckRequest>,
-) -> Result<Json<wire::CheckAnswer>, ApiError> {
+) -> Result<Json<wire::PermissionCheckResult>, ApiError> {
     Ok(Json(aegis.check(&context, &body)?))
 }
 
@@ -40,7 +40,7 @@ impl Decisions for Aegis {
         parts.extensions = extensions;
         let context = OpContext::from_request_parts(&mut parts, self).await?;
         self.authorizer()
-            .at_least(message.at_least_revision, CATCH_UP_TIMEOUT)
+            .wait_for_revision(message.at_least_revision, CATCH_UP_TIMEOUT)
             .await
             .map_err(ApiError::from)?;
         let check_request = wire::CheckRequest {

@@ -115,7 +115,7 @@ impl<'a> Ldap<'a> {
             context.check("iam.provider.set", &ResourceRef::Root)?;
         }
         // Fail fast if the cluster has no quorum.
-        self.aegis.authorizer().can_decide("iam.provider.set")?;
+        self.aegis.authorizer().check_freshness("iam.provider.set")?;
         // A restore drill is a copy of the cluster, and must not contact the real directories.
         if self.aegis.settings().is_drill() {
             return Ok(Vec::new());

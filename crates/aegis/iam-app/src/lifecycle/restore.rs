@@ -356,7 +356,9 @@ impl Aegis {
             .commit(last.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
             .await?;
         tracing::warn!(detail, "Chainfire was restored; all users must sign in again");
-        self.authorizer().at_least(revision, CATCH_UP_TIMEOUT).await?;
+        self.authorizer()
+            .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+            .await?;
         self.sync_signing_keys().await
     }
 

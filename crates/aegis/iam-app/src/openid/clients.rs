@@ -11,7 +11,8 @@ use iam_authn::names::client_label;
 use iam_authn::{Secret, SecretHash, SecretKind};
 use iam_authz::ResourceRef;
 use iam_client::wire::{
-    ClientSecret, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate,
+    ClientSecretRequest, IdTokenAlgorithm, OAuthClient, OAuthClientCreate, OAuthClientCredentials,
+    OAuthClientUpdate,
 };
 use iam_client::{CLI_CLIENT, OpContext};
 use uuid::Uuid;
@@ -399,7 +400,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         name: &str,
-        request: &ClientSecret,
+        request: &ClientSecretRequest,
     ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.update", &ResourceRef::Root)?;
         let mut client = self.client_for_credentials(context, name).await?;

@@ -88,7 +88,7 @@ impl Aegis {
     ) -> Result<TokenResponse, GrantError> {
         // Fail if this server's copy of the policy is stale, because the token's roles come from it.
         self.authorizer()
-            .can_decide("iam.client.get")
+            .check_freshness("iam.client.get")
             .map_err(ApiError::from)?;
         let snapshot = self.authorizer().snapshot();
         let sub = client.service_subject();

@@ -90,7 +90,7 @@ pub(crate) fn require_unconditional_permissions(
 /// Refuses an ordinary access token for operations that create a credential. Other servers also receive such
 /// tokens, and one that is stolen there must be worthless once it expires.
 pub(crate) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError> {
-    if context.actor().can_make_credentials() {
+    if context.actor().can_create_credentials() {
         return Ok(());
     }
     let message = "an ordinary access token cannot create long-lived credentials";
@@ -142,7 +142,7 @@ pub(crate) fn require_administrator(context: &OpContext, snapshot: &Snapshot) ->
         .into_iter()
         .flatten()
         .any(|cap| cap != full_access);
-    if is_restricted || !allowed.by().iter().any(is_admin) {
+    if is_restricted || !allowed.policies().iter().any(is_admin) {
         return Err(ApiError::new(
             ErrorKind::PermissionDenied,
             "this requires the role `admin` on the root scope",

@@ -118,7 +118,7 @@ impl Aegis {
         let name: Name = name.parse().map_err(|_| no_such("project", name))?;
         let (project, allowed) = self.authorizer().check_project(context.actor(), action, &name)?;
         // The audit record lists the policies that allowed the request.
-        context.note(&allowed);
+        context.record_passed_check(&allowed);
         Ok((project, allowed))
     }
 

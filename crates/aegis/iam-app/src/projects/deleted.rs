@@ -242,7 +242,7 @@ impl Aegis {
             context.check("cluster.health.get", &ResourceRef::Root)?;
         }
         // Fail fast if there is no quorum.
-        self.authorizer().can_decide("iam.project.delete")?;
+        self.authorizer().check_freshness("iam.project.delete")?;
         let first_tombstone = self
             .store()
             .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)

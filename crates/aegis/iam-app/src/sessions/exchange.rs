@@ -6,7 +6,7 @@
 use std::time::{Instant, SystemTime};
 
 use hearth_service::error::{ApiError, ErrorKind};
-use iam_client::wire::{ACCESS_TOKEN_TYPE, Limit, TokenResponse};
+use iam_client::wire::{ACCESS_TOKEN_TYPE, AccessLimit, TokenResponse};
 use iam_client::{AuthnError, DEFAULT_AUDIENCE, OpContext};
 
 use super::tokens::SessionError;
@@ -56,7 +56,7 @@ impl Aegis {
             AuthnError::Stale => SessionError::Api(error.into()),
             _ => SessionError::Subject,
         })?;
-        let actor = actor.from_address(caller.origin.address);
+        let actor = actor.with_source_address(caller.origin.address);
         let limit = match request.scope.filter(|scope| !scope.is_empty()) {
             None => None,
             Some(scope) => {
@@ -64,7 +64,7 @@ impl Aegis {
                 let (role, on) = scope
                     .split_once('@')
                     .ok_or_else(|| SessionError::Scope(ApiError::new(ErrorKind::InvalidArgument, message)))?;
-                Some(Limit {
+                Some(AccessLimit {
                     role: role.to_owned(),
                     on: on.to_owned(),
                 })

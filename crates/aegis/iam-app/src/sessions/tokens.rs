@@ -19,7 +19,7 @@ use hearth_types::PrincipalId;
 use iam_authn::token::{AccessClaims, sign};
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{Cap, Node, Principal, PrincipalKind, Role, Subject, is_scope_visible};
-use iam_client::wire::{Limit, TokenResponse};
+use iam_client::wire::{AccessLimit, TokenResponse};
 use iam_client::{
     CREDENTIALS_AUDIENCE, DEFAULT_AUDIENCE, DNS_KEYS_AUDIENCE, MAX_STALE_READ, OpContext, Snapshot,
     TokenSource,
@@ -128,7 +128,7 @@ impl Aegis {
     pub fn restricted_token(
         &self,
         context: &OpContext,
-        limit: Option<&Limit>,
+        limit: Option<&AccessLimit>,
     ) -> Result<TokenResponse, ApiError> {
         let actor = context.actor();
         let (Some(id), Some(end)) = (actor.subject().id(), actor.expires_s()) else {
@@ -174,7 +174,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
-        limit: &Limit,
+        limit: &AccessLimit,
     ) -> Result<Cap, ApiError> {
         let actor = context.actor();
         let world = snapshot.world();

@@ -14,7 +14,7 @@ use std::time::SystemTime;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::machines::PeerNames;
 use hearth_service::pki::Authority;
-use iam_client::wire::{Authorities, AuthorityChange, AuthorityStep, Standing, TrustBundle};
+use iam_client::wire::{Authorities, AuthorityChange, AuthorityStep, CertificateStatus, TrustBundle};
 use iam_client::{OpContext, ResourceRef};
 
 use crate::aegis::Aegis;
@@ -246,7 +246,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         names: &PeerNames,
-        status: Standing,
+        status: CertificateStatus,
     ) -> Result<TrustBundle, ApiError> {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
@@ -254,7 +254,7 @@ impl Aegis {
                 "this endpoint requires a client certificate",
             ));
         };
-        let Standing {
+        let CertificateStatus {
             process,
             issuer,
             trusted,

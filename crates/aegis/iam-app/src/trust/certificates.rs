@@ -12,7 +12,7 @@ use hearth_service::machines::{self, PeerNames};
 use hearth_service::pki::{LEAF_LIFETIME, LeafRequest, PkiError, requested_key};
 use hearth_types::Name;
 use iam_authn::{WorkloadKind, WorkloadPath};
-use iam_client::wire::{IssueRequest, NewDatabaseCertificate, RenewAnswer};
+use iam_client::wire::{CertificateResponse, IssueRequest, NewDatabaseCertificate};
 use iam_client::{Node, OpContext, ResourceRef};
 
 use super::certificate_grants::DATABASE_ACTIONS;
@@ -47,7 +47,7 @@ impl Aegis {
         context: &OpContext,
         names: PeerNames,
         csr: &str,
-    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<CertificateResponse>, ApiError> {
         let Some(workload) = context.actor().workload() else {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
@@ -83,7 +83,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &IssueRequest,
-    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<CertificateResponse>, ApiError> {
         if !context.actor().is_service("kindling") {
             return Err(ApiError::new(
                 ErrorKind::PermissionDenied,
@@ -139,7 +139,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &NewDatabaseCertificate,
-    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<CertificateResponse>, ApiError> {
         const ACTION: &str = "db.certificate.create";
         let project = match &request.project {
             Some(name) => {
@@ -190,7 +190,7 @@ impl Aegis {
         mut names: PeerNames,
         lifetime: Duration,
         csr: &str,
-    ) -> Result<WithRevision<RenewAnswer>, ApiError> {
+    ) -> Result<WithRevision<CertificateResponse>, ApiError> {
         if csr.len() > MAX_CSR_BYTES {
             return Err(invalid("the certificate signing request is too long"));
         }
@@ -220,7 +220,7 @@ impl Aegis {
         let revision = self.commit(commit).await?;
         let ca = bundle.certificates;
         Ok(WithRevision {
-            value: RenewAnswer { certificate, ca },
+            value: CertificateResponse { certificate, ca },
             revision,
         })
     }

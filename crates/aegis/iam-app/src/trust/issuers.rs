@@ -187,7 +187,10 @@ impl Aegis {
         };
         let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
         let revision = self.store().commit(commit).await?;
-        Ok(self.authorizer().at_least(revision, CATCH_UP_TIMEOUT).await?)
+        Ok(self
+            .authorizer()
+            .wait_for_revision(revision, CATCH_UP_TIMEOUT)
+            .await?)
     }
 
     fn issuer_view(&self, record: &IssuerRecord) -> IssuerView {

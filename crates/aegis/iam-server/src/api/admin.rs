@@ -7,8 +7,8 @@ use hearth_service::machines::PeerNames;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
-    BindingView, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate, NewOrganisation, NewProject,
-    OrganisationView, Page, ProjectView, RenewAnswer, RenewRequest, RoleView,
+    BindingView, CertificateResponse, IssueRequest, KeyRotation, NewBinding, NewDatabaseCertificate,
+    NewOrganisation, NewProject, OrganisationView, Page, ProjectView, RenewRequest, RoleView,
 };
 
 use super::listing::{ScopeFilter, Unfiltered, page_of};
@@ -187,7 +187,7 @@ pub(super) async fn rotate_signing_key(
 #[utoipa::path(post, path = "/v1/certificates/renew", tag = "certificates", security(("certificate" = [])),
     request_body = RenewRequest,
     responses(
-        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 200, description = "The certificate", body = CertificateResponse),
         (status = 403, description = "The caller did not authenticate with a certificate"),
     ))]
 pub(super) async fn renew_certificate(
@@ -195,7 +195,7 @@ pub(super) async fn renew_certificate(
     context: OpContext,
     names: Option<Extension<PeerNames>>,
     Json(body): Json<RenewRequest>,
-) -> Result<WithRevision<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<CertificateResponse>, ApiError> {
     let Extension(names) = names.unwrap_or_default();
     aegis.renew_certificate(&context, names, &body.csr).await
 }
@@ -206,14 +206,14 @@ pub(super) async fn renew_certificate(
 #[utoipa::path(post, path = "/v1/certificates", tag = "certificates", security(("certificate" = [])),
     request_body = IssueRequest,
     responses(
-        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 200, description = "The certificate", body = CertificateResponse),
         (status = 403, description = "The caller is not Kindling"),
     ))]
 pub(super) async fn issue_certificate(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<IssueRequest>,
-) -> Result<WithRevision<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<CertificateResponse>, ApiError> {
     aegis.issue_certificate(&context, &body).await
 }
 
@@ -224,13 +224,13 @@ pub(super) async fn issue_certificate(
 #[utoipa::path(post, path = "/v1/certificates/database", tag = "certificates",
     request_body = NewDatabaseCertificate,
     responses(
-        (status = 200, description = "The certificate", body = RenewAnswer),
+        (status = 200, description = "The certificate", body = CertificateResponse),
         (status = 403, description = "The caller lacks the permissions, or has them only under a condition"),
     ))]
 pub(super) async fn create_database_certificate(
     aegis: Aegis,
     context: OpContext,
     Json(body): Json<NewDatabaseCertificate>,
-) -> Result<WithRevision<RenewAnswer>, ApiError> {
+) -> Result<WithRevision<CertificateResponse>, ApiError> {
     aegis.create_database_certificate(&context, &body).await
 }

@@ -7,7 +7,7 @@ use hearth_service::machines::PeerNames;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::rotation::{RotationRequest, RotationStatus, SealKeyring};
-use iam_client::wire::{Authorities, AuthorityChange, Standing, TrustBundle};
+use iam_client::wire::{Authorities, AuthorityChange, CertificateStatus, TrustBundle};
 
 /// Get CA rotation status
 ///
@@ -42,7 +42,7 @@ pub(super) async fn change_authority(
 ///
 /// A process reports which CAs it uses, and learns which ones to trust.
 #[utoipa::path(post, path = "/v1/authorities/holders", tag = "certificates", security(("certificate" = [])),
-    request_body = Standing,
+    request_body = CertificateStatus,
     responses(
         (status = 200, description = "The trusted CAs", body = TrustBundle),
         (status = 403, description = "The caller did not authenticate with a certificate"),
@@ -51,7 +51,7 @@ pub(super) async fn note_standing(
     aegis: Aegis,
     context: OpContext,
     names: Option<Extension<PeerNames>>,
-    Json(status): Json<Standing>,
+    Json(status): Json<CertificateStatus>,
 ) -> Result<Json<TrustBundle>, ApiError> {
     aegis
         .record_certificate_status(&context, &names.unwrap_or_default(), status)

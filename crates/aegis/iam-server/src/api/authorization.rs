@@ -9,8 +9,9 @@ use iam_app::http::oauth::no_store;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
-    Boundary, DenyView, FolderMove, FolderView, Found, Limit, NewDeny, NewFolder, NewRole, OnWhich, Page,
-    ProjectMove, ProjectView, RoleChange, RoleView, Simulate, Simulation, TokenResponse, WhatCan, WhoCan,
+    AccessLimit, Boundary, DenyView, FolderMove, FolderView, NewDeny, NewFolder, NewRole, Page,
+    PermissionSearch, ProjectMove, ProjectView, RoleChange, RoleView, ScopeSearch, SearchResults, Simulation,
+    SimulationRequest, SubjectSearch, TokenResponse,
 };
 use serde::Deserialize;
 
@@ -272,12 +273,12 @@ pub(super) async fn set_boundary(
 ///
 /// Returns a token limited to a built-in role on a scope. It expires no later than the caller's.
 #[utoipa::path(post, path = "/v1/whoami/tokens", tag = "sign-in",
-    request_body = Limit,
+    request_body = AccessLimit,
     responses((status = 200, description = "The token", body = TokenResponse)))]
 pub(super) async fn narrow(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Limit>,
+    Json(body): Json<AccessLimit>,
 ) -> Result<Response, ApiError> {
     let tokens = aegis.restricted_token(&context, Some(&body))?;
     Ok(no_store(Json(tokens).into_response()))
@@ -287,13 +288,13 @@ pub(super) async fn narrow(
 ///
 /// Lists the subjects that may perform an action on a scope.
 #[utoipa::path(post, path = "/v1/search/who", tag = "rights",
-    request_body = WhoCan,
-    responses((status = 200, description = "Subject paths", body = Found)))]
+    request_body = SubjectSearch,
+    responses((status = 200, description = "Subject paths", body = SearchResults)))]
 pub(super) async fn who_can(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<WhoCan>,
-) -> Result<Json<Found>, ApiError> {
+    Json(body): Json<SubjectSearch>,
+) -> Result<Json<SearchResults>, ApiError> {
     Ok(Json(aegis.who_can(&context, &body)?))
 }
 
@@ -301,13 +302,13 @@ pub(super) async fn who_can(
 ///
 /// Lists the actions that a subject may perform on a scope.
 #[utoipa::path(post, path = "/v1/search/what", tag = "rights",
-    request_body = WhatCan,
-    responses((status = 200, description = "Permissions", body = Found)))]
+    request_body = PermissionSearch,
+    responses((status = 200, description = "Permissions", body = SearchResults)))]
 pub(super) async fn what_can(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<WhatCan>,
-) -> Result<Json<Found>, ApiError> {
+    Json(body): Json<PermissionSearch>,
+) -> Result<Json<SearchResults>, ApiError> {
     Ok(Json(aegis.what_can(&context, &body)?))
 }
 
@@ -315,13 +316,13 @@ pub(super) async fn what_can(
 ///
 /// Lists the scopes on which a subject may perform an action.
 #[utoipa::path(post, path = "/v1/search/where", tag = "rights",
-    request_body = OnWhich,
-    responses((status = 200, description = "Scope paths", body = Found)))]
+    request_body = ScopeSearch,
+    responses((status = 200, description = "Scope paths", body = SearchResults)))]
 pub(super) async fn on_which(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<OnWhich>,
-) -> Result<Json<Found>, ApiError> {
+    Json(body): Json<ScopeSearch>,
+) -> Result<Json<SearchResults>, ApiError> {
     Ok(Json(aegis.on_which(&context, &body)?))
 }
 
@@ -329,12 +330,12 @@ pub(super) async fn on_which(
 ///
 /// A dry run that lists the decisions that would change.
 #[utoipa::path(post, path = "/v1/simulate", tag = "rights",
-    request_body = Simulate,
+    request_body = SimulationRequest,
     responses((status = 200, description = "The differences", body = Simulation)))]
 pub(super) async fn simulate(
     aegis: Aegis,
     context: OpContext,
-    Json(body): Json<Simulate>,
+    Json(body): Json<SimulationRequest>,
 ) -> Result<Json<Simulation>, ApiError> {
     Ok(Json(aegis.simulate(&context, &body).await?))
 }

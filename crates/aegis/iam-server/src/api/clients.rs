@@ -7,7 +7,8 @@ use iam_app::http::oauth::no_store;
 use iam_app::{Aegis, WithRevision};
 use iam_client::OpContext;
 use iam_client::wire::{
-    ClientSecret, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page, PublicKeys,
+    ClientSecretRequest, OAuthClient, OAuthClientCreate, OAuthClientCredentials, OAuthClientUpdate, Page,
+    PublicKeys,
 };
 
 use super::listing::{Unfiltered, page_of};
@@ -104,7 +105,7 @@ pub(super) async fn delete_client(
     params(
         ("client" = String, Path, description = "Name of the OAuth client", pattern = "^[a-z]([a-z0-9-]{0,61}[a-z0-9])?$"),
     ),
-    request_body = ClientSecret,
+    request_body = ClientSecretRequest,
     responses(
         (status = 201, description = "The new secret, which is shown only once", body = OAuthClientCredentials),
     ))]
@@ -112,7 +113,7 @@ pub(super) async fn create_client_secret(
     aegis: Aegis,
     context: OpContext,
     Path(client): Path<String>,
-    Json(body): Json<ClientSecret>,
+    Json(body): Json<ClientSecretRequest>,
 ) -> Result<Response, ApiError> {
     let credentials = aegis.create_client_secret(&context, &client, &body).await?;
     Ok(no_store(Created(credentials).into_response()))

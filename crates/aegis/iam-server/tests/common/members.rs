@@ -39,7 +39,7 @@ impl Cluster {
     /// Starts a new Aegis server on this cluster.
     pub(crate) async fn server(&self, tasks: &Tasks) -> Server {
         let client = self.client();
-        let config = AuthorizerConfig::new(URL, DOMAIN).of_aegis();
+        let config = AuthorizerConfig::new(URL, DOMAIN).for_aegis();
         let authorizer = Authorizer::start(client.clone(), config, tasks).await.unwrap();
         let secrets = Secrets {
             ca_cert: self.pki.authority.cert_pem().to_owned(),

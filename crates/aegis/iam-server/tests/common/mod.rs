@@ -109,7 +109,7 @@ pub(crate) async fn server() -> Server {
 }
 
 pub(crate) async fn server_at(url: &str) -> Server {
-    let config = AuthorizerConfig::new(url, DOMAIN).of_aegis();
+    let config = AuthorizerConfig::new(url, DOMAIN).for_aegis();
     let authorizer = Authorizer::from_snapshot(config, Snapshot::empty(), Duration::ZERO);
     let store = MemoryStore::new(authorizer.clone());
     let secrets = secrets();

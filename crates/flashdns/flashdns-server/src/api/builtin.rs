@@ -120,7 +120,7 @@ impl ReadSet {
         } else {
             vec![record::ZONES_PREFIX.to_owned(), history::PREFIX.to_owned()]
         };
-        let unchanged = |prefix| Compare::mod_revision(prefix).of_prefix().less(revision + 1);
+        let unchanged = |prefix| Compare::mod_revision(prefix).with_prefix().less(revision + 1);
         prefixes
             .into_iter()
             .map(unchanged)
@@ -133,7 +133,7 @@ impl ReadSet {
 /// number of projects.
 fn no_project_closed_since(revision: i64) -> Compare {
     Compare::mod_revision(CLOSED_PROJECTS)
-        .of_prefix()
+        .with_prefix()
         .less(revision + 1)
 }
 

@@ -281,7 +281,7 @@ impl App {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
         // A private key outlives the token, so exporting one requires the same kind of token as creating a
         // credential.
-        if !ctx.actor().can_make_credentials() {
+        if !ctx.actor().can_create_credentials() {
             return Err(ApiError::new(
                 ErrorKind::Unauthenticated,
                 "an ordinary access token cannot export private keys",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use flashdns_client::types::{ChangedName, Undone, ZoneChange};
+use flashdns_client::types::{ChangedName, UndoResult, ZoneChange};
 use flashdns_core::{DnsName, RrSet, serial, text};
 use flashdns_nameserver::{
     model::{Edit, NameData, Names},
@@ -55,7 +55,7 @@ impl App {
 
     /// Reverts a change by restoring each name's previous data. Fails if any of the names has been changed
     /// since.
-    pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<Undone, ApiError> {
+    pub(super) async fn undo(&self, ctx: &OpContext, zone: &str, id: &str) -> Result<UndoResult, ApiError> {
         // An undo may both add and remove records, so it needs both permissions.
         self.open_zone(ctx, CREATE, zone)?;
         let zone = self.open_zone(ctx, DELETE, zone)?;
@@ -87,7 +87,7 @@ impl App {
             .await?;
         let committed =
             committed.ok_or_else(|| invalid("that change had no effect, so there is nothing to undo"))?;
-        Ok(Undone { id: committed.id })
+        Ok(UndoResult { id: committed.id })
     }
 }
 

@@ -10,7 +10,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD};
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_client::{
     keys::{CreateKey, KeyDetails},
-    types::MadeKey,
+    types::CreatedTsigKey,
 };
 use flashdns_core::{DnsName, Rtype, text, tsig::Algorithm};
 use flashdns_nameserver::store::{
@@ -169,7 +169,11 @@ impl App {
             .collect()
     }
 
-    pub(super) async fn create_key(&self, ctx: &OpContext, request: CreateKey) -> Result<MadeKey, ApiError> {
+    pub(super) async fn create_key(
+        &self,
+        ctx: &OpContext,
+        request: CreateKey,
+    ) -> Result<CreatedTsigKey, ApiError> {
         let scope = self.read_scope(ctx, &request)?;
         let parent_key = None;
         self.create_scoped_key(ctx, request, scope, parent_key).await
@@ -178,7 +182,7 @@ impl App {
     /// Checks that the caller has access to some DNS zone, and that its credential may create long-lived
     /// credentials.
     fn check_creator(&self, ctx: &OpContext, parent: Option<&KnownKey>) -> Result<(), ApiError> {
-        self.authorizer.can_decide("dns.key.create")?;
+        self.authorizer.check_freshness("dns.key.create")?;
         let projects = self.authorizer.projects_visible_to(ctx.actor());
         let mut resources = projects
             .iter()
@@ -196,7 +200,7 @@ impl App {
             )
             .hint("an administrator can grant you a role in a project"));
         }
-        if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_make_credentials() {
+        if self.keys_need_credentials_token && parent.is_none() && !ctx.actor().can_create_credentials() {
             return Err(ApiError::new(ErrorKind::Unauthenticated, "an ordinary access token cannot create long-lived credentials")
                 .reason(hearth_types::ErrorReason::CredentialsTokenRequired)
                 .hint(format!("upgrade `hearth`, or use an API key or a token for the audience `{DNS_KEYS_AUDIENCE}`; an administrator \
@@ -246,7 +250,7 @@ impl App {
         spec: CreateKey,
         scope: KeyScope,
         parent: Option<&KnownKey>,
-    ) -> Result<MadeKey, ApiError> {
+    ) -> Result<CreatedTsigKey, ApiError> {
         let sealer = self.sealer.as_ref().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,
@@ -292,7 +296,7 @@ impl App {
                 return Err(ApiError::new(ErrorKind::AlreadyExists, message)
                     .hint("delete it, or choose another name"));
             }
-            return Ok(MadeKey {
+            return Ok(CreatedTsigKey {
                 name: name.to_string(),
                 algorithm: algorithm.name().to_owned(),
                 secret: secret.clone(),
@@ -327,7 +331,7 @@ impl App {
         }
         tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %name, transfer = spec.transfer, "key created");
         self.wait_until_served(response.revision).await;
-        Ok(MadeKey {
+        Ok(CreatedTsigKey {
             name: name.to_string(),
             algorithm: algorithm.name().to_owned(),
             secret: STANDARD.encode(secret),

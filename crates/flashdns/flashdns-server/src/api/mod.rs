@@ -43,7 +43,7 @@ use axum::{
 use flashdns_client::{
     dnssec::DnssecStatus,
     keys::{CreateKey, KeyDetails},
-    types::{DsSeen, MadeKey, NewRoll, Undone},
+    types::{CreatedTsigKey, DsSeen, KeyRolloverRequest, UndoResult},
     zones::{CreateZone, ZoneDetails},
 };
 // Under the name `Path`, utoipa would describe its parameters a second time.
@@ -356,13 +356,13 @@ async fn get_key(
 /// The key has the caller's permissions, within its limits. Its secret cannot be retrieved later.
 #[utoipa::path(
     post, path = "/v1/keys", operation_id = "create_key", tag = "keys", request_body = CreateKey,
-    responses((status = 201, body = MadeKey))
+    responses((status = 201, body = CreatedTsigKey))
 )]
 async fn create_key(
     ctx: OpContext,
     State(app): State<App>,
     Json(key): Json<CreateKey>,
-) -> Result<(StatusCode, Json<MadeKey>), ApiError> {
+) -> Result<(StatusCode, Json<CreatedTsigKey>), ApiError> {
     Ok((StatusCode::CREATED, Json(app.create_key(&ctx, key).await?)))
 }
 
@@ -410,13 +410,13 @@ async fn list_changes(
         ZonePath,
         ("id" = String, Path, description = "ID of the change.", pattern = "^[0-9a-f]{20}$")
     ),
-    responses((status = 200, body = Undone))
+    responses((status = 200, body = UndoResult))
 )]
 async fn undo_change(
     ctx: OpContext,
     State(app): State<App>,
     PathParams((zone, id)): PathParams<(String, String)>,
-) -> Result<Json<Undone>, ApiError> {
+) -> Result<Json<UndoResult>, ApiError> {
     app.undo(&ctx, &zone, &id).await.map(Json)
 }
 
@@ -476,14 +476,14 @@ async fn unsign_zone(
 /// A ZSK rollover completes automatically. A KSK rollover completes after the new DS is confirmed (`note_ds`).
 #[utoipa::path(
     post, path = "/v1/zones/{zone}/dnssec/rolls", operation_id = "roll_key", tag = "dnssec",
-    params(ZonePath), request_body = NewRoll,
+    params(ZonePath), request_body = KeyRolloverRequest,
     responses((status = 201, body = DnssecStatus))
 )]
 async fn roll_key(
     ctx: OpContext,
     State(app): State<App>,
     PathParams(zone): PathParams<String>,
-    Json(roll): Json<NewRoll>,
+    Json(roll): Json<KeyRolloverRequest>,
 ) -> Result<(StatusCode, Json<DnssecStatus>), ApiError> {
     Ok((
         StatusCode::CREATED,

@@ -54,7 +54,7 @@ pub(super) fn claim_zone_op(zone: &DnsName, project: ProjectId) -> Op {
     let is_new = [
         Compare::absent(owner_key(zone)),
         Compare::create_revision(history::prefix(&zone.to_string()))
-            .of_prefix()
+            .with_prefix()
             .equal(0),
     ];
     Op::txn(
@@ -244,7 +244,7 @@ impl App {
         // Only data written up to this read's revision is moved, so the IAM snapshot that names the zone's
         // project must be at least as new as the read.
         self.authorizer
-            .at_least(policy_revision, iam_client::MAX_STALE_MUTATION)
+            .wait_for_revision(policy_revision, iam_client::MAX_STALE_MUTATION)
             .await?;
         let successor = self.project_at(zone);
         let owner = marker.and_then(parse_owner);

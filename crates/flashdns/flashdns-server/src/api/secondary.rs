@@ -7,7 +7,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use chainfire_client::{Compare, Op, Txn};
 use flashdns_client::{
-    types::{NewZone, ZoneCopy, ZoneKind},
+    types::{NewZone, SecondaryZoneStatus, ZoneKind},
     zones::{SecondaryDetails, ZoneDetails, ZoneUpdate},
 };
 use flashdns_core::DnsName;
@@ -41,7 +41,7 @@ pub(super) enum ReadableZone {
 fn describe(zone: &DnsName, definition: &SecondaryConfig, options: &ZoneOptions) -> ZoneDetails {
     let unknown_serial = 0;
     let mut details = ZoneDetails::new(zone.to_string(), ZoneKind::Secondary, unknown_serial);
-    details.copy = Some(ZoneCopy {
+    details.copy = Some(SecondaryZoneStatus {
         primaries: to_strings(&definition.primaries),
         key: definition.key.as_ref().map(ToString::to_string),
         refreshed_s: None,

@@ -4,7 +4,7 @@
 //! A *wipe* withdraws an approval and erases what its installation wrote. A machine is *doubted* if it
 //! presents another secret after its approval.
 
-use kindling_client::metal::{Disk, Facts, LogEntry, Mac, Outcome, Step};
+use kindling_client::metal::{Disk, HardwareInventory, LogEntry, Mac, Outcome, Step};
 use serde_json::json;
 
 use super::record::{MetalRecord, Stage, TransitionError};
@@ -17,8 +17,8 @@ async fn stale_writes_fail_and_a_wipe_from_another_cluster_id_is_withdrawn() {
     let store = Store::new(&chainfire.client("service/kindling"));
     let machine: Mac = "525400000007".parse().unwrap();
     let erasing = json!({"erasing": {"node": "node07", "disk": "A", "wipe": true, "begun": true}});
-    let mut record =
-        MetalRecord::new(Facts::default(), 1).with_stage(serde_json::from_value(erasing).unwrap());
+    let mut record = MetalRecord::new(HardwareInventory::default(), 1)
+        .with_stage(serde_json::from_value(erasing).unwrap());
     let own_cluster = store.cluster_id().await.unwrap();
 
     // A restore changes Chainfire's cluster ID, so a wipe with another ID predates a restore.
@@ -52,9 +52,9 @@ fn partly_written_record(stage: &str) -> MetalRecord {
         size_bytes: 100 << 30,
         in_use: true,
     };
-    let facts = Facts {
+    let facts = HardwareInventory {
         disks: vec![disk("A"), disk("B")],
-        ..Facts::default()
+        ..HardwareInventory::default()
     };
     let stage = json!({stage: {"node": "node07", "disk": "A", "wipe": false, "begun": true}});
     MetalRecord::new(facts, 1).with_stage(serde_json::from_value(stage).unwrap())

@@ -7,9 +7,10 @@ use hearth_api::{Json, ListQuery, Pagination, Path, etag_of};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
 use kindling_client::metal::{
-    Claim, Hello, InstallRequest, Instruction, Mac, MetalLogPage, MetalMachine, MetalPage, Report,
+    BasicRegistration, InstallRequest, InstallerCredentials, Instruction, Mac, MetalLogPage, MetalMachine,
+    MetalPage, Report,
 };
-use kindling_client::types::MadeToken;
+use kindling_client::types::CreatedJoinToken;
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -46,9 +47,12 @@ struct LogFilter {
 /// Register bare-metal machine
 ///
 /// The installer reports its hardware and receives its next action. It repeats the call until the machine is approved.
-#[utoipa::path(post, path = "/v1/installer/hello", tag = "installing", request_body = Hello,
+#[utoipa::path(post, path = "/v1/installer/hello", tag = "installing", request_body = BasicRegistration,
     responses((status = 200, body = Instruction), (status = 412, description = "Network boot is not enabled on this node")))]
-async fn hello(State(app): State<App>, Json(hello): Json<Hello>) -> Result<Json<Instruction>, ApiError> {
+async fn hello(
+    State(app): State<App>,
+    Json(hello): Json<BasicRegistration>,
+) -> Result<Json<Instruction>, ApiError> {
     app.hello(&hello).await.map(Json)
 }
 
@@ -65,9 +69,12 @@ async fn report(State(app): State<App>, Json(report): Json<Report>) -> Result<St
 /// Claim join token
 ///
 /// Returns a join token with the approved name and roles. Each call revokes the previous token.
-#[utoipa::path(post, path = "/v1/installer/token", tag = "installing", request_body = Claim,
-    responses((status = 200, body = MadeToken), (status = 403, description = "The machine is not being installed")))]
-async fn claim_token(State(app): State<App>, Json(claim): Json<Claim>) -> Result<Json<MadeToken>, ApiError> {
+#[utoipa::path(post, path = "/v1/installer/token", tag = "installing", request_body = InstallerCredentials,
+    responses((status = 200, body = CreatedJoinToken), (status = 403, description = "The machine is not being installed")))]
+async fn claim_token(
+    State(app): State<App>,
+    Json(claim): Json<InstallerCredentials>,
+) -> Result<Json<CreatedJoinToken>, ApiError> {
     app.claim_token(&claim).await.map(Json)
 }
 

@@ -26,10 +26,10 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::metal::{
-    Action, Claim, Devices, Facts, Hello, InstallRequest, Installation, LogEntry, Mac, MetalLogPage,
-    MetalMachine, MetalPage, Order, Report,
+    Action, BasicRegistration, Devices, HardwareInventory, InstallPlan, InstallRequest, Installation,
+    InstallerCredentials, LogEntry, Mac, MetalLogPage, MetalMachine, MetalPage, Report,
 };
-use kindling_client::types::MadeToken;
+use kindling_client::types::CreatedJoinToken;
 
 use crate::app::{App, invalid};
 use crate::config::Netboot;
@@ -106,7 +106,7 @@ fn sanitize_field(text: &str) -> String {
 }
 
 /// Returns the inventory with its text sanitized, or an error if it exceeds the size limits.
-fn sanitize_facts(facts: &Facts) -> Result<Facts, ApiError> {
+fn sanitize_facts(facts: &HardwareInventory) -> Result<HardwareInventory, ApiError> {
     if facts.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
@@ -194,7 +194,11 @@ impl App {
     }
 
     /// Registers a machine or refreshes its record, and returns the installer's next action.
-    async fn register(&self, hello: &Hello, devices: Option<&Devices>) -> Result<Action, ApiError> {
+    async fn register(
+        &self,
+        hello: &BasicRegistration,
+        devices: Option<&Devices>,
+    ) -> Result<Action, ApiError> {
         let netboot = self.netboot()?;
         if !SECRET_LEN_RANGE.contains(&hello.secret.len()) {
             return Err(invalid("the secret must be 20 to 100 bytes long"));
@@ -272,7 +276,10 @@ impl App {
     }
 
     /// Issues the join token for a machine that is being installed. This revokes any earlier, unused token.
-    pub(crate) async fn claim_token(&self, claim: &Claim) -> Result<MadeToken, ApiError> {
+    pub(crate) async fn claim_token(
+        &self,
+        claim: &InstallerCredentials,
+    ) -> Result<CreatedJoinToken, ApiError> {
         let stored = self
             .metal_record(&claim.machine)
             .await?
@@ -465,7 +472,7 @@ fn to_api_action(next_action: NextAction, netboot: &Netboot) -> Action {
         NextAction::Leave => Action::Leave,
         NextAction::Erase(disks) => Action::Erase(disks),
         NextAction::Install(plan) => Action::Install(Installation {
-            order: Order {
+            order: InstallPlan {
                 wipe: plan.may_wipe(),
                 node: plan.node,
                 disk: plan.disk,
@@ -486,9 +493,9 @@ mod tests {
     fn control_characters_are_removed_from_machine_text() {
         assert_eq!(sanitize_text("a\u{1b}[31mb\r\nc\u{7f}", 100), "a[31mb\nc");
         assert_eq!(sanitize_text("0123456789", 4), "6789");
-        let facts = Facts {
+        let facts = HardwareInventory {
             model: " Maker\n\u{1b}c Model ".into(),
-            ..Facts::default()
+            ..HardwareInventory::default()
         };
         assert_eq!(sanitize_facts(&facts).unwrap().model, "Maker c Model");
     }

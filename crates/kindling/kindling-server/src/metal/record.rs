@@ -16,8 +16,8 @@ use std::net::Ipv4Addr;
 use hearth_types::Name;
 use kindling_client::metal::layout::{Layout, LayoutError, MIN_DISK_BYTES};
 use kindling_client::metal::{
-    Devices, Disk, Facts, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState, Outcome, Step,
-    fingerprint,
+    Devices, Disk, HardwareInventory, InstallRequest, LogEntry, Mac, MetalMachine, MetalSetup, MetalState,
+    Outcome, Step, fingerprint,
 };
 use serde::{Deserialize, Serialize};
 
@@ -39,7 +39,7 @@ pub(crate) struct MetalRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[serde(rename = "key")]
     secret_digest: Option<String>,
-    facts: Facts,
+    facts: HardwareInventory,
     /// `None` if the machine's installer cannot apply a layout.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) devices: Option<Devices>,
@@ -174,7 +174,7 @@ fn describe_disks(disks: &[Disk]) -> String {
 
 impl MetalRecord {
     /// Creates the record of a newly discovered machine.
-    pub(crate) const fn new(facts: Facts, now_s: u64) -> Self {
+    pub(crate) const fn new(facts: HardwareInventory, now_s: u64) -> Self {
         Self {
             version: VERSION,
             secret_digest: None,
@@ -203,7 +203,12 @@ impl MetalRecord {
 
     /// Handles a registration from this MAC address. Returns the updated record and the machine's next
     /// action.
-    pub(crate) fn register(&self, secret_digest: &str, facts: Facts, now_s: u64) -> (Self, NextAction) {
+    pub(crate) fn register(
+        &self,
+        secret_digest: &str,
+        facts: HardwareInventory,
+        now_s: u64,
+    ) -> (Self, NextAction) {
         let stage = match &self.stage {
             // An approval applies only to the machine that was waiting. A different secret may mean a
             // different machine.
@@ -489,10 +494,10 @@ mod tests {
         }
     }
 
-    fn facts(disks: &[Disk]) -> Facts {
-        Facts {
+    fn facts(disks: &[Disk]) -> HardwareInventory {
+        HardwareInventory {
             disks: disks.to_vec(),
-            ..Facts::default()
+            ..HardwareInventory::default()
         }
     }
 

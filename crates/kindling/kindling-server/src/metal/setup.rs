@@ -5,7 +5,9 @@ use hearth_api::routes;
 use hearth_api::{Json, Path};
 use hearth_service::error::{ApiError, ErrorKind};
 use iam_client::{OpContext, ResourceRef};
-use kindling_client::metal::{Action, Devices, Facts, Hello, Instruction, Mac, MetalSetup, Registration};
+use kindling_client::metal::{
+    Action, BasicRegistration, Devices, HardwareInventory, Instruction, Mac, MetalSetup, Registration,
+};
 use utoipa_axum::router::OpenApiRouter;
 
 use super::http::MachinePath;
@@ -28,7 +30,7 @@ async fn register_installer(
     Json(registration): Json<Registration>,
 ) -> Result<Json<Action>, ApiError> {
     let devices = sanitize_devices(registration.devices, &registration.facts)?;
-    let hello = Hello {
+    let hello = BasicRegistration {
         machine: registration.claim.machine,
         secret: registration.claim.secret,
         facts: registration.facts,
@@ -51,7 +53,7 @@ async fn show_metal_setup(
 
 /// Sanitizes the device names for display on terminals, because registration is unauthenticated. The devices
 /// count toward the size limit of the inventory.
-fn sanitize_devices(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiError> {
+fn sanitize_devices(mut devices: Devices, facts: &HardwareInventory) -> Result<Devices, ApiError> {
     if devices.disks.len() > MAX_DISKS {
         return Err(invalid(format!("a machine has at most {MAX_DISKS} disks")));
     }
@@ -73,7 +75,7 @@ fn sanitize_devices(mut devices: Devices, facts: &Facts) -> Result<Devices, ApiE
 impl App {
     /// Registers an installer that does not support layouts. If the approval has a layout, this fails,
     /// because the installer would silently ignore it.
-    pub(crate) async fn hello(&self, hello: &Hello) -> Result<Instruction, ApiError> {
+    pub(crate) async fn hello(&self, hello: &BasicRegistration) -> Result<Instruction, ApiError> {
         self.register(hello, None).await?.without_layout().ok_or_else(|| {
             ApiError::new(
                 ErrorKind::FailedPrecondition,

@@ -3,7 +3,7 @@
 use access_test::Chainfire;
 use iam_client::testing::TestWorld;
 use kindling_client::Token;
-use kindling_client::metal::{Disk, Facts, Outcome, Step};
+use kindling_client::metal::{Disk, HardwareInventory, Outcome, Step};
 use serde_json::json;
 
 use super::*;
@@ -13,7 +13,7 @@ const SECRET: &str = "the installer's own secret";
 
 /// Stores a machine that was approved and has begun to write its disk.
 async fn begin_installation(app: &App, machine: &Mac) {
-    let facts = Facts {
+    let facts = HardwareInventory {
         disks: vec![Disk {
             name: "sda".into(),
             serial: "A".into(),
@@ -21,7 +21,7 @@ async fn begin_installation(app: &App, machine: &Mac) {
             size_bytes: 100 << 30,
             in_use: false,
         }],
-        ..Facts::default()
+        ..HardwareInventory::default()
     };
     let (waiting, _) = MetalRecord::new(facts.clone(), 1).register(&digest(SECRET), facts, 1);
     let approval = serde_json::from_value(json!({"node": "node07"})).unwrap();
@@ -41,8 +41,8 @@ async fn begin_installation(app: &App, machine: &Mac) {
     app.report(&report).await.unwrap();
 }
 
-fn claim(machine: &Mac, secret: &str) -> Claim {
-    Claim {
+fn claim(machine: &Mac, secret: &str) -> InstallerCredentials {
+    InstallerCredentials {
         machine: machine.clone(),
         secret: secret.to_owned(),
     }
@@ -93,7 +93,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
     let machine: Mac = "525400000007".parse().unwrap();
     begin_installation(&app, &machine).await;
     let other: Mac = "525400000008".parse().unwrap();
-    let discovered = MetalRecord::new(Facts::default(), 1);
+    let discovered = MetalRecord::new(HardwareInventory::default(), 1);
     assert!(
         app.store
             .put_metal(&other, ABSENT_REVISION, &discovered)

@@ -13,7 +13,7 @@ use hearth_api::{Json, Path};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::tls::PeerIdentity;
 use kindling_client::os::OsUpdate;
-use kindling_client::release::{Release, Releases, Trial};
+use kindling_client::release::{Release, UpgradeRequest, UpgradeStatus};
 
 use crate::release::{call_supervisor, os, store_release};
 
@@ -41,11 +41,14 @@ async fn require_kindling(request: Request, next: Next) -> Result<Response, ApiE
     Ok(next.run(request).await)
 }
 
-async fn show(State(directory): State<PathBuf>) -> Result<Json<Releases>, ApiError> {
+async fn show(State(directory): State<PathBuf>) -> Result<Json<UpgradeStatus>, ApiError> {
     call_supervisor(&directory, None).await.map(Json)
 }
 
-async fn upgrade(State(directory): State<PathBuf>, Json(trial): Json<Trial>) -> Result<StatusCode, ApiError> {
+async fn upgrade(
+    State(directory): State<PathBuf>,
+    Json(trial): Json<UpgradeRequest>,
+) -> Result<StatusCode, ApiError> {
     tracing::info!(release = %trial.release, "upgrade requested");
     call_supervisor(&directory, Some(trial)).await?;
     Ok(StatusCode::ACCEPTED)

@@ -1,6 +1,6 @@
 //! The REST API for upgrading this node, and for forwarding upgrade requests to other nodes.
 //!
-//! A [`Trial`] is an upgrade that the node's supervisor rolls back unless all processes become ready.
+//! A [`UpgradeRequest`] is an upgrade that the node's supervisor rolls back unless all processes become ready.
 
 use std::net::SocketAddr;
 
@@ -16,7 +16,7 @@ use hearth_service::rest::RestError;
 use hearth_types::Name;
 use iam_client::{OpContext, ResourceRef};
 use kindling_client::KindlingClient;
-use kindling_client::release::{Compatibility, Release, Releases, Trial};
+use kindling_client::release::{Compatibility, Release, UpgradeRequest, UpgradeStatus};
 use serde::Deserialize;
 use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
@@ -52,8 +52,8 @@ struct ReleasePath {
 ///
 /// Returns the releases of the node that serves this request.
 #[utoipa::path(get, path = "/v1/releases", tag = "releases",
-    responses((status = 200, body = Releases), (status = 503, description = "An upgrade is in progress")))]
-async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Releases>, ApiError> {
+    responses((status = 200, body = UpgradeStatus), (status = 503, description = "An upgrade is in progress")))]
+async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<UpgradeStatus>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
     call_supervisor(&app.releases_dir, None).await.map(Json)
 }
@@ -61,12 +61,12 @@ async fn show_releases(ctx: OpContext, State(app): State<App>) -> Result<Json<Re
 /// Upgrade node
 ///
 /// Restarts the processes of the node that serves this request with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
-#[utoipa::path(post, path = "/v1/releases", tag = "releases", request_body = Trial,
+#[utoipa::path(post, path = "/v1/releases", tag = "releases", request_body = UpgradeRequest,
     responses((status = 202), (status = 412, description = "The node lacks that release, or has no supervisor")))]
 async fn try_release(
     ctx: OpContext,
     State(app): State<App>,
-    Json(trial): Json<Trial>,
+    Json(trial): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     require_leases(&app).await?;
@@ -127,13 +127,13 @@ async fn check_release(
 ///
 /// Returns the releases of any node that has joined.
 #[utoipa::path(get, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath),
-    responses((status = 200, body = Releases), (status = 503, description = "The node is unreachable, or an upgrade is in progress")))]
+    responses((status = 200, body = UpgradeStatus), (status = 503, description = "The node is unreachable, or an upgrade is in progress")))]
 async fn show_node_releases(
     ctx: OpContext,
     State(app): State<App>,
     Path(path): Path<NodePath>,
     headers: HeaderMap,
-) -> Result<Json<Releases>, ApiError> {
+) -> Result<Json<UpgradeStatus>, ApiError> {
     ctx.check("vmc.node.list", &ResourceRef::Root)?;
     let releases = client_for(&app, &path.node, &headers).await?.releases().await;
     releases
@@ -144,21 +144,21 @@ async fn show_node_releases(
 /// Upgrade machine
 ///
 /// Restarts the node's processes with another release. The node rolls back unless all become ready. Refused while Chainfire is full.
-#[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = Trial,
+#[utoipa::path(post, path = "/v1/machines/{node}/releases", tag = "releases", params(NodePath), request_body = UpgradeRequest,
     responses((status = 202), (status = 412, description = "The node lacks that release, has no supervisor, or has not joined")))]
 async fn try_node_release(
     ctx: OpContext,
     State(app): State<App>,
     Path(NodePath { node }): Path<NodePath>,
     headers: HeaderMap,
-    Json(trial): Json<Trial>,
+    Json(trial): Json<UpgradeRequest>,
 ) -> Result<StatusCode, ApiError> {
     ctx.check("vmc.node.update", &ResourceRef::Root)?;
     let client = client_for(&app, &node, &headers).await?;
     require_leases(&app).await?;
     tracing::info!(%node, release = %trial.release, by = ctx.actor().name(), "upgrade requested");
     client
-        .try_release(&trial)
+        .start_upgrade(&trial)
         .await
         .map_err(|error| forwarding_error(&node, error))?;
     Ok(StatusCode::ACCEPTED)

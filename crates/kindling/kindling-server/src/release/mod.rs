@@ -1,6 +1,6 @@
 //! Upgrades of this node: stores uploaded `hearthd` binaries and asks the supervisor to switch to them.
 //!
-//! The supervisor is the process that starts the node's other processes. A [`Trial`] is an upgrade that it
+//! The supervisor is the process that starts the node's other processes. A [`UpgradeRequest`] is an upgrade that it
 //! rolls back unless they all become ready.
 
 mod compatibility;
@@ -17,7 +17,7 @@ use futures::StreamExt as _;
 use hearth_disk::durable;
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_service::socket;
-use kindling_client::release::{Release, Releases, SOCKET, Trial};
+use kindling_client::release::{Release, SOCKET, UpgradeRequest, UpgradeStatus};
 use sha2::{Digest, Sha256};
 use tokio::fs::{self, File};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -71,7 +71,7 @@ async fn receive(body: axum::body::Body, temp_path: &Path, expected: &Release) -
         digest.update(&chunk);
         file.write_all(&chunk).await.map_err(storage_error)?;
     }
-    let release = Release::of(digest.finalize().into());
+    let release = Release::from_sha256(digest.finalize().into());
     if release != *expected {
         return Err(invalid(format!(
             "checksum mismatch: the upload is release {release}, not {expected}"
@@ -99,7 +99,10 @@ fn no_supervisor(error: io::Error) -> ApiError {
 }
 
 /// Returns the supervisor's status. If `trial` is set, the supervisor also starts that upgrade.
-pub(crate) async fn call_supervisor(directory: &Path, trial: Option<Trial>) -> Result<Releases, ApiError> {
+pub(crate) async fn call_supervisor(
+    directory: &Path,
+    trial: Option<UpgradeRequest>,
+) -> Result<UpgradeStatus, ApiError> {
     let mut stream = socket::connect(&directory.join(SOCKET))
         .await
         .map_err(no_supervisor)?;
@@ -109,7 +112,9 @@ pub(crate) async fn call_supervisor(directory: &Path, trial: Option<Trial>) -> R
         stream.shutdown().await?;
         let mut response = Vec::new();
         stream.read_to_end(&mut response).await?;
-        io::Result::Ok(serde_json::from_slice::<Result<Releases, String>>(&response)?)
+        io::Result::Ok(serde_json::from_slice::<Result<UpgradeStatus, String>>(
+            &response,
+        )?)
     };
     match tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await {
         Ok(Ok(response)) => response.map_err(|reason| ApiError::new(ErrorKind::FailedPrecondition, reason)),
@@ -131,7 +136,7 @@ mod tests {
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
-        let release = Release::of(Sha256::digest("program").into());
+        let release = Release::from_sha256(Sha256::digest("program").into());
         store_release(scenario.dir(), &release, "program".into())
             .await
             .unwrap();

@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use plasmavmc_client::agent::{Assignment, Power, StateCause, VmState};
-use plasmavmc_client::startup::WAITING;
+use plasmavmc_client::startup::WAITING_REASON_PREFIX;
 use tokio::time::Instant;
 
 use super::VmTask;
@@ -19,7 +19,7 @@ impl VmTask {
             "this node is shutting down".to_owned()
         } else if let Some(blocker) = self.node.start_queue.blocker(&self.id, Instant::now()) {
             cause = StateCause::StartOrder;
-            format!("{WAITING}, after `{blocker}`; `hearth vm start` starts it now")
+            format!("{WAITING_REASON_PREFIX}, after `{blocker}`; `hearth vm start` starts it now")
         } else {
             return false;
         };

@@ -68,7 +68,7 @@ pub(super) async fn check_ranges(
     }
     Ok(Some(
         Compare::mod_revision(keys::NETWORKS)
-            .of_prefix()
+            .with_prefix()
             .less(revision + 1),
     ))
 }

@@ -91,11 +91,11 @@ impl ProjectAddresses {
             ip.forwards.retain(|forward| exists(forward.target));
         }
         let mut limits = scope.store.limits(id).await?;
-        limits.set_own(
+        limits.set_override(
             ResourceKind::FloatingIps,
             record.limits.floating_ips.map(u64::from),
         );
-        limits.set_own(
+        limits.set_override(
             ResourceKind::LoadBalancers,
             record.limits.load_balancers.map(u64::from),
         );

@@ -9,7 +9,7 @@ use futures::{Stream, StreamExt};
 use hearth_api::{Path, Query};
 use hearth_service::error::ApiError;
 use iam_client::OpContext;
-use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT};
+use plasmavmc_client::events::{Event, EventQuery, LAST_EVENT_ID_HEADER};
 use plasmavmc_vms::App;
 use plasmavmc_vms::project::event;
 
@@ -33,7 +33,7 @@ pub(super) async fn follow(
     Query(query): Query<EventQuery>,
     headers: HeaderMap,
 ) -> Result<Sse<impl Stream<Item = Result<sse::Event, axum::Error>> + use<>>, ApiError> {
-    let last_event_id = headers.get(LAST_EVENT).and_then(|id| id.to_str().ok());
+    let last_event_id = headers.get(LAST_EVENT_ID_HEADER).and_then(|id| id.to_str().ok());
     let events = event::follow(&app, &ctx, &project, last_event_id.or(query.after.as_deref())).await?;
     let events = events.map(|notification| {
         let notification = notification.map_err(axum::Error::new)?;

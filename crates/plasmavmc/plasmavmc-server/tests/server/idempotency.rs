@@ -2,7 +2,7 @@
 //! response. Reusing a key for a different request is refused. Keys expire after their retention period.
 
 use plasmavmc_client::types::{Power, VmCreate, VmStop};
-use plasmavmc_client::{KEY_HEADER, PlasmaClient};
+use plasmavmc_client::{IDEMPOTENCY_KEY_HEADER, PlasmaClient};
 use serde_json::Value;
 
 use crate::agent::{SMALL, SimAgent};
@@ -154,7 +154,9 @@ impl RawClient<'_> {
         };
         let url = format!("https://{}/v1{path}{query}", self.server.address);
         let request = self.http.request(method.parse().unwrap(), url);
-        let request = request.bearer_auth(&self.token).header(KEY_HEADER, key);
+        let request = request
+            .bearer_auth(&self.token)
+            .header(IDEMPOTENCY_KEY_HEADER, key);
         let request = if body.is_empty() {
             request
         } else {

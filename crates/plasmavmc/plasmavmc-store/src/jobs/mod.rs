@@ -350,7 +350,7 @@ impl Store {
         records.sort_by_key(|kv| kv.create_revision);
         let none_added = |prefix| {
             Compare::create_revision(prefix)
-                .of_prefix()
+                .with_prefix()
                 .less(outcome.revision + 1)
         };
         Ok(Jobs {

@@ -103,7 +103,7 @@ fn mac_claims_prefix(number: u16) -> String {
 pub fn has_no_ports(number: u16) -> Compare {
     // Only an absent key has the creation revision 0.
     Compare::create_revision(mac_claims_prefix(number))
-        .of_prefix()
+        .with_prefix()
         .equal(0)
 }
 

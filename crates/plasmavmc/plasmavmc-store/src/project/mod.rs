@@ -88,15 +88,15 @@ impl Store {
         let images = self.images_of(project).await?;
 
         // These limits are in PlasmaVMC's own records. Aegis stores the others.
-        limits.set_own(Kind::Vms, project_limits.vms.map(u64::from));
-        limits.set_own(Kind::Vcpus, project_limits.vcpus.map(u64::from));
-        limits.set_own(Kind::MemoryBytes, project_limits.memory_bytes);
-        limits.set_own(Kind::DiskBytes, project_limits.disk_bytes);
-        limits.set_own(Kind::Volumes, project_limits.volumes.map(u64::from));
-        limits.set_own(Kind::VolumeBytes, project_limits.volume_bytes);
-        limits.set_own(Kind::FloatingIps, edge_limits.floating_ips.map(u64::from));
-        limits.set_own(Kind::LoadBalancers, edge_limits.load_balancers.map(u64::from));
-        limits.set_own(Kind::ImageBytes, None);
+        limits.set_override(Kind::Vms, project_limits.vms.map(u64::from));
+        limits.set_override(Kind::Vcpus, project_limits.vcpus.map(u64::from));
+        limits.set_override(Kind::MemoryBytes, project_limits.memory_bytes);
+        limits.set_override(Kind::DiskBytes, project_limits.disk_bytes);
+        limits.set_override(Kind::Volumes, project_limits.volumes.map(u64::from));
+        limits.set_override(Kind::VolumeBytes, project_limits.volume_bytes);
+        limits.set_override(Kind::FloatingIps, edge_limits.floating_ips.map(u64::from));
+        limits.set_override(Kind::LoadBalancers, edge_limits.load_balancers.map(u64::from));
+        limits.set_override(Kind::ImageBytes, None);
 
         let mut usage = BTreeMap::from([
             (Kind::Vms, u64::from(used.vms)),

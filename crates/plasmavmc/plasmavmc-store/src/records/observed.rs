@@ -106,7 +106,7 @@ impl StateCause {
     /// Infers the cause from the reason text. Agents up to release 42771329 send only that text, and servers
     /// up to that release store nothing else.
     fn from_reason(reason: &str) -> Self {
-        if reason.starts_with(startup::WAITING) {
+        if reason.starts_with(startup::WAITING_REASON_PREFIX) {
             Self::StartOrder
         } else if reason.ends_with("the restart policy is `never`") {
             Self::Crashed

@@ -4,7 +4,7 @@ use hearth_service::error::ApiError;
 use hearth_types::{Name, VmId};
 use iam_client::OpContext;
 use plasmavmc_client::settings::VmConfig;
-use plasmavmc_client::types::{Explanation, NodeExplanation, WeightShown};
+use plasmavmc_client::types::{Explanation, NodeExplanation, PlacementScore};
 use plasmavmc_core::{NodeVerdict, OverQuota, Placement, Verdict};
 
 use super::create::media::Media;
@@ -121,7 +121,7 @@ fn node_explanation(verdict: &NodeVerdict, current: Option<&Name>) -> NodeExplan
         fits: score.is_some(),
         current: current.is_some_and(|current| current.as_str() == verdict.node),
         reasons,
-        weight: score.map(|score| WeightShown {
+        weight: score.map(|score| PlacementScore {
             total: score.total(),
             room: score.utilisation,
             groups: score.groups,

@@ -7,7 +7,7 @@ use std::io::BufReader;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use flaredb_client::backup::{Backup, BackupError, Subject};
+use flaredb_client::backup::{Backup, BackupError, KeyspaceHandle};
 use flaredb_client::wire::own::RecoverRegionsRequest;
 use flaredb_client::{KeyspaceId, METRICS, Pd};
 use hearth_backup::scratch_file;
@@ -57,7 +57,7 @@ pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<V
         .filter(|keyspace| keyspace.id != METRICS.0)
     {
         progress.show(format!("restoring database {}", keyspace.name));
-        let subject = Subject {
+        let subject = KeyspaceHandle {
             pd: pd.clone(),
             identity: Some(identity.clone()),
             keyspace: KeyspaceId(keyspace.id),
@@ -100,7 +100,7 @@ async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
 async fn restore_database(
     layout: &Layout,
     source: &RestoreSource,
-    subject: &Subject,
+    subject: &KeyspaceHandle,
 ) -> Result<Option<String>> {
     let name = database_file(subject.keyspace.0);
     if source.manifest.file(&name).is_none() {

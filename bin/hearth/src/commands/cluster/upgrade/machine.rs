@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use hearth_types::{ErrorKind, Name};
 use kindling_client::KindlingClient;
-use kindling_client::release::Releases;
+use kindling_client::release::UpgradeStatus;
 
 use crate::commands::env::Env;
 use crate::failure::fail;
@@ -58,7 +58,7 @@ impl Machine {
         })
     }
 
-    pub(crate) async fn releases(&self, env: &Env) -> Result<Releases> {
+    pub(crate) async fn releases(&self, env: &Env) -> Result<UpgradeStatus> {
         let response = self.kindling(env).await?.releases().await;
         response.with_context(|| format!("cannot get the release status of {}", self.node))
     }

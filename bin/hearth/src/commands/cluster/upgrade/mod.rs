@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use hearth_types::{ErrorKind, Name};
-use kindling_client::release::{Release, Releases, Trial, UnreadableRecords};
+use kindling_client::release::{Release, UnreadableRecords, UpgradeRequest, UpgradeStatus};
 use serde::Serialize;
 use sha2::{Digest, Sha256};
 
@@ -27,7 +27,7 @@ const UPGRADE_TIMEOUT: Duration = Duration::from_secs(1800);
 #[derive(Serialize)]
 struct ReleaseStatus {
     node: Name,
-    releases: Option<Releases>,
+    releases: Option<UpgradeStatus>,
     /// Why the machine's releases could not be fetched.
     error: Option<String>,
 }
@@ -84,7 +84,7 @@ pub(crate) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, fo
 
 async fn roll_out(env: &Env, path: &Path) -> Result<()> {
     let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
-    let release = Release::of(Sha256::digest(&binary).into());
+    let release = Release::from_sha256(Sha256::digest(&binary).into());
     switch_machines(
         env,
         &Machine::list_in_upgrade_order(env).await?,
@@ -220,10 +220,10 @@ async fn is_known_to_run(env: &Env, machine: &Machine, release: &Release) -> boo
 
 /// Has a machine try `release`, waits for the result, and fails if the machine rolled itself back.
 async fn try_release_on(env: &Env, machine: &Machine, release: &Release) -> Result<()> {
-    let trial = Trial {
+    let trial = UpgradeRequest {
         release: release.clone(),
     };
-    machine.kindling(env).await?.try_release(&trial).await?;
+    machine.kindling(env).await?.start_upgrade(&trial).await?;
     let status = retry_for(UPGRADE_TIMEOUT, async || machine.releases(env).await).await?;
     if status.running == *release {
         return Ok(());

@@ -17,8 +17,8 @@ use hearth_service::error::{ApiError, ErrorKind, http_status};
 use iam_authz::{
     AuthzRequest, Context, Node, Subject, allowed_actions, allowed_scopes, allowed_subjects, decide,
 };
-use iam_client::wire::Given;
-use iam_client::wire::authzen::{ActionName, Decision, Entity, Found, Semantic, Tuple};
+use iam_client::wire::AssumedAttributes;
+use iam_client::wire::authzen::{ActionName, Decision, Entity, EntityRef, SearchResponse, Semantic};
 use iam_client::{Denied, OpContext};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -76,22 +76,22 @@ fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
 
 /// Extracts the assumptions from a request's `context`: the time, source address and MFA age against which
 /// conditions are evaluated. Values of the wrong type are treated as unknown.
-fn parse_assumptions(context: &Map<String, Value>) -> Given {
+fn parse_assumptions(context: &Map<String, Value>) -> AssumedAttributes {
     let number = |key: &str| context.get(key).and_then(Value::as_u64);
-    Given {
+    AssumedAttributes {
         time_s: number("time_s"),
         source: context
             .get("source")
             .and_then(Value::as_str)
             .and_then(|text| text.parse().ok()),
         mfa_age_s: number("mfa_age_s"),
-        ..Given::default()
+        ..AssumedAttributes::default()
     }
 }
 
 /// Returns the caller's real context if the subject is the caller, and otherwise one built from the
 /// assumptions.
-fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Given) -> Context {
+fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &AssumedAttributes) -> Context {
     if subject == context.actor().subject() {
         return context.actor().context();
     }
@@ -155,7 +155,7 @@ impl Aegis {
                 evaluation_context(context, &subject, &parse_assumptions(&request.context)),
             )
         };
-        self.authorizer().can_decide(authz_request.action)?;
+        self.authorizer().check_freshness(authz_request.action)?;
         let decision = decide(snapshot.world(), &authz_request);
         let because: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
         Ok(Decision {
@@ -218,7 +218,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &AccessRequest,
-    ) -> Result<Found<Tuple>, ApiError> {
+    ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
@@ -229,11 +229,11 @@ impl Aegis {
         };
         require_ids(&[resource])?;
         let Some(mut target) = Target::find(&snapshot, resource, &action.name) else {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         };
         target.add_properties("action", &action.properties);
         if !may_query(context, None, target.node)? {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         }
         let auth_context = assumed_context(
             &parse_assumptions(&request.context),
@@ -259,7 +259,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &AccessRequest,
-    ) -> Result<Found<Tuple>, ApiError> {
+    ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
@@ -272,7 +272,7 @@ impl Aegis {
         // For an application's type, evaluate the request once for each resource that the application lists.
         if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
             let mut resource_request = request.clone();
-            let mut allowed = Found::default();
+            let mut allowed = SearchResponse::default();
             for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
                 let kind = resource.kind.clone();
                 let id = listed.id.clone();
@@ -282,14 +282,14 @@ impl Aegis {
                     properties: Map::new(),
                 });
                 if self.evaluate(context, &resource_request)?.decision {
-                    allowed.results.push(Tuple { kind, id });
+                    allowed.results.push(EntityRef { kind, id });
                 }
             }
             return Ok(allowed);
         }
 
         let Some(subject) = find_subject(&snapshot, entity) else {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         };
         let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
         let is_visible = |node: &Node| {
@@ -316,7 +316,7 @@ impl Aegis {
         &self,
         context: &OpContext,
         request: &AccessRequest,
-    ) -> Result<Found<ActionName>, ApiError> {
+    ) -> Result<SearchResponse<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let (Some(entity), Some(resource)) = (&request.subject, &request.resource) else {
             return Err(invalid("an action search requires a subject and a resource"));
@@ -326,15 +326,15 @@ impl Aegis {
         let no_action = "";
         let target = Target::find(&snapshot, resource, no_action);
         let Some(mut target) = target else {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         };
         target.add_properties("subject", &entity.properties);
         if !may_query(context, subject.as_ref(), target.node)? {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         }
 
         let Some(subject) = subject else {
-            return Ok(Found::default());
+            return Ok(SearchResponse::default());
         };
         let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
         let is_allowed = |verb: &&str| {
@@ -362,18 +362,18 @@ impl Aegis {
         let results = actions.into_iter().map(|name| ActionName {
             name: name.to_owned(),
         });
-        Ok(Found {
+        Ok(SearchResponse {
             results: results.collect(),
         })
     }
 }
 
 /// Converts the `TYPE/ID` paths whose type is `kind` to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
-fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
-    let mut results: Vec<Tuple> = paths
+fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> SearchResponse<EntityRef> {
+    let mut results: Vec<EntityRef> = paths
         .filter_map(|path| {
             let (path_kind, id) = path.split_once('/')?;
-            (path_kind == kind).then(|| Tuple {
+            (path_kind == kind).then(|| EntityRef {
                 kind: path_kind.to_owned(),
                 id: id.to_owned(),
             })
@@ -381,5 +381,5 @@ fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> Found<Tuple> {
         .collect();
     results.sort_by(|a, b| a.id.cmp(&b.id));
     results.truncate(MAX_RESULTS);
-    Found { results }
+    SearchResponse { results }
 }

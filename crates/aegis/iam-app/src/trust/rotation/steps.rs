@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::ApiError;
-use iam_client::certs::FIRST_REPORT;
+use iam_client::certs::FIRST_REPORT_TIMEOUT;
 use iam_client::wire::rotation::RotationPhase;
 use iam_client::wire::{AuthorityChange, AuthorityStep};
 
@@ -227,7 +227,9 @@ impl Aegis {
         match next_ca_step(&rotation, &authorities) {
             // Wait for newly started processes to send their first report; until then Aegis does not know of
             // them.
-            Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT => Ok(()),
+            Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT_TIMEOUT => {
+                Ok(())
+            }
             Some(step) => {
                 let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
                 self.step_authority(
