@@ -1,6 +1,6 @@
 //! The client's error types, and their mapping from gRPC statuses and to API errors.
 
-use flaredb_core::quota::DATABASE_FULL_MESSAGE;
+use flaredb_core::quota::is_database_full_message;
 use hearth_service::error::{ApiError, ErrorKind};
 use tonic::{Code, Status};
 
@@ -103,15 +103,10 @@ impl Error {
         }
     }
 
-    /// The store's message, if it refused a write because the database is full. kvproto carries such a refusal only
-    /// as text, so [`DATABASE_FULL_MESSAGE`] is part of the protocol, and this is the one place that reads it.
+    /// The store's message, if it refused a write because the database is full.
     pub fn quota_exceeded(&self) -> Option<&str> {
         match self {
-            Error::Invalid(message)
-                if message.starts_with("the database `") && message.contains(DATABASE_FULL_MESSAGE) =>
-            {
-                Some(message)
-            }
+            Error::Invalid(message) if is_database_full_message(message) => Some(message),
             _ => None,
         }
     }

@@ -2,9 +2,23 @@
 
 /// Maximum size of a write, measured as its Raft log entry.
 pub const MAX_WRITE_BYTES: usize = 8 << 20;
-/// Part of the error message for a write to a full database. Clients match on it because kvproto has no error
-/// code for this.
-pub const DATABASE_FULL_MESSAGE: &str = "is full: its quota is";
+const DATABASE_FULL_PREFIX: &str = "the database `";
+const DATABASE_FULL_MARKER: &str = "is full: its quota is";
+
+/// Encodes the refusal of a write to a full database. kvproto carries it only as text, so the prefix and the
+/// marker are part of the protocol and must not be reworded.
+#[must_use]
+pub fn database_full_message(name: &str, quota_bytes: u64) -> String {
+    format!(
+        "{DATABASE_FULL_PREFIX}{name}` {DATABASE_FULL_MARKER} {quota_bytes} bytes; delete data, or have the quota raised"
+    )
+}
+
+/// Recognises the result of [`database_full_message`].
+#[must_use]
+pub fn is_database_full_message(message: &str) -> bool {
+    message.starts_with(DATABASE_FULL_PREFIX) && message.contains(DATABASE_FULL_MARKER)
+}
 
 /// A token bucket that refills at a constant rate and holds at most one second's worth of requests.
 #[derive(Clone, Debug)]
@@ -71,6 +85,14 @@ pub fn rate_share(per_s: u64, led_regions: usize, regions: usize) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_full_database_is_reported_as_released_clients_expect() {
+        let message = database_full_message("shop", 5);
+        assert!(message.starts_with("the database `shop` is full: its quota is 5 bytes"));
+        assert!(is_database_full_message(&message));
+        assert!(!is_database_full_message("the database `shop` does not exist"));
+    }
 
     #[test]
     fn bucket_enforces_its_rate_with_a_one_second_burst() {

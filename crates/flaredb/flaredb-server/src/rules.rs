@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use flaredb_client::wire::own;
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::KeyspaceId;
-use flaredb_core::quota::{DATABASE_FULL_MESSAGE, TokenBucket, rate_share};
+use flaredb_core::quota::{TokenBucket, database_full_message, rate_share};
 use flaredb_core::region::Region;
 use hearth_disk::durable;
 use hearth_service::clock::now_ms;
@@ -214,9 +214,9 @@ impl Rules {
         let current = self.current();
         let database = region.keyspace().and_then(|(_, id)| current.databases.get(&id));
         match database.map(|database| &database.rule) {
-            Some(rule) if rule.full => Err(Refusal::LimitReached(format!(
-                "the database `{}` {DATABASE_FULL_MESSAGE} {} bytes; delete data, or have the quota raised",
-                rule.name, rule.quota_bytes
+            Some(rule) if rule.full => Err(Refusal::LimitReached(database_full_message(
+                &rule.name,
+                rule.quota_bytes,
             ))),
             _ => Ok(()),
         }
