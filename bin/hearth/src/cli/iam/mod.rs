@@ -211,7 +211,7 @@ pub(crate) struct FederatedIdentityArgs {
     pub(crate) sub: String,
 }
 
-/// The audit trail.
+/// The subcommands of `hearth audit`.
 #[derive(Subcommand)]
 pub(crate) enum Audit {
     /// List the records of all services, newest first; --project selects one project's
@@ -235,7 +235,7 @@ pub(crate) enum Audit {
     Key,
 }
 
-/// Which changes. All that is given must fit.
+/// Filters for audit records. A record must match all of them.
 #[derive(clap::Args)]
 pub(crate) struct AuditList {
     /// Actor: a name, or user/ID
@@ -271,7 +271,7 @@ pub(crate) struct AuditList {
 }
 
 // The scope that a command applies to.
-/// Where.
+/// The scope that a command applies to.
 #[derive(clap::Args)]
 pub(crate) struct ScopeArgs {
     /// Scope: root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME (default: the current project)
@@ -280,7 +280,7 @@ pub(crate) struct ScopeArgs {
 }
 
 // The request attributes that a permission query assumes when it evaluates conditions.
-/// What is taken as known in a question.
+/// The request attributes that a permission query assumes.
 #[derive(clap::Args)]
 pub(crate) struct AssumedContextArgs {
     /// Assume this source address
@@ -295,7 +295,7 @@ pub(crate) struct AssumedContextArgs {
 }
 
 // The condition under which a role binding applies, or a deny policy does not.
-/// When a grant counts, or what lifts a guard-rail. All that is given must hold.
+/// Conditions under which a binding applies or a deny policy is lifted. All of them must hold.
 #[derive(clap::Args)]
 pub(crate) struct ConditionArgs {
     /// From this time on, in seconds since 1970
@@ -387,7 +387,7 @@ pub(crate) enum Deny {
         /// Not to this subject (repeatable)
         #[arg(long)]
         except: Vec<String>,
-        /// What lifts it
+        /// Conditions that lift the policy
         #[command(flatten)]
         unless: Box<ConditionArgs>,
     },
