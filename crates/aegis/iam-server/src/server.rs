@@ -138,7 +138,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
 
         // Open the store.
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
-        let authorizer_config = AuthorizerConfig::new(&settings.public_url, &settings.domain).of_aegis();
+        let authorizer_config = AuthorizerConfig::new(&settings.public_url, &settings.domain).for_aegis();
         let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
         let caller_authorizer = authorizer.clone();
         let requests = RequestStore::new(&client, REQUEST_STORE_PREFIX, &tasks, move |parts| {
