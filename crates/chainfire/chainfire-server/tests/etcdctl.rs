@@ -538,7 +538,7 @@ fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
     ctl.ok(&["endpoint", "hashkv"]);
     ctl.ok(&["alarm", "list"]);
     ctl.ok(&["defrag"]);
-    let follower = status.lines().find(|line| line.contains(", false, ")).unwrap();
+    let follower = status.lines().find(|line| !line.contains(", true, ")).unwrap();
     let id = follower.split(", ").nth(1).unwrap();
     assert!(ctl.ok(&["move-leader", id]).contains("Leadership transferred"));
     members(ctl);
