@@ -453,17 +453,15 @@ fn balance_by_load(regions: &[&Entry], loads: &StoreLoads, now_ms: u64) -> Optio
 fn balance_by_leader_count(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
     let (fullest_store, max_count) = loads.leader_counts.iter().max_by_key(|(_, count)| **count)?;
     let led_regions = regions.iter().filter(|entry| entry.leader == *fullest_store);
-    let mut moves = Vec::new();
-    for entry in led_regions {
-        for voter in entry.region.replicas.iter().filter(|r| !r.learner) {
-            if let Some(count) = loads.leader_counts.get(&voter.store) {
-                moves.push((*count, voter.store, *entry));
-            }
-        }
-    }
-    let (min_count, to, entry) = moves
-        .into_iter()
-        .min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
+    let moves = led_regions.flat_map(|&entry| {
+        let voters = entry.region.replicas.iter().filter(|replica| !replica.learner);
+        voters.filter_map(move |voter| {
+            let count = loads.leader_counts.get(&voter.store)?;
+            Some((*count, voter.store, entry))
+        })
+    });
+    let (min_count, to, entry) =
+        moves.min_by_key(|(count, store, entry)| (*count, entry.load, *store, entry.region.id))?;
     (*max_count >= min_count + IMBALANCE_THRESHOLD).then(|| operator(entry, Step::TransferLeader(to)))
 }
 
