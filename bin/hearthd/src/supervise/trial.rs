@@ -75,7 +75,8 @@ impl Supervisor {
     /// Rolls back if the previous supervisor exited during a trial.
     pub(super) async fn roll_back_interrupted_trial(&mut self) {
         if self.releases.selection.is_trying {
-            // It is not known how far the trial got, so restart every process and require none to reconnect.
+            // It is not known how far the trial got, so restart every `hearthd` process and require none to
+            // reconnect.
             let connected: &[String] = &[];
             let restarted = self.hearthd_processes();
             self.roll_back(

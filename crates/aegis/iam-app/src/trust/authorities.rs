@@ -221,7 +221,8 @@ impl Aegis {
         let mut commit = commit
             .guard(AUTHORITIES_KEY, record_revision)
             .put(AUTHORITIES_KEY, &record);
-        // A forced step forgets the lagging processes, so that they do not block later steps.
+        // A forced step forgets up to `MAX_EVICTED_PROCESSES` lagging processes, so that those do not block
+        // later steps. Any others stay on record.
         for holder in lagging.iter().take(MAX_EVICTED_PROCESSES) {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{holder}"));
         }

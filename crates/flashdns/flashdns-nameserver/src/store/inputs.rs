@@ -175,7 +175,8 @@ impl Head {
     }
 
     /// Whether negative answers use the zone's precomputed NSEC or NSEC3 chain, rather than a proof that is
-    /// signed for each query.
+    /// signed for each query. Guests (tenants' VMs) never get the chain, because it lists names that they
+    /// must not see.
     pub fn serves_chain(&self) -> bool {
         self.options.metadata.contains_key(NSEC_CHAIN)
     }
