@@ -116,6 +116,8 @@ pub struct Transfer {
     /// The SOA with the snapshot's serial.
     soa: Rr,
     cursor: Cursor,
+    /// Where the scan continues, if the records come from the tree.
+    tree_position: TreePosition,
     is_first_message: bool,
     /// The source of the records, if the zone is rendered.
     stream: Option<TransferStream>,
@@ -132,27 +134,41 @@ pub struct CannotSign;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cursor {
     OpeningSoa,
-    /// A record in the tree: the shard, the slot, and the index among that name's records. Transfers that do
-    /// not read from the tree ignore the values.
-    Records {
-        shard: usize,
-        slot: usize,
-        record: usize,
-    },
+    Records,
     ClosingSoa,
     Done,
 }
 
-impl Cursor {
-    const FIRST_RECORD: Self = Self::at_slot(0, 0);
+/// The position of a record in the tree. The default is the start of the tree.
+#[derive(Clone, Copy, Debug, Default)]
+struct TreePosition {
+    shard: usize,
+    slot: usize,
+    /// The index among the records of the name in the slot.
+    record: usize,
+}
 
-    const fn at_slot(shard: usize, slot: usize) -> Self {
-        Self::Records {
-            shard,
-            slot,
-            record: 0,
-        }
+impl TreePosition {
+    fn advance_slot(&mut self) {
+        self.slot += 1;
+        self.record = 0;
     }
+
+    fn advance_shard(&mut self) {
+        self.shard += 1;
+        self.slot = 0;
+        self.record = 0;
+    }
+}
+
+/// Where the records of the next message come from.
+enum RecordSource<'a> {
+    Journal(&'a mut Changes),
+    /// The pending records of a rendered zone. `is_last` means that no more follow them.
+    Rendered {
+        is_last: bool,
+    },
+    Tree,
 }
 
 impl Transfer {
@@ -170,11 +186,11 @@ impl Transfer {
             return Err(CannotSign);
         }
         if !stream::needs_rendering(&snapshot, &request.zone, steps.as_deref().unwrap_or(&[])) {
-            return Ok(Self::begin(snapshot, request, steps, query));
+            return Ok(Self::from_stored_records(snapshot, request, steps, query));
         }
 
         // The journal has only stored records, so a rendered zone computes its own difference.
-        let Some((mut transfer, _)) = Self::begin(snapshot, request, None, query) else {
+        let Some((mut transfer, _)) = Self::from_stored_records(snapshot, request, None, query) else {
             return Ok(None);
         };
         if transfer.kind == TransferKind::Full {
@@ -182,18 +198,18 @@ impl Transfer {
             if !zone.is_valid(now_s) {
                 return Err(CannotSign);
             }
-            let changes = request
+            let ixfr_stream = request
                 .client_serial
                 .zip(steps)
-                .and_then(|(from, steps)| transfer.begin_changes(&zone, from, &steps));
-            transfer.stream = Some(changes.unwrap_or_else(|| TransferStream::axfr(zone)));
+                .and_then(|(from, steps)| transfer.try_make_incremental(&zone, from, &steps));
+            transfer.stream = Some(ixfr_stream.unwrap_or_else(|| TransferStream::axfr(zone)));
         }
         Ok(Some((transfer, None)))
     }
 
     /// Turns the transfer of a rendered zone into an incremental one. Returns `None` if it must stay a full
     /// one.
-    fn begin_changes(
+    fn try_make_incremental(
         &mut self,
         zone: &RenderedZone,
         from: u32,
@@ -205,19 +221,20 @@ impl Transfer {
             .node(self.zone.wire())?
             .set(Rtype::SOA)?
             .to_owned()?;
+        // A difference opens with the SOA of the version that the client has.
         self.pending.push(soa_with_serial(&self.zone, &soa, from)?);
         self.kind = TransferKind::Incremental;
         Some(stream)
     }
 
-    /// Starts a transfer of the stored records, and chooses its kind from the client's serial.
-    fn begin(
+    /// Builds a transfer of the stored records, and chooses its kind from the client's serial.
+    fn from_stored_records(
         snapshot: Snapshot,
         request: &TransferRequest,
         steps: Option<Vec<Arc<JournalStep>>>,
         query: &[u8],
     ) -> Option<(Self, Option<Changes>)> {
-        let serial = snapshot.serial_at(request.zone.wire());
+        let serial = snapshot.zone_serial(&request.zone);
         let node = snapshot.node(request.zone.wire()).filter(|node| node.is_apex())?;
         let set = node.set(Rtype::SOA)?.to_owned()?;
         let soa = soa_with_serial(&request.zone, &set, serial)?;
@@ -242,6 +259,7 @@ impl Transfer {
             kind,
             soa,
             cursor: Cursor::OpeningSoa,
+            tree_position: TreePosition::default(),
             is_first_message: true,
             stream: None,
             pending: Vec::new(),
@@ -269,19 +287,15 @@ impl Transfer {
         if self.cursor == Cursor::Done {
             return false;
         }
+        let source = self.prepare_source(changes, limit);
         let question = match message::question(&self.query) {
             Some((question, _)) if self.is_first_message => Some(question),
             _ => None,
         };
         self.is_first_message = false;
 
-        // Render enough records for this message. If signing fails, the transfer ends with SERVFAIL.
-        // `stream_ended` is `None` if the zone is not rendered.
-        let fill_result = self
-            .stream
-            .as_mut()
-            .map(|stream| fill_pending(&mut self.pending, stream, limit));
-        let Ok(stream_ended) = fill_result.transpose() else {
+        let Ok(source) = source else {
+            // Signing failed, so the transfer cannot be completed.
             self.cursor = Cursor::Done;
             Writer::new(out, limit, id, flags, question, None).finish(rcode::SERVFAIL);
             return true;
@@ -290,13 +304,14 @@ impl Transfer {
         let mut writer = Writer::new(out, limit, id, flags, question, None);
         writer.set_flag(Flags::AA);
         let mut cursor = self.cursor;
+        let mut tree_position = self.tree_position;
         let mut written = 0;
-        let result = match changes {
-            Some(changes) => changes.write(&mut writer, &self.soa, &mut cursor),
-            None => match stream_ended {
-                Some(is_last) => self.write_rendered(&mut writer, &mut cursor, is_last, &mut written),
-                None => self.write_from_tree(&mut writer, &mut cursor),
-            },
+        let result = match source {
+            RecordSource::Journal(changes) => changes.write(&mut writer, &self.soa, &mut cursor),
+            RecordSource::Rendered { is_last } => {
+                self.write_rendered(&mut writer, &mut cursor, is_last, &mut written)
+            }
+            RecordSource::Tree => self.write_from_tree(&mut writer, &mut cursor, &mut tree_position),
         };
         // A record is at most 60000 bytes and so fits an empty message.
         debug_assert!(result.is_ok() || !writer.is_empty(), "a record fits a message");
@@ -305,8 +320,26 @@ impl Transfer {
         }
         writer.finish(rcode::NOERROR);
         self.cursor = cursor;
+        self.tree_position = tree_position;
         self.pending.drain(..written.min(self.pending.len()));
         true
+    }
+
+    /// Chooses the source of the next message. For a rendered zone, also generates enough records to fill
+    /// `limit` bytes.
+    fn prepare_source<'a>(
+        &mut self,
+        changes: &'a mut Option<Changes>,
+        limit: usize,
+    ) -> Result<RecordSource<'a>, Unsignable> {
+        if let Some(changes) = changes {
+            return Ok(RecordSource::Journal(changes));
+        }
+        let Some(stream) = &mut self.stream else {
+            return Ok(RecordSource::Tree);
+        };
+        let is_last = fill_pending(&mut self.pending, stream, limit)?;
+        Ok(RecordSource::Rendered { is_last })
     }
 
     /// Writes the pending records of a rendered zone. `is_last` means that the stream has no more records
@@ -320,7 +353,7 @@ impl Transfer {
     ) -> Result<(), message::MessageFull> {
         if *cursor == Cursor::OpeningSoa {
             put(writer, &self.soa)?;
-            *cursor = Cursor::FIRST_RECORD;
+            *cursor = Cursor::Records;
         }
         for rr in &self.pending {
             put(writer, rr)?;
@@ -338,6 +371,7 @@ impl Transfer {
         &'a self,
         writer: &mut Writer<'_, 'a>,
         cursor: &mut Cursor,
+        position: &mut TreePosition,
     ) -> Result<(), message::MessageFull> {
         loop {
             match *cursor {
@@ -346,23 +380,19 @@ impl Transfer {
                     *cursor = if self.kind == TransferKind::UpToDate {
                         Cursor::Done
                     } else {
-                        Cursor::FIRST_RECORD
+                        Cursor::Records
                     };
                 }
-                Cursor::Records { shard, slot, record } => match self.snapshot.row_slot(shard, slot) {
+                Cursor::Records => match self.snapshot.row_slot(position.shard, position.slot) {
                     SlotContents::End => *cursor = Cursor::ClosingSoa,
-                    SlotContents::NextShard => *cursor = Cursor::at_slot(shard + 1, 0),
-                    SlotContents::Free => *cursor = Cursor::at_slot(shard, slot + 1),
+                    SlotContents::NextShard => position.advance_shard(),
+                    SlotContents::Free => position.advance_slot(),
                     SlotContents::Node(node) => {
-                        if let Err((written, full)) = self.write_node(writer, node, record) {
-                            *cursor = Cursor::Records {
-                                shard,
-                                slot,
-                                record: written,
-                            };
+                        if let Err((written, full)) = self.write_node(writer, node, position.record) {
+                            position.record = written;
                             return Err(full);
                         }
-                        *cursor = Cursor::at_slot(shard, slot + 1);
+                        position.advance_slot();
                     }
                 },
                 Cursor::ClosingSoa => {
@@ -500,9 +530,12 @@ impl Changes {
             let walk = snapshot.walk(rr.owner.wire());
             walk.zone.is_some_and(|(apex, _)| apex.name() == zone.wire())
         };
-        let current = snapshot.zone_serial(zone);
-        // A step's revision plus this offset is the zone's serial after that step.
-        let offset = current.wrapping_sub(snapshot.serial());
+        // A zone's serial is the base serial, which all zones in the tree share, plus the zone's own offset.
+        // A step's revision gives the base serial after that step.
+        let zone_serial = snapshot.zone_serial(zone);
+        let base_serial = snapshot.serial();
+        let offset = zone_serial.wrapping_sub(base_serial);
+
         let mut records = Vec::new();
         let mut old = from;
         for step in steps {
@@ -521,10 +554,10 @@ impl Changes {
                 return None;
             }
         }
-        if old != current {
+        if old != zone_serial {
             // The serial has advanced through changes to other zones, so add an empty difference.
             records.push(soa_with_serial(zone, soa, old)?);
-            records.push(soa_with_serial(zone, soa, current)?);
+            records.push(soa_with_serial(zone, soa, zone_serial)?);
         }
         Some(Self {
             records,
@@ -542,7 +575,7 @@ impl Changes {
         debug_assert_eq!(self.apex, soa.owner.wire());
         if *cursor == Cursor::OpeningSoa {
             put(writer, soa)?;
-            *cursor = Cursor::FIRST_RECORD;
+            *cursor = Cursor::Records;
         }
         while let Some(rr) = self.records.get(self.next_index) {
             put(writer, rr)?;
@@ -566,7 +599,7 @@ pub fn notify(snapshot: &Snapshot, zone: &DnsName, id: [u8; 2], out: &mut Vec<u8
     let set = snapshot
         .node(zone.wire())
         .and_then(|node| node.set(Rtype::SOA)?.to_owned());
-    let Some(soa) = set.and_then(|set| soa_with_serial(zone, &set, snapshot.serial_at(zone.wire()))) else {
+    let Some(soa) = set.and_then(|set| soa_with_serial(zone, &set, snapshot.zone_serial(zone))) else {
         return false;
     };
 

@@ -227,6 +227,14 @@ fn touch(path: &Path) {
     }
 }
 
+/// How one stream of a download ended.
+enum StreamEnd {
+    /// The source sent no more data. The image may still be incomplete.
+    Closed,
+    /// The stream failed for this reason, and another one may resume the download.
+    Interrupted(String),
+}
+
 /// The download of one image.
 struct Download {
     source: Arc<dyn ImageSource>,
@@ -256,9 +264,9 @@ impl Download {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             match self.receive_stream(&mut file, &mut digest, &mut received).await? {
-                Ok(()) if received == self.size => return self.finish(&file, part, digest),
-                Ok(()) => last_error = format!("it ended after {received} of {} bytes", self.size),
-                Err(reason) => last_error = reason,
+                StreamEnd::Closed if received == self.size => return self.finish(&file, part, digest),
+                StreamEnd::Closed => last_error = format!("it ended after {received} of {} bytes", self.size),
+                StreamEnd::Interrupted(reason) => last_error = reason,
             }
         }
         Err(ImageError::Fetch {
@@ -267,25 +275,25 @@ impl Download {
         })
     }
 
-    /// Appends the data of one stream to `file`. The inner error is retryable; the outer one is not.
+    /// Appends the data of one stream to `file`. An error is not retryable.
     async fn receive_stream(
         &self,
         file: &mut File,
         digest: &mut Sha256,
         received: &mut u64,
-    ) -> Result<Result<(), String>, ImageError> {
+    ) -> Result<StreamEnd, ImageError> {
         let open_result = timeout(CHUNK_TIMEOUT, self.source.open(&self.sha256, *received)).await;
         let mut stream = match open_result {
             Ok(Ok(stream)) => stream,
-            Ok(Err(reason)) => return Ok(Err(reason)),
-            Err(_) => return Ok(Err("no response in time".to_owned())),
+            Ok(Err(reason)) => return Ok(StreamEnd::Interrupted(reason)),
+            Err(_) => return Ok(StreamEnd::Interrupted("no response in time".to_owned())),
         };
         loop {
             let chunk = match timeout(CHUNK_TIMEOUT, stream.next()).await {
                 Ok(Ok(Some(chunk))) => chunk,
-                Ok(Ok(None)) => return Ok(Ok(())),
-                Ok(Err(reason)) => return Ok(Err(reason)),
-                Err(_) => return Ok(Err("the download stalled".to_owned())),
+                Ok(Ok(None)) => return Ok(StreamEnd::Closed),
+                Ok(Err(reason)) => return Ok(StreamEnd::Interrupted(reason)),
+                Err(_) => return Ok(StreamEnd::Interrupted("the download stalled".to_owned())),
             };
             *received += chunk.len() as u64;
             if *received > self.size {

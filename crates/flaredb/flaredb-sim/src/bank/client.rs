@@ -34,6 +34,13 @@ const SECONDARY_FIRST_PER_MILLE: u64 = 300;
 const CRASH_PER_MILLE: u64 = 30;
 const SEND_COMMIT_PER_MILLE: u64 = 850;
 
+/// What a reader does next about a lock that blocked it.
+enum LockAction {
+    /// Read past the lock, whose transaction was pushed to commit after the read.
+    Bypass,
+    Retry,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommitProtocol {
     TwoPhases,
@@ -146,17 +153,17 @@ impl<'a, D: Database> Client<'a, D> {
                 return Some(response.value);
             };
             let lock = error.locked?;
-            let may_bypass = self.resolve(&lock, ts).await?;
-            if may_bypass {
-                bypassed_locks.push(lock.lock_version);
+            match self.resolve(&lock, ts).await? {
+                LockAction::Bypass => bypassed_locks.push(lock.lock_version),
+                LockAction::Retry => {}
             }
         }
         None
     }
 
-    /// Resolves a lock if its transaction has ended, and otherwise waits briefly. Returns `true` if the
-    /// transaction was pushed to commit after `ts`, so that the reader may bypass the lock.
-    async fn resolve(&mut self, lock: &LockInfo, ts: u64) -> Option<bool> {
+    /// Resolves a lock if its transaction has ended, and otherwise waits briefly. Returns `None` if a request
+    /// fails.
+    async fn resolve(&mut self, lock: &LockInfo, ts: u64) -> Option<LockAction> {
         let start_ts = lock.lock_version;
         let now_ts = self.timestamp().await;
         let is_expired = physical_ms(start_ts) + lock.lock_ttl < physical_ms(now_ts);
@@ -173,14 +180,14 @@ impl<'a, D: Database> Client<'a, D> {
         let commit_ts = match status.lock {
             _ if status.is_pushed => {
                 self.count_event("LockPushed");
-                return Some(true);
+                return Some(LockAction::Bypass);
             }
             // The transaction has ended. A commit timestamp of 0 means that it was rolled back.
             None if status.error.is_none() => status.commit_ts,
             Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
             _ => {
                 self.database.pause(RETRY_DELAY_MS).await;
-                return Some(false);
+                return Some(LockAction::Retry);
             }
         };
         self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts))
@@ -190,7 +197,7 @@ impl<'a, D: Database> Client<'a, D> {
         } else {
             "LockCommitted"
         });
-        Some(false)
+        Some(LockAction::Retry)
     }
 
     /// Determines the commit timestamp of an async-commit transaction from its secondaries. Returns 0 if it

@@ -217,9 +217,9 @@ fn record_success(world: &mut World<'_, Stores>, client: u32, pending: PendingOp
     });
 }
 
-/// Reads the key from the store after the read index is confirmed. The outer `None` means that the store is
-/// down or the region has changed. The inner `None` means that the key does not exist.
-fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<Option<Option<u64>>, String> {
+/// Reads the key from the store after the read index is confirmed. Returns the completed read, or `None` if
+/// the store is down or the region has changed.
+fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<Option<Op>, String> {
     let Some(view) = world.view(node) else {
         return Ok(None);
     };
@@ -230,15 +230,12 @@ fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<
             .region(region)
             .map_or(version, |current| current.epoch.version);
     }
-    let value = view.store.read(region, version, &raw_key(pending.key))?;
+    let Some(stored) = view.store.read(region, version, &raw_key(pending.key))? else {
+        return Ok(None);
+    };
     let decode_u64 = |bytes: Bytes| bytes.as_ref().try_into().map(u64::from_be_bytes);
-    match value {
-        None => Ok(None),
-        Some(None) => Ok(Some(None)),
-        Some(Some(bytes)) => decode_u64(bytes)
-            .map(|n| Some(Some(n)))
-            .map_err(|e| e.to_string()),
-    }
+    let value = stored.map(decode_u64).transpose().map_err(|e| e.to_string())?;
+    Ok(Some(Op::Get(value)))
 }
 
 pub(super) fn handle_reply(
@@ -260,7 +257,7 @@ pub(super) fn handle_reply(
     };
     let completed = match (reply, pending.request) {
         (Reply::Read(_, Ok(_)), _) => match read(world, node, &pending) {
-            Ok(value) => value.map(Op::Get),
+            Ok(completed) => completed,
             Err(error) => return world.fail(format!("store {node} cannot be read: {error}")),
         },
         (Reply::Proposed(_, Ok(applied)), request) => match (decode_result(&applied.response), request) {

@@ -222,7 +222,8 @@ fn check_table(listing: &Value, probes: &[Probe], guest: Option<Ipv4Addr>) -> Ve
                 return false;
             }
             match verdict(listing, name, probe, guest, MAX_DEPTH) {
-                Some(is_accepted) => !is_accepted,
+                Some(Verdict::Accept) => false,
+                Some(Verdict::Drop) => true,
                 None => string_field(chain, "policy") == "drop",
             }
         });
@@ -272,15 +273,20 @@ fn firewalld_commands(probe: &Probe) -> String {
     }
 }
 
-/// Evaluates a chain for the probe. Returns `Some(true)` if the chain accepts all such packets, `Some(false)`
-/// if it drops them, and `None` if it returns to its caller without a verdict.
+/// What a chain does with all packets that match a probe.
+enum Verdict {
+    Accept,
+    Drop,
+}
+
+/// Evaluates a chain for the probe. Returns `None` if the chain returns to its caller without a verdict.
 fn verdict(
     listing: &Value,
     chain: &str,
     probe: &Probe,
     guest: Option<Ipv4Addr>,
     depth: usize,
-) -> Option<bool> {
+) -> Option<Verdict> {
     let depth = depth.checked_sub(1)?;
     for rule in objects(listing, "rule").filter(|rule| string_field(rule, "chain") == chain) {
         let statements = rule["expr"].as_array().into_iter().flatten();
@@ -289,14 +295,14 @@ fn verdict(
         for (kind, value) in statements.filter_map(|statement| statement.as_object()?.iter().next()) {
             let target = || verdict(listing, string_field(value, "target"), probe, guest, depth);
             match kind.as_str() {
-                "accept" => return Some(true),
-                "drop" | "reject" => return Some(false),
-                "xt" if string_field(value, "name") == "REJECT" => return Some(false),
+                "accept" => return Some(Verdict::Accept),
+                "drop" | "reject" => return Some(Verdict::Drop),
+                "xt" if string_field(value, "name") == "REJECT" => return Some(Verdict::Drop),
                 "return" => return None,
                 "goto" => return target(),
                 "jump" => {
-                    if let Some(accepted) = target() {
-                        return Some(accepted);
+                    if let Some(target_verdict) = target() {
+                        return Some(target_verdict);
                     }
                 }
                 "counter" | "log" => {}

@@ -97,23 +97,23 @@ pub(super) async fn run(
     }
     job.step("booting", None).await?;
     job.store().fail_points().reach("verify.booting").await;
-    let boot_result = wait_for_boot(job, timeout_s).await?;
-    let detail = match &boot_result {
-        Ok(evidence) => format!("all data is intact, and the guest came up: {evidence}"),
-        Err(reason) => format!("all data is intact, but the guest did not come up: {reason}"),
+    let outcome = wait_for_boot(job, timeout_s).await?;
+    let detail = match &outcome {
+        BootOutcome::Booted(evidence) => format!("all data is intact, and the guest came up: {evidence}"),
+        BootOutcome::Failed(reason) => format!("all data is intact, but the guest did not come up: {reason}"),
     };
 
     // The import has read and checked every chunk.
     let result = Verification {
         intact: true,
-        booted: Some(boot_result.is_ok()),
+        booted: Some(matches!(outcome, BootOutcome::Booted(_))),
         detail,
         at_ms: now_ms(),
     };
     result.record(repository, backup).await?;
-    match boot_result {
-        Ok(_) => Ok(result.detail),
-        Err(_) => Err(precondition(result.detail)
+    match outcome {
+        BootOutcome::Booted(_) => Ok(result.detail),
+        BootOutcome::Failed(_) => Err(precondition(result.detail)
             .hint("to look at its console, restore it with `hearth vm restore --name`")),
     }
 }
@@ -176,9 +176,15 @@ pub(super) async fn remove_security_group(job: &Job) -> Result<bool, ApiError> {
         .await?)
 }
 
-/// Waits for the guest to boot. The inner result holds the evidence that it booted, or the reason why it did
-/// not.
-async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str, String>, ApiError> {
+enum BootOutcome {
+    /// Holds the evidence that the guest booted.
+    Booted(&'static str),
+    /// Holds the reason why the guest did not boot.
+    Failed(String),
+}
+
+/// Waits for the guest to boot. An error means that the outcome is unknown.
+async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<BootOutcome, ApiError> {
     let deadline = Instant::now() + Duration::from_secs(timeout_s.into());
     let mut first_packet_at: Option<Instant> = None;
     loop {
@@ -188,28 +194,35 @@ async fn wait_for_boot(job: &Job, timeout_s: u32) -> Result<Result<&'static str,
         if let Some(observed) = observed.filter(|observed| {
             observed.generation >= vm.generation && matches!(observed.phase, Phase::Stopped | Phase::Failed)
         }) {
-            return Ok(Err(format!("the VM stopped ({})", observed.reason)));
+            return Ok(BootOutcome::Failed(format!(
+                "the VM stopped ({})",
+                observed.reason
+            )));
         }
         let timed_out = Instant::now() >= deadline;
         match job.app.hub().guest_info(vm).await {
             Ok(guest) if guest.agent == GuestAgentState::Connected => {
-                return Ok(Ok("its guest agent answered"));
+                return Ok(BootOutcome::Booted("its guest agent answered"));
             }
             Ok(guest) if guest.boot == BootState::Failed => {
-                return Ok(Err(guest
-                    .boot_failure
-                    .unwrap_or_else(|| "it found nothing to boot".to_owned())));
+                return Ok(BootOutcome::Failed(
+                    guest
+                        .boot_failure
+                        .unwrap_or_else(|| "it found nothing to boot".to_owned()),
+                ));
             }
 
             // Firmware sends packets too, when it tries to boot from the network.
             Ok(guest) if guest.network_active && guest.boot != BootState::Firmware => {
                 let active_for = first_packet_at.get_or_insert_with(Instant::now).elapsed();
                 if active_for >= AGENT_GRACE_PERIOD || timed_out {
-                    return Ok(Ok("it used its network interface; no guest agent answered"));
+                    return Ok(BootOutcome::Booted(
+                        "it used its network interface; no guest agent answered",
+                    ));
                 }
             }
             Ok(_) if timed_out => {
-                return Ok(Err(format!(
+                return Ok(BootOutcome::Failed(format!(
                     "no guest agent answered and no packet was sent within {timeout_s} s"
                 )));
             }

@@ -8,6 +8,27 @@ use plasmavmc_core::{
 
 use crate::records::{MigrationGoal, ObservedRecord, OperationRecord, VmRecord};
 
+/// How far a volume is from the goal of an operation.
+enum VolumeProgress {
+    Working,
+    /// The work continues after the node reported this error.
+    Retrying(String),
+    Done,
+    /// The goal can no longer be reached, for this reason.
+    Unreachable(String),
+}
+
+impl VolumeProgress {
+    fn towards(goal: VolumeGoal, volume: &Volume) -> Self {
+        match volume_progress(goal, volume) {
+            Ok(Some(last_error)) if last_error.is_empty() => Self::Working,
+            Ok(Some(last_error)) => Self::Retrying(last_error),
+            Ok(None) => Self::Done,
+            Err(reason) => Self::Unreachable(reason),
+        }
+    }
+}
+
 impl OperationRecord {
     /// Returns the operation as updated by an observation from the VM's current epoch.
     pub fn after_observation(&self, vm: &VmRecord, observation: &ObservedRecord, now_ms: i64) -> Self {
@@ -58,13 +79,10 @@ impl OperationRecord {
         }
 
         let mut next = self.clone();
-
-        // `Ok(None)` means that the goal is reached, and `Err` that it no longer can be. `Ok(Some(_))` means
-        // that the work continues, and holds the node's last error or an empty text.
-        match volume_progress(target.goal, volume) {
-            Ok(None) => next = next.end(None, now_ms),
+        match VolumeProgress::towards(target.goal, volume) {
+            VolumeProgress::Done => next = next.end(None, now_ms),
             // A detach overtook an attach that had no error. The attach does not count as failed.
-            Err(_)
+            VolumeProgress::Unreachable(_)
                 if matches!(target.goal, VolumeGoal::Attached(_))
                     && self.error.is_none()
                     && volume.last_error.is_none() =>
@@ -72,9 +90,9 @@ impl OperationRecord {
                 next.detail = Some("a later request is detaching it again".to_owned());
                 next = next.end(None, now_ms);
             }
-            Err(reason) => next = next.end(Some(reason), now_ms),
-            Ok(Some(reason)) if reason.is_empty() => next.error = None,
-            Ok(Some(reason)) => {
+            VolumeProgress::Unreachable(reason) => next = next.end(Some(reason), now_ms),
+            VolumeProgress::Working => next.error = None,
+            VolumeProgress::Retrying(reason) => {
                 next.state = OperationState::Running;
                 next.record_step("trouble", now_ms);
                 next.error = Some(reason);
