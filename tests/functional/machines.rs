@@ -22,6 +22,10 @@ use super::disasters::sign_in;
 
 /// Number of concurrent joins that compete for one token.
 const CONCURRENT_JOINS: usize = 20;
+/// A FlareDB store counts as lost when its last heartbeat is older than this.
+const LOST_AFTER_S: u64 = 5;
+/// What `db status` shows as the leader of a region that has none.
+const NO_LEADER: u64 = 0;
 
 #[test]
 fn three_machines_form_a_cluster_that_survives_losing_one() -> Result<()> {
@@ -81,7 +85,7 @@ pub(crate) fn create_join_token(machine: &Machine, args: &str) -> Result<String>
 }
 
 fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> Result<()> {
-    let join = |token: &str| {
+    let join_refused = |token: &str| {
         let data = third.data().with_file_name("d-refused");
         let output = third
             .hearth_in(&data, &format!("join {} --token {token}", first.address))
@@ -90,22 +94,24 @@ fn check_invalid_tokens(first: &Machine, third: &Machine, used_token: &str) -> R
         let _ = fs::remove_dir_all(data);
         output
     };
-    join(used_token)?.expect_text(&["was used by another machine"])?;
+    join_refused(used_token)?.expect_text(&["was used by another machine"])?;
     let fresh_token = create_join_token(first, "--name node07 --ttl 1m")?;
-    join(&fresh_token.replace("node07", "node08"))?.expect_text(&["unknown join token"])?;
+    join_refused(&fresh_token.replace("node07", "node08"))?.expect_text(&["unknown join token"])?;
 
     // Corrupt the part of the token that identifies the cluster.
     let (prefix, hash) = fresh_token.rsplit_once('.').context("no hash")?;
     let (first_letter, rest) = hash.split_at(1);
     let other = if first_letter == "A" { "B" } else { "A" };
-    join(&format!("{prefix}.{other}{rest}"))?.expect_text(&["does not belong to the cluster"])?;
-    join("nonsense")?.expect_text(&["invalid join token"])?;
+    join_refused(&format!("{prefix}.{other}{rest}"))?.expect_text(&["does not belong to the cluster"])?;
+    join_refused("nonsense")?.expect_text(&["invalid join token"])?;
 
     let name_conflict = first.hearth_output("node token create --name node02")?;
     ensure!(name_conflict.code == Some(exit_code::CONFLICT), "{name_conflict}");
     name_conflict.expect_text(&["in the cluster already"])?;
     first.hearth_ok("node remove node07")?;
-    join(&fresh_token)?.expect_text(&["unknown join token"]).map(drop)
+    join_refused(&fresh_token)?
+        .expect_text(&["unknown join token"])
+        .map(drop)
 }
 
 /// Starts many joins with one token. Exactly one may succeed and become the third machine, and the others
@@ -142,15 +148,7 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
         }
     }
 
-    let exposing_processes: Vec<_> = machines
-        .processes()
-        .into_iter()
-        .filter(|(_, line)| line.contains(secret))
-        .collect();
-    ensure!(
-        exposing_processes.is_empty(),
-        "the list of processes shows the token: {exposing_processes:?}"
-    );
+    check_secret_is_not_in_process_list(machines, secret)?;
 
     let certified_count = (0..CONCURRENT_JOINS)
         .filter(|number| data_dir(*number).join("pki/aegis.crt").exists())
@@ -167,6 +165,19 @@ fn race_joins(machines: &Machines, first: &Machine, third: &Machine) -> Result<P
     );
     check_secret_is_not_stored(machines, &token)?;
     winners.pop().context("no join succeeded")
+}
+
+fn check_secret_is_not_in_process_list(machines: &Machines, secret: &str) -> Result<()> {
+    let exposing_processes: Vec<_> = machines
+        .processes()
+        .into_iter()
+        .filter(|(_, line)| line.contains(secret))
+        .collect();
+    ensure!(
+        exposing_processes.is_empty(),
+        "the list of processes shows the token: {exposing_processes:?}"
+    );
+    Ok(())
 }
 
 /// Checks that no file on any machine contains the token's secret.
@@ -269,15 +280,15 @@ fn check_remaining_machines(
     wait::until_ok("the database has leaders for all regions", 60, || {
         let status = second.hearth("-o json db status").ok()?.json()?;
         let stores = status["stores"].as_array().context("no stores")?;
-        // `heard_s` is the age of a store's last heartbeat. A region without a leader has leader 0.
-        let lost = stores
+        // `heard_s` is the age of a store's last heartbeat.
+        let lost_store = stores
             .iter()
-            .find(|store| store["heard_s"].as_u64().is_none_or(|s| s > 5));
-        let lost = lost.context("no store is reported as lost yet")?["store"].clone();
+            .find(|store| store["heard_s"].as_u64().is_none_or(|age_s| age_s > LOST_AFTER_S));
+        let lost_id = lost_store.context("no store is reported as lost yet")?["store"].clone();
         let regions = status["regions"].as_array().context("no regions")?;
         let all_have_leaders = regions
             .iter()
-            .all(|region| region["leader"] != lost && region["leader"] != 0);
+            .all(|region| region["leader"] != lost_id && region["leader"] != NO_LEADER);
         ensure!(all_have_leaders, "{status}");
         Ok(())
     })?;

@@ -19,7 +19,9 @@ fn a_blank_machine_becomes_a_node() -> Result<()> {
     Machines::scenario(1, &[metal::NEEDS_DNSMASQ], |machines| {
         let first = machines.get(1)?;
         metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
-        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 2)?;
+        let machine_number = 7;
+        let cpus = 2;
+        let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         metal.power_on(&["OTHER", "DISK7"])?;
         check_installation(machines, first, &metal)
     })
@@ -35,21 +37,7 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         "{discovered}"
     );
 
-    // Invalid approvals write nothing.
-    let without_disk = first
-        .hearth(&format!("metal approve {mac} --as node07"))
-        .expect_failure()?;
-    without_disk.expect_text(&["several disks", "DISK7", "OTHER", "--disk"])?;
-    let unknown_disk = first.hearth(&format!("metal approve {mac} --as node07 --disk DISK8"));
-    unknown_disk.expect_failure()?.expect_text(&["no disk `DISK8`"])?;
-    let taken_name = first.hearth(&format!("metal approve {mac} --as node01 --disk DISK7"));
-    taken_name
-        .expect_failure()?
-        .expect_text(&["in the cluster already"])?;
-    ensure!(
-        metal.is_untouched("DISK7")?,
-        "the disk was written to before the approval"
-    );
+    check_invalid_approvals(first, metal)?;
 
     // The installation survives a crash of Kindling, the provisioning service.
     first.hearth_ok(&format!(
@@ -77,6 +65,26 @@ fn check_installation(machines: &Machines, first: &Machine, metal: &MetalMachine
         .hearth_output(&format!("metal wipe {mac}"))?
         .expect_text(&["hearth node remove node07"])?;
     check_token_is_not_stored(machines)
+}
+
+/// Invalid approvals write nothing.
+fn check_invalid_approvals(first: &Machine, metal: &MetalMachine) -> Result<()> {
+    let mac = &metal.mac;
+    let without_disk = first
+        .hearth(&format!("metal approve {mac} --as node07"))
+        .expect_failure()?;
+    without_disk.expect_text(&["several disks", "DISK7", "OTHER", "--disk"])?;
+    let unknown_disk = first.hearth(&format!("metal approve {mac} --as node07 --disk DISK8"));
+    unknown_disk.expect_failure()?.expect_text(&["no disk `DISK8`"])?;
+    let taken_name = first.hearth(&format!("metal approve {mac} --as node01 --disk DISK7"));
+    taken_name
+        .expect_failure()?
+        .expect_text(&["in the cluster already"])?;
+    ensure!(
+        metal.is_untouched("DISK7")?,
+        "the disk was written to before the approval"
+    );
+    Ok(())
 }
 
 /// Checks that no join token appears in the first machine's logs and files, or on the new machine's console.

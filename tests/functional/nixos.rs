@@ -102,13 +102,20 @@ fn every_file_parses() -> Result<()> {
             .fold(Cmd::new(program).words(check_flag), Cmd::arg);
         lint.ok()?;
     }
+    Ok(())
+}
 
-    // Every input of the flake is pinned.
+#[test]
+fn every_input_of_the_flake_is_pinned() -> Result<()> {
+    if skip_without_nix() {
+        return Ok(());
+    }
+    let git_hash_len = 40;
     let lock: Value = serde_json::from_str(&fs::read_to_string(root().join("nix/flake.lock"))?)?;
     let inputs = object(&lock["nodes"]["root"]["inputs"])?;
     for name in inputs.keys() {
         let pinned = &lock["nodes"][name]["locked"];
-        ensure!(text(pinned, "rev")?.len() == 40, "{pinned}");
+        ensure!(text(pinned, "rev")?.len() == git_hash_len, "{pinned}");
         ensure!(text(pinned, "narHash")?.starts_with("sha256-"), "{pinned}");
     }
     Ok(())
@@ -150,8 +157,14 @@ fn the_inventory_is_consistent() -> Result<()> {
             "two machines have the same `{key}`: {distinct_values:?}"
         );
     }
+    Ok(())
+}
 
-    // Disks must be named by a stable path.
+#[test]
+fn disks_are_named_by_a_stable_path() -> Result<()> {
+    if skip_without_nix() {
+        return Ok(());
+    }
     let device = |attributes: &str| eval_nix(&format!("import ./lib/device.nix {{ {attributes}; }}"));
     ensure!(device(r#"diskSerial = "S1""#)? == "/dev/disk/by-serial/S1");
     ensure!(device(r#"disk = "/dev/disk/by-id/wwn-0x1""#)? == "/dev/disk/by-id/wwn-0x1");
@@ -159,7 +172,14 @@ fn the_inventory_is_consistent() -> Result<()> {
         device(r#"disk = "/dev/sda""#).is_err(),
         "an unstable name is accepted"
     );
+    Ok(())
+}
 
+#[test]
+fn mirrors_and_data_disks_are_validated() -> Result<()> {
+    if skip_without_nix() {
+        return Ok(());
+    }
     let disks = |attributes: &str| {
         eval_nix(&format!(
             r#"import ./lib/disks.nix {{ diskSerial = "S1"; {attributes}; }}"#
@@ -169,6 +189,7 @@ fn the_inventory_is_consistent() -> Result<()> {
     ensure!(mirrored["boot"][1] == "/dev/disk/by-id/m", "{mirrored}");
     ensure!(mirrored["dataLevel"] == 10, "{mirrored}");
     for invalid in [
+        // The boot disk cannot mirror itself.
         r#"mirror = "S1""#,
         r#"dataDisks = [ "a" "b" ]; dataRaid = "raid5""#,
     ] {
@@ -196,7 +217,7 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     let data = sandbox.path().join("d");
     let linked = sandbox.path().join("linked.toml");
     // Initializes the cluster as packaging/first-boot does, and returns all settings of all processes.
-    let create = || -> Result<String> {
+    let init_and_read_settings = || -> Result<String> {
         let hearth = |args: &str| -> Result<Output> {
             Cmd::new(program("hearth")?)
                 .words(args)
@@ -217,7 +238,7 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
         }
         Ok(settings)
     };
-    let by_cli = create()?;
+    let by_cli = init_and_read_settings()?;
     ensure!(by_cli.contains(&format!("agent-{name} agent")), "{by_cli}");
     ensure!(by_cli.contains("10.77.0.0/16"), "{by_cli}");
 
@@ -226,7 +247,7 @@ fn a_spec_from_nix_gives_the_same_node_as_the_cli() -> Result<()> {
     fs::create_dir_all(data.join("conf"))?;
     fs::write(&linked, toml::to_string(&spec)?)?;
     std::os::unix::fs::symlink(&linked, data.join("conf/node.toml"))?;
-    let by_nix = create()?;
+    let by_nix = init_and_read_settings()?;
     ensure!(by_nix == by_cli, "CLI:\n{by_cli}\nNix:\n{by_nix}");
     ensure!(data.join("conf/node.toml").is_symlink(), "the link was replaced");
     Ok(())
@@ -270,7 +291,14 @@ fn hearthd_accepts_every_kind_of_inventory() -> Result<()> {
         "{:?}",
         roles("gpu")
     );
+    Ok(())
+}
 
+#[test]
+fn an_unknown_role_is_refused() -> Result<()> {
+    if skip_without_nix() {
+        return Ok(());
+    }
     let unknown = r#"(import ./lib/spec.nix { nodes.a.roles = [ "compte" ]; } "a").roles"#;
     instantiate("--eval --strict --expr")
         .arg(unknown)
@@ -380,18 +408,23 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let dir = dir.path().join("machine");
-    let mac = "52:54:00:90:00:02";
+    let known_mac = "52:54:00:90:00:02";
     for (mac, disk, command_line, message) in [
         // An unknown machine.
         ("52:54:00:90:00:99", "right", "", "in the inventory"),
         // The disk that the inventory names is absent.
-        (mac, "other", "", "available disks: other"),
+        (known_mac, "other", "", "available disks: other"),
         // The disk holds data, and no wipe is allowed.
-        (mac, "right", "quiet", "is not empty"),
+        (known_mac, "right", "quiet", "is not empty"),
         // The wipe is allowed for another node.
-        (mac, "right", "hearth.wipe=node01", "is not empty"),
+        (known_mac, "right", "hearth.wipe=node01", "is not empty"),
         // The wipe is allowed, but fails.
-        (mac, "right", "hearth.wipe=node02 write-protected", "cannot wipe"),
+        (
+            known_mac,
+            "right",
+            "hearth.wipe=node02 write-protected",
+            "cannot wipe",
+        ),
     ] {
         let (output, calls) = run_installer(&dir, mac, disk, command_line)?;
         output.expect_text(&[message])?;
@@ -402,7 +435,7 @@ fn the_installer_writes_to_no_disk_but_the_right_one() -> Result<()> {
     }
 
     // With the right disk and permission to wipe it, every step runs in order.
-    let (output, calls) = run_installer(&dir, mac, "right", "quiet hearth.wipe=node02")?;
+    let (output, calls) = run_installer(&dir, known_mac, "right", "quiet hearth.wipe=node02")?;
     let order = [
         "partition \n",
         "nixos-install",

@@ -88,7 +88,23 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
     check_upgrade_without_disks(fixture).context("an upgrade while the disks are not mounted")?;
     compare_with_new_node(fixture, overrides).context("processes and settings")?;
 
-    // Repeat the reads that were recorded with the fixture.
+    check_recorded_reads(fixture)?;
+
+    for (script, expected) in WRITES {
+        wait::until_ok(script, 90, || {
+            fixture.shell(script).ok()?.expect_text(&[expected]).map(drop)
+        })?;
+    }
+    check_finalize(fixture).context("finalizing the upgrade")?;
+    downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
+    newer_placement_state_is_refused(fixture)?;
+    // This comes last, because etcd's tools need a password once authentication is enabled.
+    let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
+    fixture.shell(as_reader).ok()?.expect_text(&["second"]).map(drop)
+}
+
+/// Repeats the reads that were recorded with the fixture.
+fn check_recorded_reads(fixture: &Fixture) -> Result<()> {
     let checks = fixture.expected["checks"].as_array().context("no checks")?;
     ensure!(!checks.is_empty(), "no checks");
     for check in checks {
@@ -116,18 +132,7 @@ fn check_old_data(fixture: &Fixture, overrides: &[&str]) -> Result<()> {
             Ok(())
         })?;
     }
-
-    for (script, expected) in WRITES {
-        wait::until_ok(script, 90, || {
-            fixture.shell(script).ok()?.expect_text(&[expected]).map(drop)
-        })?;
-    }
-    check_finalize(fixture).context("finalizing the upgrade")?;
-    downloaded_backup_boots(fixture).context("the release's `vm backup`")?;
-    newer_placement_state_is_refused(fixture)?;
-    // This comes last, because etcd's tools need a password once authentication is enabled.
-    let as_reader = "etcdctl auth enable; etcdctl --user reader:throwaway-password get /app/config";
-    fixture.shell(as_reader).ok()?.expect_text(&["second"]).map(drop)
+    Ok(())
 }
 
 fn check_finalize(fixture: &Fixture) -> Result<()> {
@@ -244,24 +249,8 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 
 /// Marks each versioned file in turn with the future format version 99.
 fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
-    // Changes a file, checks that the command refuses it and writes nothing, and then restores the file.
-    let expect_refused = |file: &Path, change: &dyn Fn(Vec<u8>) -> Vec<u8>, command: &str| {
-        let original = fs::read(file).ok();
-        fs::write(file, change(original.clone().unwrap_or_default()))?;
-        let before = listing()?;
-        fixture
-            .shell(command)
-            .timeout_s(60)
-            .expect_failure()?
-            .expect_text(&["has format", " 99", "read"])?;
-        ensure!(listing()? == before, "`{command}` changed files");
-        match original {
-            Some(bytes) => fs::write(file, bytes)?,
-            None => fs::remove_file(file)?,
-        }
-        anyhow::Ok(())
-    };
     let newer_toml = |text| [b"version = 99\nadded = true\n".to_vec(), text].concat();
+    let newer_format_file = |_: Vec<u8>| b"99\n".to_vec();
     let data = Path::new(ROOT).join("data");
     let client = Path::new(ROOT).join("client");
 
@@ -272,44 +261,82 @@ fn newer_files_are_refused(fixture: &Fixture) -> Result<()> {
         let role = process["args"][0].as_str().context("no role")?;
         let config = data.join(format!("conf/{name}.toml"));
         let start = format!("hearthd {role} --config {}", config.display());
-        expect_refused(&data.join(name).join("FORMAT"), &|_| b"99\n".to_vec(), &start)?;
-        expect_refused(&config, &newer_toml, &start)?;
+        expect_refused(
+            fixture,
+            &data.join(name).join("FORMAT"),
+            &newer_format_file,
+            &start,
+        )?;
+        expect_refused(fixture, &config, &newer_toml, &start)?;
     }
 
     // The files that the command-line tools read.
     let recover = "hearth chainfire recover --force --yes";
     expect_refused(
+        fixture,
         &data.join("chainfire-node01/FORMAT"),
-        &|_| b"99\n".to_vec(),
+        &newer_format_file,
         recover,
     )?;
     for file in ["cluster", "processes", "aegis"] {
-        expect_refused(&data.join(format!("conf/{file}.toml")), &newer_toml, "hearth up")?;
+        expect_refused(
+            fixture,
+            &data.join(format!("conf/{file}.toml")),
+            &newer_toml,
+            "hearth up",
+        )?;
     }
     expect_refused(
+        fixture,
         &data.join("conf/processes.toml"),
         &newer_toml,
         "hearthd process aegis --data-dir ../data",
     )?;
-    expect_refused(&client.join("admin.toml"), &newer_toml, "hearth whoami")?;
+    expect_refused(fixture, &client.join("admin.toml"), &newer_toml, "hearth whoami")?;
     // Both kinds of backup store their version after 16 bytes of magic.
     let newer_backup = |bytes: Vec<u8>| [&bytes[..16], &99_u32.to_le_bytes(), &bytes[20..]].concat();
     expect_refused(
+        fixture,
         &client.join("chainfire.backup"),
         &newer_backup,
         "hearth chainfire backup-status chainfire.backup",
     )?;
     expect_refused(
+        fixture,
         &client.join("orders.backup"),
         &newer_backup,
         "hearth db backup-status orders.backup",
     )?;
     let verify = r#"hearth audit verify audit.export --key "$(cat audit-key)""#;
     expect_refused(
+        fixture,
         &client.join("audit.export"),
         &|_| b"{\"hearth_audit\":99}\n".to_vec(),
         verify,
     )
+}
+
+/// Changes a file, checks that the command refuses it and writes nothing, and then restores the file.
+fn expect_refused(
+    fixture: &Fixture,
+    file: &Path,
+    change: &dyn Fn(Vec<u8>) -> Vec<u8>,
+    command: &str,
+) -> Result<()> {
+    let original = fs::read(file).ok();
+    fs::write(file, change(original.clone().unwrap_or_default()))?;
+    let before = listing()?;
+    fixture
+        .shell(command)
+        .timeout_s(60)
+        .expect_failure()?
+        .expect_text(&["has format", " 99", "read"])?;
+    ensure!(listing()? == before, "`{command}` changed files");
+    match original {
+        Some(bytes) => fs::write(file, bytes)?,
+        None => fs::remove_file(file)?,
+    }
+    Ok(())
 }
 
 /// Lists the path, size and modification time of every file.

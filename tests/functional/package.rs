@@ -43,14 +43,7 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         lintian.arg(tags).arg(&package).timeout_s(900).ok()?;
     }
 
-    Cmd::new("ip")
-        .words("link add eth0 type veth peer name outside")
-        .ok()?;
-    Cmd::new("ip").words("link set eth0 up").ok()?;
-    Cmd::new("ip").words("link set outside up").ok()?;
-    Cmd::new("ip")
-        .words(&format!("address add {ADDRESS}/24 dev eth0"))
-        .ok()?;
+    add_external_interface()?;
     let Some(machine) = SystemdMachine::start(&sandbox)? else {
         return Ok(());
     };
@@ -64,6 +57,18 @@ fn a_packaged_machine_starts_by_itself_and_guests_outlive_its_units() -> Result<
         println!("{}", journal.stdout);
     }
     outcome
+}
+
+fn add_external_interface() -> Result<()> {
+    Cmd::new("ip")
+        .words("link add eth0 type veth peer name outside")
+        .ok()?;
+    Cmd::new("ip").words("link set eth0 up").ok()?;
+    Cmd::new("ip").words("link set outside up").ok()?;
+    Cmd::new("ip")
+        .words(&format!("address add {ADDRESS}/24 dev eth0"))
+        .ok()?;
+    Ok(())
 }
 
 /// Builds the package from this build's binaries and checks its contents.
@@ -135,15 +140,7 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
 
     // First, `hearth.service` supervises all processes.
     add_sandbox_checks(sandbox, machine)?;
-    machine.run("mkdir").arg("-p").arg(SHARED_DIR).ok()?;
-    machine
-        .run("touch")
-        .arg(format!("{SHARED_DIR}/.hearth-shared"))
-        .ok()?;
-    machine
-        .hearth("config set agent.shared_dir")
-        .arg(SHARED_DIR)
-        .ok()?;
+    configure_shared_dir(machine)?;
     let backups = back_up_and_upgrade(machine).context("backups in private directories")?;
     machine.systemctl("restart hearth").ok()?;
     wait_until_healthy(machine).context("after `systemctl restart hearth`")?;
@@ -154,6 +151,34 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     check_guest_not_restarted(sandbox, qemu_pid)?;
 
     // Then `hearth.target` takes over, with one unit for each process.
+    switch_to_target(machine)?;
+    check_cli_uses_units(machine)?;
+    create_shared_volume(machine, "second")?;
+    check_backups(machine, &backups, "/srv/backups")?;
+    check_guest_not_restarted(sandbox, qemu_pid)?;
+    machine
+        .hearth("vm stop web --wait")
+        .ok()
+        .context("the agent's unit must have enough privileges to stop the guest")?;
+    machine.hearth("vm start web --wait").ok()?;
+
+    check_stop_leaves_no_process(sandbox, machine)
+}
+
+fn configure_shared_dir(machine: &SystemdMachine) -> Result<()> {
+    machine.run("mkdir").arg("-p").arg(SHARED_DIR).ok()?;
+    machine
+        .run("touch")
+        .arg(format!("{SHARED_DIR}/.hearth-shared"))
+        .ok()?;
+    machine
+        .hearth("config set agent.shared_dir")
+        .arg(SHARED_DIR)
+        .ok()?;
+    Ok(())
+}
+
+fn switch_to_target(machine: &SystemdMachine) -> Result<()> {
     machine.systemctl("start hearth.target").ok()?;
     wait_until_healthy(machine).context("with one unit for each process")?;
     let state = machine.systemctl("is-active hearth").run()?;
@@ -165,8 +190,11 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
         .systemctl(&format!("is-active {TEMPLATE_UNITS}"))
         .ok()?
         .expect_text(&["active\nactive\nactive"])?;
+    Ok(())
+}
 
-    // `hearth up` and `hearth config apply` go through those units.
+/// `hearth up` and `hearth config apply` go through the units of `hearth.target`.
+fn check_cli_uses_units(machine: &SystemdMachine) -> Result<()> {
     machine.systemctl("stop hearth-agent@packaged").ok()?;
     machine.hearth("up").ok()?;
     machine.systemctl("is-active hearth-agent@packaged").ok()?;
@@ -180,15 +208,10 @@ fn scenario(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
         .ok()?
         .expect_text(&["restarting agent-packaged"])?;
     wait_until_healthy(machine).context("after a restart of the agent")?;
-    create_shared_volume(machine, "second")?;
-    check_backups(machine, &backups, "/srv/backups")?;
-    check_guest_not_restarted(sandbox, qemu_pid)?;
-    machine
-        .hearth("vm stop web --wait")
-        .ok()
-        .context("the agent's unit must have enough privileges to stop the guest")?;
-    machine.hearth("vm start web --wait").ok()?;
+    Ok(())
+}
 
+fn check_stop_leaves_no_process(sandbox: &Sandbox, machine: &SystemdMachine) -> Result<()> {
     machine.systemctl("stop hearth-guests").ok()?;
     let mut remaining = sandbox.processes();
     remaining.retain(|(_, line)| line.contains("hearthd") || line.starts_with("qemu"));

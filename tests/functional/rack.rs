@@ -34,7 +34,8 @@ fn three_blank_machines_become_a_cluster() -> Result<()> {
         seed.hearth_ok(&format!("config set {RAFT_TIMING} --restart"))?;
         let mut nodes = vec![];
         for (number, firmware) in [(2, Firmware::Bios), (3, Firmware::Bios), (4, Firmware::Uefi)] {
-            let mut metal = MetalMachine::new(machines, number, firmware, 1)?;
+            let cpus = 1;
+            let mut metal = MetalMachine::new(machines, number, firmware, cpus)?;
             metal.power_on(&["DISK"])?;
             nodes.push(Node {
                 name: format!("node0{number}"),

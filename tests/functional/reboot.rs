@@ -68,10 +68,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .arg(program("hearthd")?)
         .arg(&share)
         .ok()?;
-    let setup = "ln -sf /mnt/hearth /usr/bin/hearth; mkdir /srv/data; ln -s /srv/data /var/lib/hearth
-        mkdir -p /etc/systemd/system/hearth-guests.service.d; cd /etc/systemd/system/hearth-guests.service.d
-        printf '[Service]\\nStandardError=append:/mnt/down.log\\n' >log.conf";
-    machine.run("sh").arg("-ec").arg(setup).ok()?;
+    link_paths_and_log_shutdown(&machine)?;
     let up = || {
         machine
             .hearth("up --nodes 1 --no-first-vm --tiny-image /mnt/tiny.qcow2")
@@ -83,14 +80,7 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
         .run()?
         .expect_text(&["nothing starts Hearth at boot"])?;
 
-    // Create the VMs in reverse, so that the order of creation cannot explain the order of starts.
-    let mut vms = Vec::new();
-    for (name, options) in VMS.into_iter().rev() {
-        let create = format!("-o json vm create {name} {SMALL_VM_ARGS} {options}");
-        let vm = machine.hearth(&create).ok()?.json()?;
-        // Keep `vms` in start order.
-        vms.insert(0, vm);
-    }
+    let vms = create_vms(&machine)?;
     let start_times = || {
         vms.iter()
             .map(|vm| started_at(&sandbox, vm))
@@ -117,14 +107,35 @@ fn under_systemd_a_reboot_brings_three_vms_back_in_order() -> Result<()> {
     let after = start_times()?;
 
     // The start delays of 2 s must separate the guests by more than 1.5 s.
+    let min_gap_centiseconds = 150;
     ensure!(
-        after.is_sorted_by(|earlier, later| earlier + 150 < *later),
+        after.is_sorted_by(|earlier, later| earlier + min_gap_centiseconds < *later),
         "started at {after:?}"
     );
     run_in_linux_guests(
         &machine,
         "grep kept /data/unsynced && ! dmesg | grep -i 'unchecked fs'",
     )
+}
+
+fn link_paths_and_log_shutdown(machine: &SystemdMachine) -> Result<()> {
+    let setup = "ln -sf /mnt/hearth /usr/bin/hearth; mkdir /srv/data; ln -s /srv/data /var/lib/hearth
+        mkdir -p /etc/systemd/system/hearth-guests.service.d; cd /etc/systemd/system/hearth-guests.service.d
+        printf '[Service]\\nStandardError=append:/mnt/down.log\\n' >log.conf";
+    machine.run("sh").arg("-ec").arg(setup).ok()?;
+    Ok(())
+}
+
+/// Creates the VMs in reverse, so that the order of creation cannot explain the order of starts.
+fn create_vms(machine: &SystemdMachine) -> Result<Vec<Value>> {
+    let mut vms = Vec::new();
+    for (name, options) in VMS.into_iter().rev() {
+        let create = format!("-o json vm create {name} {SMALL_VM_ARGS} {options}");
+        let vm = machine.hearth(&create).ok()?.json()?;
+        // Keep `vms` in start order.
+        vms.insert(0, vm);
+    }
+    Ok(vms)
 }
 
 /// Runs `script` in each guest. Does nothing without `--full`, because only then do the guests have a file
@@ -180,16 +191,16 @@ fn guests_shut_down_without_their_agent(platform: &Platform) -> Result<()> {
 }
 
 fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Platform) -> Result<()> {
-    let run = |args: &str| platform.hearth(args).ok();
+    let hearth_ok = |args: &str| platform.hearth(args).ok();
     let show = |name: &'static str| move || platform.hearth("-o json vm show").words(name);
-    run("iam project create other")?;
+    hearth_ok("iam project create other")?;
     for vm in [
         "db",
         "app --start-order 2 --start-delay 3600",
         "web",
         "own --project other",
     ] {
-        run(&format!("vm create {vm} {SMALL_VM_ARGS}"))?;
+        hearth_ok(&format!("vm create {vm} {SMALL_VM_ARGS}"))?;
     }
     for invalid_option in [
         "--start-order 10000",
@@ -203,11 +214,11 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
             .expect_failure()?
             .expect_text(&["use "])?;
     }
-    run("vm update db --start-order 1 --start-delay 3600 --wait")?;
+    hearth_ok("vm update db --start-order 1 --start-delay 3600 --wait")?;
     ensure!(platform.vm("db")?["pending"].is_null());
 
     // After a restart, the one-hour delay of `db` holds up `app`, but not the other project.
-    run("down")?;
+    hearth_ok("down")?;
     platform.up("")?;
     wait_for(show("own --project other"), "state", "running")?;
     wait_for(show("db"), "state", "running")?;
@@ -215,12 +226,13 @@ fn a_delay_holds_up_only_its_project_and_a_start_request_skips_it(platform: &Pla
 
     // The delay survives a crash of the agent. A start request skips it, and removing it ends it.
     platform.restart("agent-node01", Signal::SIGKILL)?;
-    run("vm start web --wait")?;
+    hearth_ok("vm start web --wait")?;
+    let expected_running = ["db", "web", "own"];
     ensure!(
-        platform.guests().len() == 3,
+        platform.guests().len() == expected_running.len(),
         "the agent's restart ended the delay"
     );
-    run("vm update db --start-delay default --wait")?;
+    hearth_ok("vm update db --start-delay default --wait")?;
     wait_for(show("app"), "state", "running")
 }
 
@@ -248,14 +260,8 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
         control.hearth("node show node02").ok()?.expect_text(&["ready"])?;
         control.hearth("node cordon node01").ok()?;
 
-        // A boot sector that halts the CPU, so the guest ignores the power button for longer than fencing
-        // takes.
-        let mut disk = vec![0xfa, 0xf4];
-        disk.resize(510, 0);
-        disk.extend([0x55, 0xaa]);
-        disk.resize(1 << 20, 0);
         let file = machines.path().join("slow.raw");
-        fs::write(&file, disk)?;
+        fs::write(&file, halting_disk())?;
         control.hearth("image import --name slow").arg(file).ok()?;
         control
             .hearth("vm create slow --image slow --memory 96MiB --ha --wait")
@@ -274,4 +280,19 @@ fn the_control_plane_stays_up_while_another_node_stops_an_ha_guest() -> Result<(
         ensure!(!guard_log.contains("killing the guest"), "{guard_log}");
         Ok(())
     })
+}
+
+/// A boot sector that halts the CPU, so the guest ignores the power button for longer than fencing
+/// takes.
+fn halting_disk() -> Vec<u8> {
+    const CLI: u8 = 0xfa;
+    const HLT: u8 = 0xf4;
+    const BOOT_SIGNATURE: [u8; 2] = [0x55, 0xaa];
+    const BOOT_SIGNATURE_OFFSET: usize = 510;
+
+    let mut disk = vec![CLI, HLT];
+    disk.resize(BOOT_SIGNATURE_OFFSET, 0);
+    disk.extend(BOOT_SIGNATURE);
+    disk.resize(1 << 20, 0);
+    disk
 }

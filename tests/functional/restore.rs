@@ -45,7 +45,9 @@ fn resources_newer_than_the_backup_are_reported_and_adopted() -> Result<()> {
         ensure!(status == 404, "an orphan is served");
         platform.hearth("doctor").run()?.expect_text(&orphan_report)?;
         ensure!(platform.json("node list")?[0]["vcpus_claimed"] == 1);
-        adopt_orphans(platform, &blue_key, &original_vm)
+        adopt_database(platform, &blue_key)?;
+        adopt_vm(platform, &original_vm)?;
+        delete_orphaned_volume(platform)
     })
 }
 
@@ -107,13 +109,14 @@ fn create_resources(platform: &Platform, key: &str) -> Result<Value> {
 }
 
 fn volume_device(console: &mut Console) -> Result<String> {
+    // The volume is recognized by its size: 8 MiB in sectors of 512 bytes.
     let find_device = "for d in /sys/block/vd*; do [ $(cat $d/size) = 16384 ] && echo /dev/${d##*/}; done";
     wait::until("the guest sees its volume", 30, || {
         Ok(Some(console.run(find_device)?).filter(|device| !device.is_empty()))
     })
 }
 
-fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<()> {
+fn adopt_database(platform: &Platform, key: &str) -> Result<()> {
     platform
         .hearth("orphan list")
         .ok()?
@@ -128,7 +131,10 @@ fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<
         .ok()?;
     let read = request_salary(platform, "GET", "payroll", key)?;
     ensure!(read == (200, "secret".to_owned()), "{read:?}");
+    Ok(())
+}
 
+fn adopt_vm(platform: &Platform, original_vm: &Value) -> Result<()> {
     platform
         .hearth("orphan adopt web")
         .ok()?
@@ -147,12 +153,15 @@ fn adopt_orphans(platform: &Platform, key: &str, original_vm: &Value) -> Result<
     console.run(WAIT_FOR_DATA_DISK)?;
     ensure!(console.run("cat /data/note")? == "on the disk");
     ensure!(console.run(&format!("head -c 14 {disk}"))? == "on the volume");
+    Ok(())
+}
 
+fn delete_orphaned_volume(platform: &Platform) -> Result<()> {
     let orphans = platform.json("orphan list")?;
-    let junk = orphans[0]["id"].as_str().context("no orphan is left")?;
-    let directory = platform.data().join("agent-node01/volumes").join(junk);
+    let junk_id = orphans[0]["id"].as_str().context("no orphan is left")?;
+    let directory = platform.data().join("agent-node01/volumes").join(junk_id);
     ensure!(directory.exists(), "{orphans}");
-    platform.hearth(&format!("orphan delete {junk}")).ok()?;
+    platform.hearth(&format!("orphan delete {junk_id}")).ok()?;
     wait::until_true(
         "the orphan's directory is removed",
         30,

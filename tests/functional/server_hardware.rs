@@ -132,14 +132,16 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         return Ok(());
     }
     let (files, key) = metal_image_for_servers()?;
-    let original_disks = tempfile::tempdir()?;
-    let original_disks = original_disks.path();
+    let temp_dir = tempfile::tempdir()?;
+    let original_disks = temp_dir.path();
     create_used_disks(original_disks)?;
     Machines::scenario(1, &NEEDS, |machines| {
         let first = machines.get(1)?;
         metal::start_netboot_cluster(first, &files, metal::DHCP_RANGE_ARGS)?;
         let _switch = Switch::start()?;
-        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
+        let machine_number = 7;
+        let cpus = 1;
+        let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         metal.controllers = vec![("NVME", Controller::Nvme4Kn), ("SAS", Controller::MegaRaid)];
         let blank = [("BLANK", "NVME"), ("BLANK", "SPARE")];
         for (from, to) in USED_DISKS.map(|name| (name, name)).into_iter().chain(blank) {
@@ -156,20 +158,24 @@ fn a_mirror_of_4kn_nvme_and_megaraid_with_data_disks_on_a_bonded_vlan() -> Resul
         check_installed_layout(&ssh, &mut metal)?;
         check_degraded_boots(&ssh, &mut metal)?;
 
-        // A wipe erases the installation's four disks, and spares the unrelated one.
-        ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
-        first.hearth_ok("node remove node07 --force")?;
-        first.hearth_ok(&format!("metal wipe {}", metal.mac))?;
-        metal.netboot = true;
-        metal.devices = String::new();
-        metal.power_on(&ALL_DISKS)?;
-        metal.wait_for_console_text("erase done")?;
-        metal.cut_power();
-        for name in ["NVME", "SAS", "DATA1", "DATA2"] {
-            ensure_identical(&metal.disk(name)?, &original_disks.join("BLANK"))?;
-        }
-        ensure_identical(&metal.disk("OLDER")?, &original_disks.join("OLDER"))
+        check_wipe(first, &mut metal, original_disks)
     })
+}
+
+/// A wipe erases the installation's four disks, and spares the unrelated one.
+fn check_wipe(first: &Machine, metal: &mut MetalMachine, original_disks: &Path) -> Result<()> {
+    ensure!(holds_a_private_key(&metal.disk("DATA1")?)?, "no key to erase");
+    first.hearth_ok("node remove node07 --force")?;
+    first.hearth_ok(&format!("metal wipe {}", metal.mac))?;
+    metal.netboot = true;
+    metal.devices = String::new();
+    metal.power_on(&ALL_DISKS)?;
+    metal.wait_for_console_text("erase done")?;
+    metal.cut_power();
+    for name in ["NVME", "SAS", "DATA1", "DATA2"] {
+        ensure_identical(&metal.disk(name)?, &original_disks.join("BLANK"))?;
+    }
+    ensure_identical(&metal.disk("OLDER")?, &original_disks.join("OLDER"))
 }
 
 fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
@@ -180,7 +186,7 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     metal.cut_power();
     let machine = metal.inventory_record(first)?;
     // Looks up an identifier, such as the WWID, of the disk that the kernel calls `name`.
-    let id = |name: &str, kind: &str| {
+    let disk_identifier = |name: &str, kind: &str| {
         let mut disks = machine["devices"]["disks"].as_array().into_iter().flatten();
         let matching = disks.find(|disk| disk["name"] == name);
         matching.and_then(|disk| disk[kind].as_str()).unwrap_or("none")
@@ -188,8 +194,8 @@ fn install(first: &Machine, metal: &mut MetalMachine) -> Result<()> {
     let approve = format!(
         "metal approve {mac} --as node07 --roles compute --disk {} --mirror {} --data-disk DATA1 --data-disk DATA2 \
          --bond {SECOND_MAC} --bond-mode active-backup --vlan 7 --address {ADDRESS}/24 --ntp 10.90.0.254 --console ttyS1,115200",
-        id("nvme0n1", "wwid"),
-        id("sda", "path")
+        disk_identifier("nvme0n1", "wwid"),
+        disk_identifier("sda", "path")
     );
     first
         .hearth(&approve)
@@ -288,7 +294,9 @@ fn the_iso_installs_a_first_node_that_serves_the_installer() -> Result<()> {
     );
     Machines::scenario(1, &NEEDS, |machines| {
         // Under UEFI, check only that the ISO boots. The installation runs under BIOS.
-        let mut metal = MetalMachine::new(machines, 7, Firmware::UefiWithNvram, 1)?;
+        let machine_number = 7;
+        let cpus = 1;
+        let mut metal = MetalMachine::new(machines, machine_number, Firmware::UefiWithNvram, cpus)?;
         metal.netboot = false;
         metal.devices = format!("{iso} -device ide-cd,drive=iso,bootindex=0");
         metal.power_on(&[])?;

@@ -16,6 +16,7 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, Requirement, wait};
 
 const ZONE: &str = "default.hearth.internal";
+const DEFAULT_DNS_PORT: u16 = 5300;
 
 #[test]
 fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
@@ -40,7 +41,7 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
                 .hearth(&format!("dns import {ZONE} -"))
                 .stdin(zone)
                 .ok()?;
-            wait_until_resolves(5300)?;
+            wait_until_resolves(DEFAULT_DNS_PORT)?;
             check_invalid_changes(platform).context("invalid changes")?;
             dns_import::check_zone_import(platform).context("importing a zone")?;
 
@@ -51,31 +52,39 @@ fn a_dns_only_node_serves_a_zone_and_is_reconfigured_live() -> Result<()> {
             let aegis_pid = platform.pid("aegis")?;
             check_primary_zone(platform).context("a primary zone")?;
 
-            // A changed setting restarts only the service that it affects.
-            platform
-                .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
-                .ok()?;
-            wait_until_resolves(5353)?;
-            ensure!(platform.pid("aegis")? == aegis_pid, "Aegis was restarted too");
-            platform
-                .hearth("config unset flashdns.listen_dns")
-                .ok()?
-                .expect_text(&["must be restarted", "flashdns"])?;
-
-            platform
-                .hearth("config apply")
-                .ok()?
-                .expect_text(&["restarting flashdns"])?;
-            wait_until_resolves(5300)?;
-
-            // A role can be removed and added again without losing its data.
-            platform.hearth("config set roles identity --restart").ok()?;
-            wait::until_true("FlashDNS stops", 30, || Ok(platform.pid("flashdns").is_err()))?;
-            ensure!(services(platform)? == ["chainfire-1", "aegis"]);
-            platform.hearth("config set roles dns --restart").ok()?;
-            wait_until_resolves(5300)
+            check_setting_change(platform, aegis_pid)?;
+            check_role_change(platform)
         },
     )
+}
+
+/// A changed setting restarts only the service that it affects.
+fn check_setting_change(platform: &Platform, aegis_pid: u32) -> Result<()> {
+    platform
+        .hearth("config set flashdns.listen_dns 127.0.0.1:5353 --restart")
+        .ok()?;
+    wait_until_resolves(5353)?;
+    ensure!(platform.pid("aegis")? == aegis_pid, "Aegis was restarted too");
+    platform
+        .hearth("config unset flashdns.listen_dns")
+        .ok()?
+        .expect_text(&["must be restarted", "flashdns"])?;
+
+    platform
+        .hearth("config apply")
+        .ok()?
+        .expect_text(&["restarting flashdns"])?;
+    wait_until_resolves(DEFAULT_DNS_PORT)?;
+    Ok(())
+}
+
+/// A role can be removed and added again without losing its data.
+fn check_role_change(platform: &Platform) -> Result<()> {
+    platform.hearth("config set roles identity --restart").ok()?;
+    wait::until_true("FlashDNS stops", 30, || Ok(platform.pid("flashdns").is_err()))?;
+    ensure!(services(platform)? == ["chainfire-1", "aegis"]);
+    platform.hearth("config set roles dns --restart").ok()?;
+    wait_until_resolves(DEFAULT_DNS_PORT)
 }
 
 /// Follows the first steps of the guide to hosting zones.

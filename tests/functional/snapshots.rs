@@ -66,11 +66,11 @@ fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
         .ok()?;
 
     web.expect_restart(|| web.run_with_crash("agent.rollback.disk", "vm snapshot rollback web one --wait"))?;
-    web.expect_marks("aa")?;
+    web.expect_mark('a')?;
     web.write_mark('d')?;
     platform.hearth("vm snapshot create web three --wait").ok()?;
     platform.hearth("vm migrate web --wait").ok()?;
-    web.expect_marks("dd")?;
+    web.expect_mark('d')?;
     web.expect_restart(|| {
         web.run_with_crash("agent.rollback.replaced", "vm snapshot rollback web two --wait")
     })?;
@@ -79,13 +79,13 @@ fn check_snapshot_branches(web: &Guest<'_>) -> Result<()> {
         send_signal(platform.guest_pid(&web.id)?, Signal::SIGKILL);
         Ok(())
     })?;
-    web.expect_marks("bb")
+    web.expect_mark('b')
 }
 
 fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
     let platform = web.platform;
     web.run_with_crash("agent.clone.linked", "vm clone web live --wait")?;
-    Guest::new(platform, "live")?.expect_marks("bb")?;
+    Guest::new(platform, "live")?.expect_mark('b')?;
     for command in [
         "vm delete live --wait",
         "volume delete live-data --wait",
@@ -123,7 +123,8 @@ fn check_clones<'a>(web: &Guest<'a>) -> Result<Guest<'a>> {
         );
         Ok(())
     })?;
-    copy.expect_marks("dd").map(|()| copy)
+    copy.expect_mark('d')?;
+    Ok(copy)
 }
 
 /// A guest that stores a one-letter mark in unused space on both of its disks.
@@ -138,7 +139,8 @@ impl<'a> Guest<'a> {
     fn new(platform: &'a Platform, name: &'static str) -> Result<Self> {
         let id = platform.vm(name)?["id"].as_str().context("no id")?.to_owned();
         let guest = Self { platform, name, id };
-        guest.console()?.log_in(name).map(|()| guest)
+        guest.console()?.log_in(name)?;
+        Ok(guest)
     }
 
     fn console(&self) -> Result<Console> {
@@ -165,12 +167,13 @@ impl<'a> Guest<'a> {
         .map(drop)
     }
 
-    /// `marks` has two letters: the root disk's mark, and the volume's.
-    fn expect_marks(&self, marks: &str) -> Result<()> {
+    /// Checks that the root disk and the volume both hold `mark`.
+    fn expect_mark(&self, mark: char) -> Result<()> {
+        let marks = format!("{mark}{mark}");
         let output =
             self.on_both_disks("dd if=$d bs=1M skip=520 count=1 iflag=direct 2>/dev/null | head -c 1")?;
         ensure!(
-            output.ends_with(marks),
+            output.ends_with(&marks),
             "the guest reads `{output}`, not `{marks}`"
         );
         Ok(())

@@ -11,6 +11,12 @@ use hearth_tests::{Cmd, Platform};
 
 const SECURITY_NONE: u8 = 1;
 const SHARED_SESSION: u8 = 1;
+const FRAMEBUFFER_UPDATE_REQUEST: u8 = 3;
+const NOT_INCREMENTAL: u8 = 0;
+const VERSION_BYTES: usize = 12;
+const SERVER_INIT_BYTES: usize = 24;
+const UPDATE_HEADER_BYTES: usize = 16;
+const BYTES_PER_PIXEL: usize = 4;
 /// The value of each colour channel in VGA's grey text.
 const GREY: u8 = 0xa8;
 
@@ -31,7 +37,8 @@ pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
         viewer.write_all(message)?;
         viewer.read_exact(&mut response).map(|()| response)
     };
-    let version = exchange(&[], 12)?;
+    let version = exchange(&[], VERSION_BYTES)?;
+    // The server lists its security types after their count.
     let security_types = exchange(&version, 2)?;
     ensure!(
         security_types == [1, SECURITY_NONE],
@@ -41,12 +48,20 @@ pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
     ensure!(security_result == [0; 4], "the security handshake failed");
 
     // ServerInit ends with the length of the desktop's name, which follows it.
-    let server_init = exchange(&[SHARED_SESSION], 24)?;
-    let name_length = server_init[23];
+    let server_init = exchange(&[SHARED_SESSION], SERVER_INIT_BYTES)?;
+    let name_length = server_init[SERVER_INIT_BYTES - 1];
     exchange(&[], name_length.into())?;
 
-    // Request 640 by 100 pixels. The response has 16 bytes of headers and four bytes for each pixel.
-    let framebuffer = exchange(&[3, 0, 0, 0, 0, 0, 2, 128, 0, 100], 16 + 640 * 100 * 4)?;
+    // Request the top left corner of the screen.
+    let origin = [0_u8; 4];
+    let width = 640_u16;
+    let height = 100_u16;
+    let mut request = vec![FRAMEBUFFER_UPDATE_REQUEST, NOT_INCREMENTAL];
+    request.extend(origin);
+    request.extend(width.to_be_bytes());
+    request.extend(height.to_be_bytes());
+    let pixel_bytes = usize::from(width) * usize::from(height) * BYTES_PER_PIXEL;
+    let framebuffer = exchange(&request, UPDATE_HEADER_BYTES + pixel_bytes)?;
     ensure!(
         framebuffer.iter().filter(|byte| **byte == GREY).count() > 100,
         "the screen shows no grey text"
@@ -58,16 +73,16 @@ pub(crate) fn check_vnc_screen(platform: &Platform) -> Result<()> {
 pub(crate) fn check_incremental_backups(platform: &Platform, id: &str) -> Result<()> {
     let backup_dir = platform.data().with_file_name("backups");
     // Takes a backup, checks that the command's output mentions `kind`, and returns the new file's path.
-    let backup = |kind: &str| {
+    let back_up_expecting = |kind: &str| {
         let output = platform.hearth("vm backup web").arg(&backup_dir).ok()?;
         anyhow::Ok(output.expect_text(&[kind])?.stdout.trim().to_owned())
     };
-    let first = backup("full backup")?;
-    backup("incremental backup")?;
+    let first = back_up_expecting("full backup")?;
+    back_up_expecting("incremental backup")?;
     // Losing the newest backup must not make the next one incomplete.
-    fs::remove_file(backup("incremental backup")?)?;
+    fs::remove_file(back_up_expecting("incremental backup")?)?;
     platform.hearth("vm pause web --wait").ok()?;
-    let last = backup("incremental backup")?;
+    let last = back_up_expecting("incremental backup")?;
     let full_bytes = fs::metadata(&first)?.len();
     let incremental_bytes = fs::metadata(&last)?.len();
     ensure!(
@@ -89,7 +104,7 @@ pub(crate) fn check_incremental_backups(platform: &Platform, id: &str) -> Result
     compare_with_disk(&last)?;
     // If a retention job removes the oldest file, the next backup must not depend on it.
     fs::remove_file(first)?;
-    compare_with_disk(&backup("is missing")?)?;
+    compare_with_disk(&back_up_expecting("is missing")?)?;
     platform.hearth("vm resume web --wait").ok()?;
     platform
         .hearth("vm backup web --volume ghost")

@@ -10,12 +10,14 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::machines::{Machine, Machines};
-use hearth_tests::{idle_image, is_running, program, store, wait};
+use hearth_tests::{Cmd, idle_image, is_running, program, store, wait};
 
 use super::disasters::with_light_image;
 
 /// TTL of the lease that a node's guard, its fencing agent, holds in Chainfire.
 const LEASE_TTL_MS: u64 = 15_000;
+const PLASMAVMC_PORT: u16 = 8444;
+const CHAINFIRE_PORT: u16 = 2379;
 const CREATE_HA: &str = "vm create ha --image idle --memory 64MiB --ha --wait";
 
 /// Creates a fake build: a script that runs the shell line `prelude`, and then the real `hearthd` with
@@ -31,6 +33,10 @@ fn fake_build(machines: &Machines, name: &str, prelude: &str) -> Result<PathBuf>
         ),
     )?;
     Ok(path)
+}
+
+fn upgrade_to(machine: &Machine, build: PathBuf) -> Cmd {
+    machine.hearth("cluster upgrade").arg(build).timeout_s(900)
 }
 
 fn on_one_machine(scenario: impl FnOnce(&Machines, &Machine) -> Result<()>) -> Result<()> {
@@ -71,12 +77,12 @@ fn check_rollback_of_disconnected_role(role: &str, port: u16) -> Result<()> {
 
 #[test]
 fn a_build_whose_agent_cannot_register_is_rolled_back() -> Result<()> {
-    check_rollback_of_disconnected_role("agent", 8444)
+    check_rollback_of_disconnected_role("agent", PLASMAVMC_PORT)
 }
 
 #[test]
 fn a_build_whose_guard_gets_no_lease_is_rolled_back() -> Result<()> {
-    check_rollback_of_disconnected_role("guard", 2379)
+    check_rollback_of_disconnected_role("guard", CHAINFIRE_PORT)
 }
 
 #[test]
@@ -184,13 +190,34 @@ fn check_forwarding(first: &Machine) -> Result<()> {
 
 /// Checks failed upgrades and a rollback on a three-machine cluster with a running guest.
 pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
-    let before = find_guest(machines).context("no guest")?;
-    let chainfire_pid = second.pid("chainfire-node02")?;
-    let upgrade = |build: PathBuf| first.hearth("cluster upgrade").arg(build).timeout_s(900);
+    let original_guest = find_guest(machines).context("no guest")?;
 
-    // This build fails on the first machine, so the others are not touched.
+    check_failure_on_first_machine(machines, first, second)?;
+    check_failure_on_last_machine(machines, first)?;
+    println!("{}", first.hearth_ok("cluster releases")?.stdout);
+    check_forwarding(first)?;
+
+    first
+        .hearth("cluster rollback")
+        .timeout_s(900)
+        .ok()?
+        .expect_text(&["all machines run installed"])?;
+    ensure!(
+        count_processes_of_build(machines, "fussy") == 0,
+        "the other build still runs"
+    );
+    ensure!(
+        find_guest(machines) == Some(original_guest),
+        "the guest was restarted"
+    );
+    Ok(())
+}
+
+/// This build fails on the first machine, so the others are not touched.
+fn check_failure_on_first_machine(machines: &Machines, first: &Machine, second: &Machine) -> Result<()> {
+    let chainfire_pid = second.pid("chainfire-node02")?;
     let broken = fake_build(machines, "broken", "[ $1 != flashdns ] || exit 1")?;
-    upgrade(broken)
+    upgrade_to(first, broken)
         .expect_failure()?
         .expect_text(&["node01 rolled back to installed", "`flashdns`"])?;
     ensure!(
@@ -204,12 +231,15 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
     wait::until_ok("the first machine is healthy", 60, || {
         first.hearth("status --local").ok().map(drop)
     })?;
+    Ok(())
+}
 
-    // This build fails only on the last machine.
+fn check_failure_on_last_machine(machines: &Machines, first: &Machine) -> Result<()> {
     let partly_broken = fake_build(machines, "fussy", "case $3 in *node03*) exit 1 ;; esac")?;
-    upgrade(partly_broken)
+    upgrade_to(first, partly_broken)
         .expect_failure()?
         .expect_text(&["node02 runs", "node03 rolled back"])?;
+    let upgraded_machines = 2;
     let services_per_machine = first
         .hearth_ok("-o json status")?
         .json()?
@@ -217,22 +247,9 @@ pub(crate) fn check_failed_upgrades(machines: &Machines, first: &Machine, second
         .context("no list")?
         .len();
     ensure!(
-        count_processes_of_build(machines, "fussy") == 2 * services_per_machine,
+        count_processes_of_build(machines, "fussy") == upgraded_machines * services_per_machine,
         "{} processes run the new build",
         count_processes_of_build(machines, "fussy")
     );
-    println!("{}", first.hearth_ok("cluster releases")?.stdout);
-    check_forwarding(first)?;
-
-    first
-        .hearth("cluster rollback")
-        .timeout_s(900)
-        .ok()?
-        .expect_text(&["all machines run installed"])?;
-    ensure!(
-        count_processes_of_build(machines, "fussy") == 0,
-        "the other build still runs"
-    );
-    ensure!(find_guest(machines) == Some(before), "the guest was restarted");
     Ok(())
 }

@@ -16,6 +16,31 @@ use hearth_tests::{Platform, leaks, store, wait};
 const PRINT_SIZE: &str = "echo $(grep -c ^processor /proc/cpuinfo) $(grep -l online /sys/devices/system/memory/memory*/state | wc -l) \
     $(($(cat /sys/block/vda/size) / 2048))";
 
+const MEMORY_BLOCK_MIB: u32 = 128;
+
+struct GuestSize {
+    cpus: u32,
+    memory_mib: u32,
+    disk_mib: u32,
+}
+
+const GROWN: GuestSize = GuestSize {
+    cpus: 2,
+    memory_mib: 640,
+    disk_mib: 768,
+};
+const SHRUNK: GuestSize = GuestSize {
+    cpus: 1,
+    memory_mib: 256,
+    disk_mib: 768,
+};
+
+/// The agent that crashes during a migration.
+enum CrashOn {
+    Source,
+    Target,
+}
+
 #[test]
 fn a_guest_grows_moves_and_reboots_with_its_changes() -> Result<()> {
     if test_env::requires_full("changing a real guest") {
@@ -78,6 +103,12 @@ fn wait_for_output(platform: &Platform, vm: &str, command: &str, expected: &str)
     })
 }
 
+fn wait_for_size(platform: &Platform, vm: &str, size: GuestSize) -> Result<()> {
+    let memory_blocks = size.memory_mib / MEMORY_BLOCK_MIB;
+    let expected = format!("{} {memory_blocks} {}", size.cpus, size.disk_mib);
+    wait_for_output(platform, vm, PRINT_SIZE, &expected)
+}
+
 /// Returns the settings whose changes wait for the next reboot.
 fn pending_fields(platform: &Platform, vm: &str) -> Result<Vec<String>> {
     let vm = platform.vm(vm)?;
@@ -100,7 +131,7 @@ fn grow(platform: &Platform) -> Result<()> {
         "{}",
         platform.vm("web")?
     );
-    wait_for_output(platform, "web", PRINT_SIZE, "2 5 768")
+    wait_for_size(platform, "web", GROWN)
 }
 
 fn rename_and_shrink(platform: &Platform) -> Result<()> {
@@ -110,7 +141,13 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
     let output = platform.hearth(update).arg(&user_data).ok()?;
     output.expect_text(&["pending reboot", "cpus 2 -> 1", "name web -> www"])?;
 
-    // The new name takes effect in DNS and the metadata without a reboot.
+    check_new_name_is_live(platform)?;
+    check_migration_keeps_changes_pending(platform)?;
+    check_reboot(platform)
+}
+
+/// The new name takes effect in DNS and the metadata without a reboot.
+fn check_new_name_is_live(platform: &Platform) -> Result<()> {
     let address = platform.address("www")?.to_string();
     wait::until_ok("the DNS record has the new name", 30, || {
         ensure!(
@@ -129,7 +166,10 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
         "wget -qO- http://169.254.169.254/latest/meta-data/hostname; echo",
         "www",
     )?;
+    Ok(())
+}
 
+fn check_migration_keeps_changes_pending(platform: &Platform) -> Result<()> {
     let before = pending_fields(platform, "www")?;
     // Paused, because under TCG QEMU before 9.0 can lose writes to hot-plugged memory.
     for command in ["pause", "migrate", "resume"] {
@@ -140,13 +180,16 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
         "{}",
         platform.vm("www")?
     );
-    wait_for_output(platform, "www", PRINT_SIZE, "2 5 768")?;
+    wait_for_size(platform, "www", GROWN)?;
     ensure!(
         platform.json("quota show")?["vcpus_used"] == 2,
         "the vCPU quota was released before the reboot"
     );
+    Ok(())
+}
 
-    // The reboot applies the pending changes.
+/// The reboot applies the pending changes.
+fn check_reboot(platform: &Platform) -> Result<()> {
     platform.hearth("vm reboot www --wait").ok()?;
     ensure!(
         pending_fields(platform, "www")?.is_empty(),
@@ -158,7 +201,7 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
         "the vCPU quota was not released"
     );
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    wait_for_output(platform, "www", PRINT_SIZE, "1 2 768")?;
+    wait_for_size(platform, "www", SHRUNK)?;
     wait_for_output(
         platform,
         "www",
@@ -169,12 +212,18 @@ fn rename_and_shrink(platform: &Platform) -> Result<()> {
 
 fn move_stopped(platform: &Platform) -> Result<()> {
     platform.hearth("vm stop www --wait").ok()?;
-    // Each round crashes the source's agent (`true`) or the target's at a fail point.
-    for (on_source, point) in [(true, "files"), (false, "arrived"), (true, "handed")] {
+    for (crash_on, step) in [
+        (CrashOn::Source, "files"),
+        (CrashOn::Target, "arrived"),
+        (CrashOn::Source, "handed"),
+    ] {
         let source = vm_field(platform, "www", "node")?;
         let target = if source == "node01" { "node02" } else { "node01" };
-        let point = fail_point_dir(platform, if on_source { &source } else { target })
-            .join(format!("agent.migrate.{point}"));
+        let crashing_node = match crash_on {
+            CrashOn::Source => source.as_str(),
+            CrashOn::Target => target,
+        };
+        let point = fail_point_dir(platform, crashing_node).join(format!("agent.migrate.{step}"));
         fs::write(&point, "")?;
         // The interrupted migration may fail or succeed, but a retry must succeed.
         platform.hearth("vm migrate www --wait").run()?;
@@ -190,17 +239,32 @@ fn move_stopped(platform: &Platform) -> Result<()> {
     platform.hearth("vm update www --disk 1GiB --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
-    wait_for_output(platform, "www", PRINT_SIZE, "1 2 1024")?;
+    wait_for_size(
+        platform,
+        "www",
+        GuestSize {
+            disk_mib: 1024,
+            ..SHRUNK
+        },
+    )?;
     wait_for_output(platform, "www", "echo $(cat /data/file /data/boots)", "kept 3")?;
 
-    // The snapshot must have been carried along by every move.
+    check_snapshot_has_moved(platform)?;
+    check_drain_leaves_guest_off(platform)
+}
+
+/// The snapshot must have been carried along by every move.
+fn check_snapshot_has_moved(platform: &Platform) -> Result<()> {
     platform.hearth("vm stop www --wait").ok()?;
     platform.hearth("vm snapshot rollback www early --wait").ok()?;
     platform.hearth("vm start www --wait").ok()?;
     Console::open(platform.hearth("vm console www"))?.log_in("www")?;
     wait_for_output(platform, "www", "echo $(cat /data/file /data/boots)", "kept 2")?;
+    Ok(())
+}
 
-    // A guest that has shut itself down is not started by a drain.
+/// A guest that has shut itself down is not started by a drain.
+fn check_drain_leaves_guest_off(platform: &Platform) -> Result<()> {
     let mut console = Console::open(platform.hearth("vm console www"))?;
     console.type_line("poweroff")?;
     platform.wait_until_settled("www", "stopped", 60)?;

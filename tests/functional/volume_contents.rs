@@ -63,7 +63,8 @@ impl TransferFixture<'_> {
     /// Creates a sparse file with `text` at its start, across a chunk boundary, and at its end.
     fn create_sparse_file(&self, name: &str, size: u64, text: &str) -> Result<()> {
         let file = File::create(self.platform.sandbox().path().join(name))?;
-        for offset in [0, (4 << 20) - 1, size - text.len() as u64] {
+        let chunk_bytes = 4 << 20;
+        for offset in [0, chunk_bytes - 1, size - text.len() as u64] {
             file.write_all_at(text.as_bytes(), offset)?;
         }
         Ok(())
@@ -76,7 +77,8 @@ impl TransferFixture<'_> {
         })?;
         let metadata = fs::metadata(self.platform.sandbox().path().join("got"))?;
         ensure!(metadata.len() == 20 * GIB, "{metadata:?}");
-        ensure!(metadata.blocks() < 4096, "{metadata:?}");
+        let is_sparse = metadata.blocks() < 4096;
+        ensure!(is_sparse, "{metadata:?}");
         self.run("qemu-img", &format!("compare -f raw -F raw got {name}"))
     }
 
@@ -121,8 +123,11 @@ impl TransferFixture<'_> {
                 self.expect_volume_contents("small")?;
             }
         }
+        self.check_refused_transfers()
+    }
 
-        // Refused transfers leave the volume unchanged.
+    /// Refused transfers leave the volume with the contents of `small`.
+    fn check_refused_transfers(&self) -> Result<()> {
         self.run("qemu-img", "create -f qcow2 -F raw -b small linked")?;
         self.hearth("volume upload data linked")
             .expect_failure()?

@@ -124,6 +124,36 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
         "echo from the first guest | dd of=/dev/{name} bs=512 seek=9 conv=sync,fsync 2>/dev/null"
     ))?;
 
+    check_refusals_while_attached(platform)?;
+
+    run_with_crashes(
+        platform,
+        "volume resize data 24MiB --wait",
+        &[(AGENT, "agent.volume.grown.live")],
+    )?;
+    // The agent's crash closed the console connection, so open a new one.
+    let mut console = Console::open(platform.hearth("vm console a"))?;
+    console.log_in("a")?;
+    let size = console.run(&format!("cat /sys/block/{name}/size"))?;
+    let sectors_per_mib = 2048_u64;
+    ensure!(
+        size == (24 * sectors_per_mib).to_string(),
+        "the guest sees {size} sectors"
+    );
+
+    run_with_crashes(
+        platform,
+        "volume detach data --wait",
+        &[(AGENT, "agent.volume.unplugging")],
+    )?;
+    let mut console = Console::open(platform.hearth("vm console a"))?;
+    console.log_in("a")?;
+    let device_count = console.run(&format!("ls /sys/block | grep -c {name}"))?;
+    ensure!(device_count == "0", "the guest still has {name}");
+    Ok(())
+}
+
+fn check_refusals_while_attached(platform: &Platform) -> Result<()> {
     for (command, expected_error) in [
         ("volume attach data b", "is already attached to VM"),
         ("volume attach data a", "is already attached to this VM"),
@@ -135,27 +165,6 @@ fn write_and_resize_in_first_guest(platform: &Platform) -> Result<()> {
             "{command}: {output}"
         );
     }
-
-    run_with_crashes(
-        platform,
-        "volume resize data 24MiB --wait",
-        &[(AGENT, "agent.volume.grown.live")],
-    )?;
-    // The agent's crash closed the console connection, so open a new one.
-    let mut console = Console::open(platform.hearth("vm console a"))?;
-    console.log_in("a")?;
-    let size = console.run(&format!("cat /sys/block/{name}/size"))?;
-    ensure!(size == (24 * 2048).to_string(), "the guest sees {size} sectors");
-
-    run_with_crashes(
-        platform,
-        "volume detach data --wait",
-        &[(AGENT, "agent.volume.unplugging")],
-    )?;
-    let mut console = Console::open(platform.hearth("vm console a"))?;
-    console.log_in("a")?;
-    let device_count = console.run(&format!("ls /sys/block | grep -c {name}"))?;
-    ensure!(device_count == "0", "the guest still has {name}");
     Ok(())
 }
 

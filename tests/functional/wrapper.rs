@@ -24,7 +24,30 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
     let temporary = tempfile::tempdir()?;
     let dir = temporary.path();
 
-    // Build a checkout with stubs for cargo and the host's tools, in which the image build fails.
+    create_stub_checkout(dir)?;
+
+    let sudo = |words| {
+        let path = format!("PATH={}/bin:/usr/sbin:/usr/bin", dir.display());
+        Cmd::new("env")
+            .words("-i HOME=/nonexistent SUDO_USER=nobody")
+            .arg(path)
+            .words(words)
+            .dir(dir)
+    };
+    sudo("./hearth build").expect_failure()?;
+    ensure!(
+        !dir.join("target").exists(),
+        "it compiled before it checked the host"
+    );
+    sudo("./hearth up").ok()?.expect_text(&[
+        "warning: cannot build the tiny image",
+        "built by nobody, run by root: up",
+    ])?;
+    Ok(())
+}
+
+/// Builds a checkout with stubs for cargo and the host's tools, in which the image build fails.
+fn create_stub_checkout(dir: &Path) -> Result<()> {
     Cmd::new("cp")
         .words("--parents hearth scripts/lib.sh packaging/host-packages")
         .arg(dir)
@@ -47,24 +70,6 @@ fn sudo_builds_as_invoking_user_and_warns_if_image_build_fails() -> Result<()> {
         "[ $1 != build ] || install -D program target/release/hearth",
     )?;
     Cmd::new("chown").words("-R nobody").arg(dir).ok()?;
-
-    let sudo = |words| {
-        let path = format!("PATH={}/bin:/usr/sbin:/usr/bin", dir.display());
-        Cmd::new("env")
-            .words("-i HOME=/nonexistent SUDO_USER=nobody")
-            .arg(path)
-            .words(words)
-            .dir(dir)
-    };
-    sudo("./hearth build").expect_failure()?;
-    ensure!(
-        !dir.join("target").exists(),
-        "it compiled before it checked the host"
-    );
-    sudo("./hearth up").ok()?.expect_text(&[
-        "warning: cannot build the tiny image",
-        "built by nobody, run by root: up",
-    ])?;
     Ok(())
 }
 
@@ -119,7 +124,7 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
         &bin.join("cargo"),
         "install -D /bin/echo $CARGO_TARGET_DIR/release/hearth",
     )?;
-    let run = |program| {
+    let in_clean_env = |program| {
         let variables = [("PATH", &*bin), ("HOME", dir), ("CARGO_TARGET_DIR", dir)];
         let variables = variables.map(|(name, value)| format!("{name}={}", value.display()));
         variables
@@ -129,12 +134,12 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
     };
 
     let hints = ["dnf install util-linux", "dnf install swtpm"];
-    run(program("hearth")?)
+    in_clean_env(program("hearth")?)
         .words("doctor --local --data-dir")
         .arg(dir.join("data"))
         .run()?
         .expect_text(&hints)?;
-    run(root().join("hearth"))
+    in_clean_env(root().join("hearth"))
         .arg("up")
         .expect_failure()?
         .expect_text(&hints)?;
@@ -145,7 +150,7 @@ fn missing_rpm_packages_are_reported_before_compiling() -> Result<()> {
 
     // With a working `setpriv`, the wrapper builds and runs the program.
     fs::copy("/usr/bin/setpriv", bin.join("setpriv"))?;
-    run(root().join("hearth"))
+    in_clean_env(root().join("hearth"))
         .words("up --nodes 1")
         .ok()?
         .expect_text(&["there is no first VM", "up --nodes 1"])

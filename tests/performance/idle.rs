@@ -26,24 +26,22 @@ struct Budget {
 
 #[test]
 fn an_idle_node_sleeps() -> Result<()> {
-    check_budget(
-        1,
-        &Budget {
-            wakeups_per_s: 130.0,
-            memory_mib: 200,
-        },
-    )
+    let nodes = 1;
+    let budget = Budget {
+        wakeups_per_s: 130.0,
+        memory_mib: 200,
+    };
+    check_budget(nodes, &budget)
 }
 
 #[test]
 fn three_idle_nodes_are_small() -> Result<()> {
-    check_budget(
-        3,
-        &Budget {
-            wakeups_per_s: 1200.0,
-            memory_mib: 300,
-        },
-    )
+    let nodes = 3;
+    let budget = Budget {
+        wakeups_per_s: 1200.0,
+        memory_mib: 300,
+    };
+    check_budget(nodes, &budget)
 }
 
 fn check_budget(nodes: u32, budget: &Budget) -> Result<()> {
@@ -135,11 +133,14 @@ fn sample_processes(platform: &Platform) -> Result<BTreeMap<u32, ProcessSample>>
             Ok(kib.with_context(|| format!("no {field}"))?.parse()?)
         };
 
-        // After the command name, `utime` and `stime` have the indexes 11 and 12.
+        // The indexes count the fields after the command name.
+        let utime_index = 11;
+        let stime_index = 12;
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let (_, fields) = stat.rsplit_once(')').context("no stat")?;
         let fields: Vec<&str> = fields.split_whitespace().collect();
-        let time = |n: usize| -> Result<u64> { Ok(fields.get(n).context("a short stat")?.parse()?) };
+        let ticks_at =
+            |index: usize| -> Result<u64> { Ok(fields.get(index).context("a short stat")?.parse()?) };
 
         // Name the process after its configuration file, or else its subcommand.
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -152,7 +153,7 @@ fn sample_processes(platform: &Platform) -> Result<BTreeMap<u32, ProcessSample>>
             role: role.to_owned(),
             pss_kib: kib("Pss:")?,
             voluntary_switches: read_voluntary_switches(pid)?,
-            cpu_ticks: time(11)? + time(12)?,
+            cpu_ticks: ticks_at(utime_index)? + ticks_at(stime_index)?,
         };
         samples.insert(pid, process);
     }

@@ -64,64 +64,134 @@ fn check_hidden_from_other_projects(platform: &Platform, foreign_token: &str) ->
     Ok(())
 }
 
+/// A request for the keys of `shop`, and the response that it must get.
+struct Step<'a> {
+    method: &'a str,
+    path: &'a str,
+    curl_args: &'a [&'a str],
+    status: u16,
+    body_part: &'a str,
+}
+
+fn request<'a>(method: &'a str, path: &'a str) -> Step<'a> {
+    Step {
+        method,
+        path,
+        curl_args: &[],
+        status: 200,
+        body_part: "",
+    }
+}
+
+impl<'a> Step<'a> {
+    fn with(self, curl_args: &'a [&'a str]) -> Self {
+        Self { curl_args, ..self }
+    }
+
+    fn gets(self, status: u16) -> Self {
+        Self { status, ..self }
+    }
+
+    fn containing(self, body_part: &'a str) -> Self {
+        Self { body_part, ..self }
+    }
+}
+
 fn check_key_api(platform: &Platform, token: &str) -> Result<()> {
     /// Precondition that the stored value is `1`. The ETag is the value's SHA-256.
     const IF_VALUE_IS_1: &str =
         "-HIf-Match:\"6b86b273ff34fce19d6b804eff5a3f5747ada4eaa22f1d49c01e52ddb7875b4b\"";
-    let unless_value_is_1 = &IF_VALUE_IS_1.replace("If-Match:", "If-None-Match:W/");
-    let check = |(method, path, curl_args, expected, body_part): (&str, &str, &[&str], u16, &str)| {
-        let url = format!("{GATEWAY_URL}/v1/databases/shop/keys{path}");
-        let (status, body) = https_with(platform, method, &url, Some(token), curl_args)?;
-        ensure!(
-            status == expected && body.contains(body_part),
-            "{method} {path} {curl_args:?}: {status} {body}"
-        );
-        Ok(())
-    };
+    let negated_header = IF_VALUE_IS_1.replace("If-Match:", "If-None-Match:W/");
+    let unless_value_is_1 = [negated_header.as_str()];
 
-    // Each step has a method, a path, curl arguments, the expected status and a part of the expected body.
-    let steps: &[(&str, &str, &[&str], u16, &str)] = &[
-        ("PUT", "/a%2F1", &["-d1", "-HIf-None-Match:*"], 204, ""),
-        ("PUT", "/a%2F1", &["-d2", "-HIf-None-Match:*"], 412, ""),
-        ("GET", "/a%2F1", &[unless_value_is_1], 304, ""),
-        ("PUT", "/a%2F1", &["-dnew", IF_VALUE_IS_1], 204, ""),
-        ("GET", "/a%2F1", &[unless_value_is_1], 200, "new"),
+    let steps = [
+        request("PUT", "/a%2F1")
+            .with(&["-d1", "-HIf-None-Match:*"])
+            .gets(204),
+        request("PUT", "/a%2F1")
+            .with(&["-d2", "-HIf-None-Match:*"])
+            .gets(412),
+        request("GET", "/a%2F1").with(&unless_value_is_1).gets(304),
+        request("PUT", "/a%2F1").with(&["-dnew", IF_VALUE_IS_1]).gets(204),
+        request("GET", "/a%2F1")
+            .with(&unless_value_is_1)
+            .gets(200)
+            .containing("new"),
         // Transactional keys are a separate key space.
-        ("PUT", "/a%2F1?mode=txn", &["-d1", "-HIf-None-Match:*"], 204, ""),
-        ("PUT", "/a%2F1?mode=txn", &["-d2", "-HIf-None-Match:*"], 412, ""),
-        (
-            "GET",
-            "?mode=txn&values=true",
-            &[],
-            200,
-            r#"["a/1"],"values":["MQ=="]"#,
-        ),
-        ("DELETE", "/a%2F1?mode=txn", &[IF_VALUE_IS_1], 204, ""),
-        ("PUT", "/a%2F1?mode=txn&ttl_s=1", &[], 400, "only raw keys"),
-        ("DELETE", "/a%2F1", &[IF_VALUE_IS_1], 412, ""),
-        ("GET", "/a%2F1", &[], 200, "new"),
-        ("PUT", "/a%2F2", &["-d1"], 204, ""),
-        ("PUT", "/ff?encoding=hex", &[], 204, ""),
-        ("GET", "?prefix=a/&limit=1", &[], 200, r#"["a/1"],"more":true"#),
-        ("GET", "?prefix=a/&after=a/1", &[], 200, r#"["a/2"],"more":false"#),
+        request("PUT", "/a%2F1?mode=txn")
+            .with(&["-d1", "-HIf-None-Match:*"])
+            .gets(204),
+        request("PUT", "/a%2F1?mode=txn")
+            .with(&["-d2", "-HIf-None-Match:*"])
+            .gets(412),
+        request("GET", "?mode=txn&values=true")
+            .gets(200)
+            .containing(r#"["a/1"],"values":["MQ=="]"#),
+        request("DELETE", "/a%2F1?mode=txn")
+            .with(&[IF_VALUE_IS_1])
+            .gets(204),
+        request("PUT", "/a%2F1?mode=txn&ttl_s=1")
+            .gets(400)
+            .containing("only raw keys"),
+        request("DELETE", "/a%2F1").with(&[IF_VALUE_IS_1]).gets(412),
+        request("GET", "/a%2F1").gets(200).containing("new"),
+        request("PUT", "/a%2F2").with(&["-d1"]).gets(204),
+        request("PUT", "/ff?encoding=hex").gets(204),
+        request("GET", "?prefix=a/&limit=1")
+            .gets(200)
+            .containing(r#"["a/1"],"more":true"#),
+        request("GET", "?prefix=a/&after=a/1")
+            .gets(200)
+            .containing(r#"["a/2"],"more":false"#),
         // The page token is `a/1` in hex.
-        ("GET", "?page_token=612f31&prefix=a/", &[], 200, r#"["a/2"]"#),
+        request("GET", "?page_token=612f31&prefix=a/")
+            .gets(200)
+            .containing(r#"["a/2"]"#),
         // The retry with the same idempotency key is not applied, so the value stays 1.
-        ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
-        ("PUT", "/a%2F2", &["-d1"], 204, ""),
-        ("PUT", "/a%2F2", &["-d2", "-HIdempotency-Key:once"], 204, ""),
-        ("DELETE", "/a%2F2", &[IF_VALUE_IS_1], 204, ""),
-        ("GET", "?encoding=hex", &[], 200, r#"["612f31","ff"]"#),
+        request("PUT", "/a%2F2")
+            .with(&["-d2", "-HIdempotency-Key:once"])
+            .gets(204),
+        request("PUT", "/a%2F2").with(&["-d1"]).gets(204),
+        request("PUT", "/a%2F2")
+            .with(&["-d2", "-HIdempotency-Key:once"])
+            .gets(204),
+        request("DELETE", "/a%2F2").with(&[IF_VALUE_IS_1]).gets(204),
+        request("GET", "?encoding=hex")
+            .gets(200)
+            .containing(r#"["612f31","ff"]"#),
         // The key 0xff is not valid UTF-8, so it cannot be listed as text.
-        ("GET", "", &[], 400, "encoding=hex"),
+        request("GET", "").gets(400).containing("encoding=hex"),
         // A misspelt parameter.
-        ("PUT", "/brief?ttl=1", &[], 400, "ttl_s"),
-        ("PUT", "/brief?ttl_s=1", &[], 204, ""),
+        request("PUT", "/brief?ttl=1").gets(400).containing("ttl_s"),
+        request("PUT", "/brief?ttl_s=1").gets(204),
     ];
-    steps.iter().copied().try_for_each(check)?;
+    for step in &steps {
+        check_step(platform, token, step)?;
+    }
     wait::until_ok("a value expires", 10, || {
-        check(("GET", "/brief", &[], 404, "no such key"))
+        check_step(
+            platform,
+            token,
+            &request("GET", "/brief").gets(404).containing("no such key"),
+        )
     })
+}
+
+fn check_step(platform: &Platform, token: &str, step: &Step<'_>) -> Result<()> {
+    let Step {
+        method,
+        path,
+        curl_args,
+        status: expected,
+        body_part,
+    } = *step;
+    let url = format!("{GATEWAY_URL}/v1/databases/shop/keys{path}");
+    let (status, body) = https_with(platform, method, &url, Some(token), curl_args)?;
+    ensure!(
+        status == expected && body.contains(body_part),
+        "{method} {path} {curl_args:?}: {status} {body}"
+    );
+    Ok(())
 }
 
 fn check_client_certificates(platform: &Platform) -> Result<()> {

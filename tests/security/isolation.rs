@@ -15,22 +15,22 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
         platform.up("--no-first-vm --nodes 2")?;
         let initial_traces = leaks::VmResources::capture(platform)?;
         platform.hearth("iam project create other").ok()?;
-        let create = "--image tiny --cpus 1 --memory 96MiB";
+        let vm_options = "--image tiny --cpus 1 --memory 96MiB";
         // Place the guests on different nodes, so that each agent must know about the other's guests.
         platform.hearth("group create apart --apart --strict").ok()?;
         for vm in ["ann", "bob"] {
             platform
-                .hearth(&format!("vm create {vm} --group apart {create}"))
+                .hearth(&format!("vm create {vm} --group apart {vm_options}"))
                 .ok()?;
         }
         platform
-            .hearth(&format!("--project other vm create eve {create}"))
+            .hearth(&format!("--project other vm create eve {vm_options}"))
             .ok()?;
         for vm in ["ann", "bob"] {
             platform.wait_until_settled(vm, "running", 120)?;
         }
 
-        let bob = platform.address("bob")?.to_string();
+        let bob_address = platform.address("bob")?.to_string();
         guest::wait_for_echo(platform.address("bob")?, 120).context("this machine reaches a guest")?;
         let mut ann = Console::open(platform.hearth("vm console ann"))?;
         ann.log_in("ann")?;
@@ -39,25 +39,18 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
         eve.log_in("eve")?;
 
         // By default, only guests of the same project can connect.
-        wait_for_reachability(&mut ann, &bob, true).context("a guest of the same project")?;
-        ensure!(!can_reach(&mut eve, &bob)?, "another project's guest can connect");
+        wait_for_reachability(&mut ann, &bob_address, true).context("a guest of the same project")?;
+        ensure!(
+            !can_reach(&mut eve, &bob_address)?,
+            "another project's guest can connect"
+        );
         ensure!(
             dropped_packets("ingress")? > 0,
             "dropped packets from another project are not counted"
         );
-        check_live_rule_changes(platform, &mut eve, &bob)?;
+        check_live_rule_changes(platform, &mut eve, &bob_address)?;
 
-        // Packets with another guest's source address are dropped.
-        let ann_address = platform.address("ann")?;
-        eve.run(&format!(
-            "ip addr add {ann_address}/32 dev eth0; ping -c 1 -W 1 -I {ann_address} {bob}; ping -c 1 -W 1 -I {ann_address} 169.254.169.254"
-        ))?;
-        for reason in ["source", "metadata"] {
-            ensure!(
-                dropped_packets(reason)? > 0,
-                "nothing was dropped because of its {reason}"
-            );
-        }
+        check_spoofing(platform, &mut eve, &bob_address)?;
 
         for vm in ["vm delete ann", "vm delete bob", "--project other vm delete eve"] {
             platform.hearth(&format!("{vm} --wait")).ok()?;
@@ -70,12 +63,27 @@ fn projects_are_isolated_unless_a_rule_allows_traffic() -> Result<()> {
     })
 }
 
-fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob: &str) -> Result<()> {
+/// Packets with another guest's source address are dropped.
+fn check_spoofing(platform: &Platform, eve: &mut Console, bob_address: &str) -> Result<()> {
+    let ann_address = platform.address("ann")?;
+    eve.run(&format!(
+            "ip addr add {ann_address}/32 dev eth0; ping -c 1 -W 1 -I {ann_address} {bob_address}; ping -c 1 -W 1 -I {ann_address} 169.254.169.254"
+        ))?;
+    for reason in ["source", "metadata"] {
+        ensure!(
+            dropped_packets(reason)? > 0,
+            "nothing was dropped because of its {reason}"
+        );
+    }
+    Ok(())
+}
+
+fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob_address: &str) -> Result<()> {
     platform
         .hearth("security-group create open --ingress tcp:7 --from anyone")
         .ok()?;
     platform.hearth("vm secure bob open").ok()?;
-    wait_for_reachability(eve, bob, true).context("after allowing another project")?;
+    wait_for_reachability(eve, bob_address, true).context("after allowing another project")?;
     platform
         .hearth("security-group delete open")
         .expect_failure()?
@@ -83,7 +91,7 @@ fn check_live_rule_changes(platform: &Platform, eve: &mut Console, bob: &str) ->
     platform
         .hearth("security-group revoke open --ingress tcp:7")
         .ok()?;
-    wait_for_reachability(eve, bob, false).context("after revoking the rule")?;
+    wait_for_reachability(eve, bob_address, false).context("after revoking the rule")?;
     platform
         .hearth("vm secure bob")
         .ok()?

@@ -11,6 +11,7 @@ const SSH_PUBLIC_KEY: &str =
 const INITIAL_PASSWORD: &str = "a quiet harbour at noon";
 const NEW_PASSWORD: &str = "seven ravens on a wire";
 
+/// Signs in as `name`. Whoever the user is, the session is saved in the CLI context `jane`.
 fn login(platform: &Platform, name: &str, password: &str) -> Cmd {
     let words = format!("login --username {name} --password-stdin --url https://127.0.0.1:8443 --ca");
     platform
@@ -76,11 +77,16 @@ fn check_realm_import_and_export(platform: &Platform) -> Result<()> {
 pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     check_realm_import_and_export(platform)?;
 
-    // An imported user gets an invitation that works once.
+    check_invitation(platform)?;
+    check_group_role_and_ssh_key(platform)?;
+    check_password_change_and_deletion(platform)?;
+    check_admin_recovery(platform)
+}
+
+/// An imported user gets an invitation that works once.
+fn check_invitation(platform: &Platform) -> Result<()> {
     let csv = platform.data().join("staff.csv");
-    let key = platform.data().join("jane.pub");
     fs::write(&csv, "Login;Full name;Groups\r\nJane.Doe;Jane Doe;Developers\r\n")?;
-    fs::write(&key, SSH_PUBLIC_KEY)?;
     let imported_users = platform
         .hearth("-o json iam user import --invite")
         .arg(&csv)
@@ -93,8 +99,13 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
     set_password(platform, link)
         .ok()?
         .expect_text(&["already used"])?;
+    Ok(())
+}
 
-    // She has her group's role, and her SSH key is added to the VMs that she creates.
+/// Jane has her group's role, and her SSH key is added to the VMs that she creates.
+fn check_group_role_and_ssh_key(platform: &Platform) -> Result<()> {
+    let key = platform.data().join("jane.pub");
+    fs::write(&key, SSH_PUBLIC_KEY)?;
     platform.hearth("project create lab").ok()?;
     platform
         .hearth("iam binding create group/developers operator --on project/lab")
@@ -118,7 +129,10 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
         .expect_text(&["still has VMs"])?;
     platform.hearth("--project lab vm delete keyed --wait").ok()?;
     platform.hearth("project delete lab").ok()?;
+    Ok(())
+}
 
+fn check_password_change_and_deletion(platform: &Platform) -> Result<()> {
     platform
         .hearth_as("jane", "iam profile change-password --password-stdin")
         .stdin(format!("{INITIAL_PASSWORD}\n{NEW_PASSWORD}\n"))
@@ -130,8 +144,11 @@ pub(super) fn check_user_lifecycle(platform: &Platform) -> Result<()> {
         .expect_text(&["Jane.Doe"])?;
     platform.hearth("iam user delete jane.doe").ok()?;
     ensure!(platform.json("iam group show developers")?["members"] == serde_json::json!([]));
+    Ok(())
+}
 
-    // Recovering an administrator needs no sign-in.
+/// Recovering an administrator needs no sign-in.
+fn check_admin_recovery(platform: &Platform) -> Result<()> {
     platform
         .hearth_as("nobody", "iam recover-admin rescue --password-stdin")
         .stdin(NEW_PASSWORD)

@@ -24,7 +24,7 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
         let read_context = || fs::read_to_string(&file);
         // Builds a command that uses the given context file contents, with the access token marked as
         // expired.
-        let whoami = |context: &str| -> Result<Cmd> {
+        let whoami_with_refresh = |context: &str| -> Result<Cmd> {
             let expiry = context.lines().find(|line| line.starts_with("expires_at"));
             fs::write(
                 &file,
@@ -36,13 +36,15 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
         // Imitate a command that is interrupted before it stores the new token, followed by a restart of
         // Aegis.
         let first_context = read_context()?;
-        whoami(&first_context)?.ok()?;
+        whoami_with_refresh(&first_context)?.ok()?;
         platform.restart("aegis", Signal::SIGKILL)?;
-        whoami(&first_context)?.ok().context("the repeated refresh")?;
+        whoami_with_refresh(&first_context)?
+            .ok()
+            .context("the repeated refresh")?;
 
         // The connection breaks after Aegis has rotated the token.
         let (proxy, response_dropped) = lossy_proxy()?;
-        whoami(&read_context()?.replace(AEGIS, &proxy))?
+        whoami_with_refresh(&read_context()?.replace(AEGIS, &proxy))?
             .ok()
             .context("the CLI's own retry")?;
         ensure!(response_dropped.load(SeqCst), "the proxy did not drop a response");
@@ -50,7 +52,7 @@ fn session_survives_lost_refresh_response_but_not_token_reuse() -> Result<()> {
         // The first token's successor has been used, so presenting the first token now indicates theft and
         // revokes the session.
         for context in [first_context, read_context()?] {
-            whoami(&context)?
+            whoami_with_refresh(&context)?
                 .expect_failure()?
                 .expect_text(&["revoked", "hearth login"])?;
         }
@@ -70,7 +72,8 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let before = stored_sessions()?;
     let response_dropped = Arc::new(AtomicBool::new(false));
-    let handle = (listener.local_addr()?.to_string(), response_dropped.clone());
+    let address = listener.local_addr()?.to_string();
+    let flag_for_caller = response_dropped.clone();
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
             let before = before.clone();
@@ -85,7 +88,7 @@ fn lossy_proxy() -> Result<(String, Arc<AtomicBool>)> {
             thread::spawn(move || relay(client, should_drop));
         }
     });
-    Ok(handle)
+    Ok((address, flag_for_caller))
 }
 
 fn relay(mut client: TcpStream, should_drop: impl Fn() -> bool) -> io::Result<()> {

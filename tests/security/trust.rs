@@ -9,6 +9,7 @@
 //! hearth::trust
 
 use std::fs;
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
@@ -42,15 +43,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         request_with_stolen_cert(IMAGES_URL).ok()?;
         wait::until_ok("the key works", 30, || request_with_key().ok().map(drop))?;
 
-        // The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
-        // Linux boots only once, after the restore.
-        platform.import_light_image()?;
-        platform
-            .hearth("vm create idle --image light --memory 96MiB --wait")
-            .ok()?;
-        platform
-            .hearth("vm create web --image tiny --memory 96MiB --no-start --wait")
-            .ok()?;
+        create_guests(platform)?;
         let backup = platform.data().join("backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
@@ -74,12 +67,7 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         platform.hearth(&format!("iam key revoke {id}")).ok()?;
 
         // The restore must revive neither them nor the old CA.
-        platform.hearth("down").ok()?;
-        for member in 1..=node_count() {
-            fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
-        }
-        platform.hearth("chainfire restore").arg(&backup).ok()?;
-        platform.up("")?;
+        restore_chainfire(platform, &backup)?;
         request_with_key().expect_failure()?.expect_text(&["401"])?;
         request_with_stolen_cert(WHOAMI_URL).expect_failure()?;
         let trusted_cas = platform.hearth("iam authority export").ok()?.stdout;
@@ -93,6 +81,29 @@ fn retired_credentials_stay_invalid_after_restore() -> Result<()> {
         check_guest_identity(platform).context("a guest's identity")?;
         check_aegis_outage(platform)
     })
+}
+
+/// The light guest `idle` runs during the CA replacement and the backup. `web` stays stopped, so that
+/// Linux boots only once, after the restore.
+fn create_guests(platform: &Platform) -> Result<()> {
+    platform.import_light_image()?;
+    platform
+        .hearth("vm create idle --image light --memory 96MiB --wait")
+        .ok()?;
+    platform
+        .hearth("vm create web --image tiny --memory 96MiB --no-start --wait")
+        .ok()?;
+    Ok(())
+}
+
+fn restore_chainfire(platform: &Platform, backup: &Path) -> Result<()> {
+    platform.hearth("down").ok()?;
+    for member in 1..=node_count() {
+        fs::remove_dir_all(platform.data().join(format!("chainfire-{member}")))?;
+    }
+    platform.hearth("chainfire restore").arg(backup).ok()?;
+    platform.up("")?;
+    Ok(())
 }
 
 fn curl(platform: &Platform, url: &str) -> Cmd {
@@ -174,8 +185,8 @@ fn with_background_load(platform: &Platform, change: impl FnOnce() -> Result<()>
         let load_thread = scope.spawn(work);
         let change_result = change();
         stop.store(true, Ordering::SeqCst);
-        let calls = load_thread.join().map_err(|_| anyhow!("the loop panicked"))??;
-        println!("{calls} calls while the authority was replaced");
+        let call_count = load_thread.join().map_err(|_| anyhow!("the loop panicked"))??;
+        println!("{call_count} calls while the authority was replaced");
         change_result
     })
 }

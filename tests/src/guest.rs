@@ -124,13 +124,15 @@ impl Console {
         let end_marker = format!("done-{}", nonce + 7);
         let begin_marker = format!("begin-{}", nonce + 7);
         // Right after login the shell may not be reading yet, so retype the line until it starts.
-        for attempt in 0..5 {
+        let last_attempt = 4;
+        for attempt in 0..=last_attempt {
             self.type_line(&format!(
                 "echo begin-$(({nonce} + 7)); {line}; echo done-$(({nonce} + 7))"
             ))?;
-            match self.expect(&begin_marker, 6 + attempt * 3) {
+            let timeout_s = 6 + attempt * 3;
+            match self.expect(&begin_marker, timeout_s) {
                 Ok(()) => break,
-                Err(error) if attempt == 4 => return Err(error),
+                Err(error) if attempt == last_attempt => return Err(error),
                 Err(_) => {}
             }
         }

@@ -62,18 +62,18 @@ impl Lan<'_> {
         })
     }
 
-    fn start(&self, up: &str) -> Result<()> {
+    fn start(&self, up_args: &str) -> Result<()> {
         let first = &self.control.address;
         for number in 1..=3 {
             let machine = self.machines.get(number)?;
             let route = format!("route add default via {ROUTER}");
             machine.run("ip").words(&route).ok()?;
             if number == 1 {
-                let up = format!("up --no-first-vm --address {first} {up}");
+                let up = format!("up --no-first-vm --address {first} {up_args}");
                 machine.hearth(&up).ok()?;
             } else {
-                let token = format!("node token create --name node0{number} --roles compute");
-                let token = self.control.hearth_ok(&token)?.stdout;
+                let create_token = format!("node token create --name node0{number} --roles compute");
+                let token = self.control.hearth_ok(&create_token)?.stdout;
                 machine.hearth(&format!("join {first} --token {token}")).ok()?;
             }
             self.control

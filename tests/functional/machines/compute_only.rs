@@ -22,6 +22,9 @@ use serde_json::{Value, json};
 
 use super::{create_join_token, etcdctl};
 
+/// What curl prints as the HTTP status when it gets no response.
+const NO_RESPONSE: &str = "000";
+
 /// The node's name. It deliberately ends in `-1`, like the name of a process.
 const NODE_NAME: &str = "rack-b-1";
 
@@ -66,22 +69,31 @@ fn a_compute_only_node_runs_a_vm_and_is_lost_without_touching_the_quorum() -> Re
                 "the join has changed the members"
             );
 
-            // Losing and removing the node leaves Chainfire's membership unchanged.
-            compute.cut_power(machines)?;
-            etcdctl(control, "put /test/after loss").ok()?;
-            control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
-            ensure!(
-                members(control)? == members_before,
-                "the loss has changed the members"
-            );
-            control.hearth("status --local").ok()?;
-            wait::until_ok("its certificate is refused", 60, || {
-                let status = get_status_as_node(compute, control, "8445/v1/membership")?;
-                ensure!(status == "000", "{status}");
-                Ok(())
-            })
+            check_loss_and_removal(machines, control, compute, &members_before)
         },
     )
+}
+
+/// Losing and removing the node leaves Chainfire's membership unchanged.
+fn check_loss_and_removal(
+    machines: &Machines,
+    control: &Machine,
+    compute: &Machine,
+    members_before: &Value,
+) -> Result<()> {
+    compute.cut_power(machines)?;
+    etcdctl(control, "put /test/after loss").ok()?;
+    control.hearth_ok(&format!("node remove {NODE_NAME} --force"))?;
+    ensure!(
+        members(control)? == *members_before,
+        "the loss has changed the members"
+    );
+    control.hearth("status --local").ok()?;
+    wait::until_ok("its certificate is refused", 60, || {
+        let status = get_status_as_node(compute, control, "8445/v1/membership")?;
+        ensure!(status == NO_RESPONSE, "{status}");
+        Ok(())
+    })
 }
 
 /// Joins `compute` as a compute-only node, and waits until VMs can be placed there.
@@ -137,11 +149,13 @@ fn age_certificate(control: &Machine, compute: &Machine) -> Result<SystemTime> {
         ips: names.ips,
         lifetime: LEAF_LIFETIME,
     };
-    let issued_at = SystemTime::now() - LEAF_LIFETIME * 3 / 4;
+    let age = LEAF_LIFETIME * 3 / 4;
+    let issued_at = SystemTime::now() - age;
     let issued = authority.issue(&request, issued_at)?;
     write_private(&files.key, issued.key_pem.as_bytes())?;
     write_private(&files.cert, issued.cert_pem.as_bytes())?;
-    Ok(issued_at + LEAF_LIFETIME * 11 / 10)
+    let margin = LEAF_LIFETIME / 10;
+    Ok(issued_at + LEAF_LIFETIME + margin)
 }
 
 fn check_runs_vm(control: &Machine) -> Result<()> {

@@ -19,6 +19,8 @@ const OLDER_RELEASE: &str = "1111111111111111";
 const PREVIOUS_RELEASE: &str = "2222222222222222";
 const SCRIPTS: [(&str, &str); 2] = [(OLDER_RELEASE, "exit 2"), (PREVIOUS_RELEASE, "echo vm-settings")];
 
+const UNKNOWN_RELEASE: &str = "3333333333333333";
+
 const LEVEL_KEY: &str = "/aegis/v1/public/settings/feature-level";
 
 #[test]
@@ -38,58 +40,79 @@ fn finalizing_waits_for_every_process_and_ends_rollbacks() -> Result<()> {
                 fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o700))?;
             }
-            let rollback = |release: &str| node.hearth(&format!("cluster rollback --to {release}"));
+
             let original_pid = node.pid("plasmavmc")?;
 
-            // A new cluster starts at the newest feature level.
-            rollback(PREVIOUS_RELEASE)
-                .expect_failure()?
-                .expect_text(&["feature-level", "restore a cluster backup"])?;
-            rollback("installed").words("--dry-run").ok()?;
-            rollback("3333333333333333")
-                .expect_failure()?
-                .expect_text(&["cannot run release"])?;
-
-            // Imitate a freshly upgraded cluster, which has no feature level. One process then reports an old
-            // build.
-            etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
-            rollback(PREVIOUS_RELEASE)
-                .words("--dry-run")
-                .ok()?
-                .expect_text(&["can read"])?;
-            rollback(OLDER_RELEASE)
-                .expect_failure()?
-                .expect_text(&["unsupported-release"])?;
-            wait_for_finding(node, "but its machines support level")?;
-            report_old_build(node)?;
-            wait_for_finding(node, "/old-process")?;
-            node.hearth("cluster upgrade --finalize")
-                .expect_failure()?
-                .expect_text(&["/old-process", "--force"])?;
-            rollback(PREVIOUS_RELEASE).words("--dry-run").ok()?;
-
-            // After finalizing, rollbacks are refused and old processes are reported.
-            node.hearth_ok("cluster upgrade --finalize --force")?;
-            node.hearth_ok("cluster upgrade --finalize")?;
-            rollback(PREVIOUS_RELEASE)
-                .expect_failure()?
-                .expect_text(&["feature-level"])?;
-            report_old_build(node)?;
-            wait_for_finding(node, "build-outdated")?;
+            check_new_cluster(node)?;
+            check_before_finalizing(node)?;
+            check_finalizing(node)?;
             ensure!(node.pid("plasmavmc")? == original_pid, "a process was restarted");
 
-            // Pretend that a later release has finalized the cluster.
-            etcdctl(node)
-                .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
-                .ok()?;
-            hearth_tests::send_signal(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
-            wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
-                let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
-                ensure!(log.contains("the cluster is at feature level 99"), "{log}");
-                Ok(())
-            })
+            check_later_level_is_refused(node)
         },
     )
+}
+
+/// A new cluster starts at the newest feature level.
+fn check_new_cluster(node: &Machine) -> Result<()> {
+    rollback_to(node, PREVIOUS_RELEASE)
+        .expect_failure()?
+        .expect_text(&["feature-level", "restore a cluster backup"])?;
+    rollback_to(node, "installed").words("--dry-run").ok()?;
+    rollback_to(node, UNKNOWN_RELEASE)
+        .expect_failure()?
+        .expect_text(&["cannot run release"])?;
+    Ok(())
+}
+
+/// Imitates a freshly upgraded cluster, which has no feature level. One process then reports an old
+/// build.
+fn check_before_finalizing(node: &Machine) -> Result<()> {
+    etcdctl(node).words(&format!("del {LEVEL_KEY}")).ok()?;
+    rollback_to(node, PREVIOUS_RELEASE)
+        .words("--dry-run")
+        .ok()?
+        .expect_text(&["can read"])?;
+    rollback_to(node, OLDER_RELEASE)
+        .expect_failure()?
+        .expect_text(&["unsupported-release"])?;
+    wait_for_finding(node, "but its machines support level")?;
+    report_old_build(node)?;
+    wait_for_finding(node, "/old-process")?;
+    node.hearth("cluster upgrade --finalize")
+        .expect_failure()?
+        .expect_text(&["/old-process", "--force"])?;
+    rollback_to(node, PREVIOUS_RELEASE).words("--dry-run").ok()?;
+    Ok(())
+}
+
+/// After finalizing, rollbacks are refused and old processes are reported.
+fn check_finalizing(node: &Machine) -> Result<()> {
+    node.hearth_ok("cluster upgrade --finalize --force")?;
+    node.hearth_ok("cluster upgrade --finalize")?;
+    rollback_to(node, PREVIOUS_RELEASE)
+        .expect_failure()?
+        .expect_text(&["feature-level"])?;
+    report_old_build(node)?;
+    wait_for_finding(node, "build-outdated")?;
+    Ok(())
+}
+
+/// Pretends that a later release has finalized the cluster.
+fn check_later_level_is_refused(node: &Machine) -> Result<()> {
+    etcdctl(node)
+        .words(&format!(r#"put {LEVEL_KEY} {{"v":1,"level":99}}"#))
+        .ok()?;
+    hearth_tests::send_signal(node.pid("aegis")?, nix::sys::signal::Signal::SIGKILL);
+    wait::until_ok("Aegis refuses a cluster of a later release", 60, || {
+        let log = fs::read_to_string(node.data().join("log/aegis.log"))?;
+        ensure!(log.contains("the cluster is at feature level 99"), "{log}");
+        Ok(())
+    })
+}
+
+fn rollback_to(node: &Machine, release: &str) -> Cmd {
+    node.hearth(&format!("cluster rollback --to {release}"))
 }
 
 fn wait_for_finding(node: &Machine, finding: &str) -> Result<()> {

@@ -9,6 +9,13 @@ use hearth_tests::{store, wait};
 
 use super::{check_database_replication, create_join_token, etcdctl};
 
+/// A machine that loses power, and another that must serve requests meanwhile.
+struct Loss<'a> {
+    lost: &'a Machine,
+    survivor: &'a Machine,
+    survivor_name: &'a str,
+}
+
 #[test]
 fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
     if test_env::requires_full("losing each of two machines and a witness") {
@@ -39,46 +46,75 @@ fn two_machines_and_a_witness_survive_the_loss_of_any_one() -> Result<()> {
         ensure!(witness.pid("plasmavmc").is_err());
         ensure!(witness.pid("agent-small").is_err());
 
-        // The witness's Aegis must query the other machines' services to learn that the project is not empty.
-        first.hearth_ok("project create shop")?;
-        first.hearth_ok("--project shop quota show")?;
-        first.hearth_ok("--project shop network create inner --subnet 10.60.0.0/24")?;
-        witness
-            .hearth("project delete shop")
-            .expect_failure()?
-            .expect_text(&["still has"])?;
+        check_witness_keeps_project_in_use(first, witness)?;
 
-        for (round, (lost, survivor, node)) in [
-            (witness, first, "node01"),
-            (first, second, "node02"),
-            (second, first, "node01"),
-        ]
-        .into_iter()
-        .enumerate()
-        {
-            wait_until_healthy(survivor)?;
-            lost.cut_power(machines)?;
-            check_serves_requests(survivor, node, round)
-                .with_context(|| format!("without {}", lost.address))?;
-            if lost.address != witness.address {
-                witness.wait_for_failover()?;
-            }
-            lost.hearth("up --no-first-vm").ok()?;
-            etcdctl(lost, &format!("get /test/{round}"))
-                .ok()?
-                .expect_text(&["kept"])?;
+        let losses = [
+            Loss {
+                lost: witness,
+                survivor: first,
+                survivor_name: "node01",
+            },
+            Loss {
+                lost: first,
+                survivor: second,
+                survivor_name: "node02",
+            },
+            Loss {
+                lost: second,
+                survivor: first,
+                survivor_name: "node01",
+            },
+        ];
+        for (round, loss) in losses.into_iter().enumerate() {
+            lose_and_restart(machines, witness, loss, round)?;
         }
 
-        // A witness cannot be left as the only machine.
-        wait_until_healthy(witness)?;
-        first.hearth_ok("node remove node02 --force")?;
-        witness
-            .hearth("node remove node01 --force")
-            .expect_failure()?
-            .expect_text(&["last control-plane node"])?;
-        first.hearth_ok("node remove small")?;
-        first.hearth_ok("db create afterwards").map(drop)
+        check_removals(first, witness)
     })
+}
+
+/// The witness's Aegis must query the other machines' services to learn that the project is not empty.
+fn check_witness_keeps_project_in_use(first: &Machine, witness: &Machine) -> Result<()> {
+    first.hearth_ok("project create shop")?;
+    first.hearth_ok("--project shop quota show")?;
+    first.hearth_ok("--project shop network create inner --subnet 10.60.0.0/24")?;
+    witness
+        .hearth("project delete shop")
+        .expect_failure()?
+        .expect_text(&["still has"])?;
+    Ok(())
+}
+
+fn lose_and_restart(machines: &Machines, witness: &Machine, loss: Loss<'_>, round: usize) -> Result<()> {
+    let Loss {
+        lost,
+        survivor,
+        survivor_name,
+    } = loss;
+    wait_until_healthy(survivor)?;
+    lost.cut_power(machines)?;
+    check_serves_requests(survivor, survivor_name, round)
+        .with_context(|| format!("without {}", lost.address))?;
+    if lost.address != witness.address {
+        witness.wait_for_failover()?;
+    }
+    lost.hearth("up --no-first-vm").ok()?;
+    etcdctl(lost, &format!("get /test/{round}"))
+        .ok()?
+        .expect_text(&["kept"])?;
+    Ok(())
+}
+
+/// A witness cannot be left as the only machine.
+fn check_removals(first: &Machine, witness: &Machine) -> Result<()> {
+    wait_until_healthy(witness)?;
+    first.hearth_ok("node remove node02 --force")?;
+    witness
+        .hearth("node remove node01 --force")
+        .expect_failure()?
+        .expect_text(&["last control-plane node"])?;
+    first.hearth_ok("node remove small")?;
+    first.hearth_ok("db create afterwards").map(drop)
 }
 
 fn wait_until_healthy(machine: &Machine) -> Result<()> {

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use hearth_tests::{Cmd, guest, wait};
+use hearth_tests::{Cmd, Platform, guest, wait};
 use serde_json::json;
 
 use super::Guests;
@@ -32,44 +32,70 @@ pub(crate) fn wait_for_guest_at(address: &str, expected: &str) -> Result<()> {
     })
 }
 
+fn hearth_ok(platform: &Platform, words: &str) -> Result<()> {
+    platform.hearth(words).ok().map(drop)
+}
+
 pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
     let platform = guests.platform;
-    let cli = |words: &str| platform.hearth(words).ok().map(drop);
+
     guests.a.run(SERVE_HOSTNAME)?;
     guests.b.run(SERVE_HOSTNAME)?;
-    cli("ip-pool create public --range 192.0.2.10-192.0.2.11")?;
-    cli("floating-ip create site --vm a")?;
-    wait_for_guest_at("192.0.2.10:80", "a")?;
-    cli("floating-ip attach site b")?;
-    wait_for_guest_at("192.0.2.10:80", "b")?;
-    cli("floating-ip detach site")?;
-    cli("port-forward create site tcp:8080 a:80")?;
-    wait_for_guest_at("192.0.2.10:8080", "a")?;
+    hearth_ok(platform, "ip-pool create public --range 192.0.2.10-192.0.2.11")?;
+    check_floating_ip_and_port_forward(platform)?;
+    check_pool_on_node_address(platform)?;
+    check_load_balancer(guests)?;
+    guests.b.run(STOP_SERVING)?;
 
-    // A pool can also share some ports of the node's own address.
+    hearth_ok(platform, "load-balancer delete front")?;
+    hearth_ok(platform, "port-forward delete site tcp:8080")?;
+    hearth_ok(platform, "floating-ip delete site")?;
+    hearth_ok(platform, "ip-pool delete public")
+}
+
+fn check_floating_ip_and_port_forward(platform: &Platform) -> Result<()> {
+    hearth_ok(platform, "floating-ip create site --vm a")?;
+    wait_for_guest_at("192.0.2.10:80", "a")?;
+    hearth_ok(platform, "floating-ip attach site b")?;
+    wait_for_guest_at("192.0.2.10:80", "b")?;
+    hearth_ok(platform, "floating-ip detach site")?;
+    hearth_ok(platform, "port-forward create site tcp:8080 a:80")?;
+    wait_for_guest_at("192.0.2.10:8080", "a")?;
+    Ok(())
+}
+
+/// A pool can also share some ports of the node's own address.
+fn check_pool_on_node_address(platform: &Platform) -> Result<()> {
     Cmd::new("ip").words("address add 198.51.100.1/32 dev lo").ok()?;
-    cli("ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009")?;
-    cli("floating-ip create host --pool host")?;
-    cli("port-forward create host tcp:9001 b:80")?;
+    hearth_ok(
+        platform,
+        "ip-pool create host --range 198.51.100.1 --node node01 --ports 80,9000-9009",
+    )?;
+    hearth_ok(platform, "floating-ip create host --pool host")?;
+    hearth_ok(platform, "port-forward create host tcp:9001 b:80")?;
     wait_for_guest_at("198.51.100.1:9001", "b")?;
-    cli("ip-pool release host 198.51.100.1")?;
-    cli("ip-pool delete host")?;
+    hearth_ok(platform, "ip-pool release host 198.51.100.1")?;
+    hearth_ok(platform, "ip-pool delete host")?;
     Cmd::new("ip")
         .words("address delete 198.51.100.1/32 dev lo")
         .ok()?;
+    Ok(())
+}
 
-    // A load balancer counts against the quota, gets a DNS name, and checks its backends.
+/// A load balancer counts against the quota, gets a DNS name, and checks its backends.
+fn check_load_balancer(guests: &mut Guests<'_>) -> Result<()> {
+    let platform = guests.platform;
     for vm in ["a", "b"] {
-        cli(&format!("vm update {vm} --label app=web"))?;
+        hearth_ok(platform, &format!("vm update {vm} --label app=web"))?;
     }
-    cli("quota set --load-balancers 0")?;
+    hearth_ok(platform, "quota set --load-balancers 0")?;
     let create = "load-balancer create front --selector app=web --listen tcp:81:80";
     platform
         .hearth(create)
         .expect_failure()?
         .expect_text(&["its quota is 0"])?;
-    cli("quota set --load-balancers none")?;
-    cli(create)?;
+    hearth_ok(platform, "quota set --load-balancers none")?;
+    hearth_ok(platform, create)?;
     wait_for_guest_at("192.0.2.11:81", "a")?;
     wait_for_guest_at("192.0.2.11:81", "b")?;
     for (name, address) in [("site.ip", "192.0.2.10"), ("front.lb", "192.0.2.11")] {
@@ -86,10 +112,5 @@ pub(super) fn step(guests: &mut Guests<'_>) -> Result<()> {
         );
         Ok(())
     })?;
-    guests.b.run(STOP_SERVING)?;
-
-    cli("load-balancer delete front")?;
-    cli("port-forward delete site tcp:8080")?;
-    cli("floating-ip delete site")?;
-    cli("ip-pool delete public")
+    Ok(())
 }

@@ -13,6 +13,8 @@ use serde_json::{Value, json};
 
 use super::{instantiate, object, text};
 
+const DISK_MIB: u64 = 1280;
+
 struct Checkouts {
     nixpkgs: String,
     disko: String,
@@ -63,17 +65,7 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
         }
     }
 
-    // `beta` has a mirrored root and a data disk.
-    let mounts = &evaluation["machines"]["beta"]["mounts"];
-    ensure!(mounts["/"] == "/dev/md/beta-root", "{mounts:#}");
-    ensure!(
-        mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1",
-        "{mounts:#}"
-    );
-    ensure!(
-        mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
-        "{mounts:#}"
-    );
+    check_beta_mounts(&evaluation)?;
 
     let guests = text(&evaluation, "guestsUnit")?;
     ensure!(guests.contains("X-RestartIfChanged=false"), "{guests}");
@@ -85,7 +77,26 @@ fn machines_evaluate_from_the_inventory_alone() -> Result<()> {
     ensure!(port.contains("PermanentMACAddress="), "{port}");
     ensure!(port.contains("Bridge=vmbr0"), "{port}");
 
-    // `alpha` has one disk, a serial console, and a VLAN on a bond.
+    check_alpha(&evaluation)
+}
+
+/// `beta` has a mirrored root and a data disk.
+fn check_beta_mounts(evaluation: &Value) -> Result<()> {
+    let mounts = &evaluation["machines"]["beta"]["mounts"];
+    ensure!(mounts["/"] == "/dev/md/beta-root", "{mounts:#}");
+    ensure!(
+        mounts["/boot-mirror"] == "/dev/disk/by-serial/second-part1",
+        "{mounts:#}"
+    );
+    ensure!(
+        mounts["/var/lib/hearth"] == "/dev/disk/by-serial/data-part1",
+        "{mounts:#}"
+    );
+    Ok(())
+}
+
+/// `alpha` has one disk, a serial console, and a VLAN on a bond.
+fn check_alpha(evaluation: &Value) -> Result<()> {
     let alpha = &evaluation["machines"]["alpha"];
     ensure!(
         alpha["mounts"]["/"] == "/dev/disk/by-id/wwn-0x5000c500a1b2c3d4-part2",
@@ -174,7 +185,7 @@ fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
     fs::write(path("partition"), disko_script(&checkouts, "mirror")?)?;
     let mut devices = String::new();
     for disk in ["first", "second", "data", "older"] {
-        fs::File::create(path(disk))?.set_len(1280 << 20)?;
+        fs::File::create(path(disk))?.set_len(DISK_MIB << 20)?;
         devices += &format!(
             " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device virtio-blk-pci,drive={disk},serial={disk}",
             path(disk)
@@ -191,7 +202,7 @@ fn a_mirror_and_a_data_disk_replace_an_old_volume_group() -> Result<()> {
         .expect_text(&["disk data is not empty", "ok: erased"])?;
     for disk in ["first", "second", "data"] {
         Cmd::new("cmp")
-            .words("--bytes 1280M /dev/zero")
+            .words(&format!("--bytes {DISK_MIB}M /dev/zero"))
             .arg(path(disk))
             .ok()?;
     }
@@ -217,7 +228,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         ),
         ("older", "virtio-blk-pci"),
     ] {
-        fs::File::create(path(disk))?.set_len(1280 << 20)?;
+        fs::File::create(path(disk))?.set_len(DISK_MIB << 20)?;
         devices += &format!(
             " -drive file={},format=raw,if=none,id={disk},discard=unmap,cache=unsafe -device {device},drive={disk},serial={disk}",
             path(disk)
@@ -234,7 +245,7 @@ fn disko_and_nixos_install_use_the_right_disk_and_an_erase_leaves_nothing() -> R
         .ok()?
         .expect_text(&["is not empty", "ok: erased"])?;
     Cmd::new("cmp")
-        .words("--bytes 1280M /dev/zero")
+        .words(&format!("--bytes {DISK_MIB}M /dev/zero"))
         .arg(path("hearth-node01"))
         .ok()
         .map(drop)

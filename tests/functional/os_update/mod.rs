@@ -8,11 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use anyhow::{Context, Result, ensure};
-use hearth_tests::machines::Machines;
+use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::metal::{self, Firmware, MetalMachine};
 use hearth_tests::{Cmd, idle_image, metal_image_for_updates, root};
+use serde_json::Value;
 
 use super::server_hardware::{ADDRESS, NEEDS, Ssh};
+
+/// Written to the VM's disk before the updates, and read back after them.
+const MARKER_BYTE: u8 = 7;
 
 #[test]
 fn slots_and_boot_entries_are_managed_in_a_simulated_root() -> Result<()> {
@@ -49,7 +53,9 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
             old_image.as_ref().unwrap_or(&files),
             metal::DHCP_RANGE_ARGS,
         )?;
-        let mut metal = MetalMachine::new(machines, 7, Firmware::Bios, 1)?;
+        let machine_number = 7;
+        let cpus = 1;
+        let mut metal = MetalMachine::new(machines, machine_number, Firmware::Bios, cpus)?;
         install(&ssh, &mut metal, &guest_image)?;
         if old_image.is_none() {
             ssh.command("cat /proc/mounts")
@@ -65,76 +71,103 @@ fn a_node_falls_back_from_a_power_cut_and_a_broken_image_and_keeps_its_vm() -> R
         log_progress("installed");
 
         let [good, later, broken] = build_update_images(&files, machines.path())?;
-        let os = |words: &str| first.hearth("metal os").words(words).timeout_s(2400);
-        let update = |image: &Path| os("update --restart-vms").arg(image);
-        let running_image = || anyhow::Ok(os("show node07 -o json").ok()?.json()?["running"].clone());
-        let before = running_image()?;
 
-        // An update needs a signature, and permission to restart the VM.
-        update(&good).expect_failure()?.expect_text(&["not a signed"])?;
-        for image in [&good, &later, &broken] {
-            os("sign --key")
-                .arg(first.data().join("pki/metal.key"))
-                .arg(image)
-                .ok()?;
-        }
-        os("update")
-            .arg(&good)
-            .expect_failure()?
-            .expect_text(&["--restart-vms"])?;
+        let installed_version = running_image(first)?;
+
+        sign_and_check_refusals(first, &good, [&good, &later, &broken])?;
         log_progress("staged");
 
-        // Cut the power during the trial boot of the new image.
-        std::thread::scope(|scope| {
-            let boot_count = |metal: &MetalMachine| metal.console().matches("hearth: node07 at").count();
-            let boots_before = boot_count(&metal);
-            let command = scope.spawn(|| update(&good).expect_failure());
-            metal.wait_until("the trial has booted", || Ok(boot_count(&metal) > boots_before))?;
-            // This cuts the power first.
-            metal.power_on(&["DISK"])?;
-            command
-                .join()
-                .ok()
-                .context("the thread panicked")??
-                .expect_text(&["fell back", "lost power"])
-                .map(drop)
-        })?;
-        ensure!(running_image()? == before);
+        cut_power_during_trial_boot(first, &mut metal, &good)?;
+        ensure!(running_image(first)? == installed_version);
         log_progress("fell back from a power cut");
 
-        // Switch to UEFI, so that the remaining steps test the other boot loader.
-        ssh.command("hearth down && sync").ok()?;
-        metal.firmware = Firmware::UefiWithNvram;
-        metal.power_on(&["DISK"])?;
-        metal.wait_for_console_text("hearth: node07 runs")?;
-        update(&good).ok()?;
-        let after = running_image()?;
-        ensure!(after != before);
-        os("show node07")
+        reboot_with_uefi(&ssh, &mut metal)?;
+        update_to(first, &good).ok()?;
+        let good_version = running_image(first)?;
+        ensure!(good_version != installed_version);
+        metal_os(first, "show node07")
             .ok()?
             .expect_text(&["qemu-system-x86 1:7.2", "linux-image-6.1"])?;
         log_progress("updated");
 
-        update(&broken)
+        update_to(first, &broken)
             .expect_failure()?
             .expect_text(&["fell back", "did not boot"])?;
-        ensure!(running_image()? == after);
+        ensure!(running_image(first)? == good_version);
         ensure!(metal.console().contains("Kernel panic"));
         log_progress("fell back from a broken image");
         metal.wait_until("the VM runs", || {
             Ok(first.hearth_ok("-o json vm show web")?.json()?["state"] == "running")
         })?;
-        let check_data = format!("qemu-io -r -U -c 'read -P 7 64k 64k' {ROOT_DISK} && cat /etc/own /own");
+        let check_data =
+            format!("qemu-io -r -U -c 'read -P {MARKER_BYTE} 64k 64k' {ROOT_DISK} && cat /etc/own /own");
         ssh.command(&check_data).ok()?;
         log_progress("kept its VM");
 
-        update(&later).ok()?;
-        ensure!(running_image()? != after);
-        os("rollback --restart-vms").ok()?;
-        ensure!(running_image()? == after);
+        update_to(first, &later).ok()?;
+        ensure!(running_image(first)? != good_version);
+        metal_os(first, "rollback --restart-vms").ok()?;
+        ensure!(running_image(first)? == good_version);
         log_progress("rolled back");
         ssh.command(&check_data).ok().map(drop)
     })
+}
+
+/// An update needs a signature, and permission to restart the VM.
+fn sign_and_check_refusals(first: &Machine, good: &Path, all_images: [&Path; 3]) -> Result<()> {
+    update_to(first, good)
+        .expect_failure()?
+        .expect_text(&["not a signed"])?;
+    for image in all_images {
+        metal_os(first, "sign --key")
+            .arg(first.data().join("pki/metal.key"))
+            .arg(image)
+            .ok()?;
+    }
+    metal_os(first, "update")
+        .arg(good)
+        .expect_failure()?
+        .expect_text(&["--restart-vms"])?;
+    Ok(())
+}
+
+fn cut_power_during_trial_boot(first: &Machine, metal: &mut MetalMachine, image: &Path) -> Result<()> {
+    std::thread::scope(|scope| {
+        let boot_count = |metal: &MetalMachine| metal.console().matches("hearth: node07 at").count();
+        let boots_before = boot_count(metal);
+        let command = scope.spawn(|| update_to(first, image).expect_failure());
+        metal.wait_until("the trial has booted", || Ok(boot_count(metal) > boots_before))?;
+        // This cuts the power first.
+        metal.power_on(&["DISK"])?;
+        command
+            .join()
+            .ok()
+            .context("the thread panicked")??
+            .expect_text(&["fell back", "lost power"])
+            .map(drop)
+    })?;
+    Ok(())
+}
+
+/// Switches to UEFI, so that the remaining steps test the other boot loader.
+fn reboot_with_uefi(ssh: &Ssh<'_>, metal: &mut MetalMachine) -> Result<()> {
+    ssh.command("hearth down && sync").ok()?;
+    metal.firmware = Firmware::UefiWithNvram;
+    metal.power_on(&["DISK"])?;
+    metal.wait_for_console_text("hearth: node07 runs")?;
+    Ok(())
+}
+
+fn metal_os(first: &Machine, words: &str) -> Cmd {
+    first.hearth("metal os").words(words).timeout_s(2400)
+}
+
+fn update_to(first: &Machine, image: &Path) -> Cmd {
+    metal_os(first, "update --restart-vms").arg(image)
+}
+
+fn running_image(first: &Machine) -> Result<Value> {
+    Ok(metal_os(first, "show node07 -o json").ok()?.json()?["running"].clone())
 }
 
 const ROOT_DISK: &str = "/var/lib/hearth/agent-node07/vms/*/disk.qcow2";
@@ -171,7 +204,7 @@ fn install(ssh: &Ssh<'_>, metal: &mut MetalMachine, guest_image: &Path) -> Resul
     }
     // Mark the VM's disk and the node's own files. Both must survive every update.
     ssh.command(&format!(
-        "qemu-io -c 'write -P 7 64k 64k' {ROOT_DISK} && touch /etc/own /own"
+        "qemu-io -c 'write -P {MARKER_BYTE} 64k 64k' {ROOT_DISK} && touch /etc/own /own"
     ))
     .ok()?;
     first.hearth_ok("vm start web --wait").map(drop)
@@ -190,11 +223,12 @@ fn build_update_images(files: &Path, directory: &Path) -> Result<[PathBuf; 3]> {
         .dir(directory)
         .ok()?;
     // Change the timestamp in the gzip header, so that each copy counts as a different image.
+    let timestamp_offset = 4;
     for (name, time) in [("good", 1), ("later", 2)] {
         fs::File::options()
             .write(true)
             .open(directory.join(name).join("system.tar.gz"))?
-            .write_all_at(&[time], 4)?;
+            .write_all_at(&[time], timestamp_offset)?;
     }
     Ok(["good", "later", "broken"].map(|name| directory.join(name)))
 }

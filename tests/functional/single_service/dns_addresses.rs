@@ -168,21 +168,21 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
             platform,
             &["public_addresses 192.0.2.53", "forward.upstreams 127.0.0.1:1"],
         )?;
-        let run = |words: &str| platform.hearth(&format!("dns {words}")).ok();
+        let hearth_dns = |words: &str| platform.hearth(&format!("dns {words}")).ok();
 
         // FlashDNS is a secondary of Knot's catalog, and of one zone outside it.
         let _knot = Peer::start(platform, "knotd", "-c", KNOT_CONF)?;
         wait_for_answer(KNOT, "knot.invalid SOA +tcp -b 192.0.2.53", "NOERROR")?;
-        run("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
-        run("zone create legacy.test --primaries 192.0.2.1")?;
+        hearth_dns("zone create knot.invalid --primaries 192.0.2.1 --catalog")?;
+        hearth_dns("zone create legacy.test --primaries 192.0.2.1")?;
         for zone in ["corp.test", "lab.corp.test", "legacy.test"] {
             wait_for_answer(SERVICE_ADDRESS, &format!("www.{zone}"), "192.0.2.80")?;
         }
 
         // It also produces a catalog, which Knot and BIND follow.
-        run("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
-        run("zone create early.test")?;
-        run(
+        hearth_dns("zone update knot.invalid --allow-transfer 192.0.2.2 --notify 192.0.2.2")?;
+        hearth_dns("zone create early.test")?;
+        hearth_dns(
             "zone create catalog.invalid --producer --allow-transfer 192.0.2.0/30 --notify 192.0.2.1,192.0.2.2",
         )?;
         let _bind = Peer::start(platform, "named", "-g -4 -n 1 -c", BIND_CONF)?;
@@ -194,17 +194,17 @@ fn knot_and_bind_follow_a_catalog_from_the_service_address() -> Result<()> {
                 .try_for_each(|peer| wait_for_answer(peer, query, expected))
         };
         wait_on_secondaries("early.test SOA", "hostmaster.early.test")?;
-        run("zone create shop.test")?;
+        hearth_dns("zone create shop.test")?;
         wait_on_secondaries("shop.test SOA", "hostmaster.shop.test")?;
-        run("record add shop.test www A 198.51.100.1")?;
+        hearth_dns("record add shop.test www A 198.51.100.1")?;
         wait_on_secondaries("www.shop.test", "198.51.100.1")?;
-        run("zone show shop.test")?.expect_text(&["member of", "catalog.invalid."])?;
-        run("zone delete early.test")?;
+        hearth_dns("zone show shop.test")?.expect_text(&["member of", "catalog.invalid."])?;
+        hearth_dns("zone delete early.test")?;
         wait_on_secondaries("early.test SOA", "REFUSED")?;
 
         check_signed_changes_propagate().context("from Knot through FlashDNS to BIND")?;
-        run("record list corp.test --type A")?.expect_text(&["new.corp.test.", "198.51.100.2"])?;
-        run("export lab.corp.test")?.expect_text(&["SOA", "192.0.2.80"])?;
+        hearth_dns("record list corp.test --type A")?.expect_text(&["new.corp.test.", "198.51.100.2"])?;
+        hearth_dns("export lab.corp.test")?.expect_text(&["SOA", "192.0.2.80"])?;
         check_name_servers_are_notified(platform).context("NOTIFY to the NS set")
     })
 }
@@ -316,20 +316,24 @@ fn wildcard_and_absent_addresses_are_served() -> Result<()> {
         ensure!(dig(SERVICE_ADDRESS, "-p 5300 +time=30 +tries=1 foreign.test")?.contains("SERVFAIL"));
         check_batched_response_sources()?;
 
-        // An address that appears after startup is served without a restart.
-        add_address("192.0.2.99")?;
-        Cmd::new("ip")
-            .words("address add 2001:db8::99/128 dev lo nodad")
-            .ok()?;
-        for transport in ["+notcp", "+tcp", "+tls", "+https"] {
-            wait_for_answer(
-                "192.0.2.99",
-                &format!("{transport} www.shop.test"),
-                "198.51.100.1",
-            )?;
-        }
-        wait_for_answer("2001:db8::99", "www.shop.test", "198.51.100.1")
+        check_late_addresses_are_served()
     })
+}
+
+/// An address that appears after startup is served without a restart.
+fn check_late_addresses_are_served() -> Result<()> {
+    add_address("192.0.2.99")?;
+    Cmd::new("ip")
+        .words("address add 2001:db8::99/128 dev lo nodad")
+        .ok()?;
+    for transport in ["+notcp", "+tcp", "+tls", "+https"] {
+        wait_for_answer(
+            "192.0.2.99",
+            &format!("{transport} www.shop.test"),
+            "198.51.100.1",
+        )?;
+    }
+    wait_for_answer("2001:db8::99", "www.shop.test", "198.51.100.1")
 }
 
 /// Sends a burst of queries to several addresses, and checks that each response comes from the address that
@@ -341,19 +345,16 @@ fn check_batched_response_sources() -> Result<()> {
     let server = |id: u8| servers[usize::from(id) % servers.len()];
     for id in 0..50 {
         // An SOA query for `shop.test`. Its id tells which server it was sent to.
-        socket.send_to(
-            &[
-                &[0, id][..],
-                b"\0\0\0\x01\0\0\0\0\0\0\x04shop\x04test\0\0\x06\0\x01",
-            ]
-            .concat(),
-            (server(id), 5300),
-        )?;
+        let flags_and_counts = b"\0\0\0\x01\0\0\0\0\0\0";
+        let question = b"\x04shop\x04test\0\0\x06\0\x01";
+        let query = [&[0, id][..], flags_and_counts, question].concat();
+        socket.send_to(&query, (server(id), 5300))?;
     }
     for _ in 0..50 {
         let mut response = [0; 512];
         let (_, source) = socket.recv_from(&mut response)?;
-        ensure!(source.ip().to_string() == server(response[1]), "{source}");
+        let id = response[1];
+        ensure!(source.ip().to_string() == server(id), "{source}");
     }
     Ok(())
 }

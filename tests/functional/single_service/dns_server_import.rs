@@ -31,6 +31,8 @@ const PDNS_CONF: &str = "launch=gsqlite3 gsqlite3-dnssec=yes gsqlite3-database=p
 const FLASHDNS_PORT: u16 = 5300;
 const BIND_PORT: u16 = 5454;
 const POWERDNS_PORT: u16 = 5455;
+/// The serial that BIND's signed copy of `signed.test` is given. The next import must exceed it.
+const RAISED_SERIAL: u32 = 5000;
 
 struct Daemon(Child);
 
@@ -95,7 +97,7 @@ fn wait_for(port: u16, query: &str) -> Result<String> {
     })
 }
 
-fn update(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
+fn nsupdate_add(port: u16, key: &str, zone: &str, name: &str) -> Cmd {
     let script = format!("server 127.0.0.1 {port}\nzone {zone}\nadd {name}.{zone} 60 A 192.0.2.9\nsend\n");
     Cmd::new("nsupdate")
         .words(&format!("-v -y hmac-sha256:{key}:{SECRET}"))
@@ -172,24 +174,7 @@ fn bind_and_powerdns_are_imported_with_keys_and_access_rules() -> Result<()> {
 
 /// Returns the running PowerDNS, which the BIND import needs as the primary of `copy.test`.
 fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
-    let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
-    fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;
-    for command in [
-        "load-zone copy.test zone",
-        "load-zone shop.test zone",
-        "secure-zone shop.test",
-        &format!("import-tsig-key xfr hmac-sha256 {SECRET}"),
-        &format!("import-tsig-key acme hmac-sha256 {SECRET}"),
-        "set-meta copy.test TSIG-ALLOW-AXFR xfr",
-        "set-meta shop.test TSIG-ALLOW-AXFR xfr",
-        "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
-        "set-meta shop.test SOA-EDIT INCREMENT-WEEKS",
-    ] {
-        fixture
-            .command("pdnsutil", "--config-dir=.")
-            .words(command)
-            .ok()?;
-    }
+    create_powerdns_database(fixture)?;
     let daemon = fixture.start("/usr/sbin/pdns_server", "--config-dir=.")?;
     let dnskey = wait_for(POWERDNS_PORT, "shop.test DNSKEY")?;
     let old_serial = serial(POWERDNS_PORT, "shop.test")?;
@@ -216,8 +201,8 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     ensure!(serial(FLASHDNS_PORT, "shop.test")? > old_serial);
     ensure!(can_transfer("xfr", "shop.test")?);
     ensure!(!can_transfer("acme", "shop.test")?);
-    update(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
-    update(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
+    nsupdate_add(FLASHDNS_PORT, "xfr", "shop.test", "new").expect_failure()?;
+    nsupdate_add(FLASHDNS_PORT, "acme", "shop.test", "new").ok()?;
 
     // A zone that has changed since is overwritten only with `--replace`.
     ensure!(import("--zones shop.test")? == "shop.failed");
@@ -227,11 +212,33 @@ fn import_from_powerdns(fixture: &ImportFixture<'_>) -> Result<Daemon> {
     Ok(daemon)
 }
 
+fn create_powerdns_database(fixture: &ImportFixture<'_>) -> Result<()> {
+    let schema = fs::read("/usr/share/pdns-backend-sqlite3/schema/schema.sqlite3.sql")?;
+    fixture.command("sqlite3", "pdns.db").stdin(schema).ok()?;
+    for command in [
+        "load-zone copy.test zone",
+        "load-zone shop.test zone",
+        "secure-zone shop.test",
+        &format!("import-tsig-key xfr hmac-sha256 {SECRET}"),
+        &format!("import-tsig-key acme hmac-sha256 {SECRET}"),
+        "set-meta copy.test TSIG-ALLOW-AXFR xfr",
+        "set-meta shop.test TSIG-ALLOW-AXFR xfr",
+        "set-meta shop.test TSIG-ALLOW-DNSUPDATE acme",
+        "set-meta shop.test SOA-EDIT INCREMENT-WEEKS",
+    ] {
+        fixture
+            .command("pdnsutil", "--config-dir=.")
+            .words(command)
+            .ok()?;
+    }
+    Ok(())
+}
+
 fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     let mut named = fixture.start("/usr/sbin/named", "-g -n 1 -c named.conf")?;
     let dnskey = wait_for(BIND_PORT, "signed.test DNSKEY")?;
     wait_for(BIND_PORT, "dynamic.test SOA")?;
-    update(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
+    nsupdate_add(BIND_PORT, "dhcp", "dynamic.test", "laptop").ok()?;
     let old_serial = serial(BIND_PORT, "signed.test")?;
 
     // `dynamic.test` fails because its journal has unsaved changes, and `office.test` because it restricts
@@ -260,26 +267,7 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     // Remove the journal, as `rndc sync -clean` would.
     fs::remove_file(fixture.directory.join("signed.signed.jnl"))?;
 
-    // Raise the serial of the signed copy to 5000. The next import must exceed it.
-    let dump = fixture
-        .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
-        .ok()?
-        .stdout;
-    let soa = dump
-        .split_whitespace()
-        .skip_while(|word| *word != "SOA")
-        .nth(3)
-        .context("no SOA")?;
-    fs::write(
-        fixture.directory.join("ahead"),
-        dump.replacen(&format!(" {soa} "), " 5000 ", 1),
-    )?;
-    fixture
-        .command(
-            "named-compilezone",
-            "-q -F raw -o signed.signed signed.test ahead",
-        )
-        .ok()?;
+    raise_serial_of_signed_copy(fixture)?;
 
     // A different key of the same name blocks the zone that needs it.
     fixture
@@ -292,10 +280,33 @@ fn import_from_bind(fixture: &ImportFixture<'_>) -> Result<()> {
     let expected =
         "localhost.skipped copy.unchanged dynamic.created office.created plain.unchanged signed.unchanged";
     ensure!(import("--publish-restricted")? == expected);
-    ensure!(serial(FLASHDNS_PORT, "signed.test")? > 5000);
+    ensure!(serial(FLASHDNS_PORT, "signed.test")? > RAISED_SERIAL);
     ensure!(dig(FLASHDNS_PORT, "laptop.dynamic.test")? == "192.0.2.9\n");
-    update(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
-    update(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
+    nsupdate_add(FLASHDNS_PORT, "dhcp", "dynamic.test", "phone").ok()?;
+    nsupdate_add(FLASHDNS_PORT, "dhcp", "plain.test", "phone").expect_failure()?;
     ensure!(!can_transfer("dhcp", "dynamic.test")?);
+    Ok(())
+}
+
+fn raise_serial_of_signed_copy(fixture: &ImportFixture<'_>) -> Result<()> {
+    let dump = fixture
+        .command("named-compilezone", "-q -f raw -o - signed.test signed.signed")
+        .ok()?
+        .stdout;
+    let current_serial = dump
+        .split_whitespace()
+        .skip_while(|word| *word != "SOA")
+        .nth(3)
+        .context("no SOA")?;
+    fs::write(
+        fixture.directory.join("ahead"),
+        dump.replacen(&format!(" {current_serial} "), &format!(" {RAISED_SERIAL} "), 1),
+    )?;
+    fixture
+        .command(
+            "named-compilezone",
+            "-q -F raw -o signed.signed signed.test ahead",
+        )
+        .ok()?;
     Ok(())
 }

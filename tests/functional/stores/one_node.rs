@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -24,71 +25,92 @@ fn missing_data_is_reported_and_never_created_again() -> Result<()> {
         // Imitate an earlier release, which did not record its stores in this directory.
         let _ = fs::remove_dir_all(data.join("conf/.stores"));
 
-        // An empty mount point: Chainfire waits, and starts once its data appears.
-        fs::rename(data.join("chainfire-1"), &moved_dir)?;
-        fs::create_dir(data.join("chainfire-1"))?;
-        platform
-            .up_command("")
-            .expect_failure()?
-            .expect_text(&["critical: data-missing", "chainfire-1 is missing"])?;
-        wait::until_ok("the Chainfire member waits for its data", 60, || {
-            platform
-                .hearth("logs chainfire-1 -n 1")
-                .ok()?
-                .expect_text(&["waiting"])
-                .map(drop)
-        })?;
-        platform
-            .hearth("status")
-            .expect_failure()?
-            .expect_text(&["critical: data-missing"])?;
-        // The rename fails unless Chainfire has left the directory empty.
-        fs::rename(&moved_dir, data.join("chainfire-1"))?;
-        platform.wait_until_healthy(120)?;
-        platform.hearth("db get DEFAULT k").ok()?.expect_text(&["kept"])?;
+        check_chainfire_waits_for_its_data(platform, &moved_dir)?;
         platform.hearth("down").ok()?;
 
-        // Each missing directory or key is reported.
-        for (part, command) in [
-            ("chainfire-1/raft", "status"),
-            ("chainfire-1/state", "status"),
-            ("flaredb-1", "status"),
-            ("flaredb-1/raft", "status"),
-            ("pki", "up"),
-            ("pki/seal.key", "up"),
-            ("pki/dns-seal.key", "up"),
-            ("conf", "up"),
-        ] {
-            fs::rename(data.join(part), &moved_dir)?;
-            platform
-                .hearth(command)
-                .expect_failure()?
-                .expect_text(&["mount its file system"])
-                .context(part)?;
-            ensure!(!data.join(part).exists(), "{part} was created again");
-            fs::rename(&moved_dir, data.join(part))?;
-        }
-
-        // So is a data directory that is entirely empty.
-        fs::rename(data, &moved_dir)?;
-        fs::create_dir(data)?;
-        platform
-            .up_command("")
-            .expect_failure()?
-            .expect_text(&["held a cluster"])?;
-        fs::rename(&moved_dir, data)?;
+        check_missing_parts_are_reported(platform, &moved_dir)?;
+        check_empty_data_dir_is_reported(platform, &moved_dir)?;
 
         recover_from_permanent_loss(platform)?;
 
-        // A reset spares a backup repository in the data directory.
-        let backups = data.join("plasmavmc/backups/repository.json");
-        fs::create_dir(data.join("plasmavmc/backups"))?;
-        fs::write(&backups, "{}")?;
-        platform.hearth("reset --yes").ok()?;
-        ensure!(backups.exists());
-        ensure!(!data.join("plasmavmc/images").exists());
-        Ok(())
+        check_reset_spares_backups(platform)
     })
+}
+
+/// An empty mount point: Chainfire waits, and starts once its data appears.
+fn check_chainfire_waits_for_its_data(platform: &Platform, moved_dir: &Path) -> Result<()> {
+    let data = platform.data();
+    fs::rename(data.join("chainfire-1"), moved_dir)?;
+    fs::create_dir(data.join("chainfire-1"))?;
+    platform
+        .up_command("")
+        .expect_failure()?
+        .expect_text(&["critical: data-missing", "chainfire-1 is missing"])?;
+    wait::until_ok("the Chainfire member waits for its data", 60, || {
+        platform
+            .hearth("logs chainfire-1 -n 1")
+            .ok()?
+            .expect_text(&["waiting"])
+            .map(drop)
+    })?;
+    platform
+        .hearth("status")
+        .expect_failure()?
+        .expect_text(&["critical: data-missing"])?;
+    // The rename fails unless Chainfire has left the directory empty.
+    fs::rename(moved_dir, data.join("chainfire-1"))?;
+    platform.wait_until_healthy(120)?;
+    platform.hearth("db get DEFAULT k").ok()?.expect_text(&["kept"])?;
+    Ok(())
+}
+
+/// Each missing directory or key is reported.
+fn check_missing_parts_are_reported(platform: &Platform, moved_dir: &Path) -> Result<()> {
+    let data = platform.data();
+    for (part, command) in [
+        ("chainfire-1/raft", "status"),
+        ("chainfire-1/state", "status"),
+        ("flaredb-1", "status"),
+        ("flaredb-1/raft", "status"),
+        ("pki", "up"),
+        ("pki/seal.key", "up"),
+        ("pki/dns-seal.key", "up"),
+        ("conf", "up"),
+    ] {
+        fs::rename(data.join(part), moved_dir)?;
+        platform
+            .hearth(command)
+            .expect_failure()?
+            .expect_text(&["mount its file system"])
+            .context(part)?;
+        ensure!(!data.join(part).exists(), "{part} was created again");
+        fs::rename(moved_dir, data.join(part))?;
+    }
+    Ok(())
+}
+
+fn check_empty_data_dir_is_reported(platform: &Platform, moved_dir: &Path) -> Result<()> {
+    let data = platform.data();
+    fs::rename(data, moved_dir)?;
+    fs::create_dir(data)?;
+    platform
+        .up_command("")
+        .expect_failure()?
+        .expect_text(&["held a cluster"])?;
+    fs::rename(moved_dir, data)?;
+    Ok(())
+}
+
+/// A reset spares a backup repository in the data directory.
+fn check_reset_spares_backups(platform: &Platform) -> Result<()> {
+    let data = platform.data();
+    let backups = data.join("plasmavmc/backups/repository.json");
+    fs::create_dir(data.join("plasmavmc/backups"))?;
+    fs::write(&backups, "{}")?;
+    platform.hearth("reset --yes").ok()?;
+    ensure!(backups.exists());
+    ensure!(!data.join("plasmavmc/images").exists());
+    Ok(())
 }
 
 fn recover_from_permanent_loss(platform: &Platform) -> Result<()> {
@@ -131,13 +153,14 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
         // Sign in repeatedly while a thread takes all space that becomes free.
         let chainfire_pid = platform.pid("chainfire-1")?;
         let filler = File::create(platform.data().join("filler"))?;
-        let fill = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
+        // The copy ends with an error once the disk is full.
+        let fill_disk = || drop(io::copy(&mut io::repeat(1).take(size), &mut &filler));
         let done = AtomicBool::new(false);
-        fill();
+        fill_disk();
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 while !done.load(Ordering::Relaxed) {
-                    fill();
+                    fill_disk();
                     std::thread::sleep(Duration::from_millis(10));
                 }
             });
@@ -152,9 +175,9 @@ fn an_administrator_deletes_a_vm_while_another_program_takes_all_free_space() ->
 
         // The node also starts on the full disk.
         platform.hearth("down --guest-timeout 1").ok()?;
-        fill();
+        fill_disk();
         platform.up_command("").ok()?;
-        fill();
+        fill_disk();
         sign_in()?;
         platform.hearth("vm delete big --wait").ok().map(drop)
     })

@@ -413,6 +413,18 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
         .ok()?;
     tofu.command("destroy -auto-approve").ok()?;
 
+    wait_until_resources_are_unlisted(platform)?;
+    wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
+        let remaining = keys_of_project()?;
+        let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
+        let trashed = ["vm.web", "vm.spare", "volume.data"];
+        ensure!(remaining.len() == trashed.len(), "{remaining:#?}");
+        ensure!(remaining.iter().all(is_trash), "{remaining:#?}");
+        Ok(())
+    })
+}
+
+fn wait_until_resources_are_unlisted(platform: &Platform) -> Result<()> {
     for listing in [
         "project list",
         "image list",
@@ -431,11 +443,5 @@ fn destroy(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
             Ok(())
         })?;
     }
-    wait::until_ok("only the trash of its VMs and volumes is left", 30, || {
-        let remaining = keys_of_project()?;
-        let is_trash = |key: &String| key.starts_with("/plasmavmc/v1/trash/");
-        ensure!(remaining.len() == 3, "{remaining:#?}");
-        ensure!(remaining.iter().all(is_trash), "{remaining:#?}");
-        Ok(())
-    })
+    Ok(())
 }

@@ -9,6 +9,10 @@ use serde_json::{Value, json};
 
 use super::tofu::{self, Tofu, expect_failure};
 
+/// The third octet of the subnet of the network `back`.
+const INITIAL_SUBNET: u8 = 0;
+const CHANGED_SUBNET: u8 = 1;
+
 /// The name of a case's project, and its test.
 type Case = (&'static str, fn(&Project<'_>) -> Result<()>);
 
@@ -79,8 +83,8 @@ impl Project<'_> {
         )
     }
 
-    fn write_network(&self, subnet: u8) -> Result<()> {
-        let subnet = format!("${{local.net}}.{subnet}.0/24");
+    fn write_network(&self, third_octet: u8) -> Result<()> {
+        let subnet = format!("${{local.net}}.{third_octet}.0/24");
         self.write(
             "network",
             &json!({"hearth_network": {"back": {"name": "back", "subnet": subnet}}}),
@@ -107,8 +111,12 @@ impl Project<'_> {
         Ok(self)
     }
 
+    fn check_applies(&self) -> Result<()> {
+        self.check_applies_with("")
+    }
+
     /// Applies the configuration and checks that the next plan is empty.
-    fn check_applies(&self, options: &str) -> Result<()> {
+    fn check_applies_with(&self, options: &str) -> Result<()> {
         self.tofu.command("apply -auto-approve").words(options).ok()?;
         self.tofu.command("plan -detailed-exitcode").ok().map(drop)
     }
@@ -139,59 +147,59 @@ fn a_deletion_frees_quota(project: &Project<'_>) -> Result<()> {
     project.hearth("quota set --memory 192MiB")?;
     project
         .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
-        .check_applies("")?;
+        .check_applies()?;
     // The quota allows either `d` or `e`, but not both.
     project
         .write_vms(json!({"a": {}, "b": {}, "d": {}, "e": {}}))?
         .check_rejected_safely("apply -auto-approve", "quota")?;
     project
         .write_vms(json!({"a": {"memory": "128MiB"}, "d": {}}))?
-        .check_applies("")
+        .check_applies()
 }
 
 fn addresses_are_swapped_and_reused(project: &Project<'_>) -> Result<()> {
-    project.write_network(0)?;
+    project.write_network(INITIAL_SUBNET)?;
     project.write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11), "c": vm_with_address("c", 12)}))?
-        .check_applies("")?;
+        .check_applies()?;
     project.write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 10), "d": vm_with_address("d", 12)}))?
-        .check_applies("")
+        .check_applies()
 }
 
 fn a_rename_frees_a_name(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {}, "b": {}, "c": {}}))?
-        .check_applies("")?;
+        .check_applies()?;
     project
         .write_vms(json!({"new": {"name": "a"}, "a": {"name": "b"}, "b": {"name": "c"}}))?
-        .check_applies("")
+        .check_applies()
 }
 
 fn a_forced_replacement_shrinks_a_disk(project: &Project<'_>) -> Result<()> {
     project
         .write_vms(json!({"a": {"disk_size": "900MiB"}, "b": {}}))?
-        .check_applies("")?;
+        .check_applies()?;
     project
         .write_vms(json!({"a": {"disk_size": "800MiB"}, "b": {}}))?
         .check_rejected_safely("plan", "cannot shrink")?;
     project.check_rejected_safely("apply -auto-approve -replace=hearth_vm.b", "cannot shrink")?;
-    project.check_applies("-replace=hearth_vm.a")?;
+    project.check_applies_with("-replace=hearth_vm.a")?;
     let vm_with_trigger =
         json!({"disk_size": "700MiB", "lifecycle": {"replace_triggered_by": ["hearth_vm.b"]}});
     project
         .write_vms(json!({"a": vm_with_trigger, "b": {"description": "changed"}}))?
-        .check_applies("")
+        .check_applies()
 }
 
 fn a_tainted_vm_is_renamed(project: &Project<'_>) -> Result<()> {
-    project.write_network(0)?;
+    project.write_network(INITIAL_SUBNET)?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10)}))?
-        .check_applies("")?;
+        .check_applies()?;
     for (name, options) in [("b", ""), ("b", "-refresh=false"), ("c", "-refresh=false")] {
         project.tofu.command("taint hearth_vm.a").ok()?;
         project
             .write_vms(json!({"a": vm_with_address(name, 10)}))?
-            .check_applies(options)?;
+            .check_applies_with(options)?;
     }
     project.tofu.command("taint hearth_vm.a").ok()?;
     project.hearth("quota set --memory 64MiB")?;
@@ -214,7 +222,7 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
         }))?;
         project
             .write_vms(json!({label: {"name": "web"}}))?
-            .check_applies("")?;
+            .check_applies()?;
     }
     project
         .write_vms(json!({"new": {"name": "web"}, "copy": {"name": "web"}}))?
@@ -222,7 +230,7 @@ fn blocks_are_renamed(project: &Project<'_>) -> Result<()> {
 }
 
 fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
-    project.write_vms(json!({"a": {}}))?.check_applies("")?;
+    project.write_vms(json!({"a": {}}))?.check_applies()?;
     project
         .write_vms(json!({"a": {"node_selector": {"rack": "9"}}, "b": {"image": "tinyy"}}))?
         .check_rejected_safely("plan", "lacks the label")?;
@@ -236,10 +244,10 @@ fn an_invalid_configuration_is_destroyed(project: &Project<'_>) -> Result<()> {
 }
 
 fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<()> {
-    project.write_network(0)?;
+    project.write_network(INITIAL_SUBNET)?;
     project
         .write_vms(json!({"a": vm_with_address("a", 10), "b": vm_with_address("b", 11)}))?
-        .check_applies("")?;
+        .check_applies()?;
     project
         .write_vms(json!({"a": vm_with_address("a", 11), "b": vm_with_address("b", 11)}))?
         .check_rejected_safely("apply -auto-approve", "already in use")?;
@@ -255,7 +263,7 @@ fn name_and_address_conflicts_destroy_nothing(project: &Project<'_>) -> Result<(
 
 fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> {
     let network = "${hearth_network.back.id}";
-    project.write_network(0)?;
+    project.write_network(INITIAL_SUBNET)?;
     project.write(
         "nic",
         &json!({"hearth_vm_nic": {"c": {"vm": "${hearth_vm.c.id}", "index": 1, "network": network}}}),
@@ -263,15 +271,15 @@ fn unmanaged_vm_blocks_network_replacement(project: &Project<'_>) -> Result<()> 
     project.write_vms(
         json!({"a": {"network": network}, "b": {"network": network, "depends_on": ["hearth_vm.a"]}, "c": {}}),
     )?
-    .check_applies("")?;
+    .check_applies()?;
 
     // A new subnet replaces the network. A VM that joins it after the plan was saved must prevent that.
-    project.write_network(1)?;
+    project.write_network(CHANGED_SUBNET)?;
     project.tofu.command("plan -out=saved").ok()?;
     project.hearth("vm create pet --image tiny --memory 64MiB --network back --no-start --wait")?;
     for command in ["apply saved", "apply -auto-approve"] {
         project.check_rejected_safely(command, "does not destroy: unmanaged/pet")?;
     }
     project.hearth("vm delete pet --wait")?;
-    project.check_applies("-parallelism=1")
+    project.check_applies_with("-parallelism=1")
 }

@@ -70,20 +70,24 @@ fn random_edits_fail_in_the_plan_or_converge() -> Result<()> {
             run.check_volumes_are_intact().context(*name)?;
         }
 
-        run.tofu.command("destroy -auto-approve").ok()?;
-        for listing in ["vm list", "volume list", "network list", "security-group list"] {
-            let remaining = platform.json(listing)?;
-            ensure!(
-                remaining
-                    .as_array()
-                    .context("no list")?
-                    .iter()
-                    .all(|resource| resource["name"] == "default"),
-                "{remaining}"
-            );
-        }
-        Ok(())
+        check_destroy_leaves_only_defaults(platform, &run.tofu)
     })
+}
+
+fn check_destroy_leaves_only_defaults(platform: &Platform, tofu: &Tofu<'_>) -> Result<()> {
+    tofu.command("destroy -auto-approve").ok()?;
+    for listing in ["vm list", "volume list", "network list", "security-group list"] {
+        let remaining = platform.json(listing)?;
+        ensure!(
+            remaining
+                .as_array()
+                .context("no list")?
+                .iter()
+                .all(|resource| resource["name"] == "default"),
+            "{remaining}"
+        );
+    }
+    Ok(())
 }
 
 struct RandomEditRun<'a> {
@@ -131,11 +135,10 @@ impl RandomEditRun<'_> {
             self.contents.insert(name.clone(), bytes);
             self.editor.attach_volume(&format!("volume.{name}"));
         }
-        if new_volumes.is_empty() {
-            Ok(())
-        } else {
-            self.apply()
+        if !new_volumes.is_empty() {
+            self.apply()?;
         }
+        Ok(())
     }
 
     fn check_volumes_are_intact(&self) -> Result<()> {

@@ -54,23 +54,29 @@ fn no_mistake_loses_data_or_state() -> Result<()> {
         check_references_converge(platform, &tofu).context("references")?;
         check_mistakes_change_nothing(&tofu).context("mistakes")?;
 
-        // A key that cannot see the resources must not make the provider drop them from the state.
         platform.hearth("project create other").ok()?;
         let key = &platform.create_key("iam key create other --role admin --on project/other")?;
-        for command in [
-            "apply -auto-approve",
-            "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",
-        ] {
-            expect_failure(tofu.command(command).env("HEARTH_API_KEY", key))?
-                .expect_text(&["so it stays in the state"])?;
-        }
-        tofu.command("plan -detailed-exitcode")
-            .ok()
-            .context("the cluster or the state has changed")?;
+
+        check_foreign_key_keeps_state(&tofu, key)?;
 
         check_imports_replace_nothing(platform, &tofu).context("imports")?;
         check_sdk_example(platform, &example, key).context("the SDK")
     })
+}
+
+/// A key that cannot see the resources must not make the provider drop them from the state.
+fn check_foreign_key_keeps_state(tofu: &Tofu<'_>, key: &str) -> Result<()> {
+    for command in [
+        "apply -auto-approve",
+        "destroy -auto-approve -refresh=false -target=hearth_dns_record.www",
+    ] {
+        expect_failure(tofu.command(command).env("HEARTH_API_KEY", key))?
+            .expect_text(&["so it stays in the state"])?;
+    }
+    tofu.command("plan -detailed-exitcode")
+        .ok()
+        .context("the cluster or the state has changed")?;
+    Ok(())
 }
 
 fn check_vm_is_replaced_with_its_network(tofu: &Tofu<'_>) -> Result<()> {
@@ -175,15 +181,7 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
         .arg(backups[0]["id"].as_str().context("no backup")?)
         .ok()?;
 
-    // The restored volume has kept its deletion protection.
-    let volume = platform.vm("restored")?["volumes"][0].take();
-    let volume = volume.as_str().context("no volume")?;
-    platform.hearth("volume detach --wait").arg(volume).ok()?;
-    platform
-        .hearth("volume delete")
-        .arg(volume)
-        .expect_failure()?
-        .expect_text(&["has deletion protection"])?;
+    check_restored_volume_is_protected(platform)?;
 
     let vms = json!({"resource": {"hearth_vm": {
         "renamed": {"name": "renamed", "image": "golden", "running": false, "volume_class": "shared"},
@@ -203,8 +201,21 @@ fn check_imports_replace_nothing(platform: &Platform, tofu: &Tofu<'_>) -> Result
     )
 }
 
+/// The restored volume has kept its deletion protection.
+fn check_restored_volume_is_protected(platform: &Platform) -> Result<()> {
+    let volume = platform.vm("restored")?["volumes"][0].take();
+    let volume = volume.as_str().context("no volume")?;
+    platform.hearth("volume detach --wait").arg(volume).ok()?;
+    platform
+        .hearth("volume delete")
+        .arg(volume)
+        .expect_failure()?
+        .expect_text(&["has deletion protection"])?;
+    Ok(())
+}
+
 fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<()> {
-    let run = |words| {
+    let example_command = |words| {
         Cmd::new(example)
             .words("-project other")
             .words(words)
@@ -212,11 +223,11 @@ fn check_sdk_example(platform: &Platform, example: &Path, key: &str) -> Result<(
             .env("HEARTH_API_KEY", key)
             .env("HEARTH_CA_FILE", platform.data().join("pki/ca.crt"))
     };
-    run("-image tinyy")
+    example_command("-image tinyy")
         .expect_failure()?
         .expect_text(&["nothing was created", "tinyy"])?;
     ensure!(platform.json("volume list --project other")? == json!([]));
-    run("")
+    example_command("")
         .ok()?
         .expect_text(&["example running [example-data]"])
         .map(drop)

@@ -99,20 +99,7 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         fixture.define("--memory 128 --sound ich9 --controller scsi,model=virtio-scsi --disk $PWD/root.qcow2,bus=virtio,driver.type=qcow2 \
             --disk $PWD/scsi.qcow2,bus=scsi,serial=data1,driver.type=qcow2 --disk $PWD/sata.raw,bus=sata,driver.type=raw")?;
 
-        // Neither a dry run nor a failed import leaves anything behind.
-        fixture
-            .hearth("vm import web.xml --dry-run")
-            .ok()?
-            .expect_text(&["not kept: <sound>", "scsi,sata", MAC])?;
-        fixture
-            .hearth("vm import web.xml --disk sda=cut.qcow2")
-            .expect_failure()?
-            .expect_text(&["cut.qcow2`", "truncated"])?;
-        fixture
-            .hearth("vm import web.xml --network br1=shared")
-            .expect_failure()?
-            .expect_text(&["net0 in `br0`"])?;
-        fixture.check_no_leftovers()?;
+        check_dry_run_and_failed_imports(&fixture)?;
 
         fixture
             .hearth("vm import web.xml --network br0=shared --volume-class shared")
@@ -135,6 +122,24 @@ fn a_vm_is_imported_boots_migrates_and_is_exported() -> Result<()> {
         check_hot_plug_and_migration(&fixture).context("SCSI hot-plug and migration")?;
         check_export(&fixture).context("the export")
     })
+}
+
+/// Neither a dry run nor a failed import leaves anything behind.
+fn check_dry_run_and_failed_imports(fixture: &ImportFixture<'_>) -> Result<()> {
+    fixture
+        .hearth("vm import web.xml --dry-run")
+        .ok()?
+        .expect_text(&["not kept: <sound>", "scsi,sata", MAC])?;
+    fixture
+        .hearth("vm import web.xml --disk sda=cut.qcow2")
+        .expect_failure()?
+        .expect_text(&["cut.qcow2`", "truncated"])?;
+    fixture
+        .hearth("vm import web.xml --network br1=shared")
+        .expect_failure()?
+        .expect_text(&["net0 in `br0`"])?;
+    fixture.check_no_leftovers()?;
+    Ok(())
 }
 
 fn check_hot_plug_and_migration(fixture: &ImportFixture<'_>) -> Result<()> {

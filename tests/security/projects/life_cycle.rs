@@ -9,7 +9,7 @@ use hearth_tests::{Cmd, Platform, store, wait};
 use nix::sys::signal::Signal;
 
 use super::kinds::KINDS;
-use super::{NEEDS, Tenant, start, text, wait_for_dns};
+use super::{Dns, NEEDS, Tenant, start, text, wait_for_dns};
 
 /// The DNS names of the first resource of each kind, below the project's zone.
 const DNS_NAMES: [&str; 4] = ["www1", "vm1", "ip1.ip", "lb1.lb"];
@@ -28,7 +28,7 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         old.as_root()
             .hearth("quota set --vms 7 --images 7 --floating-ips 7")
             .ok()?;
-        wait_for_project_dns("shop", true)?;
+        wait_for_project_dns("shop", Dns::Resolves)?;
         check_deletion_is_refused(old, &id).context("a project in use")?;
 
         old.hearth("volume update vol1 --deletion-protection true").ok()?;
@@ -36,22 +36,15 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         // Send the request that `project delete --force` of release 2da93797 sends.
         let status = send_as_released_cli(platform, "DELETE /v1/projects/shop")?;
         ensure!(status == "204", "a plain DELETE gets {status}");
-        wait_for_project_dns("shop", false)?;
+        wait_for_project_dns("shop", Dns::Absent)?;
         // Nor do the records resolve under the placeholder name of the deleted project.
-        wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), false)?;
+        wait_for_project_dns(&format!("deleted-{}", id.replace('-', "")), Dns::Absent)?;
 
         // A new project takes the name. The old one's resources are reported, and block its purge.
         let new = Tenant::new(platform, "shop", "bob")?;
         check_inherits_nothing(new).context("a reused name")?;
         old.hearth("vm list").expect_failure()?;
-        platform
-            .hearth("status")
-            .run()?
-            .expect_text(&["stranded-resources", "VMs (1)", &id])?;
-        platform
-            .hearth(&format!("project purge {id}"))
-            .expect_failure()?
-            .expect_text(&["still has VMs", "volumes (1)"])?;
+        check_stranded_resources_block_purge(platform, &id)?;
 
         // Under another name, the old project gets everything back.
         platform
@@ -61,33 +54,50 @@ fn a_reused_name_inherits_nothing_and_a_purge_leaves_nothing() -> Result<()> {
         platform
             .hearth(&format!("project undelete {id} --name mart"))
             .ok()?;
-        let old = Tenant {
+        let restored = Tenant {
             project: "mart",
             ..old
         };
-        let after = old.quotas()?;
+        let after = restored.quotas()?;
         ensure!(after == before, "{before:?} became {after:?}");
-        old.hearth("volume delete vol1")
-            .expect_failure()?
-            .expect_text(&["has deletion protection"])?;
-        old.hearth("volume update vol1 --deletion-protection false")
-            .ok()?;
-        wait_for_project_dns("mart", true)?;
-        old.hearth("dns history mart.hearth.internal")
-            .ok()?
-            .expect_text(&["ada"])?;
+        check_protection_and_dns_are_restored(restored)?;
         check_inherits_nothing(new).context("beside the restored project")?;
 
         check_repair_of_old_deletion(platform, &id).context("an upgrade")?;
-        check_purge_leaves_nothing(
-            Tenant {
-                project: "last",
-                ..old
-            },
-            &id,
-        )
-        .context("a purge")
+        let restored_again = Tenant {
+            project: "last",
+            ..old
+        };
+        check_purge_leaves_nothing(restored_again, &id).context("a purge")
     })
+}
+
+fn check_stranded_resources_block_purge(platform: &Platform, id: &str) -> Result<()> {
+    platform
+        .hearth("status")
+        .run()?
+        .expect_text(&["stranded-resources", "VMs (1)", id])?;
+    platform
+        .hearth(&format!("project purge {id}"))
+        .expect_failure()?
+        .expect_text(&["still has VMs", "volumes (1)"])?;
+    Ok(())
+}
+
+fn check_protection_and_dns_are_restored(restored: Tenant<'_>) -> Result<()> {
+    restored
+        .hearth("volume delete vol1")
+        .expect_failure()?
+        .expect_text(&["has deletion protection"])?;
+    restored
+        .hearth("volume update vol1 --deletion-protection false")
+        .ok()?;
+    wait_for_project_dns("mart", Dns::Resolves)?;
+    restored
+        .hearth("dns history mart.hearth.internal")
+        .ok()?
+        .expect_text(&["ada"])?;
+    Ok(())
 }
 
 #[test]
@@ -111,7 +121,7 @@ fn a_single_service_cluster_queries_only_its_own_services() -> Result<()> {
         platform.hearth("project delete shop").ok()?;
 
         // Nothing listens on the gateway's port in this cluster.
-        redirect_services(platform, &["flashdns"], Some(GATEWAY))?;
+        redirect_services(platform, &["flashdns"], GATEWAY)?;
         platform.hearth("project create lab").ok()?;
         for request in ["project delete lab", "project create shop"] {
             platform
@@ -129,42 +139,42 @@ fn a_restore_gives_no_records_to_the_next_owner_of_a_name() -> Result<()> {
     const PROJECTS: [&str; 3] = ["deleted", "purged", "renamed"];
     Platform::light_scenario(NEEDS, |platform| {
         platform.up("--only dns")?;
-        let run = |words: &str| platform.hearth(words).ok();
+        let hearth_ok = |words: &str| platform.hearth(words).ok();
         for name in PROJECTS {
-            run(&format!("project create {name}"))?;
-            run(&format!("--project {name} quota show"))?;
-            run(&format!("dns record add {name}.hearth.internal www A 192.0.2.1"))?;
+            hearth_ok(&format!("project create {name}"))?;
+            hearth_ok(&format!("--project {name} quota show"))?;
+            hearth_ok(&format!("dns record add {name}.hearth.internal www A 192.0.2.1"))?;
         }
         let backup = platform.data().join("early.backup");
         platform.hearth("chainfire backup").arg(&backup).ok()?;
 
         // After the backup, the projects are deleted, purged or renamed, and new ones take their names.
-        let deleted = project_id(platform, "deleted")?;
-        let purged = project_id(platform, "purged")?;
-        run("dns record delete purged.hearth.internal www A")?;
+        let deleted_id = project_id(platform, "deleted")?;
+        let purged_id = project_id(platform, "purged")?;
+        hearth_ok("dns record delete purged.hearth.internal www A")?;
         for name in PROJECTS {
-            run(&format!("project delete {name} --force"))?;
+            hearth_ok(&format!("project delete {name} --force"))?;
         }
-        run(&format!("project purge {purged}"))?;
-        run("project undelete renamed --name mart")?;
+        hearth_ok(&format!("project purge {purged_id}"))?;
+        hearth_ok("project undelete renamed --name mart")?;
         for name in PROJECTS {
-            run(&format!("project create {name}"))?;
+            hearth_ok(&format!("project create {name}"))?;
         }
 
-        run("down")?;
+        hearth_ok("down")?;
         std::fs::rename(
             platform.data().join("chainfire-1"),
             platform.sandbox().path().join("old"),
         )?;
         platform.hearth("chainfire restore").arg(&backup).ok()?;
         platform.up_command("--only dns").ok()?;
-        wait_for_dns("www.mart", true)?;
+        wait_for_dns("www.mart", Dns::Resolves)?;
         for name in PROJECTS {
             project_id(platform, name)?;
-            wait_for_dns(&format!("www.{name}"), false)?;
+            wait_for_dns(&format!("www.{name}"), Dns::Absent)?;
         }
-        run(&format!("project undelete {deleted} --name back"))?;
-        wait_for_dns("www.back", true)
+        hearth_ok(&format!("project undelete {deleted_id} --name back"))?;
+        wait_for_dns("www.back", Dns::Resolves)
     })
 }
 
@@ -178,22 +188,25 @@ fn project_id(platform: &Platform, name: &str) -> Result<String> {
     )
 }
 
-fn wait_for_project_dns(project: &str, should_resolve: bool) -> Result<()> {
+fn wait_for_project_dns(project: &str, expected: Dns) -> Result<()> {
     for name in DNS_NAMES {
-        wait_for_dns(&format!("{name}.{project}"), should_resolve)?;
+        wait_for_dns(&format!("{name}.{project}"), expected)?;
     }
     Ok(())
 }
 
-/// Restarts Aegis with `address` as the address of these services, or with their real addresses if it is
-/// `None`.
-fn redirect_services(platform: &Platform, roles: &[&str], address: Option<&str>) -> Result<()> {
+/// Restarts Aegis with `address` as the address of these services.
+fn redirect_services(platform: &Platform, roles: &[&str], address: &str) -> Result<()> {
     for role in roles {
-        let key = format!("aegis.project_services.{role}");
-        let change = match address {
-            Some(address) => format!("config set {key} [\"{address}\"]"),
-            None => format!("config unset {key}"),
-        };
+        let change = format!("config set aegis.project_services.{role} [\"{address}\"]");
+        platform.hearth(&change).ok()?;
+    }
+    platform.restart("aegis", Signal::SIGTERM)
+}
+
+fn undo_redirection(platform: &Platform, roles: &[&str]) -> Result<()> {
+    for role in roles {
+        let change = format!("config unset aegis.project_services.{role}");
         platform.hearth(&change).ok()?;
     }
     platform.restart("aegis", Signal::SIGTERM)
@@ -274,14 +287,14 @@ fn check_inherits_nothing(tenant: Tenant<'_>) -> Result<()> {
     let zones = tenant.as_root().json("dns zones")?.to_string();
     ensure!(zones.contains("zone1.test"), "{zones}");
     ensure!(!zones.contains("@shop"), "{zones}");
-    wait_for_project_dns(tenant.project, false)
+    wait_for_project_dns(tenant.project, Dns::Absent)
 }
 
 /// Checks that services catch up on a deletion by an older Aegis, which did not notify them. To imitate that,
 /// the notifications are redirected to the gateway, which has no DNS names to move.
 fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     const ROLES: [&str; 2] = ["flashdns", "plasmavmc"];
-    redirect_services(platform, &ROLES, Some(GATEWAY))?;
+    redirect_services(platform, &ROLES, GATEWAY)?;
     etcdctl(platform, "del --prefix /flashdns/owners/").ok()?;
     platform.hearth("project delete mart --force").ok()?;
     let successor = Tenant::new(platform, "mart", "eve")?;
@@ -289,9 +302,9 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
         .hearth("dns record add mart.hearth.internal own A 192.0.2.9")
         .ok()?;
     successor.hearth("floating-ip create ip1").ok()?;
-    wait_for_project_dns("mart", true)?;
+    wait_for_project_dns("mart", Dns::Resolves)?;
 
-    redirect_services(platform, &ROLES, None)?;
+    undo_redirection(platform, &ROLES)?;
     // The successor may rely on the records that it has inherited.
     wait::until_ok("the history is handed over", 30, || {
         let history = successor.hearth("dns history mart.hearth.internal").ok()?.stdout;
@@ -299,14 +312,14 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
         ensure!(!history.contains(" ada "), "{history}");
         Ok(())
     })?;
-    for (name, should_resolve) in [
-        ("www1", true),
-        ("vm1", false),
-        ("lb1.lb", false),
-        ("ip1.ip", true),
-        ("own", true),
+    for (name, expected) in [
+        ("www1", Dns::Resolves),
+        ("vm1", Dns::Absent),
+        ("lb1.lb", Dns::Absent),
+        ("ip1.ip", Dns::Resolves),
+        ("own", Dns::Resolves),
     ] {
-        wait_for_dns(&format!("{name}.mart"), should_resolve)?;
+        wait_for_dns(&format!("{name}.mart"), expected)?;
     }
     platform.hearth("project list --deleted").ok()?.expect_text(&[
         id,
@@ -320,8 +333,8 @@ fn check_repair_of_old_deletion(platform: &Platform, id: &str) -> Result<()> {
     platform
         .hearth("dns record add last.hearth.internal www1 A 192.0.2.1")
         .ok()?;
-    wait_for_project_dns("last", true)?;
-    wait_for_dns("own.last", false)
+    wait_for_project_dns("last", Dns::Resolves)?;
+    wait_for_dns("own.last", Dns::Absent)
 }
 
 fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
@@ -339,7 +352,7 @@ fn check_purge_leaves_nothing(tenant: Tenant<'_>, id: &str) -> Result<()> {
     platform
         .hearth(&format!("project undelete {id}"))
         .expect_failure()?;
-    wait_for_project_dns("last", false)?;
+    wait_for_project_dns("last", Dns::Absent)?;
     // The audit log and the record of a deleted database are retained, and stored responses expire later.
     let is_history = |key: &str| {
         [

@@ -67,7 +67,8 @@ impl<'a> Tenant<'a> {
             .stdin(PASSWORD)
             .ok()?;
         // Once every service has reported its usage, each of them knows the new binding.
-        tenant.quotas().map(|_| tenant)
+        tenant.quotas()?;
+        Ok(tenant)
     }
 
     /// Returns the same project, accessed as the cluster's administrator.
@@ -120,14 +121,22 @@ fn text(value: &Value) -> Result<String> {
         .to_owned())
 }
 
-/// Waits until a name below the cluster's domain resolves, or stops resolving if `should_resolve` is false.
-fn wait_for_dns(name: &str, should_resolve: bool) -> Result<()> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Dns {
+    Resolves,
+    Absent,
+}
+
+/// Waits until a name below the cluster's domain is in the `expected` state.
+fn wait_for_dns(name: &str, expected: Dns) -> Result<()> {
     wait::until_ok(name, 30, || {
         let addresses = hearth_tests::guest::dig(&format!("{name}.hearth.internal A"))?;
-        anyhow::ensure!(
-            addresses.is_empty() != should_resolve,
-            "the answer is {addresses:?}"
-        );
+        let actual = if addresses.is_empty() {
+            Dns::Absent
+        } else {
+            Dns::Resolves
+        };
+        anyhow::ensure!(actual == expected, "the answer is {addresses:?}");
         Ok(())
     })
 }

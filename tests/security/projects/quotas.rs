@@ -27,26 +27,7 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
         let greedy = Tenant::new(platform, "shop", "ada")?;
         let other = Tenant::new(platform, "blog", "bob")?;
 
-        // Every quota that has a default limit must be tested here.
-        let tested = KINDS
-            .iter()
-            .map(|kind| kind.name)
-            .chain(AMOUNT_QUOTAS.iter().map(|(name, ..)| *name));
-        // Devices need hardware, which plasmavmc-server's tests simulate.
-        let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
-        let quotas = greedy.quotas()?;
-        let limited: BTreeSet<_> = quotas
-            .iter()
-            .filter(|(_, quota)| quota["limit"].is_u64())
-            .map(|(kind, _)| kind.as_str())
-            .collect();
-        ensure!(limited == tested, "the default quota has {limited:?}");
-        ensure!(
-            quotas
-                .keys()
-                .all(|kind| kind == "tsig_keys" || limited.contains(kind.as_str())),
-            "{quotas:?}"
-        );
+        check_every_quota_is_tested(greedy)?;
 
         check_count_quotas(greedy, other).context("counts")?;
         check_amount_quotas(greedy).context("amounts")?;
@@ -57,6 +38,30 @@ fn a_tenant_is_refused_at_every_limit_while_others_work() -> Result<()> {
         check_backup_rotation_at_limit(other).context("a schedule at the limit")?;
         platform.hearth("iam user disable ada").ok().map(drop)
     })
+}
+
+/// Every quota that has a default limit must be tested here.
+fn check_every_quota_is_tested(greedy: Tenant<'_>) -> Result<()> {
+    let tested = KINDS
+        .iter()
+        .map(|kind| kind.name)
+        .chain(AMOUNT_QUOTAS.iter().map(|(name, ..)| *name));
+    // Devices need hardware, which plasmavmc-server's tests simulate.
+    let tested: BTreeSet<_> = tested.chain(["trash_items", "devices"]).collect();
+    let quotas = greedy.quotas()?;
+    let limited: BTreeSet<_> = quotas
+        .iter()
+        .filter(|(_, quota)| quota["limit"].is_u64())
+        .map(|(kind, _)| kind.as_str())
+        .collect();
+    ensure!(limited == tested, "the default quota has {limited:?}");
+    ensure!(
+        quotas
+            .keys()
+            .all(|kind| kind == "tsig_keys" || limited.contains(kind.as_str())),
+        "{quotas:?}"
+    );
+    Ok(())
 }
 
 fn kind_by_name(name: &str) -> Result<&'static ResourceKind> {
@@ -106,7 +111,16 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         ensure!(quota["used"] == quota["limit"], "{quota}");
     }
 
-    // A full trash refuses a deletion, but not a purge.
+    check_trash_quota(other)?;
+    greedy
+        .as_root()
+        .hearth(&format!("quota default set {}", quota_flags(|_| "default")))
+        .ok()
+        .map(drop)
+}
+
+/// A full trash refuses a deletion, but not a purge.
+fn check_trash_quota(other: Tenant<'_>) -> Result<()> {
     other
         .as_root()
         .hearth("quota set --volumes none --trash-items 1")
@@ -118,11 +132,7 @@ fn check_count_quotas(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
         .expect_failure()?
         .expect_text(&["1 trash items"])?;
     other.hearth("volume delete vol2 --purge --wait").ok()?;
-    greedy
-        .as_root()
-        .hearth(&format!("quota default set {}", quota_flags(|_| "default")))
-        .ok()
-        .map(drop)
+    Ok(())
 }
 
 /// Sets each quota to the current usage, and checks that a further resource is refused.
@@ -205,9 +215,9 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
     let space = nix::sys::statvfs::statvfs(&platform.data().join("plasmavmc/images"))?;
     let free_bytes = space.blocks_available() * space.fragment_size();
     // Leave an eighth of the disk free, and round down to whole MiB.
-    let size = (free_bytes - IMAGE_DISK_BYTES / 8) / MIB * MIB;
+    let oversized_bytes = (free_bytes - IMAGE_DISK_BYTES / 8) / MIB * MIB;
     let large = platform.sandbox().path().join("large.raw");
-    fs::write(&large, vec![7; usize::try_from(size)?])?;
+    fs::write(&large, vec![7; usize::try_from(oversized_bytes)?])?;
     hearth_tests::Cmd::new("gzip")
         .words("-1 --keep")
         .arg(&large)
@@ -219,13 +229,12 @@ fn check_disk_reserve(greedy: Tenant<'_>, other: Tenant<'_>) -> Result<()> {
             .expect_failure()?
             .expect_text(&["the disk for images is full"])?;
     }
-    let large = platform.sandbox().path().join("greedy.raw");
-    fs::write(
-        &large,
-        vec![8; usize::try_from(size - IMAGE_DISK_BYTES / 8 - 2 * MIB)?],
-    )?;
+
+    let fitting = platform.sandbox().path().join("greedy.raw");
+    let fitting_bytes = oversized_bytes - IMAGE_DISK_BYTES / 8 - 2 * MIB;
+    fs::write(&fitting, vec![8; usize::try_from(fitting_bytes)?])?;
     // Without a quota, one project can use nearly all the space outside the reserve.
-    greedy.hearth("image import --format raw").arg(large).ok()?;
+    greedy.hearth("image import --format raw").arg(fitting).ok()?;
     greedy.hearth("image delete greedy").ok()?;
     other.create(kind_by_name("images")?, 2).ok().map(drop)
 }

@@ -181,7 +181,7 @@ impl Api {
             stream,
             request,
             status: 0,
-            length: None,
+            length: BodyLength::Chunked,
         };
         exchange.write(&[head.as_bytes(), body].concat())?;
         Ok(exchange)
@@ -197,6 +197,11 @@ impl Api {
     }
 }
 
+enum BodyLength {
+    Bytes(usize),
+    Chunked,
+}
+
 /// A request whose response has not been fully read.
 pub(super) struct Exchange {
     api: Api,
@@ -204,8 +209,7 @@ pub(super) struct Exchange {
     request: String,
     /// The last status that was read, or 0 before the first.
     status: u16,
-    /// `None` for a chunked body.
-    length: Option<usize>,
+    length: BodyLength,
 }
 
 impl Exchange {
@@ -225,11 +229,11 @@ impl Exchange {
             .nth(1)
             .context("no status")?
             .parse()?;
-        self.length = Some(0);
+        self.length = BodyLength::Bytes(0);
         while let Some((name, value)) = self.read_line()?.to_ascii_lowercase().split_once(": ") {
             match name {
-                "content-length" => self.length = Some(value.parse()?),
-                "transfer-encoding" => self.length = None,
+                "content-length" => self.length = BodyLength::Bytes(value.parse()?),
+                "transfer-encoding" => self.length = BodyLength::Chunked,
                 _ => {}
             }
         }
@@ -242,8 +246,8 @@ impl Exchange {
             self.read_head()?;
         }
         let body = match self.length {
-            Some(length) => self.read(length)?,
-            None => self.read_chunks()?,
+            BodyLength::Bytes(length) => self.read(length)?,
+            BodyLength::Chunked => self.read_chunks()?,
         };
         // Reuse the connection only after a success, because after an error the server may not have read the
         // request body.

@@ -119,10 +119,10 @@ impl Project<'_> {
                 matches!(action, Action::Migrate | Action::Replicate) && self.cluster.members().len() <= 1;
             let is_allowed = candidates.iter().all(|model| model.allows(request));
             let must_succeed = is_allowed && !crashed && !lacks_second_node;
-            let mut later = results[index + 1..]
+            let mut later_accepted = results[index + 1..]
                 .iter()
                 .filter(|(_, outcome)| !matches!(outcome, Outcome::Refused(_)));
-            let may_be_aborted = later.any(|(later, _)| later.may_abort(request));
+            let may_be_aborted = later_accepted.any(|(later, _)| later.may_abort(request));
             match outcome {
                 // Only the first request must be accepted. A later one may conflict with one that still runs.
                 Outcome::Refused(_) if must_succeed && index == 0 && !may_be_aborted => {
@@ -168,23 +168,27 @@ impl Project<'_> {
         if crashed {
             allow_restart(&mut candidates);
         }
-        // These operations complete when the data is restored, without waiting for the node to report the
-        // VM's state, so the listing can lag behind.
-        let restores = results.iter().any(|(request, _)| {
-            matches!(
-                request.action,
-                Action::Overwrite | Action::Undelete | Action::UndeleteVolume
-            )
-        });
-        let listing_may_lag = crashed || restores || self.may_drop_volume;
-        // A timeout of 0 allows a single attempt.
-        let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
-        poll(timeout_s, || self.adopt_matching_model(&candidates))?;
+        self.wait_for_matching_model(&candidates, results, crashed)?;
+
         self.check_node(results, node)?;
         self.check_contents()?;
         self.check_images_and_exports(results, &root_disks)?;
         self.check_snapshots(results)?;
         self.check_backups(results)
+    }
+
+    fn wait_for_matching_model(
+        &mut self,
+        candidates: &[Model],
+        results: &[(Request, Outcome)],
+        crashed: bool,
+    ) -> Result<()> {
+        // Restores complete when the data is restored, without waiting for the node to report the
+        // VM's state, so the listing can lag behind.
+        let listing_may_lag = crashed || has_restore(results) || self.may_drop_volume;
+        // A timeout of 0 allows a single attempt.
+        let timeout_s = if listing_may_lag { TIMEOUT_S } else { 0 };
+        poll(timeout_s, || self.adopt_matching_model(candidates))
     }
 
     /// Makes the first candidate that matches the API's listing the current model.
@@ -299,4 +303,13 @@ impl Project<'_> {
         }
         Ok(())
     }
+}
+
+fn has_restore(results: &[(Request, Outcome)]) -> bool {
+    results.iter().any(|(request, _)| {
+        matches!(
+            request.action,
+            Action::Overwrite | Action::Undelete | Action::UndeleteVolume
+        )
+    })
 }

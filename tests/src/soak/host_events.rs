@@ -29,6 +29,8 @@ const FILTER_ARP: &str = "nft 'table arp other { chain c { type filter hook inpu
     iifname eth0 arp saddr ip 10.77.0.0/16 drop; }; }'; ip neighbor flush dev eth0";
 /// The load balancer's address. It is on a second link, which only `cable-pulled` creates.
 const BALANCER_ADDRESS: &str = "10.91.0.100";
+/// The index of the VM `near` among the guests of the fixture.
+const NEAR: usize = 0;
 
 /// The two guests and their resources. Consecutive faults of one machine share them, because creating the
 /// guests takes longer than most faults.
@@ -42,7 +44,6 @@ pub(super) struct HostFaultFixture<'a> {
     observer: &'a Machine,
     /// The VM `near` runs on the affected machine and is probed from the other one. The VM `far` is the
     /// reverse.
-    /// `near` comes first.
     guests: Vec<Guest>,
 }
 
@@ -171,7 +172,7 @@ impl<'a> HostFaultFixture<'a> {
                 self.set_group("closed")?;
                 // The agent has finished applying the change by the time it next reports its health.
                 poll(TIMEOUT_S, || self.cluster.expect_green_status(self.observer))?;
-                self.guests[0].service_ever_replied = false;
+                self.guests[NEAR].service_ever_replied = false;
                 self.run_with_agent_stopped("nft -f ~/saved.nft")?;
             }
             Event::ForwardDrop => {
@@ -215,7 +216,7 @@ impl<'a> HostFaultFixture<'a> {
             .hearth_ok(&format!("vm nic update near 0 --security-group {group} --wait"))?;
         poll(TIMEOUT_S, || {
             ensure!(
-                self.guests[0].info()?.is_port_open == (group == "open"),
+                self.guests[NEAR].info()?.is_port_open == (group == "open"),
                 "the port is not {group}"
             );
             Ok(())
@@ -229,7 +230,7 @@ impl<'a> HostFaultFixture<'a> {
         send_signal(agent, Signal::SIGSTOP);
         let outcome = self.shell(script);
         // Ignore the result, because this probe only records whether the closed port replies.
-        let _ = self.guests[0].info();
+        let _ = self.guests[NEAR].info();
         send_signal(agent, Signal::SIGCONT);
         outcome
     }
@@ -268,21 +269,7 @@ impl<'a> HostFaultFixture<'a> {
     /// Gives all machines a second link, creates a load balancer on it, and unplugs the node that hosts the
     /// load balancer.
     fn pull_cable(&self) -> Result<()> {
-        let ip = |args: &str| Cmd::new("ip").words(args).ok().map(drop);
-        ip("link add public address 02:00:00:00:91:fe up type bridge")?;
-        ip("address add 10.91.0.254/24 dev public")?;
-        for number in self.cluster.members() {
-            let machine = self.cluster.machines.get(number)?;
-            let pid = machine.pid(&format!("agent-{}", node_name(number)))?;
-            ip(&format!(
-                "link add public{number} up master public type veth peer name eth1 netns {pid}"
-            ))?;
-            machine
-                .shell(&format!(
-                    "ip address add 10.91.0.{number}/24 dev eth1; ip link set eth1 up"
-                ))
-                .ok()?;
-        }
+        add_public_link(self.cluster)?;
         self.observer
             .hearth_ok(&format!("ip-pool create public --range {BALANCER_ADDRESS}"))?;
         self.observer.hearth_ok(&format!(
@@ -317,4 +304,26 @@ impl<'a> HostFaultFixture<'a> {
         }
         ip("link delete public")
     }
+}
+
+fn ip(args: &str) -> Result<()> {
+    Cmd::new("ip").words(args).ok().map(drop)
+}
+
+fn add_public_link(cluster: &Cluster<'_>) -> Result<()> {
+    ip("link add public address 02:00:00:00:91:fe up type bridge")?;
+    ip("address add 10.91.0.254/24 dev public")?;
+    for number in cluster.members() {
+        let machine = cluster.machines.get(number)?;
+        let pid = machine.pid(&format!("agent-{}", node_name(number)))?;
+        ip(&format!(
+            "link add public{number} up master public type veth peer name eth1 netns {pid}"
+        ))?;
+        machine
+            .shell(&format!(
+                "ip address add 10.91.0.{number}/24 dev eth1; ip link set eth1 up"
+            ))
+            .ok()?;
+    }
+    Ok(())
 }

@@ -269,11 +269,12 @@ impl Args {
         let is_same_failure =
             |failures: Vec<Failure>| failures.iter().any(|other| other.kind() == failure.kind());
         // The joins at the start build the cluster, so they are always kept.
-        let joins = failure
+        let join_count = failure
             .script
             .iter()
-            .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()));
-        let (joins, rest) = failure.script.split_at(joins.count());
+            .take_while(|line| matches!(line, Line::Event(event, _) if event.is_join()))
+            .count();
+        let (joins, rest) = failure.script.split_at(join_count);
         let mut rest = rest.to_vec();
         // A script with only requests leaves the cluster unchanged, so all such attempts can share one
         // cluster.

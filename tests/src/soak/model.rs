@@ -188,8 +188,10 @@ impl Model {
     /// Returns the state of a new project, for planning steps without running them.
     pub(super) fn for_planning(storage: Storage) -> Model {
         let mut model = Model::new(storage, &Disk::zeros(MIB));
+        let choice = 0;
+        let serial = 0;
         for action in [Action::CreateVolume, Action::Attach] {
-            model.apply(&model.request(action, 0, 0));
+            model.apply(&model.request(action, choice, serial));
         }
         model
     }
@@ -220,7 +222,7 @@ impl Model {
         }
         let vm = &self.vm;
         // With nothing to choose from, the request names `none`, which does not exist.
-        let name = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
+        let name_or_none = |name: Option<&String>| name.map_or("none", String::as_str).to_owned();
         let volume = match action {
             Action::UndeleteVolume => vm.deleted_volume.as_ref(),
             _ => choose(&vm.volumes, choice),
@@ -243,9 +245,9 @@ impl Model {
             action,
             vm: vm.name.clone(),
             is_vm_deleted: vm.is_deleted,
-            volume: name(volume.map(|volume| &volume.name)),
-            snapshot: name(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
-            backup: name(choose(&vm.backups, choice).map(|saved| &saved.name)),
+            volume: name_or_none(volume.map(|volume| &volume.name)),
+            snapshot: name_or_none(choose(&vm.snapshots, choice).map(|saved| &saved.name)),
+            backup: name_or_none(choose(&vm.backups, choice).map(|saved| &saved.name)),
             new_name: format!("n{serial}"),
             size: size + growth,
             opens_port: !vm.is_port_open,

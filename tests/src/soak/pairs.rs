@@ -230,22 +230,37 @@ impl Project<'_> {
             self.write_if_running()?;
             self.run(&second.into())?;
         }
-        // Verify the contents of the trash, a paused guest's memory, snapshots and backups by using them.
+        self.read_back_saved_state(pair)?;
+        self.tidy_up()
+    }
+
+    /// Verifies the contents of the trash, a paused guest's memory, snapshots and backups by using them.
+    fn read_back_saved_state(&mut self, pair: Pair) -> Result<()> {
         self.run_if_allowed(&[Action::UndeleteVolume, Action::Undelete, Action::Resume])?;
         for (save_action, read_action) in [
             (Action::Snapshot, Action::CloneSnapshot),
             (Action::Backup, Action::Restore),
         ] {
-            if first == save_action || second == save_action {
+            if pair.first == save_action || pair.second == save_action {
                 self.run_if_allowed(&[read_action])?;
             }
         }
+        Ok(())
+    }
+
+    fn tidy_up(&mut self) -> Result<()> {
+        const MAX_SNAPSHOTS: usize = 3;
+        const THIRD_NEWEST: u32 = 2;
+
         if !self.model.copies.is_empty() || !self.model.volume_copies.is_empty() {
             self.run(&Step::Prune)?;
         }
-        // Keep at most three snapshots. Choice 2 deletes the third newest, from the middle of the chain.
-        while self.model.vm.snapshots.len() > 3 {
-            self.run(&Step::Group(vec![Item::Request(Action::DeleteSnapshot, 2)]))?;
+        // Delete from the middle of the chain.
+        while self.model.vm.snapshots.len() > MAX_SNAPSHOTS {
+            self.run(&Step::Group(vec![Item::Request(
+                Action::DeleteSnapshot,
+                THIRD_NEWEST,
+            )]))?;
         }
         Ok(())
     }

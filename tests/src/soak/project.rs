@@ -117,10 +117,12 @@ impl<'a> Project<'a> {
         });
         self.wait_for_success(&self.api.post("vms", &vm)?)?;
         self.listing = Listing::read(&self.api)?;
+        let newest_volume = 0;
         for action in [Action::CreateVolume, Action::Attach] {
-            self.run_group(&[Item::Request(action, 0)])?;
+            self.run_group(&[Item::Request(action, newest_volume)])?;
         }
-        self.write(0)
+        let seed = 0;
+        self.write(seed)
     }
 
     /// Makes the guest write to each of its disks, and updates the model. Does nothing unless the guest is

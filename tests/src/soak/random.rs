@@ -19,6 +19,14 @@ const LANES: [(&str, Storage); 4] = [
 /// Number of steps that each lane runs between two events.
 const STEPS_BETWEEN_EVENTS: usize = 5;
 
+/// What happens between two rounds of steps.
+#[derive(Clone, Copy)]
+enum Disruption {
+    /// An event, and the number of its machine.
+    Event(Event, usize),
+    CrashDuringRequest,
+}
+
 /// Generates a script that contains every event: the cluster grows to three machines, suffers each fault,
 /// shrinks to one machine and grows again.
 pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
@@ -28,7 +36,7 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
     };
     let mut script = vec![Line::Event(Event::Join, 2), Line::Event(Event::Join, 3)];
     let mut models = [const { None }; LANES.len()];
-    for event in generator.events() {
+    for disruption in generator.disruptions() {
         for ((lane, storage), model) in LANES.iter().zip(&mut models) {
             let mut steps = vec![];
             if model.is_none() {
@@ -47,11 +55,14 @@ pub(super) fn script(seed: u64, has_events: bool) -> Vec<Line> {
         if !has_events {
             continue;
         }
-        if let Some((event, machine)) = event {
-            script.push(Line::Event(event, machine));
-        } else if let Some(model) = &mut models[lane] {
-            let (name, _) = LANES[lane];
-            script.push(Line::Lane(name.to_owned(), generator.crash(model)));
+        match disruption {
+            Disruption::Event(event, machine) => script.push(Line::Event(event, machine)),
+            Disruption::CrashDuringRequest => {
+                if let Some(model) = &mut models[lane] {
+                    let (name, _) = LANES[lane];
+                    script.push(Line::Lane(name.to_owned(), generator.crash(model)));
+                }
+            }
         }
     }
     script
@@ -65,19 +76,23 @@ struct Generator {
 }
 
 impl Generator {
-    /// Returns the events in random order, each with its machine. `None` stands for a crash during a request.
-    fn events(&mut self) -> Vec<Option<(Event, usize)>> {
+    /// Returns all disruptions in random order.
+    fn disruptions(&mut self) -> Vec<Disruption> {
         let mut machines = [1, 2, 3];
         machines.shuffle(&mut self.rng);
         let [a, b, _] = machines;
         let membership = [
-            (Event::Remove, a),
-            (Event::Remove, b),
-            (Event::Join, a),
-            (Event::Join, b),
+            Disruption::Event(Event::Remove, a),
+            Disruption::Event(Event::Remove, b),
+            Disruption::Event(Event::Join, a),
+            Disruption::Event(Event::Join, b),
         ];
         // An episode is a run of events that keep their order when the episodes are shuffled.
-        let mut episodes = vec![membership.map(Some).to_vec(), vec![None], vec![None]];
+        let mut episodes = vec![
+            membership.to_vec(),
+            vec![Disruption::CrashDuringRequest],
+            vec![Disruption::CrashDuringRequest],
+        ];
         for fault in [
             Event::Reboot,
             Event::PowerCut,
@@ -85,10 +100,10 @@ impl Generator {
             Event::FullDisk,
             Event::Drill,
         ] {
-            episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
+            episodes.push(vec![Disruption::Event(fault, self.rng.random_range(1..=3))]);
         }
         for fault in Event::HOST_NETWORK_FAULTS {
-            episodes.push(vec![Some((fault, self.rng.random_range(1..=3)))]);
+            episodes.push(vec![Disruption::Event(fault, self.rng.random_range(1..=3))]);
         }
         episodes.shuffle(&mut self.rng);
         episodes.concat()

@@ -14,6 +14,10 @@ use crate::machines::Machine;
 const DNS_PORT: u16 = 5300;
 const NOERROR: u8 = 0;
 const NXDOMAIN: u8 = 3;
+/// Positions in a DNS header. Only the low byte of the answer count is read.
+const RCODE_OFFSET: usize = 3;
+const ANSWER_COUNT_OFFSET: usize = 7;
+const RCODE_MASK: u8 = 0x0f;
 
 const BASE_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 const ZONE: &str = "soak.test";
@@ -52,14 +56,14 @@ impl Records {
         let round = self.round;
         // Round N overwrites key 0, and adds key N and record N. Every third round also deletes what the
         // previous one added.
-        let deleted = round.is_multiple_of(3).then(|| round - 1);
+        let deleted_round = round.is_multiple_of(3).then(|| round - 1);
         for (database, mode) in DATABASES.iter().flat_map(|name| [(name, "raw"), (name, "txn")]) {
-            let path = |key| format!("databases/{database}/keys/k{key}?mode={mode}");
-            for path in [0, round].map(path) {
+            let path_of = |key| format!("databases/{database}/keys/k{key}?mode={mode}");
+            for path in [0, round].map(path_of) {
                 api.put_bytes(&path, round.to_string().as_bytes())?;
                 self.keys.insert(path, Some(round.to_string()));
             }
-            if let Some(path) = deleted.map(path) {
+            if let Some(path) = deleted_round.map(path_of) {
                 api.delete(&path)?;
                 self.keys.insert(path, None);
             }
@@ -70,7 +74,7 @@ impl Records {
             &json!({ "name": format!("r{round}.{ZONE}"), "type": "A", "data": address }),
         )?;
         self.addresses.insert(format!("r{round}.{ZONE}"), Some(address));
-        if let Some(old) = deleted {
+        if let Some(old) = deleted_round {
             api.delete(&format!("zones/{ZONE}/records/r{old}.{ZONE}/A"))?;
             self.addresses.insert(format!("r{old}.{ZONE}"), None);
         }
@@ -127,8 +131,8 @@ pub(super) fn resolve(machine: &Machine, name: &str) -> Result<Option<Ipv4Addr>>
     socket
         .recv(&mut response)
         .context("the name server does not respond")?;
-    let code = response[3] & 15;
-    let answers = response[7];
+    let code = response[RCODE_OFFSET] & RCODE_MASK;
+    let answers = response[ANSWER_COUNT_OFFSET];
     ensure!(
         code == NOERROR || code == NXDOMAIN,
         "the name server fails: code {code} for {name}"

@@ -8,7 +8,11 @@ fn valid_metadata() -> serde_json::Value {
     serde_json::from_str(include_str!("../../fixtures/sound.json")).unwrap()
 }
 
-fn findings_with(package: &str, dependency: &str, kind: Option<&str>) -> Vec<String> {
+/// The kinds of dependencies, as `cargo metadata` writes them.
+const NORMAL: Option<&str> = None;
+const DEV: Option<&str> = Some("dev");
+
+fn findings_after_adding(package: &str, dependency: &str, kind: Option<&str>) -> Vec<String> {
     let mut metadata = valid_metadata();
     let packages = metadata["packages"].as_array_mut().unwrap();
     let entry = packages.iter_mut().find(|p| p["name"] == package).unwrap();
@@ -21,7 +25,7 @@ fn findings_with(package: &str, dependency: &str, kind: Option<&str>) -> Vec<Str
 
 #[track_caller]
 fn assert_violation(package: &str, dependency: &str, expected: &str) {
-    let findings = findings_with(package, dependency, None);
+    let findings = findings_after_adding(package, dependency, NORMAL);
     assert!(
         findings.iter().any(|f| f.contains(expected)),
         "{package} -> {dependency}: {findings:?}"
@@ -113,7 +117,7 @@ fn invariant_2_rejects_impure_dependency_of_a_core() {
     }
     assert_violation("hearth-types", "tokio", "is pure");
     assert_eq!(
-        findings_with("chainfire-core", "tokio", Some("dev")),
+        findings_after_adding("chainfire-core", "tokio", DEV),
         Vec::<String>::new()
     );
 }
@@ -131,12 +135,20 @@ fn invariant_2_rejects_io_in_a_core() {
         let text = format!("fn f() {{\n    {line}\n}}\n");
         assert_eq!(sources::check_purity("core.rs", &text).len(), 1, "{line}");
     }
+}
+
+#[test]
+fn invariant_2_ignores_address_types_comments_and_test_modules() {
     let clean = "use std::net::Ipv4Addr;\n// SystemTime::now() is the shell's\nfn f(now: u64) {}\n";
     assert_eq!(sources::check_purity("core.rs", clean), Vec::<String>::new());
     let in_tests = "fn f() {}\n#[cfg(test)]\nmod tests {\n    use std::fs;\n}\nfn g() {}\n";
     assert_eq!(sources::check_purity("core.rs", in_tests), Vec::<String>::new());
-    let after = "#[cfg(test)]\nmod tests;\nfn g() { std::fs::read(p) }\n";
-    assert_eq!(sources::check_purity("core.rs", after).len(), 1);
+}
+
+#[test]
+fn code_after_a_test_module_is_still_checked() {
+    let source = "#[cfg(test)]\nmod tests;\nfn g() { std::fs::read(p) }\n";
+    assert_eq!(sources::check_purity("core.rs", source).len(), 1);
 }
 
 #[test]
@@ -203,7 +215,7 @@ fn test_support_crates_are_dev_dependencies_only() {
     assert_violation("raft-host", "testkit", "dev-dependency only");
     assert_violation("raft-host", "test-env", "dev-dependency only");
     assert_eq!(
-        findings_with("raft-host", "testkit", Some("dev")),
+        findings_after_adding("raft-host", "testkit", DEV),
         Vec::<String>::new()
     );
 }

@@ -20,93 +20,120 @@ fn selected_names(selection: &Selection) -> Vec<String> {
         .collect()
 }
 
-/// Each case is a changed file, the names that it must select, and the names that it must not select.
-const CASES: &[[&str; 3]] = &[
-    [
-        "crates/plasmavmc/plasmavmc-backups/src/retention.rs",
-        "plasmavmc-server functional::backups functional::restore functional::disasters::lost_cluster part:disasters",
-        "plasmavmc-agent hearth-tests faults::fencing step:sim-fence part:chainfire part:fencing",
-    ],
-    [
-        "crates/chainfire/chainfire-member/src/node.rs",
-        "chainfire-server step:sim-chainfire faults::kill_nine part:chainfire-faults part:etcd-suites part:speed",
-        "iam-server flashdns-server step:sim-stores part:aegis",
-    ],
-    [
-        "crates/aegis/iam-app/src/lib.rs",
-        "iam-server audit security::sessions part:attacks",
-        "flaredb-server part:flashdns",
-    ],
-    [
-        "crates/base/raft-host/src/host.rs",
-        "chainfire-server flaredb-server step:sim step:sim-stores faults::rolling_restart",
-        "hearth-tests plasmavmc-agent",
-    ],
-    [
-        "crates/plasmavmc/plasmavmc-agent/src/storage/replica.rs",
-        "plasmavmc-agent faults::storage::replication",
-        "security::isolation plasmavmc-server",
-    ],
-    [
-        "crates/plasmavmc/plasmavmc-agent/src/lib.rs",
-        "faults::storage::replication security::isolation",
-        "functional::etcd_tools",
-    ],
-    [
-        "crates/plasmavmc/plasmavmc-hypervisor/tests/support/tiny.rs",
-        "plasmavmc-hypervisor plasmavmc-agent plasmavmc-contract",
-        "plasmavmc-guard functional::main_job",
-    ],
-    [
-        "bin/hearth/src/commands/dns/zone.rs",
-        "functional::single_service part:portable",
-        "hearth-tests faults::fencing",
-    ],
-    [
-        "bin/hearth/src/main.rs",
-        "hearth-tests part:fencing",
-        "iam-server",
-    ],
-    ["crates/base/test-env/src/ports.rs", "hearth-tests iam-server", ""],
-    ["tests/src/platform.rs", "hearth-tests", "iam-server"],
-    [
-        "tests/faults/cut_off.rs",
-        "functional::machines",
-        "hearth-tests security::sessions",
-    ],
-    [
-        "tests/faults/soak.txt",
-        "faults::soak part:soak-random",
-        "hearth-tests",
-    ],
-    [
-        "tests/compat/scim/check.py",
-        "iam-server step:lint",
-        "hearth-tests",
-    ],
-    [
-        "docs/guides/health.md",
-        "monitor-core step:console part:lint",
-        "hearth-tests step:lint part:portable part:kvm",
-    ],
-    ["README.md", "functional::first_start", "hearth-tests"],
-    [
-        "console/dist/index.html",
-        "step:console functional::console",
-        "hearth-tests",
-    ],
-    [
-        "sdk/go/api/client.go",
-        "functional::terraform step:lint",
-        "hearth-tests",
-    ],
-    ["proto/etcd/rpc.proto", "proto-codegen", "hearth-tests"],
+/// A changed file, and space-separated names in the form of [`selected_names`].
+struct Case {
+    file: &'static str,
+    selected: &'static str,
+    excluded: &'static str,
+}
+
+const CASES: &[Case] = &[
+    Case {
+        file: "crates/plasmavmc/plasmavmc-backups/src/retention.rs",
+        selected: "plasmavmc-server functional::backups functional::restore functional::disasters::lost_cluster part:disasters",
+        excluded: "plasmavmc-agent hearth-tests faults::fencing step:sim-fence part:chainfire part:fencing",
+    },
+    Case {
+        file: "crates/chainfire/chainfire-member/src/node.rs",
+        selected: "chainfire-server step:sim-chainfire faults::kill_nine part:chainfire-faults part:etcd-suites part:speed",
+        excluded: "iam-server flashdns-server step:sim-stores part:aegis",
+    },
+    Case {
+        file: "crates/aegis/iam-app/src/lib.rs",
+        selected: "iam-server audit security::sessions part:attacks",
+        excluded: "flaredb-server part:flashdns",
+    },
+    Case {
+        file: "crates/base/raft-host/src/host.rs",
+        selected: "chainfire-server flaredb-server step:sim step:sim-stores faults::rolling_restart",
+        excluded: "hearth-tests plasmavmc-agent",
+    },
+    Case {
+        file: "crates/plasmavmc/plasmavmc-agent/src/storage/replica.rs",
+        selected: "plasmavmc-agent faults::storage::replication",
+        excluded: "security::isolation plasmavmc-server",
+    },
+    Case {
+        file: "crates/plasmavmc/plasmavmc-agent/src/lib.rs",
+        selected: "faults::storage::replication security::isolation",
+        excluded: "functional::etcd_tools",
+    },
+    Case {
+        file: "crates/plasmavmc/plasmavmc-hypervisor/tests/support/tiny.rs",
+        selected: "plasmavmc-hypervisor plasmavmc-agent plasmavmc-contract",
+        excluded: "plasmavmc-guard functional::main_job",
+    },
+    Case {
+        file: "bin/hearth/src/commands/dns/zone.rs",
+        selected: "functional::single_service part:portable",
+        excluded: "hearth-tests faults::fencing",
+    },
+    Case {
+        file: "bin/hearth/src/main.rs",
+        selected: "hearth-tests part:fencing",
+        excluded: "iam-server",
+    },
+    Case {
+        file: "crates/base/test-env/src/ports.rs",
+        selected: "hearth-tests iam-server",
+        excluded: "",
+    },
+    Case {
+        file: "tests/src/platform.rs",
+        selected: "hearth-tests",
+        excluded: "iam-server",
+    },
+    Case {
+        file: "tests/faults/cut_off.rs",
+        selected: "functional::machines",
+        excluded: "hearth-tests security::sessions",
+    },
+    Case {
+        file: "tests/faults/soak.txt",
+        selected: "faults::soak part:soak-random",
+        excluded: "hearth-tests",
+    },
+    Case {
+        file: "tests/compat/scim/check.py",
+        selected: "iam-server step:lint",
+        excluded: "hearth-tests",
+    },
+    Case {
+        file: "docs/guides/health.md",
+        selected: "monitor-core step:console part:lint",
+        excluded: "hearth-tests step:lint part:portable part:kvm",
+    },
+    Case {
+        file: "README.md",
+        selected: "functional::first_start",
+        excluded: "hearth-tests",
+    },
+    Case {
+        file: "console/dist/index.html",
+        selected: "step:console functional::console",
+        excluded: "hearth-tests",
+    },
+    Case {
+        file: "sdk/go/api/client.go",
+        selected: "functional::terraform step:lint",
+        excluded: "hearth-tests",
+    },
+    Case {
+        file: "proto/etcd/rpc.proto",
+        selected: "proto-codegen",
+        excluded: "hearth-tests",
+    },
 ];
 
 #[test]
 fn changed_file_selects_the_tests_it_can_affect() {
     let workspace = workspace();
-    for [file, selected, excluded] in CASES {
+    for Case {
+        file,
+        selected,
+        excluded,
+    } in CASES
+    {
         let names = selected_names(&workspace.select(&[(*file).to_owned()]).unwrap());
         for name in selected.split_whitespace() {
             assert!(
@@ -121,6 +148,11 @@ fn changed_file_selects_the_tests_it_can_affect() {
             );
         }
     }
+}
+
+#[test]
+fn global_or_unknown_file_prevents_a_selection() {
+    let workspace = workspace();
     for file in [
         "Cargo.lock",
         "scripts/tools.sh",
