@@ -16,6 +16,13 @@ use test_env::wait;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+const MISSING_RELEASE: &str = "000000000000000f";
+const CRASHING_RELEASE: &str = "000000000000000a";
+const WORKING_RELEASE: &str = "000000000000000b";
+const PLANLESS_RELEASE: &str = "000000000000000c";
+/// A request that names no release asks only for the status.
+const STATUS_REQUEST: &str = "null";
+
 /// A data directory whose plan consists of sleeping shell processes. Stage 1 becomes ready when the test
 /// binds `first.sock`.
 struct TestNode {
@@ -128,6 +135,10 @@ fn start_time(pid: u32) -> Option<String> {
     }
     // The state is field 3, and the start time is field 22.
     fields.nth(18).map(str::to_owned)
+}
+
+fn has_field(json: &str, name: &str, value: &str) -> bool {
+    json.contains(&format!(r#""{name}":"{value}""#))
 }
 
 fn is_alive(pid: u32) -> bool {
@@ -282,6 +293,27 @@ fn process_can_run_without_the_supervisor() {
     child.wait().unwrap();
 }
 
+/// Sends a request to the supervisor. The response is the status from before the requested trial.
+fn ask_supervisor(releases: &Path, trial: &str) -> String {
+    let mut stream = wait("the socket", || {
+        UnixStream::connect(releases.join("supervisor.sock")).ok()
+    });
+    stream.write_all(trial.as_bytes()).unwrap();
+    stream.shutdown(Shutdown::Write).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
+}
+
+/// Installs a shell script as a release, tries it, and returns the status afterwards.
+fn try_release(releases: &Path, release: &str, script: &str) -> String {
+    let program = releases.join(release);
+    fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
+    ask_supervisor(releases, &format!(r#"{{"release":"{release}"}}"#));
+    ask_supervisor(releases, STATUS_REQUEST)
+}
+
 #[test]
 fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let mut node = TestNode::new();
@@ -300,58 +332,46 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     fs::create_dir_all(&releases).unwrap();
     let supervisor = node.start_supervisor();
 
-    // Sends a request to the supervisor. The response is the status from before the requested trial.
-    // The request `null` asks only for the status.
-    let request = |trial: &str| {
-        let mut stream = wait("the socket", || {
-            UnixStream::connect(releases.join("supervisor.sock")).ok()
-        });
-        stream.write_all(trial.as_bytes()).unwrap();
-        stream.shutdown(Shutdown::Write).unwrap();
-        let mut response = String::new();
-        stream.read_to_string(&mut response).unwrap();
-        response
-    };
-
-    // Installs a shell script as a release, tries it, and returns the status afterwards.
-    let upgrade = |release: &str, script: &str| {
-        let program = releases.join(release);
-        fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
-        request(&format!(r#"{{"release":"{release}"}}"#));
-        request("null")
-    };
     // Returns a script whose plan has the process `added`, and that executes `run` when started as it.
-    let with_added = |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
+    let script_with_added_process =
+        |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
 
-    let refusal = request(r#"{"release":"000000000000000f"}"#);
+    let refusal = ask_supervisor(&releases, &format!(r#"{{"release":"{MISSING_RELEASE}"}}"#));
     assert!(refusal.contains("has no release"), "{refusal}");
 
     // A release whose added process exits is rolled back and deleted.
-    let status = upgrade("000000000000000a", &with_added("exit 1"));
+    let status = try_release(&releases, CRASHING_RELEASE, &script_with_added_process("exit 1"));
     assert!(status.contains("`added`"), "{status}");
-    assert!(status.contains(r#""running":"installed""#), "{status}");
+    assert!(has_field(&status, "running", "installed"), "{status}");
     assert_eq!(node.pid("added"), None);
-    assert!(!releases.join("000000000000000a").exists());
+    assert!(!releases.join(CRASHING_RELEASE).exists());
 
     // A release whose added process keeps running is selected.
-    let status = upgrade("000000000000000b", &with_added("exec sleep 1000"));
-    assert!(status.contains(r#""running":"000000000000000b""#), "{status}");
+    let status = try_release(
+        &releases,
+        WORKING_RELEASE,
+        &script_with_added_process("exec sleep 1000"),
+    );
+    assert!(has_field(&status, "running", WORKING_RELEASE), "{status}");
     let pid = node.wait_for_pid("added", None);
     assert!(is_alive(pid));
 
     // Simulate release 0.1.0, which has no `plan` subcommand.
-    let status = upgrade("000000000000000c", "exit 2");
-    assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
+    let status = try_release(&releases, PLANLESS_RELEASE, "exit 2");
+    assert!(has_field(&status, "running", PLANLESS_RELEASE), "{status}");
     assert!(!is_alive(pid));
     assert!(node.pid("added").is_none());
-    assert!(status.contains(r#""previous":"000000000000000b""#), "{status}");
-    assert!(releases.join("000000000000000b").exists());
+    assert!(has_field(&status, "previous", WORKING_RELEASE), "{status}");
+    assert!(releases.join(WORKING_RELEASE).exists());
     assert!(!status.contains("interrupted"), "{status}");
     signal(supervisor, Signal::SIGTERM);
     assert!(node.supervisors.remove(0).wait().unwrap().success());
 
-    // Simulate the state that a supervisor leaves when it exits during a trial.
+    check_interrupted_upgrade(&mut node, &releases);
+}
+
+/// Simulates the state that a supervisor leaves when it exits during a trial.
+fn check_interrupted_upgrade(node: &mut TestNode, releases: &Path) {
     let selection_file = releases.join("choice.json");
     let selection = fs::read_to_string(&selection_file).unwrap();
     fs::write(
@@ -360,9 +380,9 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     )
     .unwrap();
     let supervisor = node.start_supervisor();
-    let status = request("null");
+    let status = ask_supervisor(releases, STATUS_REQUEST);
     assert!(status.contains("the upgrade was interrupted"), "{status}");
-    assert!(status.contains(r#""running":"000000000000000c""#), "{status}");
+    assert!(has_field(&status, "running", PLANLESS_RELEASE), "{status}");
 
     signal(supervisor, Signal::SIGTERM);
     assert!(node.supervisors.remove(0).wait().unwrap().success());

@@ -11,6 +11,7 @@ use rcgen::{KeyPair, PublicKeyData};
 use serde_json::{Value, json};
 
 const NOW: u64 = 1_800_000_000;
+const EXPIRY: u64 = NOW + 300;
 const EXPECTED: Expectation<'static> = Expectation {
     issuer: "https://aegis.test",
     audience: "hearth",
@@ -44,7 +45,7 @@ fn claims() -> AccessClaims {
             .parse::<PrincipalId>()
             .unwrap(),
         aud: EXPECTED.audience.to_owned(),
-        exp: NOW + 300,
+        exp: EXPIRY,
         iat: NOW,
         jti: "t1".to_owned(),
         client_id: "hearth-cli".to_owned(),
@@ -197,7 +198,7 @@ type Edit = fn(&mut Value);
 #[test]
 fn wrong_claims_are_refused() {
     let fixture = new_fixture();
-    let cases: [(&str, Edit, TokenError); 17] = [
+    let cases: [(&str, Edit, TokenError); 12] = [
         (
             "issuer",
             |c| c["iss"] = json!("https://aegis.test/"),
@@ -220,46 +221,11 @@ fn wrong_claims_are_refused() {
         ),
         (
             "text for exp",
-            |c| c["exp"] = json!((NOW + 300).to_string()),
+            |c| c["exp"] = json!(EXPIRY.to_string()),
             TokenError::Malformed,
         ),
         ("negative exp", |c| c["exp"] = json!(-1), TokenError::Malformed),
         ("fraction", |c| c["exp"] = json!(1.9e9), TokenError::Malformed),
-        (
-            "no exp",
-            |c| {
-                c.as_object_mut().unwrap().remove("exp");
-            },
-            TokenError::Malformed,
-        ),
-        (
-            "no aud",
-            |c| {
-                c.as_object_mut().unwrap().remove("aud");
-            },
-            TokenError::Malformed,
-        ),
-        (
-            "no iss",
-            |c| {
-                c.as_object_mut().unwrap().remove("iss");
-            },
-            TokenError::Malformed,
-        ),
-        (
-            "no epoch",
-            |c| {
-                c.as_object_mut().unwrap().remove("epoch");
-            },
-            TokenError::Malformed,
-        ),
-        (
-            "no iat",
-            |c| {
-                c.as_object_mut().unwrap().remove("iat");
-            },
-            TokenError::Malformed,
-        ),
         (
             "lifetime too long",
             |c| c["exp"] = json!(NOW + 3600),
@@ -291,6 +257,19 @@ fn wrong_claims_are_refused() {
             fixture.check(&fixture.sign_raw(&header(), &body)),
             Err(expected),
             "{name}"
+        );
+    }
+    assert_missing_claims_are_refused(&fixture);
+}
+
+fn assert_missing_claims_are_refused(fixture: &Fixture) {
+    for name in ["exp", "aud", "iss", "epoch", "iat"] {
+        let mut body = serde_json::to_value(claims()).unwrap();
+        body.as_object_mut().unwrap().remove(name);
+        assert_eq!(
+            fixture.check(&fixture.sign_raw(&header(), &body)),
+            Err(TokenError::Malformed),
+            "no {name}"
         );
     }
 }
@@ -370,7 +349,7 @@ fn oauth_access_token_checks_expiry_issuer_and_audience() {
         iss: EXPECTED.issuer.to_owned(),
         sub: claims().sub,
         aud: EXPECTED.issuer.to_owned(),
-        exp: NOW + 300,
+        exp: EXPIRY,
         iat: NOW,
         jti: "t1".to_owned(),
         client_id: "wiki".to_owned(),
@@ -378,18 +357,21 @@ fn oauth_access_token_checks_expiry_issuer_and_audience() {
         epoch: 1,
         chain: "c1".to_owned(),
     };
-    let error = |claims: &AppClaims, now_s| {
+    let verification_error = |claims: &AppClaims, now_s| {
         let token = sign_access(claims, &fixture.key).unwrap();
         verify_access(&token, &fixture.keys, EXPECTED.issuer, now_s).err()
     };
-    assert_eq!(error(&good, NOW + 299), None);
-    assert_eq!(error(&good, NOW + 300), Some(TokenError::Expired));
+    assert_eq!(verification_error(&good, EXPIRY - 1), None);
+    assert_eq!(verification_error(&good, EXPIRY), Some(TokenError::Expired));
     let mut other_issuer = good.clone();
     other_issuer.iss = "https://other.test".to_owned();
-    assert_eq!(error(&other_issuer, NOW), Some(TokenError::Issuer));
+    assert_eq!(verification_error(&other_issuer, NOW), Some(TokenError::Issuer));
     let mut other_audience = good.clone();
     other_audience.aud = "hearth".to_owned();
-    assert_eq!(error(&other_audience, NOW), Some(TokenError::Audience));
+    assert_eq!(
+        verification_error(&other_audience, NOW),
+        Some(TokenError::Audience)
+    );
 
     // Tokens for an application's API are also checked for expiry and issuer.
     let token = ResourceClaims::from(good)
@@ -397,35 +379,41 @@ fn oauth_access_token_checks_expiry_issuer_and_audience() {
         .unwrap();
     let is_valid =
         |issuer, now_s| ResourceClaims::verify(&token, &fixture.keys, &[], issuer, now_s).is_some();
-    assert!(is_valid(EXPECTED.issuer, NOW + 299));
-    assert!(!is_valid(EXPECTED.issuer, NOW + 300));
+    assert!(is_valid(EXPECTED.issuer, EXPIRY - 1));
+    assert!(!is_valid(EXPECTED.issuer, EXPIRY));
     assert!(!is_valid("https://other.test", NOW));
 }
 
 #[test]
 fn vm_token_checks_expiry_issuer_and_audience() {
     let fixture = new_fixture();
-    let error = |iss, aud, now_s| {
+    let verification_error = |iss, aud, now_s| {
         let claims = VmClaims {
             iss,
             sub: "1",
             aud,
             iat: NOW,
-            exp: NOW + 300,
+            exp: EXPIRY,
             project: "default",
             name: "web",
         };
         let token = sign_for_vm(&claims, &fixture.key).unwrap();
         verify_vm_token(&token, &fixture.keys, EXPECTED, now_s).err()
     };
-    assert_eq!(error(EXPECTED.issuer, EXPECTED.audience, NOW + 299), None);
     assert_eq!(
-        error(EXPECTED.issuer, EXPECTED.audience, NOW + 300),
+        verification_error(EXPECTED.issuer, EXPECTED.audience, EXPIRY - 1),
+        None
+    );
+    assert_eq!(
+        verification_error(EXPECTED.issuer, EXPECTED.audience, EXPIRY),
         Some(TokenError::Expired)
     );
-    assert_eq!(error(EXPECTED.issuer, "other", NOW), Some(TokenError::Audience));
     assert_eq!(
-        error("https://other.test", EXPECTED.audience, NOW),
+        verification_error(EXPECTED.issuer, "other", NOW),
+        Some(TokenError::Audience)
+    );
+    assert_eq!(
+        verification_error("https://other.test", EXPECTED.audience, NOW),
         Some(TokenError::Issuer)
     );
 }

@@ -21,6 +21,8 @@ struct Vector {
     assertion: [&'static str; 3],
 }
 
+/// The signature counter in every vector.
+const VECTOR_COUNTER: u32 = 0;
 const RP_ID_HASH: &str = "bfabc37432958b063360d3ad6461c9c4735ae7f8edd46592a5e0f01452b2e4b5";
 
 /// Sections 16.2 (ES256) and 16.11 (Ed25519). All are for `example.org`.
@@ -90,7 +92,7 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
                 signature,
             )
         };
-        assert_eq!(check(&client, &authenticator, &signature), Ok(0));
+        assert_eq!(check(&client, &authenticator, &signature), Ok(VECTOR_COUNTER));
         // Flip one bit of each byte of the client data, the authenticator data and the signature.
         for part in 0..3 {
             let parts = [&client, &authenticator, &signature];
@@ -108,7 +110,7 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
         let result = verify(
             &expectation_for(&challenge),
             &other.key,
-            0,
+            VECTOR_COUNTER,
             &client,
             &authenticator,
             &signature,
@@ -151,11 +153,11 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
     let random = aws_lc_rs::rand::SystemRandom::new();
     pair.sign(&RSA_PKCS1_SHA256, &random, &message, &mut signature)
         .unwrap();
-    let check = |counter| {
+    let check = |stored_counter| {
         verify(
             &expectation_for("AAAA"),
             &passkey.key,
-            counter,
+            stored_counter,
             get_data.as_bytes(),
             &authenticator,
             &signature,
@@ -171,11 +173,11 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
     let challenge = challenge(&client);
     let passkey = register_vector(&VECTORS[0]);
     let good = expectation_for(&challenge);
-    let check = |expect: Expectation<'_>, counter| {
+    let check = |expect: Expectation<'_>, stored_counter| {
         verify(
             &expect,
             &passkey.key,
-            counter,
+            stored_counter,
             &client,
             &authenticator,
             &signature,
@@ -212,10 +214,10 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
             PasskeyError::Unverified,
         ),
     ] {
-        assert_eq!(check(expect, 0), Err(error), "{expect:?}");
+        assert_eq!(check(expect, VECTOR_COUNTER), Err(error), "{expect:?}");
     }
     assert_eq!(
-        check(good, 1),
+        check(good, VECTOR_COUNTER + 1),
         Err(PasskeyError::CounterNotIncreased),
         "the counter went backwards"
     );
@@ -230,7 +232,7 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
     let framed_result = verify(
         &good,
         &passkey.key,
-        0,
+        VECTOR_COUNTER,
         framed.as_bytes(),
         &authenticator,
         &signature,

@@ -17,11 +17,48 @@ const ORGANISATION: OrganisationId = OrganisationId::from_uuid(Uuid::from_u128(1
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(2));
 const OTHER_PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(3));
 
-/// A column of the matrix: the user's name, the user's binding, and whether the user is disabled.
-type Column = (String, Option<(Role, Node)>, bool);
+/// The user whose access one column of the matrix shows.
+struct Column {
+    name: String,
+    grant: Option<(Role, Node)>,
+    disabled: bool,
+}
 
-/// Builds a world with one user per role and scope, plus a user bound in another project, an unbound user and
-/// a disabled user.
+fn columns() -> Vec<Column> {
+    let mut columns = Vec::new();
+    let scopes = [
+        ("root", Node::Root),
+        ("org", Node::Organisation(ORGANISATION)),
+        ("proj", Node::Project(PROJECT)),
+    ];
+    for (scope, node) in scopes {
+        for role in Role::ALL {
+            columns.push(Column {
+                name: format!("{scope}-{role}"),
+                grant: Some((role, node)),
+                disabled: false,
+            });
+        }
+    }
+    columns.push(Column {
+        name: "other-admin".to_owned(),
+        grant: Some((Role::Admin, Node::Project(OTHER_PROJECT))),
+        disabled: false,
+    });
+    columns.push(Column {
+        name: "unbound".to_owned(),
+        grant: None,
+        disabled: false,
+    });
+    columns.push(Column {
+        name: "disabled-root-admin".to_owned(),
+        grant: Some((Role::Admin, Node::Root)),
+        disabled: true,
+    });
+    columns
+}
+
+/// Builds a world with one user per column. Returns it with each user's name and subject.
 fn world() -> (World, Vec<(String, Subject)>) {
     let mut world = World::new();
     world.put_organisation(
@@ -41,30 +78,13 @@ fn world() -> (World, Vec<(String, Subject)>) {
             },
         );
     }
-    let mut columns: Vec<Column> = Vec::new();
-    let scopes = [
-        ("root", Node::Root),
-        ("org", Node::Organisation(ORGANISATION)),
-        ("proj", Node::Project(PROJECT)),
-    ];
-    for (scope, node) in scopes {
-        for role in Role::ALL {
-            columns.push((format!("{scope}-{role}"), Some((role, node)), false));
-        }
-    }
-    columns.push((
-        "other-admin".to_owned(),
-        Some((Role::Admin, Node::Project(OTHER_PROJECT))),
-        false,
-    ));
-    columns.push(("unbound".to_owned(), None, false));
-    columns.push((
-        "disabled-root-admin".to_owned(),
-        Some((Role::Admin, Node::Root)),
-        true,
-    ));
     let mut users = Vec::new();
-    for (n, (name, grant, disabled)) in (100_u128..).zip(columns) {
+    for (n, column) in (100_u128..).zip(columns()) {
+        let Column {
+            name,
+            grant,
+            disabled,
+        } = column;
         let id = PrincipalId::from_uuid(Uuid::from_u128(n));
         let subject = Subject::User(id);
         let principal = Principal {

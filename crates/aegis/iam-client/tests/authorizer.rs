@@ -204,12 +204,14 @@ fn a_stale_snapshot_rejects_writes_before_reads() {
         trust_domain: DOMAIN.to_owned(),
         path: "operator/root".to_owned(),
     };
+    let write_limit_s = 5;
+    let read_limit_s = 60;
     for (age_s, allows_writes, allows_reads) in [
         (0, true, true),
-        (5, true, true),
-        (6, false, true),
-        (60, false, true),
-        (61, false, false),
+        (write_limit_s, true, true),
+        (write_limit_s + 1, false, true),
+        (read_limit_s, false, true),
+        (read_limit_s + 1, false, false),
     ] {
         let authorizer = Authorizer::from_snapshot(config(), Snapshot::empty(), Duration::from_secs(age_s));
         let actor = authorizer.authenticate_peer(&root).unwrap();

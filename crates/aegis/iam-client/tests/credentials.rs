@@ -17,6 +17,8 @@ use serde_json::json;
 use uuid::Uuid;
 
 const NOW_S: u64 = 1_800_000_000;
+/// How long after `NOW_S` a former issuer or an expiring API key stays valid.
+const LIFETIME_S: u64 = 100;
 
 fn at(time_s: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)
@@ -75,8 +77,12 @@ impl Fixture {
         self.world.authorizer().authenticate(token, at(NOW_S + after_s))
     }
 
+    fn authn_error(&self, token: &str) -> Option<AuthnError> {
+        self.authn_error_after(token, 0)
+    }
+
     /// Returns the error from authenticating `token` at `after_s` seconds after `NOW_S`, if any.
-    fn authn_error(&self, token: &str, after_s: u64) -> Option<AuthnError> {
+    fn authn_error_after(&self, token: &str, after_s: u64) -> Option<AuthnError> {
         self.authenticate(token, after_s).err()
     }
 }
@@ -113,19 +119,19 @@ fn each_service_accepts_only_its_audiences() {
 fn another_issuer_is_accepted_only_while_published() {
     let fixture = Fixture::new();
     let token_of_issuer = |url: &str| fixture.token(|claims| url.clone_into(&mut claims.iss));
-    let record = json!({"v": 1, "url": "https://former.test", "expires_s": NOW_S + 100});
+    let record = json!({"v": 1, "url": "https://former.test", "expires_s": NOW_S + LIFETIME_S});
     put(&fixture.world, &format!("{PUBLIC_PREFIX}issuers/former"), &record);
     let issuer_error = Some(AuthnError::Token(TokenError::Issuer));
     assert_eq!(
-        fixture.authn_error(&token_of_issuer("https://former.test"), 99),
+        fixture.authn_error_after(&token_of_issuer("https://former.test"), LIFETIME_S - 1),
         None
     );
     assert_eq!(
-        fixture.authn_error(&token_of_issuer("https://former.test"), 100),
+        fixture.authn_error_after(&token_of_issuer("https://former.test"), LIFETIME_S),
         issuer_error
     );
     assert_eq!(
-        fixture.authn_error(&token_of_issuer("https://other.test"), 0),
+        fixture.authn_error(&token_of_issuer("https://other.test")),
         issuer_error
     );
 }
@@ -136,7 +142,7 @@ fn a_token_is_rejected_if_its_session_ended_or_the_revocation_list_is_unreadable
     let session = Uuid::now_v7();
     let revoked_token = fixture.token_from(TokenSource::Session(session));
     let other_token = fixture.token_from(TokenSource::Session(Uuid::now_v7()));
-    assert_eq!(fixture.authn_error(&revoked_token, 0), None);
+    assert_eq!(fixture.authn_error(&revoked_token), None);
 
     let key = format!("{REVOCATIONS}{}", fixture.ada);
     let mut list = RevocationList::default();
@@ -144,22 +150,28 @@ fn a_token_is_rejected_if_its_session_ended_or_the_revocation_list_is_unreadable
     // A later entry must not displace one whose tokens may still be valid.
     list.add(Uuid::now_v7(), NOW_S + 600);
     put(&fixture.world, &key, &list);
-    assert_eq!(fixture.authn_error(&revoked_token, 0), Some(AuthnError::Revoked));
-    assert_eq!(fixture.authn_error(&other_token, 0), None);
+    assert_eq!(fixture.authn_error(&revoked_token), Some(AuthnError::Revoked));
+    assert_eq!(fixture.authn_error(&other_token), None);
 
     put(&fixture.world, &key, &json!({"v": 1}));
-    assert_eq!(fixture.authn_error(&other_token, 0), Some(AuthnError::Revoked));
+    assert_eq!(fixture.authn_error(&other_token), Some(AuthnError::Revoked));
 }
 
 #[test]
 fn a_token_is_rejected_once_its_api_key_expires_or_is_revoked() {
     let fixture = Fixture::new();
-    let (id, _) = fixture.world.api_key(fixture.ada, None, NOW_S + 100).unwrap();
+    let (id, _) = fixture
+        .world
+        .api_key(fixture.ada, None, NOW_S + LIFETIME_S)
+        .unwrap();
     let token = fixture.token_from(TokenSource::ApiKey(id));
-    assert_eq!(fixture.authn_error(&token, 99), None);
-    assert_eq!(fixture.authn_error(&token, 100), Some(AuthnError::Key));
+    assert_eq!(fixture.authn_error_after(&token, LIFETIME_S - 1), None);
+    assert_eq!(
+        fixture.authn_error_after(&token, LIFETIME_S),
+        Some(AuthnError::Key)
+    );
     fixture.world.revoke_api_key(id);
-    assert_eq!(fixture.authn_error(&token, 0), Some(AuthnError::Key));
+    assert_eq!(fixture.authn_error(&token), Some(AuthnError::Key));
 }
 
 #[test]
@@ -167,16 +179,23 @@ fn disabling_or_a_new_epoch_revokes_tokens_and_keys() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
     let (_, key) = fixture.world.api_key(fixture.ada, None, u64::MAX).unwrap();
-    for (disabled, epoch, is_refused) in [(true, 0, true), (false, 1, true), (false, 0, false)] {
+    for (disabled, epoch, is_refused) in [
+        // Ada is disabled.
+        (true, 0, true),
+        // Her epoch is newer than that of her credentials.
+        (false, 1, true),
+        // With both changes undone, the credentials work again.
+        (false, 0, false),
+    ] {
         let record = json!({"v": 1, "kind": "user", "name": "ada", "disabled": disabled, "epoch": epoch});
         put(&fixture.world, &principal_key(fixture.ada), &record);
         assert_eq!(
-            fixture.authn_error(&token, 0),
+            fixture.authn_error(&token),
             is_refused.then_some(AuthnError::Revoked),
             "{record}"
         );
         assert_eq!(
-            fixture.authn_error(&key, 0),
+            fixture.authn_error(&key),
             is_refused.then_some(AuthnError::Key),
             "{record}"
         );
@@ -212,14 +231,14 @@ fn a_scope_restricts_the_token_and_a_malformed_scope_is_rejected() {
 fn deleting_a_signing_key_invalidates_its_tokens() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
-    assert_eq!(fixture.authn_error(&token, 0), None);
+    assert_eq!(fixture.authn_error(&token), None);
     let authorizer = fixture.world.authorizer();
     authorizer.apply(
         authorizer.revision() + 1,
         [(signing_key_key("own").as_str(), None)],
     );
     assert_eq!(
-        fixture.authn_error(&token, 0),
+        fixture.authn_error(&token),
         Some(AuthnError::Token(TokenError::UnknownKey))
     );
 }

@@ -5,6 +5,9 @@ use serde_json::{Value, json};
 use crate::common::relying_party::call;
 use crate::common::{Server, bootstrapped};
 
+const ALLOWED: bool = true;
+const DENIED: bool = false;
+
 /// A server with the scenario's data: the application `archive`, its two records, and the users alice and bob.
 struct Fixture {
     server: Server,
@@ -117,32 +120,33 @@ async fn certification_basic_and_batch() {
     let record_1 = record("record-1");
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
     let admin = |user: &Value| with_properties(user.clone(), json!({"role": "admin"}));
-    let delete = |soft: bool| with_properties(action("delete"), json!({"soft": soft}));
+    let soft_delete = with_properties(action("delete"), json!({"soft": true}));
+    let hard_delete = with_properties(action("delete"), json!({"soft": false}));
 
     let cases = [
-        (&alice, &read, &record_1, true),
-        (&alice, &write, &record_1, true),
-        (&bob, &read, &record_1, true),
-        (&bob, &write, &record_1, false),
+        (&alice, &read, &record_1, ALLOWED),
+        (&alice, &write, &record_1, ALLOWED),
+        (&bob, &read, &record_1, ALLOWED),
+        (&bob, &write, &record_1, DENIED),
         // Alice may write an archived record only with the property `role: admin`.
-        (&alice, &write, &archived, false),
-        (&admin(&bob), &write, &archived, true),
-        (&admin(&alice), &write, &archived, true),
-        (&alice, &delete(true), &record_1, true),
-        (&alice, &delete(false), &record_1, false),
+        (&alice, &write, &archived, DENIED),
+        (&admin(&bob), &write, &archived, ALLOWED),
+        (&admin(&alice), &write, &archived, ALLOWED),
+        (&alice, &soft_delete, &record_1, ALLOWED),
+        (&alice, &hard_delete, &record_1, DENIED),
         // A property in the request overrides the registered tag.
         (
             &alice,
             &write,
             &with_properties(record_1.clone(), json!({"status": "archived"})),
-            false,
+            DENIED,
         ),
         // A resource's property cannot pose as the subject's.
         (
             &alice,
             &write,
             &with_properties(record("record-2"), json!({"subject.role": "admin"})),
-            false,
+            DENIED,
         ),
     ];
     for (subject, action, resource, expected) in cases {
@@ -166,19 +170,7 @@ async fn certification_basic_and_batch() {
         json!(cases.map(|(.., expected)| expected))
     );
 
-    // Certification case c-3-4-1: an invalid item is denied, and the others are evaluated.
-    let items = json!([{"resource": record_1}, {}, {"resource": {"id": "record-1"}}, {"resource": record_1, "action": {}}, {"resource": record_1}]);
-    let batch = fixture
-        .access(
-            "evaluations",
-            json!({"subject": alice, "action": read, "evaluations": items}),
-        )
-        .await;
-    assert_eq!(
-        column(&batch["evaluations"], "decision"),
-        json!([true, false, false, false, true])
-    );
-    assert_eq!(batch["evaluations"][1]["context"]["error"]["status"], 400);
+    check_invalid_batch_items(&fixture, &alice, &read, &record_1).await;
 
     // Without a list of evaluations, the batch endpoint evaluates a single request.
     assert_eq!(
@@ -188,18 +180,38 @@ async fn certification_basic_and_batch() {
         true
     );
 
-    // Malformed requests are rejected.
+    check_malformed_requests(&fixture, &alice, &read, &record_1).await;
+}
+
+/// Certification case c-3-4-1: an invalid item is denied, and the others are evaluated.
+async fn check_invalid_batch_items(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
+    let items = json!([{"resource": record_1}, {}, {"resource": {"id": "record-1"}}, {"resource": record_1, "action": {}}, {"resource": record_1}]);
+    let batch = fixture
+        .access(
+            "evaluations",
+            json!({"subject": alice, "action": read, "evaluations": items}),
+        )
+        .await;
+    assert_eq!(
+        column(&batch["evaluations"], "decision"),
+        json!([ALLOWED, DENIED, DENIED, DENIED, ALLOWED])
+    );
+    assert_eq!(batch["evaluations"][1]["context"]["error"]["status"], 400);
+}
+
+/// Malformed requests are rejected.
+async fn check_malformed_requests(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
     for path in ["/access/v1/evaluation", "/access/v1/evaluations"] {
         for body in [
-            request(&json!("alice"), &read, &record_1),
-            request(&alice, &json!({"name": 1}), &record_1),
+            request(&json!("alice"), read, record_1),
+            request(alice, &json!({"name": 1}), record_1),
             json!({}),
         ] {
             fixture.expect_status(400, "POST", path, body).await;
         }
         let auth = crate::common::RequestAuth::Token(fixture.root.clone());
         for (content, body) in [
-            ("text/plain", request(&alice, &read, &record_1).to_string()),
+            ("text/plain", request(alice, read, record_1).to_string()),
             ("application/json", String::new()),
         ] {
             let response = fixture.server.send("POST", path, &auth, content, body).await;
@@ -217,7 +229,7 @@ async fn certification_search() {
     let record_1 = record("record-1");
     let users = json!({"type": "user"});
     let records = json!({"type": "record"});
-    let none = Value::Null;
+    let no_action = Value::Null;
     let bob = with_properties(user("bob"), json!({"role": "admin"}));
     let archived = with_properties(record("record-2"), json!({"status": "archived"}));
 
@@ -252,15 +264,19 @@ async fn certification_search() {
         ("resource", request(&bob, &write, &records), json!(["record-2"])),
         (
             "action",
-            request(&alice, &none, &record_1),
+            request(&alice, &no_action, &record_1),
             json!(["read", "write"]),
         ),
         (
             "action",
-            request(&bob, &none, &archived),
+            request(&bob, &no_action, &archived),
             json!(["read", "write"]),
         ),
-        ("action", request(&user("nobody"), &none, &record_1), json!([])),
+        (
+            "action",
+            request(&user("nobody"), &no_action, &record_1),
+            json!([]),
+        ),
     ] {
         // Searches are not paginated, so the limit has no effect.
         body["page"] = json!({"limit": 1});
@@ -276,10 +292,10 @@ async fn certification_search() {
     // Certification case c-4-7: only the entity that is searched for may lack its ID.
     for (search, body) in [
         ("subject", request(&users, &read, &records)),
-        ("subject", request(&users, &none, &record_1)),
+        ("subject", request(&users, &no_action, &record_1)),
         ("resource", request(&users, &read, &records)),
-        ("action", request(&users, &none, &record_1)),
-        ("action", request(&alice, &none, &records)),
+        ("action", request(&users, &no_action, &record_1)),
+        ("action", request(&alice, &no_action, &records)),
     ] {
         fixture
             .expect_status(400, "POST", &format!("/access/v1/search/{search}"), body)
@@ -294,28 +310,38 @@ async fn application_permissions_behave_like_built_in_ones() {
     let read = action("read");
     let record_1 = record("record-1");
 
-    // A request may name a user by ID, an action by its full name, and an unregistered resource.
-    let sub = fixture
+    check_alternative_names(&fixture, &record_1).await;
+    check_ambiguous_type(&fixture, &alice, &read, &record_1).await;
+    check_denies_and_boundaries(&fixture, &alice, &read, &record_1).await;
+    check_roles_keep_actions_defined(&fixture).await;
+    check_invalid_definitions(&fixture).await;
+}
+
+/// A request may name a user by ID, an action by its full name, and an unregistered resource.
+async fn check_alternative_names(fixture: &Fixture, record_1: &Value) {
+    let alice_id = fixture
         .expect_status(200, "GET", "/v1/users/alice", Value::Null)
         .await["id"]
         .clone();
     assert!(
         fixture
             .allows(
-                &user(sub.as_str().unwrap()),
+                &user(alice_id.as_str().unwrap()),
                 &action("archive.record.read"),
                 &record("unlisted")
             )
             .await
     );
-    assert!(!fixture.allows(&user("root"), &action("shred"), &record_1).await);
+    assert!(!fixture.allows(&user("root"), &action("shred"), record_1).await);
     let check = json!({"subject": "user/alice", "action": "archive.record.read", "on": "project/default"});
     assert_eq!(
         fixture.expect_status(200, "POST", "/v1/check", check).await["allowed"],
         true
     );
+}
 
-    // A type that two applications define must be qualified.
+/// A type that two applications define must be qualified.
+async fn check_ambiguous_type(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
     fixture
         .expect_status(
             200,
@@ -324,11 +350,11 @@ async fn application_permissions_behave_like_built_in_ones() {
             json!({"actions": ["record.read"]}),
         )
         .await;
-    assert!(!fixture.allows(&alice, &read, &record_1).await);
-    for (kind, expected) in [("archive.record", true), ("music.record", false)] {
+    assert!(!fixture.allows(alice, read, record_1).await);
+    for (kind, expected) in [("archive.record", ALLOWED), ("music.record", DENIED)] {
         assert_eq!(
             fixture
-                .allows(&alice, &read, &json!({"type": kind, "id": "x"}))
+                .allows(alice, read, &json!({"type": kind, "id": "x"}))
                 .await,
             expected
         );
@@ -336,21 +362,25 @@ async fn application_permissions_behave_like_built_in_ones() {
     fixture
         .expect_status(204, "DELETE", "/v1/applications/music", Value::Null)
         .await;
+}
 
-    // Deny policies and permission boundaries apply.
+/// Deny policies and permission boundaries apply.
+async fn check_denies_and_boundaries(fixture: &Fixture, alice: &Value, read: &Value, record_1: &Value) {
     let deny =
         json!({"on": "project/default", "actions": ["archive.record.read"], "subjects": ["user/alice"]});
     fixture.expect_status(201, "POST", "/v1/denies", deny).await;
-    assert!(!fixture.allows(&alice, &read, &record_1).await);
-    assert!(fixture.allows(&alice, &action("write"), &record_1).await);
-    assert!(fixture.allows(&user("bob"), &read, &record_1).await);
+    assert!(!fixture.allows(alice, read, record_1).await);
+    assert!(fixture.allows(alice, &action("write"), record_1).await);
+    assert!(fixture.allows(&user("bob"), read, record_1).await);
     let boundary = json!({"subject": "user/bob", "limit": {"role": "operator", "on": "root"}});
     fixture
         .expect_status(200, "PUT", "/v1/boundaries", boundary)
         .await;
-    assert!(!fixture.allows(&user("bob"), &read, &record_1).await);
+    assert!(!fixture.allows(&user("bob"), read, record_1).await);
+}
 
-    // A role can contain only defined actions, and actions that a role contains cannot be removed.
+/// A role can contain only defined actions, and actions that a role contains cannot be removed.
+async fn check_roles_keep_actions_defined(fixture: &Fixture) {
     fixture
         .expect_status(
             400,
@@ -370,8 +400,10 @@ async fn application_permissions_behave_like_built_in_ones() {
             json!({"actions": ["record.read"]}),
         )
         .await;
+}
 
-    // Invalid definitions are rejected.
+/// Invalid definitions are rejected.
+async fn check_invalid_definitions(fixture: &Fixture) {
     for (name, body) in [
         // The name of one of Hearth's services.
         ("iam", json!({"actions": ["user.create"]})),

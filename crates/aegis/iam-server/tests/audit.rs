@@ -11,15 +11,25 @@ use crate::common;
 use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped, memory_store};
 use iam_client::trail::{ExportHeader, LogKey, Tree, verify_export};
 use iam_server::app::AuditLimits;
-use iam_server::store::Commit;
+use iam_server::store::{Commit, StoredEntry};
 use serde_json::{Value, json};
 
 const RECORDS: &str = "/aegis/v1/trail/records/";
 /// Debian's interpreter, which can import the modules installed with apt.
 const PYTHON: &str = "/usr/bin/python3";
 
-/// Returns the audit log in the format of `hearth audit export`, its public key and its checkpoint.
-async fn export(server: &Server, root: &str) -> (String, String, String) {
+/// Audit records expire in batches of this size.
+const EXPIRY_BATCH: usize = 256;
+
+struct Export {
+    /// The audit log in the format of `hearth audit export`.
+    log: String,
+    /// The public key that verifies checkpoints.
+    key: String,
+    checkpoint: String,
+}
+
+async fn export(server: &Server, root: &str) -> Export {
     let state = server.get("/v1/audit/checkpoint", root).await;
     let start: Tree = serde_json::from_value(state.json()["start"].clone()).unwrap();
     let mut next = start.size();
@@ -38,7 +48,11 @@ async fn export(server: &Server, root: &str) -> (String, String, String) {
         next = last["n"].as_u64().unwrap() + 1;
     }
     let checkpoint = state.str("/checkpoint");
-    (text + "\n" + &checkpoint, state.str("/key"), checkpoint)
+    Export {
+        log: text + "\n" + &checkpoint,
+        key: state.str("/key"),
+        checkpoint,
+    }
 }
 
 /// Runs the Rust and Python verifiers and asserts that they agree. Returns their error messages if the log is
@@ -97,40 +111,69 @@ async fn server_with_role() -> (Server, String) {
     (server, root)
 }
 
+fn text(value: &[u8]) -> String {
+    String::from_utf8(value.to_vec()).unwrap()
+}
+
+/// Builds a commit that stores each text as it is, without encoding it as JSON.
+fn raw_commit(puts: Vec<(&String, String)>) -> Commit {
+    Commit {
+        puts: puts
+            .into_iter()
+            .map(|(key, value)| (key.clone(), value.into_bytes()))
+            .collect(),
+        ..Commit::default()
+    }
+}
+
+fn attribute_to_eve(record: &[u8]) -> String {
+    text(record).replace("\"root\"", "\"eve\"")
+}
+
 #[tokio::test]
 async fn both_verifiers_detect_tampering() {
     let (server, root) = server_with_role().await;
     for n in 0..5 {
         update_role(&server, &root, n).await;
     }
-    let (_, key, early_checkpoint) = export(&server, &root).await;
+    let Export {
+        key,
+        checkpoint: early_checkpoint,
+        ..
+    } = export(&server, &root).await;
     for n in 0..5 {
         update_role(&server, &root, n).await;
     }
-    let (log, _, late_checkpoint) = export(&server, &root).await;
+    let Export {
+        log,
+        checkpoint: late_checkpoint,
+        ..
+    } = export(&server, &root).await;
     assert_eq!(verify(&log, &key, None), Ok(()));
     assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
 
+    let last = memory_store(&server).list(RECORDS).await.unwrap().pop().unwrap();
+    check_modified_records_are_detected(&server, &root, &key, &last).await;
+
+    let restored = export(&server, &root).await.log;
+    assert_eq!(verify(&restored, &key, Some(&late_checkpoint)), Ok(()));
+
+    check_planted_record_blocks_changes(&server, &root, &late_checkpoint, &last).await;
+    check_rollback_is_detected(&log, &key, &early_checkpoint, &late_checkpoint);
+}
+
+async fn check_modified_records_are_detected(server: &Server, root: &str, key: &str, last: &StoredEntry) {
     // Each modification of the stored records causes its own error, and is then undone.
-    let store = memory_store(&server);
+    let store = memory_store(server);
     let record = async |n: usize| store.list(RECORDS).await.unwrap()[n].clone();
     let record_3 = record(3).await;
     let record_4 = record(4).await;
-    let last = store.list(RECORDS).await.unwrap().pop().unwrap();
-    let text = |value: &[u8]| String::from_utf8(value.to_vec()).unwrap();
-    let raw_commit = |puts: Vec<(&String, String)>| Commit {
-        puts: puts
-            .into_iter()
-            .map(|(key, value)| (key.clone(), value.into_bytes()))
-            .collect(),
-        ..Commit::default()
-    };
-    let forge = |value: &[u8]| text(value).replace("\"root\"", "\"eve\"");
 
+    // Each row has the error that the verifiers must report, and its cause.
     let tamperings = [
         (
             "record 3 was changed",
-            raw_commit(vec![(&record_3.key, forge(&record_3.value))]),
+            raw_commit(vec![(&record_3.key, attribute_to_eve(&record_3.value))]),
         ),
         ("found record 4", Commit::default().delete(&record_3.key)),
         (
@@ -143,46 +186,54 @@ async fn both_verifiers_detect_tampering() {
         ("were signed", Commit::default().delete(&last.key)),
         (
             "not those that were signed",
-            raw_commit(vec![(&last.key, forge(&last.value))]),
+            raw_commit(vec![(&last.key, attribute_to_eve(&last.value))]),
         ),
     ];
     for (expected, tampering) in tamperings {
         let before = server.store.dump();
         store.commit(tampering).await.unwrap();
-        let (tampered, ..) = export(&server, &root).await;
-        let error = verify(&tampered, &key, None).unwrap_err();
+        let tampered = export(server, root).await.log;
+        let error = verify(&tampered, key, None).unwrap_err();
         assert!(error.contains(expected), "{expected}: {error}");
         for stored in before.iter().filter(|stored| stored.key.starts_with(RECORDS)) {
             let rollback = raw_commit(vec![(&stored.key, text(&stored.value))]);
             store.commit(rollback).await.unwrap();
         }
     }
-    let (restored, ..) = export(&server, &root).await;
-    assert_eq!(verify(&restored, &key, Some(&late_checkpoint)), Ok(()));
+}
 
-    // A record planted after the last signed one is neither signed nor overwritten: changes fail until it is
-    // removed.
-    let planted_key = format!("{RECORDS}{:016x}", checkpoint_size(&late_checkpoint));
+/// A record planted after the last signed one is neither signed nor overwritten: changes fail until it is
+/// removed.
+async fn check_planted_record_blocks_changes(
+    server: &Server,
+    root: &str,
+    late_checkpoint: &str,
+    last: &StoredEntry,
+) {
+    let store = memory_store(server);
+    let planted_key = format!("{RECORDS}{:016x}", checkpoint_size(late_checkpoint));
     store
-        .commit(raw_commit(vec![(&planted_key, forge(&last.value))]))
+        .commit(raw_commit(vec![(&planted_key, attribute_to_eve(&last.value))]))
         .await
         .unwrap();
     let new_role = json!({"name": "more", "actions": ["vmc.vm.get"]});
-    let refused = server.post("/v1/roles", Some(&root), &new_role).await;
+    let refused = server.post("/v1/roles", Some(root), &new_role).await;
     assert_eq!(refused.status, 500, "{}", refused.text);
     assert_eq!(refused.str("/error/kind"), "data_loss", "{}", refused.text);
     store
         .commit(Commit::default().delete(&planted_key))
         .await
         .unwrap();
-    update_role(&server, &root, 0).await;
+    update_role(server, root, 0).await;
+}
 
-    // An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
+/// An older, correctly signed copy of the log is detected only by a verifier that has a later checkpoint.
+fn check_rollback_is_detected(log: &str, key: &str, early_checkpoint: &str, late_checkpoint: &str) {
     let lines: Vec<_> = log.lines().collect();
-    let size = checkpoint_size(&early_checkpoint);
-    let rollback = lines[..=size].join("\n") + "\n\n" + &early_checkpoint;
-    assert_eq!(verify(&rollback, &key, None), Ok(()));
-    let error = verify(&rollback, &key, Some(&late_checkpoint)).unwrap_err();
+    let size = checkpoint_size(early_checkpoint);
+    let rollback = lines[..=size].join("\n") + "\n\n" + early_checkpoint;
+    assert_eq!(verify(&rollback, key, None), Ok(()));
+    let error = verify(&rollback, key, Some(late_checkpoint)).unwrap_err();
     assert!(error.contains("it was rolled back"), "{error}");
 }
 
@@ -332,7 +383,7 @@ async fn concurrent_servers_write_one_consistent_log() {
 
     let after = record_count(&server).await;
     assert_eq!(after - before, created);
-    let (log, key, _) = export(&server, &root).await;
+    let Export { log, key, .. } = export(&server, &root).await;
     assert_eq!(verify(&log, &key, None), Ok(()));
 }
 
@@ -341,7 +392,11 @@ async fn concurrent_servers_write_one_consistent_log() {
 #[tokio::test]
 async fn deleting_the_oldest_records_is_detected() {
     let (server, root) = server_with_role().await;
-    let (_, key, early_checkpoint) = export(&server, &root).await;
+    let Export {
+        key,
+        checkpoint: early_checkpoint,
+        ..
+    } = export(&server, &root).await;
     let store = memory_store(&server);
     let mut tree = Tree::default();
     let mut truncation = Commit::default();
@@ -352,7 +407,7 @@ async fn deleting_the_oldest_records_is_detected() {
     let start = json!({"v": 1, "tree": tree});
     let truncation = truncation.put("/aegis/v1/trail/start", &start);
     store.commit(truncation).await.unwrap();
-    let (log, ..) = export(&server, &root).await;
+    let log = export(&server, &root).await.log;
     let error = verify(&log, &key, Some(&early_checkpoint)).unwrap_err();
     assert!(error.contains("before 2 are missing"), "{error}");
 }
@@ -370,19 +425,47 @@ fn checkpoint_size(checkpoint: &str) -> usize {
 async fn old_records_expire_and_the_rest_still_verifies() {
     let (server, root) = server_with_role().await;
     let started_at = Instant::now();
-    for n in 0..256 {
+    for n in 0..EXPIRY_BATCH {
         update_role(&server, &root, n).await;
     }
-    println!("an audited action takes {:?}", started_at.elapsed() / 256);
-    let (_, key, early_checkpoint) = export(&server, &root).await;
+    println!(
+        "an audited action takes {:?}",
+        started_at.elapsed() / EXPIRY_BATCH as u32
+    );
+    let Export {
+        key,
+        checkpoint: early_checkpoint,
+        ..
+    } = export(&server, &root).await;
     assert_eq!(
         server.aegis.maintain_audit_log().await.unwrap(),
         0,
         "nothing is old enough"
     );
 
-    // A tampered record does not expire, however old its timestamp is.
-    let records = memory_store(&server);
+    check_tampered_record_does_not_expire(&server).await;
+
+    // With the record restored, the expiry succeeds and is itself recorded.
+    assert_eq!(
+        server.aegis.expire_audit_records(u64::MAX).await.unwrap(),
+        EXPIRY_BATCH as u64
+    );
+    assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
+    update_role(&server, &root, 0).await;
+    let log = export(&server, &root).await.log;
+    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+    let expiry_records = server.get("/v1/audit?action=audit.forget", &root).await;
+    assert_eq!(expiry_records.str("/items/0/detail"), "records 0 to 255");
+
+    check_legacy_record_is_imported(&server, &root).await;
+
+    let log = export(&server, &root).await.log;
+    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
+}
+
+/// A tampered record does not expire, however old its timestamp is.
+async fn check_tampered_record_does_not_expire(server: &Server) {
+    let records = memory_store(server);
     let record_3 = records.list(RECORDS).await.unwrap().swap_remove(3);
     let mut changed: Value = record_3.read().unwrap();
     changed["time_ms"] = json!(1);
@@ -392,20 +475,13 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     let mut rollback = Commit::default();
     rollback.puts.push((record_3.key, record_3.value));
     records.commit(rollback).await.unwrap();
+}
 
-    // With the record restored, the expiry succeeds and is itself recorded.
-    assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 256);
-    assert_eq!(server.aegis.expire_audit_records(u64::MAX).await.unwrap(), 0);
-    update_role(&server, &root, 0).await;
-    let (log, _, _) = export(&server, &root).await;
-    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
-    let expiry_records = server.get("/v1/audit?action=audit.forget", &root).await;
-    assert_eq!(expiry_records.str("/items/0/detail"), "records 0 to 255");
-
-    // A record that an older release left outside the log is imported exactly once.
+/// A record that an older release left outside the log is imported exactly once.
+async fn check_legacy_record_is_imported(server: &Server, root: &str) {
     let legacy_record = json!({"v": 1, "time_ms": 5, "actor": "user/x", "actor_name": "old", "action": "iam.user.create",
         "target": "user/y", "request_id": "", "detail": "before"});
-    let store = memory_store(&server);
+    let store = memory_store(server);
     let legacy_key = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
     let junk = "/aegis/v1/audit/0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2c";
     let legacy_commit = Commit::default()
@@ -414,21 +490,36 @@ async fn old_records_expire_and_the_rest_still_verifies() {
     store.commit(legacy_commit).await.unwrap();
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 1);
     assert_eq!(server.aegis.maintain_audit_log().await.unwrap(), 0);
-    let adopted = server.get("/v1/audit?actor=old", &root).await;
+    let adopted = server.get("/v1/audit?actor=old", root).await;
     assert_eq!(adopted.str("/items/0/detail"), "before");
     assert_eq!(adopted.json()["items"][0]["time_ms"].as_u64(), Some(5));
     assert!(
         adopted.json()["items"][0]["adopted_ms"].is_u64(),
         "the record is not marked as imported"
     );
-    let (log, ..) = export(&server, &root).await;
-    assert_eq!(verify(&log, &key, Some(&early_checkpoint)), Ok(()));
 }
 
+/// A user whose actions a service reports, and how long ago they took place.
+struct Actor {
+    name: &'static str,
+    age_ms: u64,
+}
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+/// An ordinary user with old records.
+const ADA: Actor = Actor {
+    name: "ada",
+    age_ms: 30 * DAY_MS,
+};
+/// The user who floods the log.
+const EVE: Actor = Actor {
+    name: "eve",
+    age_ms: 0,
+};
+
 /// Puts `count` records into a service's outbox and returns whether Aegis collected all of them.
-/// Ada's records are 30 days old; those of other users are new.
-async fn submit_records(server: &Server, user: &str, count: usize) -> bool {
-    let age_ms = if user == "ada" { 30 * 24 * 3600 * 1000 } else { 0 };
+async fn submit_records(server: &Server, actor: Actor, count: usize) -> bool {
+    let Actor { name: user, age_ms } = actor;
     let event = json!({"time_ms": iam_server::app::now_ms() - age_ms, "actor": format!("user/{user}"), "actor_name": user, "action": "vmc.vm.stop"});
     let mut commit = Commit::default();
     for events in vec![event; count].chunks(32) {
@@ -447,9 +538,9 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
         in_chainfire: 1024,
     };
     assert_eq!(server.aegis.trim_audit(limits).await.unwrap(), 0);
-    assert!(submit_records(&server, "ada", 5).await);
+    assert!(submit_records(&server, ADA, 5).await);
     for _ in 0..2 {
-        assert!(submit_records(&server, "eve", 1500).await);
+        assert!(submit_records(&server, EVE, 1500).await);
         assert!(server.aegis.trim_audit(limits).await.unwrap() > 0);
         assert!(record_count(&server).await <= 1024);
         let recent = server.get("/v1/audit?action=iam.role.create", &root).await;
@@ -458,7 +549,7 @@ async fn flood_stays_within_the_limit_and_keeps_other_users_records() {
         assert_eq!(retained["items"].as_array().unwrap().len(), 5);
         // Ada's records were among the first, and survived by being appended again.
         assert!(retained["items"][0]["original_id"].as_u64().unwrap() < 20);
-        let (log, key, _) = export(&server, &root).await;
+        let Export { log, key, .. } = export(&server, &root).await;
         assert_eq!(verify(&log, &key, None), Ok(()));
     }
 }
@@ -472,27 +563,29 @@ async fn only_the_flooding_user_is_delayed_while_archiving_is_unavailable() {
     };
     server.aegis.trim_audit(limits).await.unwrap();
     // This server has no archive, so eve's flood leaves Chainfire far above its limit.
-    assert!(submit_records(&server, "eve", 2100).await);
+    assert!(submit_records(&server, EVE, 2100).await);
     server.aegis.trim_audit(limits).await.unwrap();
 
     // Eve's next seven records stay in the outbox; those of ada and root are written.
     let before = record_count(&server).await;
-    assert!(!submit_records(&server, "eve", 7).await);
-    submit_records(&server, "ada", 1).await;
+    let delayed = 7;
+    let written_at_once = 2;
+    assert!(!submit_records(&server, EVE, delayed).await);
+    submit_records(&server, ADA, 1).await;
     update_role(&server, &root, 0).await;
-    assert_eq!(record_count(&server).await, before + 2);
+    assert_eq!(record_count(&server).await, before + written_at_once);
 
     // Once there is room, eve's records follow.
     limits.in_chainfire = limits.total;
     server.aegis.trim_audit(limits).await.unwrap();
     assert!(server.aegis.collect_audit_records().await);
-    assert_eq!(record_count(&server).await, before + 9);
+    assert_eq!(record_count(&server).await, before + written_at_once + delayed);
 }
 
 #[tokio::test]
 async fn records_written_before_the_limit_was_set_do_not_count() {
     let (server, _) = server_with_role().await;
-    assert!(submit_records(&server, "ada", 1500).await);
+    assert!(submit_records(&server, ADA, 1500).await);
     let limits = AuditLimits {
         total: 1024,
         in_chainfire: 1024,

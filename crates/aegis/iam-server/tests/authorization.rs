@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use crate::common;
-use crate::common::{PASSWORD, RequestAuth, TOKEN, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, Server, TOKEN, bootstrapped};
 use axum::http::StatusCode;
 use hearth_service::pki::signing_request;
 use serde_json::json;
@@ -157,19 +157,15 @@ async fn group_membership_grants_and_revokes_permissions() {
     server
         .bind(&root, "group/outer", "operator", "project/default")
         .await;
-    let check = async || {
-        let body = json!({"action": "vmc.vm.create", "on": "project/default"});
-        let response = server.post("/v1/check", Some(&ada), &body).await;
-        if response.status != StatusCode::OK {
-            return None;
-        }
-        Some(response.json()["allowed"].as_bool().unwrap())
-    };
-    assert_eq!(check().await, Some(true));
+    let create_vm = json!({"action": "vmc.vm.create", "on": "project/default"});
+    let as_member = server.post("/v1/check", Some(&ada), &create_vm).await;
+    assert_eq!(as_member.status, StatusCode::OK);
+    assert_eq!(as_member.json()["allowed"], true);
     assert_eq!(set_members("inner", &[]).await.status, StatusCode::OK);
-    assert_eq!(
-        check().await,
-        None,
+    let after_leaving = server.post("/v1/check", Some(&ada), &create_vm).await;
+    assert_ne!(
+        after_leaving.status,
+        StatusCode::OK,
         "the project must no longer be visible to ada"
     );
     let groups = server.get("/v1/groups", &root).await.json();
@@ -307,14 +303,19 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
     assert_eq!(policy_generation(&after) - policy_generation(&before), 4);
     assert_eq!(audit_record_count(&after) - audit_record_count(&before), 4);
 
-    // Paging returns every record exactly once.
+    let record_count = audit_record_count(&after);
+    check_paging_returns_each_record_once(&server, &root, record_count).await;
+
+    let newest = server.get("/v1/audit?limit=1", &root).await.json();
+    assert_eq!(newest["items"][0]["action"], "iam.binding.delete");
+    assert_eq!(newest["items"][0]["actor_name"], "root");
+}
+
+async fn check_paging_returns_each_record_once(server: &Server, root: &str, record_count: usize) {
     let mut seen_ids = BTreeSet::new();
     let mut page = String::new();
     loop {
-        let response = server
-            .get(&format!("/v1/audit?limit=3{page}"), &root)
-            .await
-            .json();
+        let response = server.get(&format!("/v1/audit?limit=3{page}"), root).await.json();
         for item in response["items"].as_array().unwrap() {
             assert!(
                 seen_ids.insert(item["id"].as_u64().unwrap()),
@@ -326,11 +327,7 @@ async fn every_change_has_one_audit_record_and_paging_returns_all() {
             None => break,
         }
     }
-    assert_eq!(seen_ids.len(), audit_record_count(&after));
-
-    let newest = server.get("/v1/audit?limit=1", &root).await.json();
-    assert_eq!(newest["items"][0]["action"], "iam.binding.delete");
-    assert_eq!(newest["items"][0]["actor_name"], "root");
+    assert_eq!(seen_ids.len(), record_count);
 }
 
 #[tokio::test]
@@ -481,10 +478,11 @@ async fn an_organisations_size_limit_applies_to_its_own_administrators() {
             .status
     };
 
-    // The limit is 300 folders. Only the cluster's administrator may exceed it.
-    for number in 0..300 {
+    // Only the cluster's administrator may exceed the limit.
+    let max_folders = 300;
+    for number in 0..max_folders {
         assert_eq!(create(&anna, number).await, StatusCode::CREATED);
     }
-    assert_eq!(create(&anna, 300).await, StatusCode::TOO_MANY_REQUESTS);
-    assert_eq!(create(&root, 300).await, StatusCode::CREATED);
+    assert_eq!(create(&anna, max_folders).await, StatusCode::TOO_MANY_REQUESTS);
+    assert_eq!(create(&root, max_folders).await, StatusCode::CREATED);
 }

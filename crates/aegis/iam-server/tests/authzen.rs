@@ -4,6 +4,9 @@ use crate::common;
 use crate::common::{Server, bootstrapped};
 use serde_json::{Value, json};
 
+const ALLOWED: bool = true;
+const DENIED: bool = false;
+
 async fn post_ok(server: &Server, token: &str, path: &str, body: Value) -> Value {
     let response = server.post(path, Some(token), &body).await;
     assert_eq!(response.status, 200, "{path}: {}", response.text);
@@ -31,64 +34,23 @@ async fn evaluation_returns_a_decision_and_its_reason() {
     let (server, root) = setup().await;
     // The server must ignore the field `unknown`.
     let evaluation = |subject: Value, action: &str, resource: Value| json!({"subject": subject, "action": {"name": action}, "resource": resource, "unknown": 1});
+    let ada = || entity("user", "ada");
+    let alpha = || entity("project", "alpha");
+    let vm_in_alpha = json!({"type": "vm", "id": "web", "properties": {"project": "alpha"}});
     for (subject, action, resource, expected) in [
-        (
-            entity("user", "ada"),
-            "vmc.vm.start",
-            entity("project", "alpha"),
-            true,
-        ),
-        (
-            entity("user", "ada"),
-            "iam.binding.create",
-            entity("project", "alpha"),
-            false,
-        ),
-        (
-            entity("user", "ada"),
-            "vmc.vm.start",
-            entity("project", "omega"),
-            false,
-        ),
-        (
-            entity("user", "ada"),
-            "vmc.vm.start",
-            entity("root", "root"),
-            false,
-        ),
+        (ada(), "vmc.vm.start", alpha(), ALLOWED),
+        // Her role covers neither this action nor other scopes.
+        (ada(), "iam.binding.create", alpha(), DENIED),
+        (ada(), "vmc.vm.start", entity("project", "omega"), DENIED),
+        (ada(), "vmc.vm.start", entity("root", "root"), DENIED),
         // Unknown subjects, actions and resources are denied instead of causing an error.
-        (
-            entity("user", "nobody"),
-            "vmc.vm.start",
-            entity("project", "alpha"),
-            false,
-        ),
-        (
-            entity("group", "ada"),
-            "vmc.vm.start",
-            entity("project", "alpha"),
-            false,
-        ),
-        (
-            entity("user", "ada"),
-            "vmc.vm.levitate",
-            entity("project", "alpha"),
-            false,
-        ),
-        (
-            entity("user", "ada"),
-            "vmc.vm.start",
-            entity("project", "nowhere"),
-            false,
-        ),
+        (entity("user", "nobody"), "vmc.vm.start", alpha(), DENIED),
+        (entity("group", "ada"), "vmc.vm.start", alpha(), DENIED),
+        (ada(), "vmc.vm.levitate", alpha(), DENIED),
+        (ada(), "vmc.vm.start", entity("project", "nowhere"), DENIED),
         // A VM is allowed only if the request names its project.
-        (entity("user", "ada"), "vmc.vm.start", entity("vm", "web"), false),
-        (
-            entity("user", "ada"),
-            "vmc.vm.start",
-            json!({"type": "vm", "id": "web", "properties": {"project": "alpha"}}),
-            true,
-        ),
+        (ada(), "vmc.vm.start", entity("vm", "web"), DENIED),
+        (ada(), "vmc.vm.start", vm_in_alpha, ALLOWED),
     ] {
         let body = evaluation(subject, action, resource);
         let response = post_ok(&server, &root, "/access/v1/evaluation", body.clone()).await;
@@ -104,14 +66,18 @@ async fn evaluation_returns_a_decision_and_its_reason() {
         }
     }
 
-    // Malformed and unauthenticated requests are errors.
+    check_invalid_evaluations(&server, &root).await;
+}
+
+/// Malformed and unauthenticated requests are errors.
+async fn check_invalid_evaluations(server: &Server, root: &str) {
     for body in [
         json!({}),
         json!({"subject": entity("user", "ada"), "action": {"name": "vmc.vm.start"}}),
         json!({"subject": {"type": "user"}, "action": {"name": "x"}, "resource": entity("root", "root")}),
         json!({"subject": "ada", "action": {"name": "x"}, "resource": entity("root", "root")}),
     ] {
-        let response = server.post("/access/v1/evaluation", Some(&root), &body).await;
+        let response = server.post("/access/v1/evaluation", Some(root), &body).await;
         assert_eq!(response.status, 400, "{body}: {}", response.text);
     }
     let response = server.post("/access/v1/evaluation", None, &json!({})).await;
@@ -147,10 +113,10 @@ async fn batch_evaluations_inherit_defaults_and_honour_the_stop_semantic() {
         "evaluations": [resource("alpha"), resource("omega"), resource("alpha")],
     });
     for (semantic, expected) in [
-        (None, vec![true, false, true]),
-        (Some("execute_all"), vec![true, false, true]),
-        (Some("deny_on_first_deny"), vec![true, false]),
-        (Some("permit_on_first_permit"), vec![true]),
+        (None, vec![ALLOWED, DENIED, ALLOWED]),
+        (Some("execute_all"), vec![ALLOWED, DENIED, ALLOWED]),
+        (Some("deny_on_first_deny"), vec![ALLOWED, DENIED]),
+        (Some("permit_on_first_permit"), vec![ALLOWED]),
     ] {
         if let Some(semantic) = semantic {
             body["options"] = json!({"evaluations_semantic": semantic});
@@ -230,17 +196,36 @@ async fn checks_work_over_grpc() {
     let mut client = common::tls::connect_decisions(dir.path(), &url);
     let revision = server.aegis.authorizer().revision();
 
-    // An empty subject means the caller, and revision 0 accepts any version of the policy.
+    let caller = "";
+    let any_revision = 0;
+    let future_revision = revision + 100;
     for (token, subject, action, at_least_revision, expected) in [
-        (ada.as_str(), "", "vmc.vm.get", revision, Ok(true)),
-        (&ada, "", "vmc.vm.delete", 0, Ok(false)),
-        (&root, "user/ada", "vmc.vm.get", 0, Ok(true)),
+        (ada.as_str(), caller, "vmc.vm.get", revision, Ok(ALLOWED)),
+        (&ada, caller, "vmc.vm.delete", any_revision, Ok(DENIED)),
+        (&root, "user/ada", "vmc.vm.get", any_revision, Ok(ALLOWED)),
         // The stranger cannot see the project.
-        (&stranger, "user/ada", "vmc.vm.get", 0, Err(Code::NotFound)),
-        ("nonsense", "", "vmc.vm.get", 0, Err(Code::Unauthenticated)),
-        (&ada, "", "fly", 0, Err(Code::InvalidArgument)),
-        // The server never reaches this revision.
-        (&ada, "", "vmc.vm.get", revision + 100, Err(Code::Unavailable)),
+        (
+            &stranger,
+            "user/ada",
+            "vmc.vm.get",
+            any_revision,
+            Err(Code::NotFound),
+        ),
+        (
+            "nonsense",
+            caller,
+            "vmc.vm.get",
+            any_revision,
+            Err(Code::Unauthenticated),
+        ),
+        (&ada, caller, "fly", any_revision, Err(Code::InvalidArgument)),
+        (
+            &ada,
+            caller,
+            "vmc.vm.get",
+            future_revision,
+            Err(Code::Unavailable),
+        ),
     ] {
         let request = iam_client::grpc::CheckRequest {
             subject: subject.into(),

@@ -20,27 +20,39 @@ async fn exchange(server: &Server, token: &str, extra_params: &str) -> TestRespo
 async fn exchange_never_extends_permissions_or_lifetime() {
     let (server, root) = bootstrapped().await;
 
-    // A token that has used 500 of its 600 seconds gains no time.
-    let id = server.get("/v1/whoami", &root).await.str("/id").parse().unwrap();
+    check_lifetime_is_not_extended(&server, &root).await;
+
+    let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
+    let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
+
+    let token = exchange_limited_key(&server, &key).await;
+    check_scope_only_narrows(&server, &token).await;
+    check_exchanged_token_creates_no_keys(&server, &root).await;
+    check_untyped_token_is_refused(&server, &root).await;
+}
+
+/// A token that has used 500 of its 600 seconds gains no time.
+async fn check_lifetime_is_not_extended(server: &Server, root: &str) {
+    let id = server.get("/v1/whoami", root).await.str("/id").parse().unwrap();
     let earlier = std::time::SystemTime::now() - std::time::Duration::from_secs(500);
     let credential_epoch = 1;
     let old = server
         .aegis
         .access_token_at(id, credential_epoch, "test", earlier)
         .unwrap();
-    let remaining_s = exchange(&server, &old, "").await.json()["expires_in"]
+    let remaining_s = exchange(server, &old, "").await.json()["expires_in"]
         .as_u64()
         .unwrap();
     assert!(
         remaining_s <= 100,
         "a token with 100 s left became one of {remaining_s} s"
     );
-    let body = json!({"name": "ci", "limit": {"role": "operator", "on": "project/default"}});
-    let key = server.post("/v1/keys", Some(&root), &body).await.str("/secret");
+}
 
-    // Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
-    // see the key.
-    let exchanged = exchange(&server, &key, "").await;
+/// Exchanging an API key gives a short-lived token with the key's permissions, so an application need not
+/// see the key.
+async fn exchange_limited_key(server: &Server, key: &str) -> String {
+    let exchanged = exchange(server, key, "").await;
     assert_eq!(exchanged.status, 200, "{}", exchanged.text);
     assert_eq!(exchanged.headers["cache-control"], "no-store");
     assert!(exchanged.str("/issued_token_type").ends_with(":access_token"));
@@ -55,9 +67,12 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         403,
         "the token must have the key's limit"
     );
+    token
+}
 
-    // The scope can be narrowed, but not widened again.
-    let restricted = exchange(&server, &token, "&scope=viewer%40project%2Fdefault").await;
+/// The scope can be narrowed, but not widened again.
+async fn check_scope_only_narrows(server: &Server, token: &str) {
+    let restricted = exchange(server, token, "&scope=viewer%40project%2Fdefault").await;
     assert_eq!(restricted.str("/scope"), "viewer@project/default");
     let restricted = restricted.str("/access_token");
     for (token, extra_params, error) in [
@@ -66,27 +81,27 @@ async fn exchange_never_extends_permissions_or_lifetime() {
             "&scope=operator%40project%2Fdefault",
             "invalid_scope",
         ),
-        (&token, "&scope=admin%40root", "invalid_scope"),
+        (token, "&scope=admin%40root", "invalid_scope"),
         // A scope is `ROLE@PATH`, with a role that exists.
-        (&token, "&scope=viewer", "invalid_scope"),
-        (&token, "&scope=nobody%40root", "invalid_scope"),
+        (token, "&scope=viewer", "invalid_scope"),
+        (token, "&scope=nobody%40root", "invalid_scope"),
         // Other audiences, resources and delegation are not supported.
-        (&token, "&audience=https%3A%2F%2Fevil.test", "invalid_target"),
-        (&token, "&resource=https%3A%2F%2Fevil.test", "invalid_target"),
-        (&token, "&actor_token=x", "invalid_request"),
+        (token, "&audience=https%3A%2F%2Fevil.test", "invalid_target"),
+        (token, "&resource=https%3A%2F%2Fevil.test", "invalid_target"),
+        (token, "&actor_token=x", "invalid_request"),
         ("nonsense", "", "invalid_request"),
         ("", "", "invalid_request"),
     ] {
-        let refused = exchange(&server, token, extra_params).await;
+        let refused = exchange(server, token, extra_params).await;
         assert_eq!(refused.status, 400, "{extra_params}");
         assert_eq!(refused.str("/error"), error, "{extra_params}");
     }
+}
 
-    // Even the token for an unrestricted key cannot create new keys.
-    let key = server
-        .post("/v1/keys", Some(&root), &json!({"name": "all"}))
-        .await;
-    let token = exchange(&server, &key.str("/secret"), "")
+/// Even the token for an unrestricted key cannot create new keys.
+async fn check_exchanged_token_creates_no_keys(server: &Server, root: &str) {
+    let key = server.post("/v1/keys", Some(root), &json!({"name": "all"})).await;
+    let token = exchange(server, &key.str("/secret"), "")
         .await
         .str("/access_token");
     assert_eq!(server.get("/v1/users", &token).await.status, 200);
@@ -94,8 +109,10 @@ async fn exchange_never_extends_permissions_or_lifetime() {
         .post("/v1/keys", Some(&token), &json!({"name": "more"}))
         .await;
     assert_eq!(another.status, 403, "{}", another.text);
+}
 
-    // `subject_token_type` is required.
+/// `subject_token_type` is required.
+async fn check_untyped_token_is_refused(server: &Server, root: &str) {
     let untyped = server
         .post_form(
             "/oauth2/token",
@@ -144,6 +161,13 @@ fn sign(key: &str, client: &str, audience: &str) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned())
 }
 
+fn assertion_form(assertion: &str) -> String {
+    format!(
+        "grant_type=client_credentials&client_assertion={assertion}\
+         &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer"
+    )
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn assertion_is_single_use_and_requires_a_registered_key() {
     let (server, root) = bootstrapped().await;
@@ -172,18 +196,51 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         println!("SKIPPED: authlib is not installed (apt install python3-authlib)");
         return;
     };
-    let form = |assertion: &str| {
-        format!(
-            "grant_type=client_credentials&client_assertion={assertion}\
-             &client_assertion_type=urn%3Aietf%3Aparams%3Aoauth%3Aclient-assertion-type%3Ajwt-bearer"
-        )
-    };
+    check_assertion_is_single_use(&server, &assertion).await;
 
-    // Of concurrent requests with the same assertion, exactly one succeeds.
+    // An assertion must be addressed to Aegis, and cannot be combined with a secret.
+    let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
+    let response = server
+        .post_form("/oauth2/token", &assertion_form(&wrong_audience))
+        .await;
+    assert_eq!(response.status, 401);
+    let fresh = sign(&private, &id, common::URL).unwrap();
+    let with_secret = assertion_form(&fresh) + "&client_secret=x";
+    let response = server.post_form("/oauth2/token", &with_secret).await;
+    assert_eq!(response.str("/error"), "invalid_request");
+
+    // Setting the same key again keeps issued tokens valid. Removing the key revokes them.
+    let issue_token = async || {
+        server
+            .post_form(
+                "/oauth2/token",
+                &assertion_form(&sign(&private, &id, common::URL).unwrap()),
+            )
+            .await
+            .str("/access_token")
+    };
+    let issued = issue_token().await;
+    assert_eq!(set_keys(json!([public])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &issued).await.status, 200);
+    assert_eq!(set_keys(json!([])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &issued).await.status, 401);
+    assert_eq!(
+        server
+            .post_form("/oauth2/token", &assertion_form(&fresh))
+            .await
+            .status,
+        401
+    );
+    assert_eq!(set_keys(json!([public])).await, 204);
+    assert_eq!(server.get("/v1/whoami", &issue_token().await).await.status, 200);
+}
+
+/// Of concurrent requests with the same assertion, exactly one succeeds.
+async fn check_assertion_is_single_use(server: &Server, assertion: &str) {
     let mut attempts = tokio::task::JoinSet::new();
     for _ in 0..16 {
         let router = server.router.clone();
-        let form = form(&assertion);
+        let form = assertion_form(assertion);
         attempts.spawn(async move {
             use tower::ServiceExt as _;
             let request = axum::http::Request::post("/oauth2/token")
@@ -200,29 +257,4 @@ async fn assertion_is_single_use_and_requires_a_registered_key() {
         statuses.iter().all(|status| [200, 401].contains(status)),
         "{statuses:?}"
     );
-
-    // An assertion must be addressed to Aegis, and cannot be combined with a secret.
-    let wrong_audience = sign(&private, &id, "https://evil.test").unwrap();
-    let response = server.post_form("/oauth2/token", &form(&wrong_audience)).await;
-    assert_eq!(response.status, 401);
-    let fresh = sign(&private, &id, common::URL).unwrap();
-    let with_secret = form(&fresh) + "&client_secret=x";
-    let response = server.post_form("/oauth2/token", &with_secret).await;
-    assert_eq!(response.str("/error"), "invalid_request");
-
-    // Setting the same key again keeps issued tokens valid. Removing the key revokes them.
-    let token = async || {
-        server
-            .post_form("/oauth2/token", &form(&sign(&private, &id, common::URL).unwrap()))
-            .await
-            .str("/access_token")
-    };
-    let issued = token().await;
-    assert_eq!(set_keys(json!([public])).await, 204);
-    assert_eq!(server.get("/v1/whoami", &issued).await.status, 200);
-    assert_eq!(set_keys(json!([])).await, 204);
-    assert_eq!(server.get("/v1/whoami", &issued).await.status, 401);
-    assert_eq!(server.post_form("/oauth2/token", &form(&fresh)).await.status, 401);
-    assert_eq!(set_keys(json!([public])).await, 204);
-    assert_eq!(server.get("/v1/whoami", &token().await).await.status, 200);
 }

@@ -109,6 +109,11 @@ async fn api_sign_in(server: &Server, code: Option<&str>) -> TestResponse {
     server.post("/v1/sessions", None, &body).await
 }
 
+async fn may_list_vms(server: &Server, token: &str) -> bool {
+    let request = json!({"action": "vmc.vm.list", "on": "project/default"});
+    server.post("/v1/check", Some(token), &request).await.json()["allowed"] == true
+}
+
 #[tokio::test]
 async fn password_alone_is_not_enough_once_totp_is_enabled() {
     let (server, root) = bootstrapped().await;
@@ -117,32 +122,34 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
         "condition": {"mfa_within_s": 900}});
     let created = server.post("/v1/bindings", Some(&root), &grant).await;
     assert_eq!(created.status, StatusCode::CREATED, "{}", created.text);
-    let is_allowed = async |token: &str| {
-        let request = json!({"action": "vmc.vm.list", "on": "project/default"});
-        server.post("/v1/check", Some(token), &request).await.json()["allowed"] == true
-    };
     assert!(
-        !is_allowed(&password_only_token).await,
+        !may_list_vms(&server, &password_only_token).await,
         "the token has no second factor"
     );
     let (_, recovery_codes) = enable_totp(&server, "ada").await;
 
-    // The browser is signed in only after a correct code, and then gets a new cookie.
-    let mut browser = pass_first_factor(&server, "ada").await;
+    let totp_code = sign_in_and_return_used_code(&server).await;
+    check_used_or_missing_code_is_refused(&server, &totp_code).await;
+    check_recovery_code_works_once(&server, &recovery_codes).await;
+}
+
+/// The browser is signed in only after a correct code, and then gets a new cookie.
+async fn sign_in_and_return_used_code(server: &Server) -> String {
+    let mut browser = pass_first_factor(server, "ada").await;
     for page in ["/account", "/device"] {
         let mut browser_copy = browser.clone();
         assert!(
-            has_sign_in_form(&browser_copy.get(&server, page).await),
+            has_sign_in_form(&browser_copy.get(server, page).await),
             "the first factor alone must not sign in"
         );
     }
     assert_eq!(
-        submit_code(&server, &mut browser, WRONG_CODE).await.status,
+        submit_code(server, &mut browser, WRONG_CODE).await.status,
         StatusCode::UNAUTHORIZED
     );
-    let totp_code = current_code(&server).await;
+    let totp_code = current_code(server).await;
     let partial_cookie = browser.cookie.clone();
-    let response = submit_code(&server, &mut browser, &totp_code).await;
+    let response = submit_code(server, &mut browser, &totp_code).await;
     assert_eq!(
         redirect_target(&response).as_deref(),
         Some("/account"),
@@ -152,32 +159,37 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
     assert_ne!(browser.cookie, partial_cookie);
     assert!(
         browser
-            .get(&server, "/account")
+            .get(server, "/account")
             .await
             .text
             .contains("<strong>ada</strong>")
     );
+    totp_code
+}
 
-    // The same code is rejected in another browser and on the command line.
-    let mut other = pass_first_factor(&server, "ada").await;
+/// The same code is rejected in another browser and on the command line.
+async fn check_used_or_missing_code_is_refused(server: &Server, totp_code: &str) {
+    let mut other = pass_first_factor(server, "ada").await;
     assert_eq!(
-        submit_code(&server, &mut other, &totp_code).await.status,
+        submit_code(server, &mut other, totp_code).await.status,
         StatusCode::UNAUTHORIZED
     );
     assert_eq!(
-        api_sign_in(&server, Some(&totp_code)).await.status,
+        api_sign_in(server, Some(totp_code)).await.status,
         StatusCode::UNAUTHORIZED
     );
-    let without_code = api_sign_in(&server, None).await;
+    let without_code = api_sign_in(server, None).await;
     assert_eq!(without_code.status, StatusCode::UNAUTHORIZED);
     assert!(without_code.text.contains("--code"), "{}", without_code.text);
+}
 
-    // A recovery code works once, regardless of case and separators.
+/// A recovery code works once, regardless of case and separators.
+async fn check_recovery_code_works_once(server: &Server, recovery_codes: &[String]) {
     let typed = recovery_codes[0].to_lowercase().replace('-', " ");
-    let tokens = api_sign_in(&server, Some(&typed)).await;
+    let tokens = api_sign_in(server, Some(&typed)).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(
-        is_allowed(&tokens.str("/access_token")).await,
+        may_list_vms(server, &tokens.str("/access_token")).await,
         "the binding that requires MFA must apply"
     );
     let refresh = format!(
@@ -186,11 +198,11 @@ async fn password_alone_is_not_enough_once_totp_is_enabled() {
     );
     let next = server.post_form("/oauth2/token", &refresh).await;
     assert!(
-        is_allowed(&next.str("/access_token")).await,
+        may_list_vms(server, &next.str("/access_token")).await,
         "a refreshed token must keep the MFA status"
     );
     assert_eq!(
-        api_sign_in(&server, Some(&recovery_codes[0])).await.status,
+        api_sign_in(server, Some(&recovery_codes[0])).await.status,
         StatusCode::UNAUTHORIZED
     );
 }
@@ -203,7 +215,9 @@ async fn code_guessing_is_throttled() {
     let browser = pass_first_factor(&server, "ada").await;
     let mut rejected = 0;
     let mut throttled = 0;
-    for _ in 0..12 {
+    let guesses = 12;
+    let guesses_before_throttling = 5;
+    for _ in 0..guesses {
         let mut browser_copy = browser.clone();
         match submit_code(&server, &mut browser_copy, WRONG_CODE).await.status {
             StatusCode::UNAUTHORIZED => rejected += 1,
@@ -211,8 +225,8 @@ async fn code_guessing_is_throttled() {
             other => panic!("{other}"),
         }
     }
-    assert_eq!(rejected, 5);
-    assert_eq!(throttled, 7);
+    assert_eq!(rejected, guesses_before_throttling);
+    assert_eq!(throttled, guesses - guesses_before_throttling);
 
     // The failure count is in the store, so it also throttles other endpoints and servers, even for a correct
     // code.

@@ -370,16 +370,27 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         .await;
     assert_eq!(response.status, 401);
 
-    // Every refusal has the same text, so it reveals nothing about accounts or links.
+    check_refusals_look_alike(&server, &ci, &unknown, access).await;
+    check_key_rotation(&server, &ci).await;
+    check_linking_cannot_escalate(&server, &root).await;
+}
+
+/// Every refusal has the same text, so it reveals nothing about accounts or links.
+async fn check_refusals_look_alike(
+    server: &Server,
+    ci: &FakeProvider,
+    unknown: &FakeProvider,
+    access: String,
+) {
     let hmac_token = jsonwebtoken::encode(
         &Header::default(),
         &ci.claims(&[]),
         &EncodingKey::from_secret(b"secret"),
     );
-    let refusal = exchange(&server, &ci.token(&[]), "service-account/default/ghost").await;
+    let refusal = exchange(server, &ci.token(&[]), "service-account/default/ghost").await;
     assert_eq!(refusal.status, 400);
     assert_eq!(
-        exchange(&server, &ci.token(&[]), "service-account/default/other")
+        exchange(server, &ci.token(&[]), "service-account/default/other")
             .await
             .text,
         refusal.text
@@ -401,23 +412,23 @@ async fn a_job_acts_as_the_account_that_it_is_linked_to() {
         ("a published secret", hmac_token.unwrap()),
         ("an access token", access),
     ] {
-        assert_eq!(
-            exchange(&server, &token, ROBOT).await.text,
-            refusal.text,
-            "{case}"
-        );
+        assert_eq!(exchange(server, &token, ROBOT).await.text, refusal.text, "{case}");
     }
+}
 
-    // Aegis picks up the provider's new key after a rotation.
+/// Aegis picks up the provider's new key after a rotation.
+async fn check_key_rotation(server: &Server, ci: &FakeProvider) {
     ci.state.lock().unwrap().key = KeyPair::generate().unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
-    assert_eq!(exchange(&server, &ci.token(&[]), ROBOT).await.status, 200);
+    assert_eq!(exchange(server, &ci.token(&[]), ROBOT).await.status, 200);
+}
 
-    // A user cannot link a job to an account that has more permissions than the user.
-    let anna = server.create_user(&root, "anna").await;
-    server.bind(&root, "user/anna", "admin", "project/default").await;
-    server.bind(&root, ROBOT, "admin", "root").await;
-    assert_eq!(link(&server, &anna, ROBOT, "ci", "hers").await, 403);
+/// A user cannot link a job to an account that has more permissions than the user.
+async fn check_linking_cannot_escalate(server: &Server, root: &str) {
+    let anna = server.create_user(root, "anna").await;
+    server.bind(root, "user/anna", "admin", "project/default").await;
+    server.bind(root, ROBOT, "admin", "root").await;
+    assert_eq!(link(server, &anna, ROBOT, "ci", "hers").await, 403);
 }
 
 #[tokio::test]
@@ -556,10 +567,9 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     assert_eq!(provider["settings"]["group_mappings"], mappings);
     crate::common::assert_readable_by_released_clients("ProviderSettings", &provider["settings"]);
 
-    // `sign_in` returns the name, email address, groups and `acr` that an application sees. `acr` is "2" with
-    // a second factor and "1" without.
+    // An application sees `acr` "2" after a second factor and "1" without one.
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
-    let sign_in = async |userinfo: Value, amr: Value| {
+    let profile_after_sign_in = async |userinfo: Value, amr: Value| {
         corp.state.lock().unwrap().userinfo = userinfo;
         let (mut browser, page) = corp
             .complete_sign_in("corp", &server, json!({"sub": "ada", "amr": amr}))
@@ -573,13 +583,13 @@ async fn profile_groups_and_mfa_follow_the_provider() {
             )
             .await;
         let id = claims(&wiki.redeem(&server, &code).await.str("/id_token"));
-        json!([id["name"], id["email"], id["groups"], id["acr"]])
+        json!({"name": id["name"], "email": id["email"], "groups": id["groups"], "acr": id["acr"]})
     };
 
     let initial_userinfo = json!({"sub": "ada", "preferred_username": "ada", "name": "Ada", "email": "ada@corp.example", "groups": ["/Engineering", "local"]});
     assert_eq!(
-        sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
-        json!(["Ada", "ada@corp.example", ["developers"], "2"])
+        profile_after_sign_in(initial_userinfo, json!(["pwd", "otp"])).await,
+        json!({"name": "Ada", "email": "ada@corp.example", "groups": ["developers"], "acr": "2"})
     );
 
     // The next sign-in updates the name and the mapped group, and keeps the local group.
@@ -593,14 +603,13 @@ async fn profile_groups_and_mfa_follow_the_provider() {
     .await;
     let updated_userinfo = json!({"sub": "ada", "name": "Ada Lovelace"});
     assert_eq!(
-        sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
-        json!(["Ada Lovelace", "ada@corp.example", ["local"], "1"])
+        profile_after_sign_in(updated_userinfo.clone(), json!(["pwd"])).await,
+        json!({"name": "Ada Lovelace", "email": "ada@corp.example", "groups": ["local"], "acr": "1"})
     );
 
     assert_eq!(configure(&server, &root, json!({"trust_mfa": false})).await, 200);
-    let profile = sign_in(updated_userinfo, json!(["mfa"])).await;
-    let acr = &profile[3];
-    assert_eq!(*acr, "1");
+    let profile = profile_after_sign_in(updated_userinfo, json!(["mfa"])).await;
+    assert_eq!(profile["acr"], "1");
 }
 
 #[tokio::test]
@@ -608,55 +617,62 @@ async fn provider_claims_grant_no_more_than_is_configured() {
     let (server, root) = bootstrapped().await;
     let corp = FakeProvider::start_registered("corp", &server, &root).await;
     create_user_with_profile(&server, &root, "ada", "Ada", "ada@corp.example").await;
-    let sign_in_as = async |sub: &str, verified: bool| {
-        let claims = json!({"sub": sub, "preferred_username": "ada", "email": "Ada@corp.example", "email_verified": verified});
+    let verified = true;
+    let unverified = false;
+    let sign_in_as = async |sub: &str, is_verified: bool| {
+        let claims = json!({"sub": sub, "preferred_username": "ada", "email": "Ada@corp.example", "email_verified": is_verified});
         corp.try_sign_in("corp", &server, claims).await
     };
-    assert_eq!(sign_in_as("1", true).await, None, "links by email are off");
+    assert_eq!(sign_in_as("1", verified).await, None, "links by email are off");
     assert_eq!(
         configure(&server, &root, json!({"link_by_email": true})).await,
         200
     );
-    assert_eq!(sign_in_as("1", false).await, None, "the address is not verified");
-    assert_eq!(sign_in_as("1", true).await.as_deref(), Some("ada"));
     assert_eq!(
-        sign_in_as("2", true).await,
+        sign_in_as("1", unverified).await,
+        None,
+        "the address is not verified"
+    );
+    assert_eq!(sign_in_as("1", verified).await.as_deref(), Some("ada"));
+    assert_eq!(
+        sign_in_as("2", verified).await,
         None,
         "the provider has reassigned the address"
     );
     corp.state.lock().unwrap().userinfo = json!({"sub": "2"});
     assert_eq!(
-        sign_in_as("1", true).await,
+        sign_in_as("1", verified).await,
         None,
         "the userinfo is another user's"
     );
 
-    // Managing providers and groups is not enough to hand out an administrator's permissions.
-    let eve = server.create_user(&root, "eve").await;
+    check_provider_settings_cannot_escalate(&server, &root).await;
+}
+
+/// Managing providers and groups is not enough to hand out an administrator's permissions.
+async fn check_provider_settings_cannot_escalate(server: &Server, root: &str) {
+    let eve = server.create_user(root, "eve").await;
     let role = json!({"name": "sso", "actions": ["iam.provider.set", "iam.group.update"]});
-    server.post("/v1/roles", Some(&root), &role).await;
-    server.bind(&root, "user/eve", "sso", "root").await;
+    server.post("/v1/roles", Some(root), &role).await;
+    server.bind(root, "user/eve", "sso", "root").await;
     for group in ["admins", "guests"] {
         call(
-            &server,
-            &root,
+            server,
+            root,
             "PUT",
             &format!("/v1/groups/{group}"),
             json!({"members": []}),
         )
         .await;
     }
-    server.bind(&root, "group/admins", "admin", "root").await;
+    server.bind(root, "group/admins", "admin", "root").await;
     let mapping = |group: &str| json!({"group_mappings": [{"external": "x", "group": group}]});
-    assert_eq!(configure(&server, &eve, mapping("guests")).await, 200);
-    assert_eq!(configure(&server, &eve, mapping("admins")).await, 403);
+    assert_eq!(configure(server, &eve, mapping("guests")).await, 200);
+    assert_eq!(configure(server, &eve, mapping("admins")).await, 403);
+    assert_eq!(configure(server, &eve, json!({"link_by_email": true})).await, 403);
+    assert_eq!(configure(server, root, mapping("admins")).await, 200);
     assert_eq!(
-        configure(&server, &eve, json!({"link_by_email": true})).await,
-        403
-    );
-    assert_eq!(configure(&server, &root, mapping("admins")).await, 200);
-    assert_eq!(
-        configure(&server, &eve, json!({"groups_claim": "nickname"})).await,
+        configure(server, &eve, json!({"groups_claim": "nickname"})).await,
         403
     );
 }
@@ -753,7 +769,8 @@ async fn a_sign_in_at_another_provider_expires() {
     let record: Value = stored.unwrap().unwrap().read().unwrap();
     let provider: uuid::Uuid = record["id"].as_str().unwrap().parse().unwrap();
     let sealer = crate::common::sealer();
-    for (age_s, status) in [(600, 401), (1, 303)] {
+    let sign_in_lifetime_s = 600;
+    for (age_s, status) in [(sign_in_lifetime_s, 401), (1, 303)] {
         let mut browser = Browser::default();
         let callback = corp.begin_sign_in("corp", &server, &mut browser, json!({})).await;
 

@@ -34,26 +34,8 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
     assert_eq!(successes, 1);
 
     // A restart neither allows another bootstrap nor initializes the cluster again.
-    let reopened = iam_server::app::Aegis::open(
-        server.store.clone().into_store(),
-        server.aegis.authorizer().clone(),
-        common::settings(),
-        &iam_server::app::Secrets {
-            ca_key: None,
-            bootstrap_token: None,
-            ..initial_secrets(&server)
-        },
-    )
-    .await
-    .unwrap();
-    let router = common::router(&reopened);
-    let restarted = Server {
-        aegis: reopened,
-        router,
-        store: server.store.clone(),
-        ca_key: String::new(),
-        ca_cert: String::new(),
-    };
+    let restarted = restart_without_bootstrap_secrets(&server).await;
+
     assert_eq!(
         restarted.post("/v1/bootstrap", None, &body(9)).await.status,
         StatusCode::PRECONDITION_FAILED
@@ -66,6 +48,29 @@ async fn only_one_of_several_concurrent_bootstraps_succeeds() {
         .filter(|stored| stored.key.contains("/public/principals/"))
         .count();
     assert_eq!(users, 1);
+}
+
+async fn restart_without_bootstrap_secrets(server: &Server) -> Server {
+    let reopened = iam_server::app::Aegis::open(
+        server.store.clone().into_store(),
+        server.aegis.authorizer().clone(),
+        common::settings(),
+        &iam_server::app::Secrets {
+            ca_key: None,
+            bootstrap_token: None,
+            ..initial_secrets(server)
+        },
+    )
+    .await
+    .unwrap();
+    let router = common::router(&reopened);
+    Server {
+        aegis: reopened,
+        router,
+        store: server.store.clone(),
+        ca_key: String::new(),
+        ca_cert: String::new(),
+    }
 }
 
 /// Returns the secrets of a first start, with the CA certificate that matches the server's imported key.
@@ -361,19 +366,7 @@ async fn user_approves_a_device() {
     let page = browser.get(&server, &redirect_target(&page).unwrap()).await;
     assert_eq!(field(&page.text, "user_code").as_ref(), Some(&user_code));
 
-    // Unknown codes and decisions are rejected, and markup in a code is escaped.
-    let response = browser
-        .submit_device_decision(&server, "BCDF-GHJK", "approve")
-        .await;
-    assert_eq!(response.status, StatusCode::NOT_FOUND);
-    let injection = browser
-        .submit_device_decision(&server, "\"><script>", "approve")
-        .await;
-    assert!(injection.text.contains("&lt;script&gt;"), "{}", injection.text);
-    let response = browser
-        .submit_device_decision(&server, &user_code, "perhaps")
-        .await;
-    assert_eq!(response.status, StatusCode::BAD_REQUEST);
+    check_invalid_device_decisions(&server, &mut browser, &user_code).await;
 
     // Case and separators in the code do not matter.
     let typed = user_code.to_lowercase().replace('-', " ");
@@ -399,6 +392,20 @@ async fn user_approves_a_device() {
         "expired_token",
         "a code gives tokens once"
     );
+}
+
+/// Unknown codes and decisions are rejected, and markup in a code is escaped.
+async fn check_invalid_device_decisions(server: &Server, browser: &mut Browser, user_code: &str) {
+    let response = browser
+        .submit_device_decision(server, "BCDF-GHJK", "approve")
+        .await;
+    assert_eq!(response.status, StatusCode::NOT_FOUND);
+    let injection = browser
+        .submit_device_decision(server, "\"><script>", "approve")
+        .await;
+    assert!(injection.text.contains("&lt;script&gt;"), "{}", injection.text);
+    let response = browser.submit_device_decision(server, user_code, "perhaps").await;
+    assert_eq!(response.status, StatusCode::BAD_REQUEST);
 }
 
 #[tokio::test]
@@ -476,6 +483,15 @@ async fn guessing_user_codes_is_slowed_down() {
     assert_eq!(response.status, StatusCode::TOO_MANY_REQUESTS);
 }
 
+async fn sign_in_with_secret(server: &Server, id: &str, secret: &str) -> common::TestResponse {
+    server
+        .post_form(
+            "/oauth2/token",
+            &format!("grant_type=client_credentials&client_id={id}&client_secret={secret}"),
+        )
+        .await
+}
+
 #[tokio::test]
 async fn service_accounts_sign_in_with_their_secret() {
     let (server, root) = bootstrapped().await;
@@ -506,16 +522,8 @@ async fn service_accounts_sign_in_with_their_secret() {
     assert_eq!(secret.headers["cache-control"].to_str().unwrap(), "no-store");
     let id = secret.str("/client_id");
     let client_secret = secret.str("/client_secret");
-    let sign_in = async |id: &str, secret: &str| {
-        server
-            .post_form(
-                "/oauth2/token",
-                &format!("grant_type=client_credentials&client_id={id}&client_secret={secret}"),
-            )
-            .await
-    };
 
-    let tokens = sign_in(&id, &client_secret).await;
+    let tokens = sign_in_with_secret(&server, &id, &client_secret).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert!(tokens.json().get("refresh_token").is_none());
     let access = tokens.str("/access_token");
@@ -531,22 +539,35 @@ async fn service_accounts_sign_in_with_their_secret() {
         ("x", &client_secret),
         (&id, &client_secret.replace("hearth-sa", "hearth-rt")),
     ] {
-        let response = sign_in(id, secret).await;
+        let response = sign_in_with_secret(&server, id, secret).await;
         assert_eq!(response.status, StatusCode::UNAUTHORIZED);
         assert_eq!(response.str("/error"), "invalid_client");
     }
 
-    // Deleting the account revokes its tokens and removes its secrets.
-    let auth = RequestAuth::Token(root.clone());
+    check_service_account_deletion(&server, &root, &access, &id, &client_secret).await;
+}
+
+/// Deleting the account revokes its tokens and removes its secrets.
+async fn check_service_account_deletion(
+    server: &Server,
+    root: &str,
+    access: &str,
+    id: &str,
+    client_secret: &str,
+) {
+    let auth = RequestAuth::Token(root.to_owned());
     let deleted = server
         .send_without_body("DELETE", "/v1/projects/default/service-accounts/robot", &auth)
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
-        server.get("/v1/whoami", &access).await.status,
+        server.get("/v1/whoami", access).await.status,
         StatusCode::UNAUTHORIZED
     );
-    assert_eq!(sign_in(&id, &client_secret).await.str("/error"), "invalid_client");
+    assert_eq!(
+        sign_in_with_secret(server, id, client_secret).await.str("/error"),
+        "invalid_client"
+    );
     let remaining: Vec<_> = server
         .store
         .dump()
@@ -578,11 +599,16 @@ async fn ended_sessions_and_devices_are_swept_and_live_ones_stay() {
     // Store more expired assertions than a sweep's limit for other kinds of record.
     let old = json!({"v": 1, "end_ms": 1});
     let mut used_assertions = iam_server::store::Commit::default();
-    for n in 0..600 {
+    let expired_assertions = 600;
+    for n in 0..expired_assertions {
         used_assertions = used_assertions.put(format!("/aegis/v1/secret/assertions/{n}"), &old);
     }
     store.commit(used_assertions).await.unwrap();
-    assert_eq!(server.aegis.sweep().await.unwrap(), 602);
+    let session_and_device = 2;
+    assert_eq!(
+        server.aegis.sweep().await.unwrap(),
+        expired_assertions + session_and_device
+    );
 
     let count_remaining = |text: &str| {
         server

@@ -72,8 +72,12 @@ async fn authlib_signs_users_in() {
         .await
         .unwrap();
     tasks.stop("the test is over");
-    // Each client reports the username, and the status that its token gets once revoked. The exchange reports
-    // its scope, and the statuses of a read and of a write.
+    assert_authlib_results(results);
+}
+
+/// Each client reports the username, and the status that its token gets once revoked. The exchange reports
+/// its scope, and the statuses of a read and of a write.
+fn assert_authlib_results(results: Value) {
     assert_eq!(
         results,
         json!({

@@ -96,26 +96,87 @@ async fn setup() -> (Server, String, String) {
     (server, root, anna)
 }
 
+/// A request that needs more permissions than Anna holds.
+struct Escalation {
+    name: &'static str,
+    method: &'static str,
+    path: &'static str,
+    body: Value,
+}
+
+fn escalations() -> Vec<Escalation> {
+    vec![
+        Escalation {
+            name: "bind on a parent scope",
+            method: "POST",
+            path: "/v1/bindings",
+            body: json!({"subject": "user/bob", "role": "viewer", "on": "organisation/default"}),
+        },
+        Escalation {
+            name: "bind on a sibling scope",
+            method: "POST",
+            path: "/v1/bindings",
+            body: json!({"subject": "user/bob", "role": "viewer", "on": "folder/default/theirs"}),
+        },
+        Escalation {
+            name: "bind on the root scope with a condition",
+            method: "POST",
+            path: "/v1/bindings",
+            body: json!({"subject": "user/bob", "role": "viewer", "on": "root",
+                "condition": {"not_after_s": 4_000_000_000_u64}}),
+        },
+        Escalation {
+            name: "add a member to a more privileged group",
+            method: "PUT",
+            path: "/v1/groups/ops",
+            body: json!({"members": ["user/bob"]}),
+        },
+        Escalation {
+            name: "extend a role that is bound to Anna",
+            method: "PUT",
+            path: "/v1/roles/small",
+            body: json!({"actions": ["vmc.vm.get", "vmc.vm.delete"]}),
+        },
+        Escalation {
+            name: "create a secret for a more privileged account",
+            method: "POST",
+            path: "/v1/projects/alpha/service-accounts/robot/secrets",
+            body: Value::Null,
+        },
+        Escalation {
+            name: "re-enable a more privileged user",
+            method: "PATCH",
+            path: "/v1/users/strong",
+            body: json!({"disabled": false}),
+        },
+        Escalation {
+            name: "set the boundary of a more privileged user",
+            method: "PUT",
+            path: "/v1/boundaries",
+            body: json!({"subject": "user/strong", "limit": {"role": "admin", "on": "root"}}),
+        },
+        Escalation {
+            name: "extend Anna's own delegate role",
+            method: "PUT",
+            path: "/v1/roles/delegate",
+            body: json!({"actions": ["iam.user.create"]}),
+        },
+    ]
+}
+
 #[tokio::test]
 async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() {
     let (server, root, anna) = setup().await;
-    let bind = |subject: &str, role: &str, on: &str, condition: Value| {
-        let mut body = json!({"subject": subject, "role": role, "on": on});
-        if !condition.is_null() {
-            body["condition"] = condition;
-        }
-        ("POST", "/v1/bindings".to_owned(), body)
-    };
     let annas_folder = "folder/default/hers";
 
     // Anna can grant the permissions that she holds, with or without a condition.
-    for (role, on, condition) in [
-        ("admin", annas_folder, Value::Null),
-        ("operator", "project/alpha", json!({"mfa_within_s": 60})),
-        ("small", "folder/default/theirs", Value::Null),
+    for binding in [
+        json!({"subject": "user/bob", "role": "admin", "on": annas_folder}),
+        json!({"subject": "user/bob", "role": "operator", "on": "project/alpha",
+            "condition": {"mfa_within_s": 60}}),
+        json!({"subject": "user/bob", "role": "small", "on": "folder/default/theirs"}),
     ] {
-        let (method, path, body) = bind("user/bob", role, on, condition);
-        send_ok(&server, &anna, method, &path, body).await;
+        send_ok(&server, &anna, "POST", "/v1/bindings", binding).await;
     }
 
     // Disable the administrator `strong`, so that Anna can try to enable that user again.
@@ -127,77 +188,35 @@ async fn every_escalation_is_refused_for_a_limited_admin_and_allowed_for_root() 
         json!({"disabled": true}),
     )
     .await;
-    let role = |actions: &[&str]| json!({ "actions": actions });
-    let escalations = [
-        (
-            "bind on a parent scope",
-            bind("user/bob", "viewer", "organisation/default", Value::Null),
-        ),
-        (
-            "bind on a sibling scope",
-            bind("user/bob", "viewer", "folder/default/theirs", Value::Null),
-        ),
-        (
-            "bind on the root scope with a condition",
-            bind(
-                "user/bob",
-                "viewer",
-                "root",
-                json!({"not_after_s": 4_000_000_000_u64}),
-            ),
-        ),
-        (
-            "add a member to a more privileged group",
-            (
-                "PUT",
-                "/v1/groups/ops".to_owned(),
-                json!({"members": ["user/bob"]}),
-            ),
-        ),
-        (
-            "extend a role that is bound to Anna",
-            (
-                "PUT",
-                "/v1/roles/small".to_owned(),
-                role(&["vmc.vm.get", "vmc.vm.delete"]),
-            ),
-        ),
-        (
-            "create a secret for a more privileged account",
-            (
-                "POST",
-                "/v1/projects/alpha/service-accounts/robot/secrets".to_owned(),
-                Value::Null,
-            ),
-        ),
-        (
-            "re-enable a more privileged user",
-            ("PATCH", "/v1/users/strong".to_owned(), json!({"disabled": false})),
-        ),
-        (
-            "set the boundary of a more privileged user",
-            (
-                "PUT",
-                "/v1/boundaries".to_owned(),
-                json!({"subject": "user/strong", "limit": {"role": "admin", "on": "root"}}),
-            ),
-        ),
-        (
-            "extend Anna's own delegate role",
-            ("PUT", "/v1/roles/delegate".to_owned(), role(&["iam.user.create"])),
-        ),
-    ];
-
-    for (name, (method, path, body)) in escalations {
-        let response = send(&server, &anna, method, &path, body.clone()).await;
+    for Escalation {
+        name,
+        method,
+        path,
+        body,
+    } in escalations()
+    {
+        let response = send(&server, &anna, method, path, body.clone()).await;
         assert!(
             [403, 404].contains(&response.status.as_u16()),
             "{name}: {} {}",
             response.status,
             response.text
         );
-        send_ok(&server, &root, method, &path, body).await;
+        send_ok(&server, &root, method, path, body).await;
     }
+}
+
+async fn move_alpha_to_folder(server: &Server, token: &str, folder: &str) -> u16 {
+    send(
+        server,
+        token,
+        "PATCH",
+        "/v1/projects/alpha",
+        json!({"folder": folder}),
+    )
+    .await
+    .status
+    .as_u16()
 }
 
 #[tokio::test]
@@ -217,31 +236,29 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
     server
         .bind(&root, "user/anna", "mover", "folder/default/theirs")
         .await;
-    let move_body = |folder: &str| json!({ "folder": folder });
-    let move_project = async |token: &str, folder: &str| {
-        send(&server, token, "PATCH", "/v1/projects/alpha", move_body(folder))
-            .await
-            .status
-            .as_u16()
-    };
 
     // The move is allowed, because Anna holds every permission on the project that Bob gains by it.
-    assert_eq!(move_project(&anna, "theirs").await, 200);
-    assert_eq!(move_project(&root, "hers").await, 200);
+    assert_eq!(move_alpha_to_folder(&server, &anna, "theirs").await, 200);
+    assert_eq!(move_alpha_to_folder(&server, &root, "hers").await, 200);
 
+    check_deny_policy_cannot_be_escaped(&server, &root, &anna).await;
+    check_moved_project_inherits_bindings(&server, &root).await;
+}
+
+async fn check_deny_policy_cannot_be_escaped(server: &Server, root: &str, anna: &str) {
     // Only root can put a deny policy on Anna's folder. It overrules her binding.
     let deny_policy = json!({"on": "folder/default/hers", "actions": ["vmc.vm.delete"]});
-    let refused = send(&server, &anna, "POST", "/v1/denies", deny_policy.clone()).await;
+    let refused = send(server, anna, "POST", "/v1/denies", deny_policy.clone()).await;
     assert_eq!(
         refused.status, 403,
         "a deny policy needs permission on the parent scope: {}",
         refused.text
     );
-    let deny_id = send_ok(&server, &root, "POST", "/v1/denies", deny_policy)
+    let deny_id = send_ok(server, root, "POST", "/v1/denies", deny_policy)
         .await
         .str("/id");
     let check = json!({"subject": "user/anna", "action": "vmc.vm.delete", "on": "project/alpha"});
-    let response = send_ok(&server, &root, "POST", "/v1/check", check.clone())
+    let response = send_ok(server, root, "POST", "/v1/check", check.clone())
         .await
         .json();
     assert_eq!(response["because"], json!([format!("deny/{deny_id}")]));
@@ -249,13 +266,13 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
 
     // Anna can neither move the project away from the policy nor delete the policy.
     assert_eq!(
-        move_project(&anna, "theirs").await,
+        move_alpha_to_folder(server, anna, "theirs").await,
         403,
         "the move would escape the deny policy"
     );
     let deletion = send(
-        &server,
-        &anna,
+        server,
+        anna,
         "DELETE",
         &format!("/v1/denies/{deny_id}"),
         Value::Null,
@@ -263,25 +280,27 @@ async fn moving_a_project_cannot_escalate_or_escape_a_deny_policy() {
     .await;
     assert_eq!(deletion.status, 403, "{}", deletion.text);
     send_ok(
-        &server,
-        &root,
+        server,
+        root,
         "DELETE",
         &format!("/v1/denies/{deny_id}"),
         Value::Null,
     )
     .await;
     assert_eq!(
-        send_ok(&server, &root, "POST", "/v1/check", check).await.json()["allowed"],
+        send_ok(server, root, "POST", "/v1/check", check).await.json()["allowed"],
         json!(true)
     );
+}
 
-    // A moved project inherits the bindings of its new folder.
+/// A moved project inherits the bindings of its new folder.
+async fn check_moved_project_inherits_bindings(server: &Server, root: &str) {
     let bob_is_allowed = async |on: &str| {
         let body = json!({"subject": "user/bob", "action": "vmc.vm.start", "on": on});
-        send_ok(&server, &root, "POST", "/v1/check", body).await.json()["allowed"] == json!(true)
+        send_ok(server, root, "POST", "/v1/check", body).await.json()["allowed"] == json!(true)
     };
     assert!(!bob_is_allowed("project/alpha").await);
-    assert_eq!(move_project(&root, "theirs").await, 200);
+    assert_eq!(move_alpha_to_folder(server, root, "theirs").await, 200);
     assert!(bob_is_allowed("project/alpha").await);
 }
 
@@ -390,11 +409,11 @@ async fn restricted_token_can_never_be_widened() {
 #[tokio::test]
 async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     let (server, root, anna) = setup().await;
-    let items = async |token: &str, path: &str, body: Value| {
+    let search = async |token: &str, path: &str, body: Value| {
         send_ok(&server, token, "POST", path, body).await.json()["items"].clone()
     };
 
-    let subjects = items(
+    let subjects = search(
         &root,
         "/v1/search/who",
         json!({"action": "iam.user.create", "on": "root"}),
@@ -404,7 +423,7 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
         subjects,
         json!(["user/root", "user/strong", "workload/operator/root"])
     );
-    let scopes = items(
+    let scopes = search(
         &root,
         "/v1/search/where",
         json!({"subject": "user/bob", "action": "vmc.vm.start"}),
@@ -413,42 +432,48 @@ async fn searches_and_dry_runs_agree_with_checks_and_change_nothing() {
     assert_eq!(scopes, json!(["folder/default/theirs"]));
 
     // When searching for another user, Anna sees only the scopes whose bindings she may list.
-    let scopes = items(
+    let scopes = search(
         &anna,
         "/v1/search/where",
         json!({"subject": "user/bob", "action": "vmc.vm.start"}),
     )
     .await;
     assert_eq!(scopes, json!([]));
-    let actions = items(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
+    let actions = search(&anna, "/v1/search/what", json!({"on": "folder/default/theirs"})).await;
     assert!(actions.as_array().unwrap().contains(&json!("vmc.vm.get")));
     assert!(!actions.to_string().contains("vmc.vm.list"));
 
-    // A dry run lists the decisions that the changes would alter.
+    check_dry_run(&server, &root).await;
+}
+
+/// A dry run lists the decisions that the changes would alter.
+async fn check_dry_run(server: &Server, root: &str) {
     let dry_run = json!({"changes": [
         {"change": "put_group", "name": "ops", "members": ["user/bob"]},
         {"change": "create_deny", "on": "root", "actions": ["vmc.vm.console"]},
     ]});
     let before = server.store.dump();
-    let simulation = send_ok(&server, &root, "POST", "/v1/simulate", dry_run)
+    let simulation = send_ok(server, root, "POST", "/v1/simulate", dry_run)
         .await
         .json();
     assert_eq!(server.store.dump(), before, "a dry run writes nothing");
     let differences = simulation["differences"].as_array().unwrap();
-    let has = |subject: &str, action: &str, on: &str, allowed: bool| {
+    let becomes_allowed = true;
+    let becomes_denied = false;
+    let lists_difference = |subject: &str, action: &str, on: &str, allowed: bool| {
         let difference = json!({"subject": subject, "action": action, "on": on, "allowed": allowed});
         differences.contains(&difference)
     };
     assert!(
-        has("user/bob", "vmc.vm.start", "project/alpha", true),
+        lists_difference("user/bob", "vmc.vm.start", "project/alpha", becomes_allowed),
         "{simulation}"
     );
     assert!(
-        has("user/root", "vmc.vm.console", "project/alpha", false),
+        lists_difference("user/root", "vmc.vm.console", "project/alpha", becomes_denied),
         "{simulation}"
     );
     assert!(
-        !has("user/bob", "vmc.vm.console", "project/alpha", true),
+        !lists_difference("user/bob", "vmc.vm.console", "project/alpha", becomes_allowed),
         "{simulation}"
     );
 }
@@ -492,26 +517,7 @@ async fn database_certificate_requires_unconditional_permissions() {
     .await;
     let issued = request_certificate(&api_key.str("/secret")).await;
     let dir = tempfile::tempdir().unwrap();
-    let write_file = |name: &str, text: String| {
-        let path = dir.path().join(name);
-        std::fs::write(&path, text).unwrap();
-        path
-    };
-    let tls = hearth_service::config::TlsConfig {
-        ca: write_file("ca", issued.str("/ca")),
-        cert: write_file("cert", issued.str("/certificate")),
-        key: write_file("key", key),
-    };
-    let identity = hearth_service::tls::Identity::load(&tls).unwrap();
-    assert!(identity.local_identity().path.ends_with("/shop/ff"));
-
-    // Its only name is that of its grant, which matches no server.
-    let names = identity.names();
-    assert_eq!(names.dns.len(), 1);
-    assert!(names.dns.iter().all(|name| name.ends_with(".grant.invalid")));
-    assert!(names.ips.is_empty());
-    let (from, until) = identity.validity();
-    assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
+    assert_client_certificate_for_one_day(&issued, key, &dir);
 
     // A deny policy counts even while its exception holds.
     let deny_policy =
@@ -523,4 +529,28 @@ async fn database_certificate_requires_unconditional_permissions() {
             .text
             .contains("do not hold `db.key.write`")
     );
+}
+
+fn assert_client_certificate_for_one_day(issued: &TestResponse, key: String, dir: &tempfile::TempDir) {
+    let write_file = |name: &str, text: String| {
+        let path = dir.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        path
+    };
+    let tls = hearth_service::config::TlsConfig {
+        ca: write_file("ca", issued.str("/ca")),
+        cert: write_file("cert", issued.str("/certificate")),
+        key: write_file("key", key),
+    };
+    let identity = hearth_service::tls::Identity::load(&tls).unwrap();
+    // The path ends with the database and its generation, 255, in hex.
+    assert!(identity.local_identity().path.ends_with("/shop/ff"));
+
+    // Its only name is that of its grant, which matches no server.
+    let names = identity.names();
+    assert_eq!(names.dns.len(), 1);
+    assert!(names.dns.iter().all(|name| name.ends_with(".grant.invalid")));
+    assert!(names.ips.is_empty());
+    let (from, until) = identity.validity();
+    assert_eq!(until.duration_since(from).unwrap().as_secs() / 3600, 24);
 }

@@ -42,19 +42,33 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
     assert_eq!(listed.json()["items"][0]["name"], "laptop");
     assert!(!listed.text.contains(&secret), "{}", listed.text);
 
-    // Neither the store nor the audit log contains the secret. The audit log names the key that was used.
+    check_secret_is_not_recorded(&server, &root, &secret, &id).await;
+    check_key_creates_no_credentials(&server, &secret).await;
+
+    assert_eq!(revoke(&server, &root, &id).await, 204);
+    let after_revocation = server.get("/v1/whoami", &secret).await;
+    assert_eq!(after_revocation.status, 401, "{}", after_revocation.text);
+    assert_eq!(revoke(&server, &root, &id).await, 404);
+
+    check_invalid_keys_are_refused(&server, &root).await;
+}
+
+/// Neither the store nor the audit log contains the secret. The audit log names the key that was used.
+async fn check_secret_is_not_recorded(server: &Server, root: &str, secret: &str, id: &str) {
     let random = secret.rsplit('.').next().unwrap();
     let dump = server.store.dump();
     assert!(
         dump.iter()
             .all(|stored| !String::from_utf8_lossy(&stored.value).contains(random))
     );
-    server.create_project(&secret, "made").await;
-    let audit_log = server.get("/v1/audit?limit=2", &root).await;
+    server.create_project(secret, "made").await;
+    let audit_log = server.get("/v1/audit?limit=2", root).await;
     assert_eq!(audit_log.json()["items"][0]["credential"], format!("key/{id}"));
     assert!(!audit_log.text.contains("digest"), "{}", audit_log.text);
+}
 
-    // A leaked key cannot be used to obtain a credential that outlives it.
+/// A leaked key cannot be used to obtain a credential that outlives it.
+async fn check_key_creates_no_credentials(server: &Server, secret: &str) {
     for (path, body) in [
         ("/v1/keys", json!({"name": "second"})),
         (
@@ -62,17 +76,14 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
             json!({"old_password": PASSWORD, "new_password": "another fine phrase"}),
         ),
     ] {
-        let refused = server.post(path, Some(&secret), &body).await;
+        let refused = server.post(path, Some(secret), &body).await;
         assert_eq!(refused.status, 403, "{path}: {}", refused.text);
     }
-    assert_eq!(server.get("/v1/whoami/sessions", &secret).await.status, 403);
+    assert_eq!(server.get("/v1/whoami/sessions", secret).await.status, 403);
+}
 
-    assert_eq!(revoke(&server, &root, &id).await, 204);
-    let after_revocation = server.get("/v1/whoami", &secret).await;
-    assert_eq!(after_revocation.status, 401, "{}", after_revocation.text);
-    assert_eq!(revoke(&server, &root, &id).await, 404);
-
-    // Invalid lifetimes and limits are rejected.
+/// Invalid lifetimes and limits are rejected.
+async fn check_invalid_keys_are_refused(server: &Server, root: &str) {
     for (body, status) in [
         (json!({"name": "a", "days": 0}), 400),
         (json!({"name": "a", "days": 366}), 400),
@@ -86,7 +97,7 @@ async fn key_is_shown_once_and_authenticates_until_revoked() {
         ),
     ] {
         assert_eq!(
-            create_key(&server, &root, body.clone()).await.status,
+            create_key(server, root, body.clone()).await.status,
             status,
             "{body}"
         );
@@ -253,8 +264,12 @@ async fn ordinary_token_cannot_create_longer_lived_credentials() {
         Err(AuthnError::Token(TokenError::Audience))
     );
 
-    // A session with an old sign-in gets no such token, but can still be refreshed.
-    backdate(&server, "/aegis/v1/secret/sessions/", "/auth_at").await;
+    check_old_sign_in_creates_no_credentials(&server, &credentials_tokens).await;
+}
+
+/// A session with an old sign-in gets no token that creates credentials, but can still be refreshed.
+async fn check_old_sign_in_creates_no_credentials(server: &Server, credentials_tokens: &TestResponse) {
+    backdate(server, "/aegis/v1/secret/sessions/", "/auth_at").await;
     let refresh = credentials_tokens.str("/refresh_token");
     let refused = server.token_for_credentials(&refresh).await;
     assert_eq!(refused.str("/error"), "insufficient_user_authentication");

@@ -88,17 +88,15 @@ async fn new_clients_get_rs256_and_older_ones_keep_es256_and_pkce() {
 
     // The RSA key rotates with the signing key: it is published before it is used, and withdrawn with that
     // key.
-    let rotate = async |token: &str, at_once: bool| {
-        let rotated = server
-            .post("/v1/signing-keys", Some(token), &json!({"at_once": at_once}))
-            .await;
+    let rotate_and_count_rsa_keys = async |token: &str, options: Value| {
+        let rotated = server.post("/v1/signing-keys", Some(token), &options).await;
         assert!(rotated.status.is_success(), "{}", rotated.text);
         server.get("/jwks.json", "").await.text.matches("\"RSA\"").count()
     };
-    let rsa_keys_after_gradual_rotation = rotate(&root, false).await;
+    let rsa_keys_after_gradual_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": false})).await;
     assert_eq!(rsa_keys_after_gradual_rotation, 2);
     assert!(is_valid_id_token(&server, &first).await);
-    let rsa_keys_after_immediate_rotation = rotate(&root, true).await;
+    let rsa_keys_after_immediate_rotation = rotate_and_count_rsa_keys(&root, json!({"at_once": true})).await;
     assert_eq!(rsa_keys_after_immediate_rotation, 1);
     assert!(!is_valid_id_token(&server, &first).await);
     assert!(
@@ -263,28 +261,29 @@ async fn basic_credentials_are_form_decoded() {
     }
 }
 
+/// Returns the origin that CORS allows, which must be the same for the preflight and the request.
+async fn allowed_origin(server: &Server, path: &str, origin: &str) -> Option<String> {
+    let mut allowed = Vec::new();
+    for method in ["OPTIONS", "POST"] {
+        let headers = [("origin", origin), ("access-control-request-method", "POST")];
+        let (_, headers) = send_with_headers(server, method, path, &headers, String::new()).await;
+        assert!(!headers.contains_key("access-control-allow-credentials"));
+        allowed.push(
+            headers
+                .get("access-control-allow-origin")
+                .map(|value| value.to_str().unwrap().to_owned()),
+        );
+    }
+    assert_eq!(allowed[0], allowed[1], "{path}");
+    allowed.remove(0)
+}
+
 #[tokio::test]
 async fn only_registered_origins_read_responses() {
     let (server, root) = bootstrapped().await;
 
-    // Returns the origin that CORS allows, which must be the same for the preflight and the request.
-    let allowed_origin = async |path: &str, origin: &str| {
-        let mut allowed = Vec::new();
-        for method in ["OPTIONS", "POST"] {
-            let headers = [("origin", origin), ("access-control-request-method", "POST")];
-            let (_, headers) = send_with_headers(&server, method, path, &headers, String::new()).await;
-            assert!(!headers.contains_key("access-control-allow-credentials"));
-            allowed.push(
-                headers
-                    .get("access-control-allow-origin")
-                    .map(|value| value.to_str().unwrap().to_owned()),
-            );
-        }
-        assert_eq!(allowed[0], allowed[1], "{path}");
-        allowed.remove(0)
-    };
     let wiki = "https://wiki.example";
-    assert_eq!(allowed_origin("/oauth2/token", wiki).await, None);
+    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki).await, None);
 
     // The origins of redirect URIs and those in `allowed_origins` can read the OAuth endpoints.
     let client = RelyingParty::public(&server, &root, "wiki").await;
@@ -297,7 +296,10 @@ async fn only_registered_origins_read_responses() {
         .await;
     for path in ["/oauth2/token", "/oauth2/userinfo", "/oauth2/revoke"] {
         for origin in [wiki, "https://docs.example"] {
-            assert_eq!(allowed_origin(path, origin).await.as_deref(), Some(origin));
+            assert_eq!(
+                allowed_origin(&server, path, origin).await.as_deref(),
+                Some(origin)
+            );
         }
         for other in [
             "null",
@@ -305,7 +307,7 @@ async fn only_registered_origins_read_responses() {
             "https://wiki.example:444",
             "https://wiki.example.evil.example",
         ] {
-            assert_eq!(allowed_origin(path, other).await, None, "{other}");
+            assert_eq!(allowed_origin(&server, path, other).await, None, "{other}");
         }
     }
 
@@ -317,17 +319,17 @@ async fn only_registered_origins_read_responses() {
         "/sign-in",
         "/v1/sessions",
     ] {
-        assert_eq!(allowed_origin(path, wiki).await, None, "{path}");
+        assert_eq!(allowed_origin(&server, path, wiki).await, None, "{path}");
     }
     assert_eq!(
-        allowed_origin("/jwks.json", "https://any.example")
+        allowed_origin(&server, "/jwks.json", "https://any.example")
             .await
             .as_deref(),
         Some("*")
     );
 
     call(&server, &root, "DELETE", "/v1/clients/wiki", Value::Null).await;
-    assert_eq!(allowed_origin("/oauth2/token", wiki).await, None);
+    assert_eq!(allowed_origin(&server, "/oauth2/token", wiki).await, None);
 }
 
 #[tokio::test]
@@ -438,29 +440,20 @@ async fn a_device_code_gives_its_own_client_tokens_once_and_no_session() {
     assert_eq!(refused.str("/error"), "unauthorized_client");
 }
 
+async fn put_group(server: &Server, root: &str, name: &str, members: Value) -> TestResponse {
+    let path = format!("/v1/groups/{name}");
+    call(server, root, "PUT", &path, json!({"members": members})).await
+}
+
 #[tokio::test]
 async fn allowed_groups_apply_to_every_grant() {
     let (server, root) = bootstrapped().await;
     let set_members = async |members: Value| {
-        let response = call(
-            &server,
-            &root,
-            "PUT",
-            "/v1/groups/ops",
-            json!({"members": members}),
-        )
-        .await;
+        let response = put_group(&server, &root, "ops", members).await;
         assert!(response.status.is_success(), "{}", response.text);
     };
     set_members(json!(["user/root"])).await;
-    call(
-        &server,
-        &root,
-        "PUT",
-        "/v1/groups/staff",
-        json!({"members": ["group/ops"]}),
-    )
-    .await;
+    put_group(&server, &root, "staff", json!(["group/ops"])).await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
         .await;
@@ -494,14 +487,7 @@ async fn allowed_groups_apply_to_every_grant() {
     // Neither deleting the group nor creating another with the same name gives access to the client.
     let response = call(&server, &root, "DELETE", "/v1/groups/staff", Value::Null).await;
     assert_eq!(response.status, 204);
-    call(
-        &server,
-        &root,
-        "PUT",
-        "/v1/groups/staff",
-        json!({"members": ["user/root"]}),
-    )
-    .await;
+    put_group(&server, &root, "staff", json!(["user/root"])).await;
     assert_eq!(
         authorization_error(&server, &mut browser, &wiki.authorize_path(&[]))
             .await
@@ -516,17 +502,24 @@ async fn allowed_groups_apply_to_every_grant() {
     );
 }
 
+async fn update_client(server: &Server, root: &str, name: &str, body: Value) -> TestResponse {
+    call(server, root, "PATCH", &format!("/v1/clients/{name}"), body).await
+}
+
 #[tokio::test]
 async fn client_updates_are_validated_and_atomic() {
     let (server, root) = bootstrapped().await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     RelyingParty::public(&server, &root, "app").await;
-    let update = async |name: &str, body: Value| {
-        call(&server, &root, "PATCH", &format!("/v1/clients/{name}"), body).await
-    };
 
-    // An invalid setting also prevents the valid change of `logout_uris` in the same request.
-    let before = server.get("/v1/clients", &root).await.text;
+    check_invalid_update_changes_nothing(&server, &root).await;
+    check_redirect_uris_are_replaced(&server, &root, &wiki).await;
+    check_secret_rotation(&server, &root, &wiki).await;
+}
+
+/// An invalid setting also prevents the valid change of `logout_uris` in the same request.
+async fn check_invalid_update_changes_nothing(server: &Server, root: &str) {
+    let before = server.get("/v1/clients", root).await.text;
     for (name, settings, status) in [
         // A public client always needs PKCE.
         ("app", json!({"require_pkce": false}), 400),
@@ -548,48 +541,61 @@ async fn client_updates_are_validated_and_atomic() {
         // A misspelt setting.
         ("wiki", json!({"require_mfaa": true}), 400),
     ] {
-        let response = update(name, json!({"logout_uris": [], "settings": settings})).await;
+        let response = update_client(
+            server,
+            root,
+            name,
+            json!({"logout_uris": [], "settings": settings}),
+        )
+        .await;
         assert_eq!(response.status, status, "{settings}");
     }
-    assert_eq!(server.get("/v1/clients", &root).await.text, before);
+    assert_eq!(server.get("/v1/clients", root).await.text, before);
+}
 
-    // These redirect URIs need `allow_http`. They replace the earlier ones.
+/// These redirect URIs need `allow_http`. They replace the earlier ones.
+async fn check_redirect_uris_are_replaced(server: &Server, root: &str, wiki: &RelyingParty) {
     let uris = json!([
         "oc://android.owncloud.com",
         "http://192.168.1.5/cb",
         "http://wiki.example/cb"
     ]);
-    assert_eq!(update("wiki", json!({"redirect_uris": uris})).await.status, 400);
-    let updated = update(
+    assert_eq!(
+        update_client(server, root, "wiki", json!({"redirect_uris": uris}))
+            .await
+            .status,
+        400
+    );
+    let updated = update_client(
+        server,
+        root,
         "wiki",
         json!({"redirect_uris": uris, "settings": {"allow_http": true}}),
     )
     .await;
     assert_eq!(updated.json()["redirect_uris"], uris);
     let mut browser = Browser::default();
-    assert_eq!(browser.get(&server, &wiki.authorize_path(&[])).await.status, 400);
+    assert_eq!(browser.get(server, &wiki.authorize_path(&[])).await.status, 400);
     wiki.authorization_code(
-        &server,
+        server,
         &mut browser,
         &[("redirect_uri", Some("oc://android.owncloud.com"))],
     )
     .await;
+}
 
-    // Rotating the secret keeps the settings. The old secret works until it is revoked.
+/// Rotating the secret keeps the settings. The old secret works until it is revoked.
+async fn check_secret_rotation(server: &Server, root: &str, wiki: &RelyingParty) {
     let rotated = server
-        .post(
-            "/v1/clients/wiki/secrets",
-            Some(&root),
-            &json!({"keep_old": true}),
-        )
+        .post("/v1/clients/wiki/secrets", Some(root), &json!({"keep_old": true}))
         .await
         .json();
     crate::common::assert_readable_by_released_clients("ClientSettings", &rotated["client"]["settings"]);
     assert_eq!(rotated["client"]["has_old_secret"], true);
     assert_eq!(rotated["client"]["settings"]["allow_http"], true);
-    let response = wiki.post(&server, "/oauth2/introspect", &[("token", "x")]).await;
+    let response = wiki.post(server, "/oauth2/introspect", &[("token", "x")]).await;
     assert_eq!(response.status, 200);
-    update("wiki", json!({"revoke_old_secret": true})).await;
-    let response = wiki.post(&server, "/oauth2/introspect", &[("token", "x")]).await;
+    update_client(server, root, "wiki", json!({"revoke_old_secret": true})).await;
+    let response = wiki.post(server, "/oauth2/introspect", &[("token", "x")]).await;
     assert_eq!(response.status, 401);
 }

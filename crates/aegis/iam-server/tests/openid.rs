@@ -44,19 +44,19 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     let tokens = wiki.redeem(&server, &parameter(&redirect, "code").unwrap()).await;
     assert_eq!(tokens.status, StatusCode::OK, "{}", tokens.text);
     assert_eq!(tokens.headers["cache-control"], "no-store");
-    let id = claims(&tokens.str("/id_token"));
-    assert_eq!(id["iss"], URL);
-    assert_eq!(id["aud"], "wiki");
-    assert_eq!(id["nonce"], "n-1");
-    assert_eq!(id["amr"], json!(["pwd"]));
-    assert_eq!(id["acr"], "1");
-    assert_eq!(id["preferred_username"], "root");
-    assert_eq!(id["groups"], json!(["ops"]));
-    assert!(id["auth_time"].is_u64());
+    let id_claims = claims(&tokens.str("/id_token"));
+    assert_eq!(id_claims["iss"], URL);
+    assert_eq!(id_claims["aud"], "wiki");
+    assert_eq!(id_claims["nonce"], "n-1");
+    assert_eq!(id_claims["amr"], json!(["pwd"]));
+    assert_eq!(id_claims["acr"], "1");
+    assert_eq!(id_claims["preferred_username"], "root");
+    assert_eq!(id_claims["groups"], json!(["ops"]));
+    assert!(id_claims["auth_time"].is_u64());
 
     let access = tokens.str("/access_token");
     let info = user_info(&server, &access).await;
-    assert_eq!(info.json()["sub"], id["sub"]);
+    assert_eq!(info.json()["sub"], id_claims["sub"]);
     assert_eq!(info.str("/preferred_username"), "root");
 
     // The client cannot act as the user, and the userinfo endpoint rejects the cluster's own tokens.
@@ -66,19 +66,27 @@ async fn client_learns_the_users_identity_but_gets_no_api_access() {
     );
     assert_eq!(user_info(&server, &root).await.status, StatusCode::UNAUTHORIZED);
 
-    // A second request needs no prompt, and a smaller scope releases fewer claims.
+    check_silent_sign_in_with_minimal_scope(&server, &wiki, &mut browser).await;
+}
+
+/// A second request needs no prompt, and a smaller scope releases fewer claims.
+async fn check_silent_sign_in_with_minimal_scope(
+    server: &Server,
+    wiki: &RelyingParty,
+    browser: &mut Browser,
+) {
     let code = wiki
         .authorization_code(
-            &server,
-            &mut browser,
+            server,
+            browser,
             &[("prompt", Some("none")), ("scope", Some("openid"))],
         )
         .await;
-    let minimal_tokens = wiki.redeem(&server, &code).await;
-    let id = claims(&minimal_tokens.str("/id_token"));
-    assert!(id.get("preferred_username").is_none(), "{id}");
-    assert!(id.get("groups").is_none(), "{id}");
-    let minimal_info = user_info(&server, &minimal_tokens.str("/access_token"))
+    let minimal_tokens = wiki.redeem(server, &code).await;
+    let id_claims = claims(&minimal_tokens.str("/id_token"));
+    assert!(id_claims.get("preferred_username").is_none(), "{id_claims}");
+    assert!(id_claims.get("groups").is_none(), "{id_claims}");
+    let minimal_info = user_info(server, &minimal_tokens.str("/access_token"))
         .await
         .json();
     assert_eq!(
@@ -189,24 +197,31 @@ async fn unsupported_requests_return_an_error_to_the_client() {
         assert!(parameter(&redirect, "code").is_none());
     }
 
+    check_unsupported_grants(&server, &wiki).await;
+    check_denied_consent(&server, &wiki, &mut browser).await;
+}
+
+async fn check_unsupported_grants(server: &Server, wiki: &RelyingParty) {
     for grant in ["password", "implicit", ""] {
         let response = wiki
             .token(
-                &server,
+                server,
                 &[("grant_type", grant), ("username", "root"), ("password", "x")],
             )
             .await;
         assert_eq!(response.str("/error"), "unsupported_grant_type", "{grant}");
     }
+}
 
-    // The user denies consent.
-    let page = browser.get(&server, &wiki.authorize_path(&[])).await;
-    let page = browser.sign_in(&server, &page, "root").await;
-    let redirect = redirect_target(&browser.consent(&server, &page, "refuse").await).unwrap();
+/// The user denies consent.
+async fn check_denied_consent(server: &Server, wiki: &RelyingParty, browser: &mut Browser) {
+    let page = browser.get(server, &wiki.authorize_path(&[])).await;
+    let page = browser.sign_in(server, &page, "root").await;
+    let redirect = redirect_target(&browser.consent(server, &page, "refuse").await).unwrap();
     assert_eq!(parameter(&redirect, "error").unwrap(), "access_denied");
     let redirect = redirect_target(
         &browser
-            .get(&server, &wiki.authorize_path(&[("prompt", Some("none"))]))
+            .get(server, &wiki.authorize_path(&[("prompt", Some("none"))]))
             .await,
     )
     .unwrap();
@@ -293,11 +308,13 @@ async fn end_grace_period(server: &Server) {
     .await;
 }
 
-/// Sends the same token request 64 times concurrently and returns how many succeed.
-async fn race(server: &Server, body: &str) -> usize {
+const CONCURRENT_REQUESTS: usize = 64;
+
+/// Sends copies of one token request concurrently and returns how many succeed.
+async fn count_concurrent_successes(server: &Server, body: &str) -> usize {
     use tower::ServiceExt as _;
     let mut set = tokio::task::JoinSet::new();
-    for _ in 0..64 {
+    for _ in 0..CONCURRENT_REQUESTS {
         let router = server.router.clone();
         let body = body.to_owned();
         set.spawn(async move {
@@ -335,11 +352,14 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             ("client_id", "app"),
             ("refresh_token", &refresh),
         ];
-        assert_eq!(race(&server, &form(&fields)).await, 64);
+        assert_eq!(
+            count_concurrent_successes(&server, &form(&fields)).await,
+            CONCURRENT_REQUESTS
+        );
         assert_eq!(family_count(), 1);
 
         end_grace_period(&server).await;
-        assert_eq!(race(&server, &form(&fields)).await, 0);
+        assert_eq!(count_concurrent_successes(&server, &form(&fields)).await, 0);
         assert_eq!(family_count(), 0, "a late reuse has ended the family");
 
         let code = app.authorization_code(&server, &mut browser, &[]).await;
@@ -350,7 +370,7 @@ async fn parallel_refreshes_share_one_family_and_a_raced_code_ends_its_own() {
             ("redirect_uri", CALLBACK),
             ("code_verifier", VERIFIER),
         ];
-        assert_eq!(race(&server, &form(&fields)).await, 1);
+        assert_eq!(count_concurrent_successes(&server, &form(&fields)).await, 1);
         assert_eq!(family_count(), 0, "reusing the code must end its family");
     }
 }
@@ -362,15 +382,27 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     let other = RelyingParty::public(&server, &root, "other").await;
     let mut browser = Browser::default();
-    let first = wiki.sign_in(&server, &mut browser).await;
+    check_refresh_token_rotation(&server, &wiki, &other, &mut browser).await;
+    let offline_tokens = sign_out_keeping_offline_tokens(&server, &wiki, &mut browser).await;
+    check_only_own_client_revokes(&server, &wiki, &other, &offline_tokens).await;
+    check_tokens_end_with_their_client(&server, &root, &wiki, &mut browser).await;
+}
+
+async fn check_refresh_token_rotation(
+    server: &Server,
+    wiki: &RelyingParty,
+    other: &RelyingParty,
+    browser: &mut Browser,
+) {
+    let first = wiki.sign_in(server, browser).await;
     let refresh = first.str("/refresh_token");
     assert_eq!(
-        other.refresh(&server, &refresh).await.str("/error"),
+        other.refresh(server, &refresh).await.str("/error"),
         "invalid_grant",
         "another client's token"
     );
 
-    let second = wiki.refresh(&server, &refresh).await;
+    let second = wiki.refresh(server, &refresh).await;
     assert_eq!(second.status, StatusCode::OK, "{}", second.text);
     let before = claims(&first.str("/id_token"));
     let after = claims(&second.str("/id_token"));
@@ -379,44 +411,57 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
     assert!(after.get("nonce").is_none());
 
     // Within the grace period the old token returns the same successor, so the family never forks.
-    edit_records(&server, "chains/", |family| {
+    edit_records(server, "chains/", |family| {
         family["rotation"]["until_ms"] = json!(u64::MAX)
     })
     .await;
     assert_eq!(
-        wiki.refresh(&server, &refresh).await.str("/refresh_token"),
+        wiki.refresh(server, &refresh).await.str("/refresh_token"),
         second.str("/refresh_token")
     );
 
     // After the grace period, reusing the old token ends the whole family.
-    end_grace_period(&server).await;
+    end_grace_period(server).await;
     assert_eq!(
-        wiki.refresh(&server, &refresh).await.str("/error"),
+        wiki.refresh(server, &refresh).await.str("/error"),
         "invalid_grant"
     );
-    let response = wiki.refresh(&server, &second.str("/refresh_token")).await;
+    let response = wiki.refresh(server, &second.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_grant");
+}
 
-    // After the browser signs out, only the family with `offline_access` stays valid.
-    let online_tokens = wiki.sign_in(&server, &mut browser).await;
+/// After the browser signs out, only the family with `offline_access` stays valid.
+async fn sign_out_keeping_offline_tokens(
+    server: &Server,
+    wiki: &RelyingParty,
+    browser: &mut Browser,
+) -> TestResponse {
+    let online_tokens = wiki.sign_in(server, browser).await;
     let offline = [("scope", Some("openid offline_access"))];
-    let code = wiki.authorization_code(&server, &mut browser, &offline).await;
-    let offline_tokens = wiki.redeem(&server, &code).await;
-    let page = browser.get(&server, "/oauth2/logout").await;
+    let code = wiki.authorization_code(server, browser, &offline).await;
+    let offline_tokens = wiki.redeem(server, &code).await;
+    let page = browser.get(server, "/oauth2/logout").await;
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     browser
-        .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
+        .submit(server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
     assert_eq!(browser.cookie, None);
-    let response = user_info(&server, &online_tokens.str("/access_token")).await;
+    let response = user_info(server, &online_tokens.str("/access_token")).await;
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
-    let response = wiki.refresh(&server, &online_tokens.str("/refresh_token")).await;
+    let response = wiki.refresh(server, &online_tokens.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_grant");
-    let offline_tokens = wiki.refresh(&server, &offline_tokens.str("/refresh_token")).await;
+    let offline_tokens = wiki.refresh(server, &offline_tokens.str("/refresh_token")).await;
     assert_eq!(offline_tokens.status, StatusCode::OK, "{}", offline_tokens.text);
+    offline_tokens
+}
 
-    // Tokens also end when their client revokes them or is deleted.
+async fn check_only_own_client_revokes(
+    server: &Server,
+    wiki: &RelyingParty,
+    other: &RelyingParty,
+    offline_tokens: &TestResponse,
+) {
     let revoke = async |client: &RelyingParty, token: &str| {
         let secret = client.secret.as_deref().unwrap_or_default();
         let fields = [
@@ -427,40 +472,47 @@ async fn refresh_tokens_rotate_and_end_with_their_session_or_client() {
         server.post_form("/oauth2/revoke", &form(&fields)).await.status
     };
     assert_eq!(
-        revoke(&other, &offline_tokens.str("/refresh_token")).await,
+        revoke(other, &offline_tokens.str("/refresh_token")).await,
         StatusCode::BAD_REQUEST
     );
-    let response = user_info(&server, &offline_tokens.str("/access_token")).await;
+    let response = user_info(server, &offline_tokens.str("/access_token")).await;
     assert_eq!(
         response.status,
         StatusCode::OK,
         "a client cannot revoke another client's token"
     );
     assert_eq!(
-        revoke(&wiki, &offline_tokens.str("/refresh_token")).await,
+        revoke(wiki, &offline_tokens.str("/refresh_token")).await,
         StatusCode::OK
     );
-    let response = user_info(&server, &offline_tokens.str("/access_token")).await;
+    let response = user_info(server, &offline_tokens.str("/access_token")).await;
     assert_eq!(response.status, StatusCode::UNAUTHORIZED);
+}
 
-    let last = wiki.sign_in(&server, &mut browser).await;
-    let auth = RequestAuth::Token(root.clone());
+async fn check_tokens_end_with_their_client(
+    server: &Server,
+    root: &str,
+    wiki: &RelyingParty,
+    browser: &mut Browser,
+) {
+    let last = wiki.sign_in(server, browser).await;
+    let auth = RequestAuth::Token(root.to_owned());
     let deleted = server
         .send_without_body("DELETE", "/v1/clients/wiki", &auth)
         .await;
     assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text);
     assert_eq!(
-        user_info(&server, &last.str("/access_token")).await.status,
+        user_info(server, &last.str("/access_token")).await.status,
         StatusCode::UNAUTHORIZED
     );
-    let response = wiki.refresh(&server, &last.str("/refresh_token")).await;
+    let response = wiki.refresh(server, &last.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_client");
 
     // A new client with the same name needs the user's consent again.
-    let recreated = RelyingParty::confidential(&server, &root, "wiki").await;
-    let page = browser.get(&server, &recreated.authorize_path(&[])).await;
+    let recreated = RelyingParty::confidential(server, root, "wiki").await;
+    let page = browser.get(server, &recreated.authorize_path(&[])).await;
     assert!(field(&page.text, "request").is_some(), "{}", page.text);
-    let response = recreated.refresh(&server, &last.str("/refresh_token")).await;
+    let response = recreated.refresh(server, &last.str("/refresh_token")).await;
     assert_eq!(response.str("/error"), "invalid_grant");
 }
 
@@ -600,16 +652,22 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
         assert!(browser.cookie.is_some(), "the user must stay signed in");
     }
 
-    // A link from another site only shows the confirmation page, and a cross-site form is rejected.
+    // A link from another site only shows the confirmation page.
     let page = browser
         .get(&server, &logout_url(POST_LOGOUT_URI, "&client_id=wiki&state=s"))
         .await;
+    check_sign_out_confirmation(&server, &mut browser, &page).await;
+    check_sign_out_by_post(&server).await;
+}
+
+async fn check_sign_out_confirmation(server: &Server, browser: &mut Browser, page: &TestResponse) {
+    // A cross-site form is rejected, and so is a wrong CSRF token.
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let forged = form(&[("request", &request), ("token", "x")]);
     let refused = browser
         .send(
-            &server,
+            server,
             "POST",
             "/sign-out",
             Some("https://evil.example"),
@@ -619,7 +677,7 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
     assert_eq!(
         browser
-            .send(&server, "POST", "/sign-out", Some(URL), forged)
+            .send(server, "POST", "/sign-out", Some(URL), forged)
             .await
             .status,
         StatusCode::FORBIDDEN
@@ -629,28 +687,30 @@ async fn a_sign_out_leads_only_to_registered_addresses() {
     let other = form(&[("request", ""), ("token", &token)]);
     assert_eq!(
         browser
-            .send(&server, "POST", "/sign-out", Some(URL), other)
+            .send(server, "POST", "/sign-out", Some(URL), other)
             .await
             .status,
         StatusCode::FORBIDDEN
     );
     let response = browser
-        .submit(&server, "/sign-out", &[("request", &request), ("token", &token)])
+        .submit(server, "/sign-out", &[("request", &request), ("token", &token)])
         .await;
     assert_eq!(
         redirect_target(&response).unwrap(),
         format!("{POST_LOGOUT_URI}?state=s")
     );
     assert!(browser.cookie.is_none());
+}
 
-    // A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
+/// A client may also POST a form. It arrives without the cookie, so it is redirected to the GET endpoint.
+async fn check_sign_out_by_post(server: &Server) {
     let body = form(&[
         ("client_id", "wiki"),
         ("post_logout_redirect_uri", POST_LOGOUT_URI),
     ]);
     let response = Browser::default()
         .send(
-            &server,
+            server,
             "POST",
             "/oauth2/logout",
             Some("https://wiki.example"),
@@ -675,19 +735,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
     let page = browser.get(&server, &wiki.authorize_path(&[])).await;
     let return_to = field(&page.text, "then").unwrap();
 
-    // Login CSRF: the attacker tries to sign the victim in to the attacker's account.
-    let sign_in = form(&[
-        ("then", &return_to),
-        ("username", "eve"),
-        ("password", common::PASSWORD),
-    ]);
-    for origin in [None, Some("https://evil.example"), Some("null")] {
-        let refused = browser
-            .send(&server, "POST", "/sign-in", origin, sign_in.clone())
-            .await;
-        assert_eq!(refused.status, StatusCode::FORBIDDEN, "{origin:?}");
-        assert!(browser.cookie.is_none(), "{origin:?}");
-    }
+    check_login_csrf(&server, &mut browser, &return_to).await;
 
     // Session fixation: signing in replaces a cookie that the attacker has planted.
     let mut eve = Browser::default();
@@ -705,7 +753,28 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         "the planted session must have ended"
     );
 
-    // A secret's prefix names its kind. Only `hearth-bs` is a browser session.
+    check_forged_cookies(&server, &planted_cookie).await;
+    check_forged_consent(&server, &mut browser, &page).await;
+}
+
+/// Login CSRF: the attacker tries to sign the victim in to the attacker's account.
+async fn check_login_csrf(server: &Server, browser: &mut Browser, return_to: &str) {
+    let sign_in = form(&[
+        ("then", return_to),
+        ("username", "eve"),
+        ("password", common::PASSWORD),
+    ]);
+    for origin in [None, Some("https://evil.example"), Some("null")] {
+        let refused = browser
+            .send(server, "POST", "/sign-in", origin, sign_in.clone())
+            .await;
+        assert_eq!(refused.status, StatusCode::FORBIDDEN, "{origin:?}");
+        assert!(browser.cookie.is_none(), "{origin:?}");
+    }
+}
+
+/// A secret's prefix names its kind. Only `hearth-bs` is a browser session.
+async fn check_forged_cookies(server: &Server, planted_cookie: &str) {
     for forged_cookie in [
         "x",
         "hearth-bs.a.b",
@@ -716,19 +785,21 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
             cookie: Some(forged_cookie.to_owned()),
         };
         assert!(
-            has_sign_in_form(&other.get(&server, "/device").await),
+            has_sign_in_form(&other.get(server, "/device").await),
             "{forged_cookie}"
         );
     }
+}
 
-    // Forged consent: from another origin, without the CSRF token, or with the token of a different request.
+/// Forged consent: from another origin, without the CSRF token, or with the token of a different request.
+async fn check_forged_consent(server: &Server, browser: &mut Browser, page: &TestResponse) {
     let request = field(&page.text, "request").unwrap();
     let token = field(&page.text, "token").unwrap();
     let agree =
         |request: &str, token: &str| form(&[("request", request), ("token", token), ("decision", "agree")]);
     let foreign = browser
         .send(
-            &server,
+            server,
             "POST",
             "/consent",
             Some("https://evil.example"),
@@ -744,7 +815,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         (&widened_request, &token),
     ] {
         let response = browser
-            .send(&server, "POST", "/consent", Some(URL), agree(request, token))
+            .send(server, "POST", "/consent", Some(URL), agree(request, token))
             .await;
         assert!(
             redirect_target(&response).is_none(),
@@ -753,7 +824,7 @@ async fn login_csrf_session_fixation_and_forged_consent_are_rejected() {
         );
     }
     let response = browser
-        .send(&server, "POST", "/consent", Some(URL), agree(&request, &token))
+        .send(server, "POST", "/consent", Some(URL), agree(&request, &token))
         .await;
     assert!(redirect_target(&response).unwrap().contains("code="));
 }
@@ -815,7 +886,7 @@ async fn users_list_and_end_their_sessions() {
     // The API calls the CLI's session `cluster`, and that of an OAuth client `program`.
     assert_eq!(of_kind("cluster")["program"], "hearth-cli");
     let id = of_kind("program")["id"].as_str().unwrap().to_owned();
-    let end = async |path: String, token: &str| {
+    let end_session = async |path: String, token: &str| {
         let auth = RequestAuth::Token(token.to_owned());
         server.send_without_body("DELETE", &path, &auth).await.status
     };
@@ -823,21 +894,34 @@ async fn users_list_and_end_their_sessions() {
     // Users end their own sessions.
     let own_path = format!("/v1/whoami/sessions/{id}");
     assert_eq!(
-        end(own_path.clone(), &ada).await,
+        end_session(own_path.clone(), &ada).await,
         StatusCode::NOT_FOUND,
         "the session belongs to another user"
     );
-    assert_eq!(end(own_path, &root).await, StatusCode::NO_CONTENT);
+    assert_eq!(end_session(own_path, &root).await, StatusCode::NO_CONTENT);
     let refused = user_info(&server, &tokens.str("/access_token")).await;
     assert_eq!(refused.status, StatusCode::UNAUTHORIZED);
 
     // Ending another user's session needs a permission.
     let id = of_kind("browser")["id"].as_str().unwrap().to_owned();
     let by_administrator = format!("/v1/users/root/sessions/{id}");
-    assert_eq!(end(by_administrator.clone(), &ada).await, StatusCode::FORBIDDEN);
-    assert_eq!(end(by_administrator, &root).await, StatusCode::NO_CONTENT);
+    assert_eq!(
+        end_session(by_administrator.clone(), &ada).await,
+        StatusCode::FORBIDDEN
+    );
+    assert_eq!(end_session(by_administrator, &root).await, StatusCode::NO_CONTENT);
     let page = browser.get(&server, "/device").await;
     assert!(has_sign_in_form(&page), "must sign in again");
+}
+
+async fn introspect(server: &Server, client: &RelyingParty, token: &str) -> TestResponse {
+    let secret = client.secret.as_deref().unwrap_or_default();
+    let fields = [
+        ("token", token),
+        ("client_id", client.name),
+        ("client_secret", secret),
+    ];
+    server.post_form("/oauth2/introspect", &form(&fields)).await
 }
 
 #[tokio::test]
@@ -847,78 +931,86 @@ async fn confidential_clients_introspect_tokens() {
     let gateway = RelyingParty::confidential(&server, &root, "gateway").await;
     RelyingParty::public(&server, &root, "app").await;
     let tokens = wiki.sign_in(&server, &mut Browser::default()).await;
-    let introspect = async |client: &RelyingParty, token: &str| {
-        let secret = client.secret.as_deref().unwrap_or_default();
-        let fields = [
-            ("token", token),
-            ("client_id", client.name),
-            ("client_secret", secret),
-        ];
-        server.post_form("/oauth2/introspect", &form(&fields)).await
-    };
 
     // Any confidential client can introspect an access token.
     let access = tokens.str("/access_token");
     let refresh = tokens.str("/refresh_token");
-    let response = introspect(&gateway, &access).await.json();
+    let response = introspect(&server, &gateway, &access).await.json();
     assert_eq!(response["active"], true);
     assert_eq!(response["username"], "root");
     assert_eq!(response["client_id"], "wiki");
     assert_eq!(response["scope"], "openid profile groups");
     let cluster_token = server.session_tokens("root").await.str("/access_token");
-    assert_eq!(introspect(&gateway, &cluster_token).await.json()["aud"], "hearth");
     assert_eq!(
-        introspect(&gateway, &root).await.json()["active"],
+        introspect(&server, &gateway, &cluster_token).await.json()["aud"],
+        "hearth"
+    );
+    assert_eq!(
+        introspect(&server, &gateway, &root).await.json()["active"],
         false,
         "the token's audience is Aegis only"
     );
 
     // A refresh token is active only for its own client, and an ID token never is.
-    assert_eq!(introspect(&wiki, &refresh).await.json()["active"], true);
+    assert_eq!(introspect(&server, &wiki, &refresh).await.json()["active"], true);
     for (client, token) in [
         (&gateway, refresh.as_str()),
         (&wiki, "x"),
         (&wiki, &tokens.str("/id_token")),
     ] {
         assert_eq!(
-            introspect(client, token).await.text,
+            introspect(&server, client, token).await.text,
             "{\"active\":false}",
             "{token}"
         );
     }
 
-    // The caller needs a valid client secret.
+    check_introspection_needs_a_secret(&server, &access).await;
+    check_secret_rotation_and_storage(&server, &root, &wiki, access, refresh).await;
+}
+
+/// The caller needs a valid client secret.
+async fn check_introspection_needs_a_secret(server: &Server, access: &str) {
     for (name, secret) in [("app", None), ("wiki", Some("x".to_owned())), ("nobody", None)] {
         assert_eq!(
-            introspect(&RelyingParty { name, secret }, &access).await.status,
+            introspect(server, &RelyingParty { name, secret }, access)
+                .await
+                .status,
             StatusCode::UNAUTHORIZED,
             "{name}"
         );
     }
+}
 
+async fn check_secret_rotation_and_storage(
+    server: &Server,
+    root: &str,
+    wiki: &RelyingParty,
+    access: String,
+    refresh: String,
+) {
     // A new secret invalidates the old one immediately, unless `keep_old` is set.
-    let rotate_secret = async |keep_old: bool| {
+    let rotate_secret = async |options: Value| {
         let rotated = server
-            .post(
-                "/v1/clients/wiki/secrets",
-                Some(&root),
-                &json!({"keep_old": keep_old}),
-            )
+            .post("/v1/clients/wiki/secrets", Some(root), &options)
             .await;
         RelyingParty {
             name: "wiki",
             secret: Some(rotated.str("/client_secret")),
         }
     };
-    let second = rotate_secret(false).await;
-    assert_eq!(introspect(&wiki, &access).await.status, StatusCode::UNAUTHORIZED);
-    let third = rotate_secret(true).await;
+    let second = rotate_secret(json!({"keep_old": false})).await;
+    assert_eq!(
+        introspect(server, wiki, &access).await.status,
+        StatusCode::UNAUTHORIZED
+    );
+    let third = rotate_secret(json!({"keep_old": true})).await;
     for client in [&second, &third] {
-        assert_eq!(introspect(client, &access).await.status, StatusCode::OK);
+        assert_eq!(introspect(server, client, &access).await.status, StatusCode::OK);
     }
 
     // No secret or token is stored in plain text.
-    let secrets = [&wiki, &second, &third].map(|client| client.secret.clone().unwrap());
+    let secrets = [wiki, &second, &third].map(|client| client.secret.clone().unwrap());
     for stored in server.store.dump() {
         let text = String::from_utf8(stored.value).unwrap();
         let leaked = secrets

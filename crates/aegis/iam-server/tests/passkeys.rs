@@ -165,6 +165,12 @@ async fn fetch_challenge(server: &Server) -> String {
     attribute(&page.text, "data-challenge")
 }
 
+/// Answers a fresh challenge with `device` in a new browser.
+async fn sign_in_with_passkey(server: &Server, device: &mut Device) -> TestResponse {
+    let fields = device.sign(&fetch_challenge(server).await, FLAGS_USER_VERIFIED);
+    submit_assertion(server, &mut Browser::default(), &fields).await
+}
+
 /// Returns a browser in which user `name` has signed in with a password.
 async fn signed_in_browser(server: &Server, name: &str) -> Browser {
     let mut browser = Browser::default();
@@ -218,12 +224,7 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     assert_eq!(wrong_password.status, 401);
     let after_removal = other_browser.submit(&server, "/account", &remove(PASSWORD)).await;
     assert!(!after_removal.text.contains("laptop"), "{}", after_removal.text);
-    let refused = submit_assertion(
-        &server,
-        &mut Browser::default(),
-        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
-    )
-    .await;
+    let refused = sign_in_with_passkey(&server, &mut device).await;
     assert_eq!(refused.status, 401, "{}", refused.text);
 
     // An administrator can remove a user's passkeys, for example when one is lost or was added by an
@@ -233,12 +234,7 @@ async fn a_passkey_signs_its_user_in_until_it_is_removed() {
     let path = "/v1/users/ada/factor";
     let response = server.send_without_body("DELETE", path, &admin).await;
     assert_eq!(response.status, 204);
-    let refused = submit_assertion(
-        &server,
-        &mut Browser::default(),
-        &device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
-    )
-    .await;
+    let refused = sign_in_with_passkey(&server, &mut device).await;
     assert_eq!(refused.status, 401, "{}", refused.text);
 }
 
@@ -272,16 +268,25 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
             .text
             .contains("cloned")
     );
+    // Move the counter ahead again, so that it does not cause the refusals below.
     device.counter = 100;
 
+    check_challenges_are_bound_to_their_purpose(&server, &mut browser, &mut device).await;
+}
+
+async fn check_challenges_are_bound_to_their_purpose(
+    server: &Server,
+    browser: &mut Browser,
+    device: &mut Device,
+) {
     // Neither a made-up challenge nor a registration challenge is valid for signing in.
-    let mut eve_browser = signed_in_browser(&server, "eve").await;
-    let (eve_device, _) = Device::register(&server, &mut eve_browser, "two").await;
-    let page = begin_registration(&server, &mut eve_browser).await;
+    let mut eve_browser = signed_in_browser(server, "eve").await;
+    let (eve_device, _) = Device::register(server, &mut eve_browser, "two").await;
+    let page = begin_registration(server, &mut eve_browser).await;
     let registration = attribute(&page.text, "data-challenge");
     for challenge in ["AAAA", &registration] {
         let refused = submit_assertion(
-            &server,
+            server,
             &mut Browser::default(),
             &device.sign(challenge, FLAGS_USER_VERIFIED),
         )
@@ -298,16 +303,14 @@ async fn replayed_unverified_and_cloned_passkeys_are_refused() {
             counter: 1,
         };
         let response = new_device
-            .submit_registration(&server, &mut eve_browser, &registration)
+            .submit_registration(server, &mut eve_browser, &registration)
             .await;
         assert_eq!(response.status, status, "{}", response.text);
     }
 
     // Neither Eve's registration challenge nor a sign-in challenge can add a passkey in root's browser.
-    for challenge in [registration, fetch_challenge(&server).await] {
-        let response = eve_device
-            .submit_registration(&server, &mut browser, &challenge)
-            .await;
+    for challenge in [registration, fetch_challenge(server).await] {
+        let response = eve_device.submit_registration(server, browser, &challenge).await;
         assert_eq!(response.status, 401);
     }
 }
@@ -323,12 +326,7 @@ async fn a_passkey_does_not_sign_in_another_user() {
     // Devices choose the credential ID, so Eve can register the same ID as root.
     let (mut eve_device, response) = Device::register(&server, &mut eve_browser, "one").await;
     assert_eq!(response.status, 200, "{}", response.text);
-    let own_sign_in = submit_assertion(
-        &server,
-        &mut Browser::default(),
-        &eve_device.sign(&fetch_challenge(&server).await, FLAGS_USER_VERIFIED),
-    )
-    .await;
+    let own_sign_in = sign_in_with_passkey(&server, &mut eve_device).await;
     assert_eq!(own_sign_in.status, 303, "{}", own_sign_in.text);
 
     // Each device now claims the other's user handle.

@@ -305,7 +305,11 @@ async fn permission_changes_reach_the_authorizer(
         .unwrap_err();
     assert!(matches!(refused, ClientError::OAuth { .. }), "{refused:?}");
 
-    // `at_least` also returns for a Chainfire revision at which no policy changed.
+    authorizer_reaches_a_revision(root, authorizer).await;
+}
+
+/// `wait_for_revision` also returns for a Chainfire revision at which no policy changed.
+async fn authorizer_reaches_a_revision(root: &AegisClient, authorizer: &Authorizer) {
     let revision = authorizer.revision();
     assert_eq!(authorizer.wait_for_revision(revision, WAIT_TIMEOUT).await, Ok(()));
     let check = CheckRequest {
@@ -369,6 +373,44 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         "{pending:?}"
     );
 
+    approve_in_browser(cluster, issuer, admin, &authorization).await;
+
+    // The CLI gets a session, which it can refresh until it revokes it.
+    tokio::time::sleep(interval).await;
+    let DevicePollResult::Done(tokens) = client
+        .device_poll(&authorization.device_code, interval)
+        .await
+        .unwrap()
+    else {
+        panic!("approved and still pending");
+    };
+    let session = Session::new(tokens, SystemTime::now());
+    assert!(!session.needs_refresh(SystemTime::now()));
+    assert!(session.needs_refresh(SystemTime::now() + 600 * SECOND));
+    let refreshed = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
+    let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
+    assert_eq!(whoami.subject, format!("user/{admin}"));
+
+    client
+        .revoke(&refreshed.refresh_token.clone().unwrap())
+        .await
+        .unwrap();
+    let error_after_revoke = client
+        .refresh(&refreshed.refresh_token.unwrap())
+        .await
+        .unwrap_err();
+    assert!(
+        matches!(&error_after_revoke, ClientError::OAuth { error, .. } if error == "invalid_grant"),
+        "{error_after_revoke:?}"
+    );
+}
+
+async fn approve_in_browser(
+    cluster: &Cluster,
+    issuer: &str,
+    admin: &str,
+    authorization: &iam_client::wire::DeviceAuthorization,
+) {
     // The user opens the link and signs in.
     let tls = hearth_service::tls::anonymous_client_config(&cluster.ca()).unwrap();
     let browser = direct_with_tls(&tls).build().unwrap();
@@ -422,35 +464,6 @@ async fn device_flow(cluster: &Cluster, client: &AegisClient, issuer: &str, admi
         .await
         .unwrap();
     assert_eq!(approval.status(), 200);
-
-    // The CLI gets a session, which it can refresh until it revokes it.
-    tokio::time::sleep(interval).await;
-    let DevicePollResult::Done(tokens) = client
-        .device_poll(&authorization.device_code, interval)
-        .await
-        .unwrap()
-    else {
-        panic!("approved and still pending");
-    };
-    let session = Session::new(tokens, SystemTime::now());
-    assert!(!session.needs_refresh(SystemTime::now()));
-    assert!(session.needs_refresh(SystemTime::now() + 600 * SECOND));
-    let refreshed = client.refresh(&session.refresh_token.unwrap()).await.unwrap();
-    let whoami = client.with_token(&refreshed.access_token).whoami().await.unwrap();
-    assert_eq!(whoami.subject, format!("user/{admin}"));
-
-    client
-        .revoke(&refreshed.refresh_token.clone().unwrap())
-        .await
-        .unwrap();
-    let error_after_revoke = client
-        .refresh(&refreshed.refresh_token.unwrap())
-        .await
-        .unwrap_err();
-    assert!(
-        matches!(&error_after_revoke, ClientError::OAuth { error, .. } if error == "invalid_grant"),
-        "{error_after_revoke:?}"
-    );
 }
 
 /// TLS connections fail with a peer whose certificate is from another cluster, forged or expired.

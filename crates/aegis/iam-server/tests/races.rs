@@ -164,6 +164,31 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     let servers = [first, second, third];
     let kill_delay = |round: u64| Duration::from_millis(3 + 7 * round);
 
+    race_bootstrap(&mut cluster, &client, &servers).await;
+
+    let rounds = test_env::size(1, 20);
+    let root = servers[0].sign_in("root").await;
+    let oauth_client = RelyingParty::public(&servers[0], &root, "wiki").await;
+    let mut races_with_winner = 0;
+    for round in 0..rounds {
+        let refreshed = race_refresh_token(&mut cluster, &client, &servers, kill_delay(round)).await;
+        if refreshed {
+            races_with_winner += 1;
+        }
+        let redeemed = race_code(&mut cluster, &client, &servers, &oauth_client, kill_delay(round)).await;
+        if redeemed {
+            races_with_winner += 1;
+        }
+    }
+
+    println!(
+        "{races_with_winner} of {} races had a successful response",
+        2 * rounds
+    );
+    tasks.stop("the test is over");
+}
+
+async fn race_bootstrap(cluster: &mut Cluster, client: &Client, servers: &[Server]) {
     let bootstrap_body = json!({"token": TOKEN, "username": "root", "password": PASSWORD}).to_string();
     let request = RacedRequest {
         path: "/v1/bootstrap",
@@ -172,14 +197,7 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     };
 
     // The delay is long because bootstrap first hashes the password, which takes most of its time.
-    let winners = race(
-        &mut cluster,
-        &client,
-        &servers,
-        request,
-        Duration::from_millis(400),
-    )
-    .await;
+    let winners = race(cluster, client, servers, request, Duration::from_millis(400)).await;
     at_most_one(winners);
 
     // A bootstrap may have committed although its response was lost. If none committed, a retry succeeds now.
@@ -198,60 +216,48 @@ async fn single_use_operations_succeed_at_most_once_during_leader_failover() {
     })
     .await;
     assert_eq!(users, 1);
+}
 
-    let rounds = test_env::size(1, 20);
-    let root = servers[0].sign_in("root").await;
-    let oauth_client = RelyingParty::public(&servers[0], &root, "wiki").await;
-    let mut races_with_winner = 0;
-    for round in 0..rounds {
-        // Race a refresh token.
-        let token = servers[0].session_tokens("root").await.str("/refresh_token");
-        let body = form(&[("grant_type", "refresh_token"), ("refresh_token", &token)]);
-        let responses = race(
-            &mut cluster,
-            &client,
-            &servers,
-            RacedRequest::to_token_endpoint(&body),
-            kill_delay(round),
-        )
+/// Races a new refresh token. Returns whether any request succeeded.
+async fn race_refresh_token(
+    cluster: &mut Cluster,
+    client: &Client,
+    servers: &[Server],
+    kill_delay: Duration,
+) -> bool {
+    let token = servers[0].session_tokens("root").await.str("/refresh_token");
+    let body = form(&[("grant_type", "refresh_token"), ("refresh_token", &token)]);
+    let request = RacedRequest::to_token_endpoint(&body);
+    let responses = race(cluster, client, servers, request, kill_delay).await;
+    assert_session_did_not_fork(servers, &token, &responses).await;
+    !responses.is_empty()
+}
+
+/// Races a new authorization code. Returns whether any request succeeded.
+async fn race_code(
+    cluster: &mut Cluster,
+    client: &Client,
+    servers: &[Server],
+    oauth_client: &RelyingParty,
+    kill_delay: Duration,
+) -> bool {
+    let code = oauth_client
+        .authorization_code(&servers[0], &mut Browser::default(), &[])
         .await;
-        if !responses.is_empty() {
-            races_with_winner += 1;
-        }
-        assert_session_did_not_fork(&servers, &token, &responses).await;
-
-        // Race an authorization code.
-        let code = oauth_client
-            .authorization_code(&servers[0], &mut Browser::default(), &[])
-            .await;
-        let body = form(&[
-            ("grant_type", "authorization_code"),
-            ("client_id", oauth_client.name),
-            ("code", &code),
-            ("redirect_uri", CALLBACK),
-            ("code_verifier", VERIFIER),
-        ]);
-        let tokens = race(
-            &mut cluster,
-            &client,
-            &servers,
-            RacedRequest::to_token_endpoint(&body),
-            kill_delay(round),
-        )
-        .await;
-        let tokens = at_most_one(tokens);
-        assert_not_redeemed_twice(&servers[1], &body, tokens.is_some()).await;
-        if let Some(tokens) = tokens {
-            races_with_winner += 1;
-
-            // The other requests have reused the code, which revokes the winner's tokens.
-            let access = tokens["access_token"].as_str().unwrap();
-            assert_eq!(servers[2].get("/oauth2/userinfo", access).await.status, 401);
-        }
+    let body = form(&[
+        ("grant_type", "authorization_code"),
+        ("client_id", oauth_client.name),
+        ("code", &code),
+        ("redirect_uri", CALLBACK),
+        ("code_verifier", VERIFIER),
+    ]);
+    let request = RacedRequest::to_token_endpoint(&body);
+    let winner = at_most_one(race(cluster, client, servers, request, kill_delay).await);
+    assert_not_redeemed_twice(&servers[1], &body, winner.is_some()).await;
+    if let Some(tokens) = &winner {
+        // The other requests have reused the code, which revokes the winner's tokens.
+        let access = tokens["access_token"].as_str().unwrap();
+        assert_eq!(servers[2].get("/oauth2/userinfo", access).await.status, 401);
     }
-    println!(
-        "{races_with_winner} of {} races had a successful response",
-        2 * rounds
-    );
-    tasks.stop("the test is over");
+    winner.is_some()
 }

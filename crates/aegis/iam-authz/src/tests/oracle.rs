@@ -287,57 +287,63 @@ fn sliced_decisions_match_the_oracle() {
     }
 }
 
+fn drop_denies(world: &mut World, _before: &World) {
+    let records: Vec<_> = world.denies().map(|deny| deny.id).collect();
+    records.into_iter().for_each(|id| world.remove_deny(id));
+}
+
+fn drop_boundaries(world: &mut World, _before: &World) {
+    let records: Vec<_> = world
+        .principals()
+        .map(|(id, record)| (id, record.clone()))
+        .collect();
+    for (id, principal) in records {
+        world.put_principal(
+            id,
+            Principal {
+                boundary: None,
+                ..principal
+            },
+        );
+    }
+}
+
+fn drop_nesting(world: &mut World, _before: &World) {
+    let records: Vec<_> = world.groups().map(|(id, group)| (id, group.clone())).collect();
+    for (id, mut group) in records {
+        group
+            .members
+            .retain(|member| !matches!(member, Subject::Group(_)));
+        world.put_group(id, group);
+    }
+}
+
+fn drop_conditions(world: &mut World, _before: &World) {
+    let records: Vec<_> = world.bindings().cloned().collect();
+    for binding in records {
+        world.put_binding(Binding {
+            condition: None,
+            ..binding
+        });
+    }
+}
+
+fn revert_project_moves(world: &mut World, before: &World) {
+    for (id, project) in before.projects() {
+        world.put_project(id, project.clone());
+    }
+}
+
+fn revert_role_edits(world: &mut World, before: &World) {
+    for (id, role) in before.roles() {
+        world.put_role(id, role.clone());
+    }
+}
+
 /// Injects the mistakes that slicing could make, one at a time, and checks that the comparison detects each.
 #[test]
 fn comparison_detects_injected_defects() {
-    let drop_denies: InjectDefect = |world, _| {
-        let records: Vec<_> = world.denies().map(|deny| deny.id).collect();
-        records.into_iter().for_each(|id| world.remove_deny(id));
-    };
-    let drop_boundaries: InjectDefect = |world, _| {
-        let records: Vec<_> = world
-            .principals()
-            .map(|(id, record)| (id, record.clone()))
-            .collect();
-        for (id, principal) in records {
-            world.put_principal(
-                id,
-                Principal {
-                    boundary: None,
-                    ..principal
-                },
-            );
-        }
-    };
-    let drop_nesting: InjectDefect = |world, _| {
-        let records: Vec<_> = world.groups().map(|(id, group)| (id, group.clone())).collect();
-        for (id, mut group) in records {
-            group
-                .members
-                .retain(|member| !matches!(member, Subject::Group(_)));
-            world.put_group(id, group);
-        }
-    };
-    let drop_conditions: InjectDefect = |world, _| {
-        let records: Vec<_> = world.bindings().cloned().collect();
-        for binding in records {
-            world.put_binding(Binding {
-                condition: None,
-                ..binding
-            });
-        }
-    };
-    let revert_project_moves: InjectDefect = |world, before| {
-        for (id, project) in before.projects() {
-            world.put_project(id, project.clone());
-        }
-    };
-    let revert_role_edits: InjectDefect = |world, before| {
-        for (id, role) in before.roles() {
-            world.put_role(id, role.clone());
-        }
-    };
-    let defects = [
+    let defects: [(&str, InjectDefect); 6] = [
         ("denies", drop_denies),
         ("boundaries", drop_boundaries),
         ("nesting", drop_nesting),

@@ -20,6 +20,15 @@ const PRIVILEGED_ACCOUNT: u64 = 1;
 const OUTSIDER: u64 = 6;
 const DORA: u64 = 8;
 
+// The numbers of the initial custom roles and groups.
+const DELEGATE_ROLE: u64 = 0;
+const VM_READER_ROLE: u64 = 1;
+const ZONE_READER_ROLE: u64 = 2;
+const CREATOR_ROLE: u64 = 3;
+const INNER_GROUP: u64 = 0;
+const OPERATORS_GROUP: u64 = 1;
+const ANNAS_GROUP: u64 = 2;
+
 /// The request contexts: one without attributes, one with a time, address and MFA age, and the same later on.
 fn contexts() -> [Context; 3] {
     let token = Context::new(AuthenticatedBy::Token);
@@ -111,11 +120,11 @@ fn add_roles(world: &mut World) {
         .filter(|name| is_delegated(name))
         .collect();
     for (n, actions) in [
-        (0, delegated_actions),
-        (1, BTreeSet::from(["vmc.vm.get"])),
-        (2, BTreeSet::from(["dns.zone.get"])),
+        (DELEGATE_ROLE, delegated_actions),
+        (VM_READER_ROLE, BTreeSet::from(["vmc.vm.get"])),
+        (ZONE_READER_ROLE, BTreeSet::from(["dns.zone.get"])),
         (
-            3,
+            CREATOR_ROLE,
             BTreeSet::from(["iam.binding.create", "iam.folder.create", "iam.project.create"]),
         ),
     ] {
@@ -132,15 +141,17 @@ fn add_roles(world: &mut World) {
     }
 }
 
-/// Adds group 0, which is empty; group 1, which contains group 0; and group 2, which contains Anna.
 fn add_groups(world: &mut World) {
     let group = |n: u64, members| Group {
         name: format!("g{n}").parse().unwrap(),
         members,
     };
-    world.put_group(group_id(0), group(0, Vec::new()));
-    world.put_group(group_id(1), group(1, vec![Subject::Group(group_id(0))]));
-    world.put_group(group_id(2), group(2, vec![user(ANNA)]));
+    world.put_group(group_id(INNER_GROUP), group(INNER_GROUP, Vec::new()));
+    world.put_group(
+        group_id(OPERATORS_GROUP),
+        group(OPERATORS_GROUP, vec![Subject::Group(group_id(INNER_GROUP))]),
+    );
+    world.put_group(group_id(ANNAS_GROUP), group(ANNAS_GROUP, vec![user(ANNA)]));
 }
 
 fn add_bindings(world: &mut World) {
@@ -148,7 +159,12 @@ fn add_bindings(world: &mut World) {
     let folder = Node::Folder(folder_id(0));
     // Subject, role, scope and condition.
     let bindings = [
-        (user(ANNA), RoleRef::Custom(role_id(0)), Node::Root, None),
+        (
+            user(ANNA),
+            RoleRef::Custom(role_id(DELEGATE_ROLE)),
+            Node::Root,
+            None,
+        ),
         (user(ANNA), Role::Admin.into(), folder, None),
         (user(ANNA), Role::Viewer.into(), organisation, None),
         (
@@ -159,7 +175,7 @@ fn add_bindings(world: &mut World) {
         ),
         (
             user(ANNA),
-            RoleRef::Custom(role_id(1)),
+            RoleRef::Custom(role_id(VM_READER_ROLE)),
             Node::Project(project_id(3)),
             None,
         ),
@@ -173,7 +189,7 @@ fn add_bindings(world: &mut World) {
             None,
         ),
         (
-            Subject::Group(group_id(1)),
+            Subject::Group(group_id(OPERATORS_GROUP)),
             Role::Operator.into(),
             Node::Root,
             None,
@@ -182,7 +198,7 @@ fn add_bindings(world: &mut World) {
         // own.
         (
             user(ANNA),
-            RoleRef::Custom(role_id(3)),
+            RoleRef::Custom(role_id(CREATOR_ROLE)),
             Node::Folder(folder_id(3)),
             None,
         ),
@@ -211,14 +227,14 @@ fn add_denies(world: &mut World) {
         (
             organisation,
             "vmc.vm.console",
-            vec![Subject::Group(group_id(2))],
+            vec![Subject::Group(group_id(ANNAS_GROUP))],
             vec![],
         ),
         (
             organisation,
             "dns.record.create",
             vec![],
-            vec![Subject::Group(group_id(0))],
+            vec![Subject::Group(group_id(INNER_GROUP))],
         ),
     ];
     for (n, (node, action, subjects, except)) in (1000..).zip(denies) {
@@ -636,6 +652,10 @@ const STEPS_PER_WALK: u64 = 250;
 const SAMPLES_PER_ACCEPTED_STEP: u64 = 20;
 const SAMPLES_AFTER_WALK: u64 = 400;
 
+fn skip_no_check(_: &World, _: &Change) -> bool {
+    false
+}
+
 /// Runs walks until `steps` steps have been attempted. Returns the number of accepted steps and the first
 /// escalation.
 fn run_walks(
@@ -681,7 +701,8 @@ fn run_walks(
 fn a_limited_administrator_gains_nothing() {
     let steps = test_env::size(500, 100_000);
     let started_at = std::time::Instant::now();
-    let (accepted, escalation) = run_walks(steps, super::seed(1) << 32, &|_, _| false, SecretCheck::Enforced);
+    let (accepted, escalation) =
+        run_walks(steps, super::seed(1) << 32, &skip_no_check, SecretCheck::Enforced);
     println!(
         "{steps} steps, {accepted} accepted, in {:?}",
         started_at.elapsed()
@@ -693,13 +714,8 @@ fn a_limited_administrator_gains_nothing() {
     );
 }
 
-/// Disables the escalation check for one kind of change at a time, and checks that the walk finds an
-/// escalation.
-#[test]
-fn walk_detects_each_disabled_escalation_check() {
-    if test_env::requires_full("the walk against planted defects") {
-        return;
-    }
+/// Only the enum variant of each change matters, not its contents.
+fn one_change_of_each_kind() -> [Change; 7] {
     let name = || "x".parse().unwrap();
     let principal = || new_principal(PrincipalKind::User, 0);
     let project = || Project {
@@ -707,8 +723,7 @@ fn walk_detects_each_disabled_escalation_check() {
         organisation: organisation_id(0),
         folder: None,
     };
-    // One sample of each kind of change. Only the enum variant matters, not the contents.
-    let kinds = [
+    [
         Change::PutBinding(Binding {
             id: binding_id(0),
             subject: user(0),
@@ -742,8 +757,17 @@ fn walk_detects_each_disabled_escalation_check() {
         ),
         Change::PutProject(project_id(0), project()),
         Change::PutPrincipal(principal_id(0), principal()),
-    ];
-    for kind in kinds {
+    ]
+}
+
+/// Disables the escalation check for one kind of change at a time, and checks that the walk finds an
+/// escalation.
+#[test]
+fn walk_detects_each_disabled_escalation_check() {
+    if test_env::requires_full("the walk against planted defects") {
+        return;
+    }
+    for kind in one_change_of_each_kind() {
         let started_at = std::time::Instant::now();
         let (_, escalation) = run_walks(
             DEFECT_STEPS,
@@ -773,7 +797,7 @@ fn walk_detects_each_disabled_escalation_check() {
         escalation.is_some(),
         "no escalation found by re-enabling a principal"
     );
-    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &|_, _| false, SecretCheck::Skipped);
+    let (_, escalation) = run_walks(DEFECT_STEPS, DEFECT_SEED, &skip_no_check, SecretCheck::Skipped);
     assert!(
         escalation.is_some(),
         "no escalation found through an account's secret"

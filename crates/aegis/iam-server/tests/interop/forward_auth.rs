@@ -5,6 +5,7 @@ use axum::http::HeaderMap;
 use serde_json::{Value, json};
 
 use super::process::{Process, find_program};
+use super::web::HttpBrowser;
 use super::{Provider, USER};
 use crate::common::browser::{Browser, encode, parameter, redirect_target};
 use crate::common::relying_party::{RelyingParty, call};
@@ -85,24 +86,25 @@ async fn start_proxy(proxy: &str, provider: &Provider, port: u16) -> Option<Proc
     Some(process)
 }
 
+/// The group is `Büro,admins`. Its comma must not split it in the `Remote-Groups` header.
+async fn set_members(provider: &Provider, members: Value) {
+    let updated = call(
+        &provider.server,
+        &provider.root,
+        "PUT",
+        "/v1/groups/B%C3%BCro,admins",
+        json!({"members": members}),
+    )
+    .await;
+    assert_eq!(updated.status, 200, "{}", updated.text);
+}
+
 async fn assert_proxy_protects_application(proxy: &str) {
     let provider = Provider::start().await;
     let port = test_env::reserve_port().unwrap();
     let origin = format!("https://127.0.0.1:{port}");
 
-    // The group is `Büro,admins`. Its comma must not split it in the `Remote-Groups` header.
-    let set_members = async |members: Value| {
-        let updated = call(
-            &provider.server,
-            &provider.root,
-            "PUT",
-            "/v1/groups/B%C3%BCro,admins",
-            json!({"members": members}),
-        )
-        .await;
-        assert_eq!(updated.status, 200, "{}", updated.text);
-    };
-    set_members(json!([])).await;
+    set_members(&provider, json!([])).await;
     let settings = json!({"forward_auth_url": origin, "allowed_groups": ["Büro,admins"]});
     provider
         .register(json!({"name": "wiki", "redirect_uris": [], "settings": settings}))
@@ -127,7 +129,7 @@ async fn assert_proxy_protects_application(proxy: &str) {
 
     // A member reaches the application, and cannot forge the identity headers.
     let member = json!([format!("user/{USER}")]);
-    set_members(member.clone()).await;
+    set_members(&provider, member.clone()).await;
     let identity = format!(
         "remote-email=jane@example.org remote-groups=Büro%2Cadmins remote-name=Jane Doe remote-subject={} remote-user={USER}",
         provider.sub
@@ -141,27 +143,37 @@ async fn assert_proxy_protects_application(proxy: &str) {
     assert!(page.status == 403 || page.text == identity, "{page:?}");
 
     // Leaving the group ends the access immediately.
-    set_members(json!([])).await;
+    set_members(&provider, json!([])).await;
     assert_eq!(web.get(&url).await.status, 403);
-    set_members(member).await;
+    set_members(&provider, member).await;
 
-    // Each way of signing out also invalidates copies of the cookie.
+    check_sign_outs(&provider, &mut web, &origin, &url, &identity).await;
+}
+
+/// Each way of signing out also invalidates copies of the cookie.
+async fn check_sign_outs(
+    provider: &Provider,
+    web: &mut HttpBrowser,
+    origin: &str,
+    url: &str,
+    identity: &str,
+) {
     let mut old_session = web.clone();
     web.get_with_headers(
         &format!("{origin}/.hearth/sign-out"),
         &[("sec-fetch-site", "same-origin")],
     )
     .await;
-    assert!(old_session.get(&url).await.is_sign_in());
+    assert!(old_session.get(url).await.is_sign_in());
     for sign_out in [
         format!("{origin}/.hearth/sign-out"),
         format!("{}/oauth2/logout", provider.issuer),
     ] {
-        assert_eq!(web.sign_in(&url).await.text, identity);
+        assert_eq!(web.sign_in(url).await.text, identity);
         let mut old_session = web.clone();
         let confirmation = web.get(&sign_out).await;
         web.submit(&confirmation, "/sign-out", &[]).await;
-        assert!(old_session.get(&url).await.is_sign_in(), "{sign_out}");
+        assert!(old_session.get(url).await.is_sign_in(), "{sign_out}");
     }
 }
 
@@ -187,6 +199,34 @@ struct AuthResponse {
     cookie: String,
 }
 
+async fn forward_auth(
+    http: &reqwest::Client,
+    provider: &Provider,
+    client: &str,
+    uri: &str,
+    cookie: &str,
+) -> AuthResponse {
+    let request = http.get(format!("{}/forward-auth/{client}", provider.issuer));
+    let response = request
+        .header("x-forwarded-uri", uri)
+        .header("cookie", cookie)
+        .send()
+        .await
+        .unwrap();
+    let header = |name| {
+        response
+            .headers()
+            .get(name)
+            .map_or("", |value| value.to_str().unwrap())
+            .to_owned()
+    };
+    AuthResponse {
+        status: response.status().as_u16(),
+        location: header("location"),
+        cookie: header("set-cookie"),
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_is_for_one_browser_and_one_application() {
     let provider = Provider::start().await;
@@ -199,30 +239,9 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .register(json!({"name": name, "redirect_uris": [], "settings": settings}))
             .await;
     }
-    let forward_auth = async |client: &str, uri: &str, cookie: &str| {
-        let request = http.get(format!("{}/forward-auth/{client}", provider.issuer));
-        let response = request
-            .header("x-forwarded-uri", uri)
-            .header("cookie", cookie)
-            .send()
-            .await
-            .unwrap();
-        let header = |name| {
-            response
-                .headers()
-                .get(name)
-                .map_or("", |value| value.to_str().unwrap())
-                .to_owned()
-        };
-        AuthResponse {
-            status: response.status().as_u16(),
-            location: header("location"),
-            cookie: header("set-cookie"),
-        }
-    };
 
     // A request without a session gets a redirect to the sign-in, and a cookie with the PKCE verifier.
-    let start = forward_auth("wiki", "/", "").await;
+    let start = forward_auth(&http, &provider, "wiki", "/", "").await;
     let verifier = start.cookie;
     let request = start.location.strip_prefix(&provider.issuer).unwrap();
     let page = browser.get(server, request).await;
@@ -239,11 +258,12 @@ async fn a_session_is_for_one_browser_and_one_application() {
     };
 
     // The callback needs this browser's verifier, even if the PKCE challenge was stripped from the request.
-    let other_browser = forward_auth("wiki", "/", "").await.cookie;
+    let other_browser = forward_auth(&http, &provider, "wiki", "/", "").await.cookie;
     let request_without_pkce = request.split("&code_challenge").next().unwrap();
     for request in [request, request_without_pkce] {
         for cookie in ["", "__Host-hearth-pkce-wiki=", &other_browser] {
-            let response = forward_auth("wiki", &callback(request, "/").await, cookie).await;
+            let response =
+                forward_auth(&http, &provider, "wiki", &callback(request, "/").await, cookie).await;
             assert_eq!(response.status, 403);
         }
     }
@@ -255,8 +275,14 @@ async fn a_session_is_for_one_browser_and_one_application() {
         "@other.invalid",
         ".other.invalid",
     ] {
-        let AuthResponse { location, cookie, .. } =
-            forward_auth("wiki", &callback(request, state).await, &verifier).await;
+        let AuthResponse { location, cookie, .. } = forward_auth(
+            &http,
+            &provider,
+            "wiki",
+            &callback(request, state).await,
+            &verifier,
+        )
+        .await;
         assert!(location.starts_with("https://wiki.example/"), "{location}");
 
         // The cookie is valid for the wiki, but neither for the shop nor as a refresh token.
@@ -266,10 +292,17 @@ async fn a_session_is_for_one_browser_and_one_application() {
             .strip_suffix("; Path=/; HttpOnly; SameSite=Lax; Secure")
             .unwrap();
         let with_non_ascii_cookie = format!("name=Jörg; {cookie}");
-        let response = forward_auth("wiki", "/", &with_non_ascii_cookie).await;
+        let response = forward_auth(&http, &provider, "wiki", "/", &with_non_ascii_cookie).await;
         assert_eq!(response.status, 200);
         // Without a session, `/check` responds with 401 instead of a redirect.
-        let response = forward_auth("shop/check", "/", &cookie.replace("app-wiki", "app-shop")).await;
+        let response = forward_auth(
+            &http,
+            &provider,
+            "shop/check",
+            "/",
+            &cookie.replace("app-wiki", "app-shop"),
+        )
+        .await;
         assert_eq!(response.status, 401);
         let client = RelyingParty {
             name: "wiki",

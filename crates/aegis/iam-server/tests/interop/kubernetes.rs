@@ -60,8 +60,8 @@ async fn accepts_an_id_token_with_its_defaults() {
         "--listen-peer-urls",
         &peer_url,
     ]);
-    let mut etcd = Process::spawn(&mut etcd, provider.dir());
-    etcd.wait_for_port(etcd_port).await;
+    let mut etcd_process = Process::spawn(&mut etcd, provider.dir());
+    etcd_process.wait_for_port(etcd_port).await;
 
     apiserver
         .args([
@@ -87,21 +87,7 @@ async fn accepts_an_id_token_with_its_defaults() {
     apiserver.wait_for_port(port).await;
 
     let http = provider.new_browser().http;
-    let whoami = async |token: &str| {
-        let request = http.post(format!(
-            "https://127.0.0.1:{port}/apis/authentication.k8s.io/v1/selfsubjectreviews"
-        ));
-        let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
-        request
-            .bearer_auth(token)
-            .json(&review)
-            .send()
-            .await
-            .unwrap()
-            .json::<Value>()
-            .await
-            .unwrap()
-    };
+    let whoami = async |token: &str| review_self(&http, port, token).await;
 
     // kube-apiserver reads the discovery document a few seconds after it starts.
     apiserver
@@ -114,4 +100,21 @@ async fn accepts_an_id_token_with_its_defaults() {
         format!("{}#{}", provider.issuer, provider.sub)
     );
     assert_eq!(whoami(&other_client_token).await["code"], 401);
+}
+
+/// Asks kube-apiserver whom `token` identifies.
+async fn review_self(http: &reqwest::Client, port: u16, token: &str) -> Value {
+    let request = http.post(format!(
+        "https://127.0.0.1:{port}/apis/authentication.k8s.io/v1/selfsubjectreviews"
+    ));
+    let review = json!({"apiVersion": "authentication.k8s.io/v1", "kind": "SelfSubjectReview"});
+    request
+        .bearer_auth(token)
+        .json(&review)
+        .send()
+        .await
+        .unwrap()
+        .json::<Value>()
+        .await
+        .unwrap()
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, SSH_KEY, open_browser, sign_in, submit_account_form};
 use crate::common::browser::{Browser, has_sign_in_form};
-use crate::common::{PASSWORD, RequestAuth, bootstrapped};
+use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped};
 
 #[tokio::test]
 async fn users_manage_their_own_account_and_no_other() {
@@ -14,10 +14,28 @@ async fn users_manage_their_own_account_and_no_other() {
     let kim_api = Api::new(&server, &kim);
     let (mut browser, _) = open_browser(&server, "kim").await;
 
-    // The display name is stored as typed, and escaped on the page.
+    check_display_name(&server, &mut browser, kim_api).await;
+    check_adding_ssh_key(&server, &mut browser, kim_api).await;
+    check_revoking_credentials(&server, &mut browser, admin, kim_api).await;
+
+    assert_eq!(
+        server.get("/v1/whoami", &kim).await.status,
+        401,
+        "the token's session must have ended"
+    );
+    let kim = server.session_tokens("kim").await.str("/access_token");
+    let kim_api = Api::new(&server, &kim);
+    assert_eq!(kim_api.get("/v1/keys").await["items"], json!([]));
+
+    check_deleting_ssh_key(&server, &mut browser, kim_api).await;
+    check_password_change(&server, &mut browser).await;
+}
+
+/// The display name is stored as typed, and escaped on the page.
+async fn check_display_name(server: &Server, browser: &mut Browser, kim_api: Api<'_>) {
     let saved = submit_account_form(
-        &server,
-        &mut browser,
+        server,
+        browser,
         &[("act", "profile"), ("display_name", "\"><b>Kim")],
     )
     .await;
@@ -30,8 +48,10 @@ async fn users_manage_their_own_account_and_no_other() {
         kim_api.get("/v1/whoami/profile").await["display_name"],
         "\"><b>Kim"
     );
+}
 
-    // Adding an SSH key needs the password and a plain public key. No secret is echoed.
+/// Adding an SSH key needs the password and a plain public key. No secret is echoed.
+async fn check_adding_ssh_key(server: &Server, browser: &mut Browser, kim_api: Api<'_>) {
     let private_key = "-----BEGIN OPENSSH PRIVATE KEY-----\ncanary";
     let with_options = format!("command=\"x\" {SSH_KEY}");
     for (status, key, password) in [
@@ -41,8 +61,8 @@ async fn users_manage_their_own_account_and_no_other() {
         (200, SSH_KEY, PASSWORD),
     ] {
         let page = submit_account_form(
-            &server,
-            &mut browser,
+            server,
+            browser,
             &[
                 ("act", "add-ssh-key"),
                 ("public_key", key),
@@ -57,8 +77,15 @@ async fn users_manage_their_own_account_and_no_other() {
         kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["public_key"],
         SSH_KEY
     );
+}
 
-    // Kim can revoke her own API key and session, but not those of the administrator.
+/// Kim can revoke her own API key and session, but not those of the administrator.
+async fn check_revoking_credentials(
+    server: &Server,
+    browser: &mut Browser,
+    admin: Api<'_>,
+    kim_api: Api<'_>,
+) {
     for (api, status) in [(admin, 404), (kim_api, 200)] {
         let key = api
             .expect(201, "POST /v1/keys", json!({"name": "ci"}))
@@ -69,28 +96,24 @@ async fn users_manage_their_own_account_and_no_other() {
             .unwrap()
             .to_owned();
         for (action, id) in [("revoke-api-key", key), ("end-session", session)] {
-            let response = submit_account_form(&server, &mut browser, &[("act", action), ("id", &id)]).await;
+            let response = submit_account_form(server, browser, &[("act", action), ("id", &id)]).await;
             assert_eq!(response.status, status, "{action}");
         }
     }
-    assert_eq!(
-        server.get("/v1/whoami", &kim).await.status,
-        401,
-        "the token's session must have ended"
-    );
-    let kim = server.session_tokens("kim").await.str("/access_token");
-    let kim_api = Api::new(&server, &kim);
-    assert_eq!(kim_api.get("/v1/keys").await["items"], json!([]));
+}
 
+async fn check_deleting_ssh_key(server: &Server, browser: &mut Browser, kim_api: Api<'_>) {
     let id = kim_api.get("/v1/whoami/ssh-keys").await["items"][0]["id"]
         .as_str()
         .unwrap()
         .to_owned();
-    submit_account_form(&server, &mut browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
+    submit_account_form(server, browser, &[("act", "delete-ssh-key"), ("id", &id)]).await;
     assert_eq!(kim_api.get("/v1/whoami/ssh-keys").await["items"], json!([]));
+}
 
-    // Changing the password signs out her other browsers.
-    let (mut other_browser, _) = open_browser(&server, "kim").await;
+/// Changing the password signs out her other browsers.
+async fn check_password_change(server: &Server, browser: &mut Browser) {
+    let (mut other_browser, _) = open_browser(server, "kim").await;
     for (status, old_password, repeated) in [
         (401, "wrong", NEW_PASSWORD),
         (400, PASSWORD, "a typo"),
@@ -102,13 +125,10 @@ async fn users_manage_their_own_account_and_no_other() {
             ("new_password", NEW_PASSWORD),
             ("repeated", repeated),
         ];
-        assert_eq!(
-            submit_account_form(&server, &mut browser, &fields).await.status,
-            status
-        );
+        assert_eq!(submit_account_form(server, browser, &fields).await.status, status);
     }
-    assert!(has_sign_in_form(&other_browser.get(&server, "/account").await));
-    assert_eq!(sign_in(&server, "kim", NEW_PASSWORD).await.status, 200);
+    assert!(has_sign_in_form(&other_browser.get(server, "/account").await));
+    assert_eq!(sign_in(server, "kim", NEW_PASSWORD).await.status, 200);
 }
 
 #[tokio::test]

@@ -129,10 +129,14 @@ async fn an_import_preserves_password_hashes_disabled_users_and_shared_addresses
 async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
-    // One group record holds 1000 members.
-    let rows: Vec<_> = (0..2001).map(|n| format!("u{n},all\n")).collect();
+    // One group record holds 1000 members, so these need three.
+    const IMPORTED_USERS: usize = 2001;
+    let rows: Vec<_> = (0..IMPORTED_USERS).map(|n| format!("u{n},all\n")).collect();
     let file = format!("username,groups\n{}", rows.concat());
-    assert_eq!(outcomes(&import(api, "", &file).await), ["created"; 2001]);
+    assert_eq!(
+        outcomes(&import(api, "", &file).await),
+        ["created"; IMPORTED_USERS]
+    );
 
     // Paging lists the imported users and root.
     let mut page = api.get("/v1/users").await;
@@ -141,7 +145,10 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
         listed += page["items"].as_array().unwrap().len();
         page = api.get(&format!("/v1/users?page={next}")).await;
     }
-    assert_eq!(listed + page["items"].as_array().unwrap().len(), 2002);
+    assert_eq!(
+        listed + page["items"].as_array().unwrap().len(),
+        IMPORTED_USERS + 1
+    );
 
     // The group takes three records, but grants its role and is listed like a single group.
     let group_record_count = || server.aegis.authorizer().snapshot().world().groups().count();
@@ -156,7 +163,11 @@ async fn a_large_group_is_stored_as_nested_groups_but_listed_as_one() {
     let groups = api.get("/v1/groups").await;
     assert_eq!(groups["items"].as_array().unwrap().len(), 1);
     assert_eq!(group_record_count(), 3);
-    assert_eq!(groups["items"][0]["members"].as_array().unwrap().len(), 2002);
+    assert_eq!(
+        groups["items"][0]["members"].as_array().unwrap().len(),
+        IMPORTED_USERS + 1,
+        "the members must be the imported users and `last`"
+    );
     api.expect(412, "PATCH /v1/groups/all", json!({"add": ["group/all"]}))
         .await;
 

@@ -171,7 +171,15 @@ async fn users_and_groups_follow_the_directory() {
         json!(["Site Admins", "unix"])
     );
 
-    // A synchronization adds nested groups, and skips the entry that is named like a local user.
+    let ada = check_first_sync_and_get_ada(&server, api).await;
+    check_directory_data_is_read_only(api).await;
+    check_deleted_and_renamed_entries(&server, api, &slapd, &ada).await;
+    check_removing_and_adding_the_directory(&server, api, &slapd).await;
+    check_outage(&server, api, &mut slapd).await;
+}
+
+/// A synchronization adds nested groups, and skips the entry that is named like a local user.
+async fn check_first_sync_and_get_ada(server: &Server, api: Api<'_>) -> Value {
     iam_server::app::ldap::Ldap::new(&server.aegis)
         .sync_due_directories()
         .await
@@ -188,17 +196,22 @@ async fn users_and_groups_follow_the_directory() {
     assert_eq!(ada["display_name"], "ada Example");
     assert_eq!(ada["email_verified"], true);
     assert_eq!(ada["groups"], json!(["Site Admins", "staff", "unix"]));
+    ada
+}
 
-    // Passwords and memberships that come from the directory cannot be changed in Aegis.
+/// Passwords and memberships that come from the directory cannot be changed in Aegis.
+async fn check_directory_data_is_read_only(api: Api<'_>) {
     api.expect(412, "POST /v1/users/ada/password-link", json!({}))
         .await;
     api.expect(412, "PATCH /v1/users/ada", json!({"password": NEW_PASSWORD}))
         .await;
     api.expect(412, "PATCH /v1/groups/unix", json!({"add": ["user/root"]}))
         .await;
+}
 
-    // Deleting an entry revokes its tokens. A renamed entry keeps its account.
-    let session = sign_in(&server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
+/// Deleting an entry revokes its tokens. A renamed entry keeps its account.
+async fn check_deleted_and_renamed_entries(server: &Server, api: Api<'_>, slapd: &Slapd, ada: &Value) {
+    let session = sign_in(server, "JÖRG", LDAP_PASSWORD).await.str("/access_token");
     let changes = [
         change_ldif("uid=jörg", "delete"),
         change_ldif("cn=unix", "delete"),
@@ -210,26 +223,30 @@ async fn users_and_groups_follow_the_directory() {
     let renamed = api.get("/v1/users/ada.king").await;
     assert_eq!(renamed["id"], ada["id"]);
     assert_eq!(renamed["groups"], json!([]));
+}
 
-    // Removing the directory disables its users. Adding it again, here over LDAPS, enables them.
+/// Removing the directory disables its users. Adding it again, here over LDAPS, enables them.
+async fn check_removing_and_adding_the_directory(server: &Server, api: Api<'_>, slapd: &Slapd) {
     api.expect(204, "DELETE /v1/directories/corp", Value::Null).await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], true);
-    let mut settings = slapd.settings(&server);
+    let mut settings = slapd.settings(server);
     settings["url"] = json!(slapd.tls_url);
     api.expect(200, "PUT /v1/directories/corp", settings).await;
     sync(api).await;
-    assert_eq!(sign_in(&server, "ada.king", LDAP_PASSWORD).await.status, 200);
+    assert_eq!(sign_in(server, "ada.king", LDAP_PASSWORD).await.status, 200);
     api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": true}))
         .await;
     assert_eq!(
-        sign_in(&server, "ada.king", LDAP_PASSWORD).await.status,
+        sign_in(server, "ada.king", LDAP_PASSWORD).await.status,
         401,
         "the directory does not overrule an administrator"
     );
     api.expect(200, "PATCH /v1/users/ada.king", json!({"disabled": false}))
         .await;
+}
 
-    // An outage is reported. It disables no user, and local users can still sign in.
+/// An outage is reported. It disables no user, and local users can still sign in.
+async fn check_outage(server: &Server, api: Api<'_>, slapd: &mut Slapd) {
     assert_eq!(api.get("/internal/directories").await, json!([]));
     slapd.process.kill().await.unwrap();
     let failing_directories = api.get("/internal/directories").await;
@@ -238,8 +255,8 @@ async fn users_and_groups_follow_the_directory() {
     api.expect(412, "POST /v1/directories/corp/sync", Value::Null)
         .await;
     assert_eq!(api.get("/v1/users/ada.king").await["disabled"], false);
-    assert_eq!(sign_in(&server, "ada.king", LDAP_PASSWORD).await.status, 503);
-    assert_eq!(sign_in(&server, "root", PASSWORD).await.status, 200);
+    assert_eq!(sign_in(server, "ada.king", LDAP_PASSWORD).await.status, 503);
+    assert_eq!(sign_in(server, "root", PASSWORD).await.status, 200);
 }
 
 #[tokio::test]
@@ -324,14 +341,17 @@ async fn expiry_and_password_changes_in_the_directory_revoke_credentials() {
     api.expect(200, "PUT /v1/directories/corp", slapd.settings(&server))
         .await;
 
-    // Active Directory counts time in units of 100 ns since 1601: 1.33e17 is in 2022, and 1.6e17 in 2108.
+    // Active Directory counts time in units of 100 ns since 1601.
+    let in_2022 = "133000000000000000";
+    let in_2108 = "160000000000000000";
+    let never = "9223372036854775807";
     for (attribute, value, status, case) in [
-        ("pwdLastSet", "133000000000000000", 200, "has become readable"),
-        ("pwdLastSet", "160000000000000000", 401, "a change"),
-        ("pwdLastSet", "133000000000000000", 200, "a lagging replica"),
+        ("pwdLastSet", in_2022, 200, "has become readable"),
+        ("pwdLastSet", in_2108, 401, "a change"),
+        ("pwdLastSet", in_2022, 200, "a lagging replica"),
         ("pwdLastSet", "0", 401, "a reset that requires a change"),
-        ("accountExpires", "9223372036854775807", 200, "no expiry"),
-        ("accountExpires", "133000000000000000", 401, "expired"),
+        ("accountExpires", never, 200, "no expiry"),
+        ("accountExpires", in_2022, 401, "expired"),
     ] {
         let token = sign_in(&server, "ada", LDAP_PASSWORD).await.str("/access_token");
         assert_eq!(server.get("/v1/whoami", &token).await.status, 200, "{case}");

@@ -275,8 +275,13 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
     let response = set_password(&server, &mailbox.link_for("j@example.org").await, PASSWORD).await;
     assert_eq!(response.status, 200);
 
+    check_email_change(&server, api, &mut mailbox).await;
+    check_smtp_errors(api, &mailbox).await;
+}
+
+async fn check_email_change(server: &Server, api: Api<'_>, mailbox: &mut Mailbox) {
     // Changing the email address needs the password.
-    let (mut browser, _) = open_browser(&server, "Jörg").await;
+    let (mut browser, _) = open_browser(server, "Jörg").await;
     let change = |password| {
         [
             ("act", "email"),
@@ -284,26 +289,28 @@ async fn invitations_and_address_confirmations_are_sent_by_email() {
             ("password", password),
         ]
     };
-    let response = submit_account_form(&server, &mut browser, &change("wrong")).await;
+    let response = submit_account_form(server, &mut browser, &change("wrong")).await;
     assert_eq!(response.status, 401);
-    let response = submit_account_form(&server, &mut browser, &change(PASSWORD)).await;
+    let response = submit_account_form(server, &mut browser, &change(PASSWORD)).await;
     assert_eq!(response.status, 200);
 
     // The address changes only when the link's form is submitted. The link cannot set a password.
     let link = mailbox.link_for("new@example.org").await;
-    assert_eq!(open_link(&server, &link).await.status, 200);
-    assert_eq!(set_password(&server, &link, NEW_PASSWORD).await.status, 404);
+    assert_eq!(open_link(server, &link).await.status, 200);
+    assert_eq!(set_password(server, &link, NEW_PASSWORD).await.status, 404);
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "j@example.org");
     let token = parameter(&link, "token").unwrap();
     for status in [200, 404] {
         let response = browser
-            .submit(&server, "/account/email", &[("token", &token)])
+            .submit(server, "/account/email", &[("token", &token)])
             .await;
         assert_eq!(response.status, status);
     }
     assert_eq!(api.get("/v1/users/j%C3%B6rg").await["email"], "new@example.org");
+}
 
-    // The test message reports SMTP errors; 535 means that the authentication failed.
+/// The test message reports SMTP errors; 535 means that the authentication failed.
+async fn check_smtp_errors(api: Api<'_>, mailbox: &Mailbox) {
     for (name, value, reason) in [
         ("password", json!("wrong"), "535"),
         ("ca", Value::Null, "certificate"),

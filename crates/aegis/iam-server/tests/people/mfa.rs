@@ -73,12 +73,17 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
             .await;
     }
 
-    // A user without a factor must enrol one to complete the sign-in.
+    check_enrolment_during_sign_in(&server, api).await;
+    check_password_reset_keeps_the_factor(&server, api).await;
+}
+
+/// A user without a factor must enrol one to complete the sign-in.
+async fn check_enrolment_during_sign_in(server: &Server, api: Api<'_>) {
     api.expect(200, "PATCH /v1/groups/outer", json!({"require_mfa": true}))
         .await;
-    let (mut browser, page) = open_browser(&server, "kim").await;
-    assert!(!is_signed_in(&server, &browser).await);
-    let retry_page = enrol(&server, &mut browser, &page, "12345").await;
+    let (mut browser, page) = open_browser(server, "kim").await;
+    assert!(!is_signed_in(server, &browser).await);
+    let retry_page = enrol(server, &mut browser, &page, "12345").await;
     assert_eq!(retry_page.status, 401, "a wrong code must not change the key");
     assert_eq!(
         field(&retry_page.text, "key"),
@@ -86,22 +91,24 @@ async fn a_password_alone_is_refused_once_mfa_is_required() {
         "a wrong code must not change the key"
     );
     let enrolled = enrol(
-        &server,
+        server,
         &mut browser,
         &retry_page,
-        &current_totp_code(&server).await,
+        &current_totp_code(server).await,
     )
     .await;
     assert!(enrolled.text.contains("recovery-codes.txt"), "{}", enrolled.text);
     assert!(enrolled.text.contains("href=\"/account\""), "{}", enrolled.text);
-    assert!(is_signed_in(&server, &browser).await);
+    assert!(is_signed_in(server, &browser).await);
+}
 
+async fn check_password_reset_keeps_the_factor(server: &Server, api: Api<'_>) {
     let link = api
         .expect(201, "POST /v1/users/kim/password-link", json!({}))
         .await
         .str("/url");
-    super::links::set_password(&server, &link, NEW_PASSWORD).await;
-    let refused = sign_in(&server, "kim", NEW_PASSWORD).await;
+    super::links::set_password(server, &link, NEW_PASSWORD).await;
+    let refused = sign_in(server, "kim", NEW_PASSWORD).await;
     assert!(
         refused.text.contains("--code"),
         "a password reset must keep the factor: {}",

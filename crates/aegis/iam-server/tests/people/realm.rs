@@ -14,15 +14,16 @@ use crate::common::relying_party::{RelyingParty, claims};
 use crate::common::{PASSWORD, Server, bootstrapped};
 
 const REALM: &str = include_str!("realm.json");
+const REALM_USERS: usize = 5;
 /// The ID of the user `moved` in the realm.
-const SUB: &str = "5b0c7a52-3f0e-4d0b-9c55-000000000001";
+const MOVED_USER_ID: &str = "5b0c7a52-3f0e-4d0b-9c55-000000000001";
 
 fn stored_hash(server: &Server) -> String {
     let stored = server
         .store
         .dump()
         .into_iter()
-        .find(|entry| entry.key.ends_with(&format!("passwords/{SUB}")));
+        .find(|entry| entry.key.ends_with(&format!("passwords/{MOVED_USER_ID}")));
     String::from_utf8(stored.unwrap().value).unwrap()
 }
 
@@ -46,7 +47,7 @@ async fn assert_realm_imported(server: &Server) {
             .await
             .json(),
     ] {
-        assert_eq!(claim_set["sub"], SUB);
+        assert_eq!(claim_set["sub"], MOVED_USER_ID);
         assert_eq!(claim_set["name"], "Jörg");
         assert_eq!(claim_set["org"]["unit"], "R&D");
         assert_eq!(claim_set["groups"], json!(["/admins", "/staff/Sales – EMEA"]));
@@ -67,7 +68,12 @@ async fn assert_realm_imported(server: &Server) {
     assert_eq!(client_claims["sub"], service_account_id);
     assert_eq!(client_claims["realm_access"]["roles"], json!(["reader"]));
 
-    // None of the other users can sign in with the password alone.
+    assert_password_alone_is_refused(server).await;
+    assert_totp_keys_work(server).await;
+}
+
+/// No user except `moved` can sign in with the password alone.
+async fn assert_password_alone_is_refused(server: &Server) {
     for (name, reason) in [
         ("coded", "requires a code"),
         ("counter", "requires a second factor"),
@@ -78,9 +84,11 @@ async fn assert_realm_imported(server: &Server) {
         assert_eq!(refused.status, 401, "{name}: {}", refused.text);
         assert!(refused.text.contains(reason), "{name}: {}", refused.text);
     }
+}
 
-    // Both TOTP keys of `coded` work. The second uses the next period, because a period is accepted only
-    // once.
+/// Both TOTP keys of `coded` work. The second uses the next period, because a period is accepted only
+/// once.
+async fn assert_totp_keys_work(server: &Server) {
     let parameters = Parameters {
         algorithm: Algorithm::HmacSHA256,
         digits: 8,
@@ -101,7 +109,7 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     // A dry run writes nothing, and reports what cannot be imported.
     let empty = server.store.dump();
     let planned = import(api, "dry_run=true", REALM).await;
-    assert_eq!(outcomes(&planned), ["created"; 5]);
+    assert_eq!(outcomes(&planned), ["created"; REALM_USERS]);
     assert!(server.store.dump() == empty);
     for note in [
         "`legacy`: not imported",
@@ -123,11 +131,15 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     // Importing the realm again changes nothing.
     let before = server.store.dump();
     let reimport = import(api, "", REALM).await;
-    assert_eq!(outcomes(&reimport), ["unchanged"; 5]);
+    assert_eq!(outcomes(&reimport), ["unchanged"; REALM_USERS]);
     assert!(server.store.dump() == before);
     assert!(!reimport.text.contains("differs"));
 
-    // An export changes nothing on its own server, and recreates everything on another.
+    check_export_round_trip(&server, api).await;
+}
+
+/// An export changes nothing on its own server, and recreates everything on another.
+async fn check_export_round_trip(server: &Server, api: Api<'_>) {
     api.expect(
         200,
         "PATCH /v1/clients/My_App",
@@ -148,7 +160,7 @@ async fn a_realm_is_imported_and_exported_with_its_credentials() {
     let (second_server, root) = bootstrapped().await;
     assert_eq!(
         outcomes(&import(Api::new(&second_server, &root), "", &export.str("/document")).await),
-        ["created"; 5]
+        ["created"; REALM_USERS]
     );
     assert_realm_imported(&second_server).await;
     assert_eq!(
@@ -212,7 +224,7 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         (root_id.as_str(), "root"),
         (&root_id, "other"),
         (&group, "other"),
-        (SUB, "ROOT"),
+        (MOVED_USER_ID, "ROOT"),
     ] {
         let user = json!({"id": id, "username": name, "enabled": true});
         let report = import(api, "", &json!({"realm": "x", "users": [user]}).to_string()).await;
@@ -220,7 +232,12 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
         assert!(report.text.contains("not imported"), "{}", report.text);
     }
 
-    // Another realm cannot claim this realm's users or roles.
+    check_realms_are_separate(api).await;
+    check_reimport_revives_no_credentials(&server, api).await;
+}
+
+/// Another realm cannot claim this realm's users or roles.
+async fn check_realms_are_separate(api: Api<'_>) {
     import(api, "", REALM).await;
     let renamed_realm = REALM.replace("\"example\"", "\"other\"");
     let report = import(api, "", &renamed_realm).await;
@@ -234,7 +251,9 @@ async fn an_import_cannot_take_over_existing_principals_or_revive_credentials() 
     );
     api.expect(400, "POST /scim/v2/Groups", json!({"displayName": "role:admin"}))
         .await;
+}
 
+async fn check_reimport_revives_no_credentials(server: &Server, api: Api<'_>) {
     // A token is valid until its user's epoch is raised, which every write of `disabled` does. The user gets one
     // such write here, and one after being re-created below. If the epoch started afresh, the two would match and
     // the old tokens would work again.

@@ -15,6 +15,8 @@ use crate::common::bootstrapped;
 const SAMBA: &str = "/usr/sbin/samba";
 const SAMBA_PASSWORD: &str = "Canary-in-Samba-1";
 const USERS_DN: &str = "CN=Users,DC=corp,DC=test";
+/// More than the 1000 members that one stored group record holds.
+const PROVISIONED_USERS: usize = 1051;
 
 /// Runs `line`, split at spaces, and asserts success. Extra arguments are passed unsplit, so they may contain
 /// spaces.
@@ -53,7 +55,7 @@ fn a_default_domain_synchronizes() {
     );
 }
 
-/// Creates the domain `CORP.TEST` in `dir`, with a group of 1051 users.
+/// Creates the domain `CORP.TEST` in `dir`, with one large group of users.
 fn provision(dir: &str) {
     std::fs::write(format!("{dir}/empty.conf"), "").unwrap();
     let options = [
@@ -75,7 +77,7 @@ fn provision(dir: &str) {
 
     let mut users = String::new();
     let mut group = format!("dn: CN=Sales – EMEA,{USERS_DN}\nobjectClass: group\n");
-    for n in 0..1051 {
+    for n in 0..PROVISIONED_USERS {
         users += &format!("dn: CN=u{n},{USERS_DN}\nobjectClass: user\nsAMAccountName: u{n}\n\n");
         group += &format!("member: CN=u{n},{USERS_DN}\n");
     }
@@ -92,25 +94,16 @@ async fn in_namespace() {
     let dir = dir.path().to_str().unwrap();
     provision(dir);
     let config = format!("--configfile={dir}/etc/smb.conf");
-    let tool = |line: &str, extra_args: &[&str]| run(&format!("samba-tool {line} {config}"), extra_args);
-    tool("user create", &["front desk", SAMBA_PASSWORD]);
-    tool(
+    let samba_tool =
+        |line: &str, extra_args: &[&str]| run(&format!("samba-tool {line} {config}"), extra_args);
+    samba_tool("user create", &["front desk", SAMBA_PASSWORD]);
+    samba_tool(
         "user create --must-change-at-next-login",
         &["new", SAMBA_PASSWORD],
     );
-    tool("group addmembers", &["Domain Admins", "front desk"]);
+    samba_tool("group addmembers", &["Domain Admins", "front desk"]);
 
-    let mut samba = tokio::process::Command::new(SAMBA);
-    samba.args([
-        &config,
-        "--foreground",
-        "--no-process-group",
-        "--debug-stdout",
-        "--model=single",
-    ]);
-    let mut samba = samba.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
-    let connect = async || tokio::net::TcpStream::connect("127.0.0.1:636").await;
-    wait::until_async("Samba listens", Duration::from_secs(180), connect).await;
+    let mut samba = start_samba(&config).await;
 
     let (server, root) = bootstrapped().await;
     let api = Api::new(&server, &root);
@@ -120,16 +113,16 @@ async fn in_namespace() {
     let refused = api.expect(412, "PUT /v1/directories/corp", settings).await;
     assert!(refused.text.contains("requires encryption"), "{}", refused.text);
 
-    // The domain has the 1051 provisioned users and the two from above.
+    let all_users = PROVISIONED_USERS + ["front desk", "new"].len();
     let report = sync(api).await;
-    assert_eq!(report["users"], 1053);
+    assert_eq!(report["users"], all_users);
     assert_eq!(report["skipped"], json!([]));
     let token = sign_in(&server, "CORP\\front desk", SAMBA_PASSWORD)
         .await
         .str("/access_token");
     for (group, count) in [
-        ("Sales%20%E2%80%93%20EMEA", 1051),
-        ("Domain%20Users", 1053),
+        ("Sales%20%E2%80%93%20EMEA", PROVISIONED_USERS),
+        ("Domain%20Users", all_users),
         ("Domain%20Admins", 1),
     ] {
         assert_eq!(
@@ -153,8 +146,23 @@ async fn in_namespace() {
     assert!(sign_in(&server, "new", "wrong").await.text.contains("incorrect"));
 
     // An expired account loses its tokens at the next synchronization.
-    tool("user setexpiry --days=-1", &["front desk"]);
+    samba_tool("user setexpiry --days=-1", &["front desk"]);
     sync(api).await;
     assert_eq!(server.get("/v1/whoami", &token).await.status, 401);
     samba.kill().await.unwrap();
+}
+
+async fn start_samba(config: &str) -> tokio::process::Child {
+    let mut command = tokio::process::Command::new(SAMBA);
+    command.args([
+        config,
+        "--foreground",
+        "--no-process-group",
+        "--debug-stdout",
+        "--model=single",
+    ]);
+    let samba = command.stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap();
+    let connect = async || tokio::net::TcpStream::connect("127.0.0.1:636").await;
+    wait::until_async("Samba listens", Duration::from_secs(180), connect).await;
+    samba
 }

@@ -56,24 +56,7 @@ async fn a_provisioning_client_manages_users_and_groups() {
         "the password in a SCIM request is a placeholder and must not sign in"
     );
 
-    // Find the user by filter and by page.
-    for (filter, total) in [
-        ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
-        ("externalId eq \"00u1\"", 1),
-        ("userName eq \"x\"", 0),
-        ("active eq true", 2),
-    ] {
-        assert_eq!(
-            scim.get(&format!("/scim/v2/Users?filter={}", encode(filter)))
-                .await["totalResults"],
-            total,
-            "{filter}"
-        );
-    }
-    assert_eq!(
-        scim.get("/scim/v2/Users?startIndex=2&count=1").await["Resources"][0]["id"],
-        id
-    );
+    check_user_search(scim, &id).await;
 
     // Add the user to a group and change attributes. The REST API shows the result.
     let group = scim
@@ -112,6 +95,27 @@ async fn a_provisioning_client_manages_users_and_groups() {
     assert_eq!(response.str("/status"), "404");
 }
 
+/// Finds the user by filter and by page.
+async fn check_user_search(scim: Api<'_>, id: &str) {
+    for (filter, total) in [
+        ("userName eq \"jane.doe@EXAMPLE.org\"", 1),
+        ("externalId eq \"00u1\"", 1),
+        ("userName eq \"x\"", 0),
+        ("active eq true", 2),
+    ] {
+        assert_eq!(
+            scim.get(&format!("/scim/v2/Users?filter={}", encode(filter)))
+                .await["totalResults"],
+            total,
+            "{filter}"
+        );
+    }
+    assert_eq!(
+        scim.get("/scim/v2/Users?startIndex=2&count=1").await["Resources"][0]["id"],
+        id
+    );
+}
+
 #[tokio::test]
 async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
     let (server, root) = bootstrapped().await;
@@ -122,12 +126,16 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
         ids.push(scim.expect(201, "POST /scim/v2/Users", new_user).await.str("/id"));
     }
 
+    let amie = &ids[0];
+    let arnie = &ids[1];
+    let front_desk = &ids[2];
+
     // The user is deactivated even if the other operation in the request fails.
     let replace = |path: &str, value: &str| json!({"op": "Replace", "path": path, "value": value});
     for (id, status, conflict) in [
-        (&ids[0], 409, replace("userName", "root")),
-        (&ids[1], 400, replace("id", "x")),
-        (&ids[2], 200, replace("emails.value", "TEAM@example.org")),
+        (amie, 409, replace("userName", "root")),
+        (arnie, 400, replace("id", "x")),
+        (front_desk, 200, replace("emails.value", "TEAM@example.org")),
     ] {
         scim.expect(
             status,
@@ -155,23 +163,23 @@ async fn deactivation_and_member_removal_apply_despite_other_conflicts() {
         .expect(201, "POST /scim/v2/Groups", group("Dev/Test", &ids))
         .await
         .str("/id");
-    scim.expect(204, &format!("DELETE /scim/v2/Users/{}", ids[2]), Value::Null)
+    scim.expect(204, &format!("DELETE /scim/v2/Users/{front_desk}"), Value::Null)
         .await;
     for (status, body, members) in [
         (
             200,
-            group("Dev/Test", &ids[1..]),
+            group("Dev/Test", &[arnie.clone(), front_desk.clone()]),
             json!(["user/arnie@example.org"]),
         ),
         (
             200,
-            group("Dev/Test", &vec![ids[1].clone(); 25_000]),
+            group("Dev/Test", &vec![arnie.clone(); 25_000]),
             json!(["user/arnie@example.org"]),
         ),
         // An invalid request must not empty the group.
         (400, json!({}), json!(["user/arnie@example.org"])),
         // The name is taken: Arnie is removed, but Amie is not added.
-        (409, group("Sales – EMEA", &ids[..1]), json!([])),
+        (409, group("Sales – EMEA", std::slice::from_ref(amie)), json!([])),
     ] {
         scim.expect(status, &format!("PUT /scim/v2/Groups/{id}"), body)
             .await;

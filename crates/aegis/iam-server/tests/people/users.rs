@@ -33,12 +33,18 @@ async fn real_names_work_in_any_case_and_unicode_form() {
         );
     }
 
-    // The name and the password also match when typed with combining characters.
+    check_combining_characters(&server, api).await;
+    check_group_names_ignore_case(&server, &root, api).await;
+    check_renaming(api).await;
+}
+
+/// The name and the password also match when typed with combining characters.
+async fn check_combining_characters(server: &Server, api: Api<'_>) {
     let new_user = json!({"name": "jörg", "password": "grüne Wiese am Bach", "email": "jm@example.org"});
     api.expect(201, "POST /v1/users", new_user).await;
     for typed in ["JO\u{308}RG ", "JM@example.org"] {
         assert_eq!(
-            sign_in(&server, typed, "gru\u{308}ne Wiese am Bach").await.status,
+            sign_in(server, typed, "gru\u{308}ne Wiese am Bach").await.status,
             200,
             "{typed}"
         );
@@ -47,8 +53,10 @@ async fn real_names_work_in_any_case_and_unicode_form() {
         api.get("/v1/audit?limit=1").await["items"][0]["actor_name"],
         "jörg"
     );
+}
 
-    // Group and member names ignore case, and a repeated change has no further effect.
+/// Group and member names ignore case, and a repeated change has no further effect.
+async fn check_group_names_ignore_case(server: &Server, root: &str, api: Api<'_>) {
     api.expect(
         200,
         "PUT /v1/groups/Site%20Admins",
@@ -64,9 +72,11 @@ async fn real_names_work_in_any_case_and_unicode_form() {
         assert_eq!(group["display_name"], "Site Admins");
         assert_eq!(group["members"], json!(["user/1042", "user/j_doe"]));
     }
-    server.bind(&root, "group/Site Admins", "viewer", "root").await;
+    server.bind(root, "group/Site Admins", "viewer", "root").await;
+}
 
-    // A renamed user keeps the groups.
+/// A renamed user keeps the groups.
+async fn check_renaming(api: Api<'_>) {
     let renamed = api
         .expect(200, "PATCH /v1/users/1042", json!({"username": "Kim"}))
         .await
@@ -153,8 +163,9 @@ async fn a_project_that_predates_the_default_quota_has_its_limit_raised_once() {
 
     // The default limit is 100. The first migration raises it to 102, which makes room for the second batch.
     // The second migration raises nothing.
-    for count in [51, 51] {
-        for _ in 0..count {
+    let batch_size = 51;
+    for _batch in 0..2 {
+        for _ in 0..batch_size {
             api.expect(201, "POST /v1/denies", deny.clone()).await;
         }
         server.aegis.migrate_quotas().await.unwrap();
@@ -214,18 +225,7 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
     )
     .await;
 
-    // Only empty projects and organisations can be deleted.
-    for (status, request) in [
-        (412, "DELETE /v1/projects/web"),
-        (412, "DELETE /v1/organisations/lab"),
-        (204, "DELETE /v1/projects/web/service-accounts/ci"),
-        (204, "DELETE /v1/projects/web"),
-        (404, "GET /v1/projects/web"),
-        (204, "DELETE /v1/organisations/lab"),
-        (412, "DELETE /v1/organisations/default"),
-    ] {
-        api.expect(status, request, Value::Null).await;
-    }
+    delete_project_and_organisation(api).await;
 
     // The project returns with its bindings, in the default organisation because its own is gone.
     let restored = api
@@ -250,6 +250,21 @@ async fn a_deleted_project_can_be_restored_with_its_id() {
         .await;
 }
 
+/// Only empty projects and organisations can be deleted.
+async fn delete_project_and_organisation(api: Api<'_>) {
+    for (status, request) in [
+        (412, "DELETE /v1/projects/web"),
+        (412, "DELETE /v1/organisations/lab"),
+        (204, "DELETE /v1/projects/web/service-accounts/ci"),
+        (204, "DELETE /v1/projects/web"),
+        (404, "GET /v1/projects/web"),
+        (204, "DELETE /v1/organisations/lab"),
+        (412, "DELETE /v1/organisations/default"),
+    ] {
+        api.expect(status, request, Value::Null).await;
+    }
+}
+
 #[tokio::test]
 async fn failed_sign_ins_name_the_account_but_not_what_was_typed() {
     let (server, root) = bootstrapped().await;
@@ -272,17 +287,21 @@ async fn a_help_desk_cannot_take_over_an_administrator() {
     let desk = Api::new(&server, &token);
     desk.expect(201, "POST /v1/users", json!({"name": "kim"})).await;
 
-    // Each request is refused for root and allowed for kim; `%` stands for the user.
+    // Each request is refused for root and allowed for kim.
     for (status, request, body) in [
-        (201, "POST /v1/users/%/password-link", json!({})),
-        (200, "PATCH /v1/users/%", json!({"email": "desk@example.org"})),
-        (200, "PATCH /v1/users/%", json!({"password": NEW_PASSWORD})),
-        (201, "POST /v1/users/%/ssh-keys", json!({"public_key": SSH_KEY})),
-        (200, "PATCH /v1/users/%", json!({"username": "former"})),
+        (201, "POST /v1/users/NAME/password-link", json!({})),
+        (200, "PATCH /v1/users/NAME", json!({"email": "desk@example.org"})),
+        (200, "PATCH /v1/users/NAME", json!({"password": NEW_PASSWORD})),
+        (
+            201,
+            "POST /v1/users/NAME/ssh-keys",
+            json!({"public_key": SSH_KEY}),
+        ),
+        (200, "PATCH /v1/users/NAME", json!({"username": "former"})),
     ] {
-        desk.expect(403, &request.replace('%', "root"), body.clone())
+        desk.expect(403, &request.replace("NAME", "root"), body.clone())
             .await;
-        desk.expect(status, &request.replace('%', "kim"), body).await;
+        desk.expect(status, &request.replace("NAME", "kim"), body).await;
     }
 }
 

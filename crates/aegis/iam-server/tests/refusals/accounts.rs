@@ -269,8 +269,8 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     let silent = ("prompt", Some("none"));
     let hint = ("id_token_hint", Some(id_token.as_str()));
 
-    // Returns the error of an authorization request, which is empty on success.
-    let error = async |browser: &mut Browser, request: String| {
+    let no_error = "";
+    let authorization_error = async |browser: &mut Browser, request: String| {
         parameter(
             &redirect_target(&browser.get(&server, &request).await).unwrap(),
             "error",
@@ -279,29 +279,29 @@ async fn consent_and_hints_are_for_one_client_scope_and_session() {
     };
 
     assert_eq!(
-        error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
-        ""
+        authorization_error(&mut browser, wiki.authorize_path(&[silent, hint])).await,
+        no_error
     );
     assert_eq!(
-        error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
+        authorization_error(&mut ada_browser, wiki.authorize_path(&[silent, hint])).await,
         "login_required"
     );
     assert_eq!(
-        error(&mut ada_browser, wiki.authorize_path(&[silent])).await,
+        authorization_error(&mut ada_browser, wiki.authorize_path(&[silent])).await,
         "consent_required"
     );
     assert_eq!(
-        error(&mut browser, other.authorize_path(&[silent])).await,
+        authorization_error(&mut browser, other.authorize_path(&[silent])).await,
         "consent_required"
     );
     let wider_scope = ("scope", Some("openid email"));
     assert_eq!(
-        error(&mut browser, wiki.authorize_path(&[silent, wider_scope])).await,
+        authorization_error(&mut browser, wiki.authorize_path(&[silent, wider_scope])).await,
         "consent_required"
     );
     let mfa = ("acr_values", Some("2"));
     assert_eq!(
-        error(&mut browser, wiki.authorize_path(&[silent, mfa])).await,
+        authorization_error(&mut browser, wiki.authorize_path(&[silent, mfa])).await,
         "login_required"
     );
 

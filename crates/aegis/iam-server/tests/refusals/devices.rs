@@ -79,18 +79,21 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
         json!({"members": []}),
     )
     .await;
-    let configure = async |settings| wiki.configure(&server, &root, settings).await;
 
     let request = begin(&server, &wiki, &[]).await;
-    configure(json!({"allowed_groups": ["staff"]})).await;
+    wiki.configure(&server, &root, json!({"allowed_groups": ["staff"]}))
+        .await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 403);
-    configure(json!({"allowed_groups": [], "require_mfa": true})).await;
+    wiki.configure(&server, &root, json!({"allowed_groups": [], "require_mfa": true}))
+        .await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 401);
-    configure(json!({"require_mfa": false})).await;
+    wiki.configure(&server, &root, json!({"require_mfa": false}))
+        .await;
     assert_eq!(decide(&server, &mut browser, &request, "approve").await, 200);
 
     let code = request.str("/device_code");
-    configure(json!({"device_flow": false})).await;
+    wiki.configure(&server, &root, json!({"device_flow": false}))
+        .await;
     assert_eq!(
         begin(&server, &wiki, &[]).await.str("/error"),
         "unauthorized_client"
@@ -99,24 +102,31 @@ async fn a_clients_settings_hold_at_every_step_of_the_device_flow() {
         poll(&server, &wiki, &code).await.str("/error"),
         "unauthorized_client"
     );
-    configure(json!({"device_flow": true})).await;
+    wiki.configure(&server, &root, json!({"device_flow": true})).await;
     assert_eq!(poll(&server, &wiki, &code).await.status, 200);
 
-    // A sign-in from ten minutes ago satisfies only the longer `max_age`.
-    edit_records(&server, "browsers/", |record| {
+    check_max_age(&server, &wiki, &mut browser).await;
+    check_recreated_client(&server, &root, &wiki, &mut browser).await;
+}
+
+/// A sign-in from ten minutes ago satisfies only the longer `max_age`.
+async fn check_max_age(server: &Server, wiki: &RelyingParty, browser: &mut Browser) {
+    edit_records(server, "browsers/", |record| {
         record["proof"]["at_s"] = json!(record["proof"]["at_s"].as_u64().unwrap() - 600);
     })
     .await;
     for (max_age, status) in [("300", 401), ("3600", 200)] {
-        let request = begin(&server, &wiki, &[("max_age", max_age)]).await;
-        assert_eq!(decide(&server, &mut browser, &request, "approve").await, status);
+        let request = begin(server, wiki, &[("max_age", max_age)]).await;
+        assert_eq!(decide(server, browser, &request, "approve").await, status);
     }
+}
 
-    // A new client of the same name does not inherit the request.
-    let request = begin(&server, &wiki, &[]).await;
-    expect(&server, &root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
-    RelyingParty::confidential(&server, &root, "wiki").await;
-    assert_eq!(decide(&server, &mut browser, &request, "approve").await, 404);
+/// A new client of the same name does not inherit the request.
+async fn check_recreated_client(server: &Server, root: &str, wiki: &RelyingParty, browser: &mut Browser) {
+    let request = begin(server, wiki, &[]).await;
+    expect(server, root, 204, "DELETE /v1/clients/wiki", Value::Null).await;
+    RelyingParty::confidential(server, root, "wiki").await;
+    assert_eq!(decide(server, browser, &request, "approve").await, 404);
 }
 
 #[tokio::test]

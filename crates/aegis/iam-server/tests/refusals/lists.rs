@@ -3,17 +3,30 @@
 use serde_json::{Value, json};
 
 use super::{browser_for_user, expect};
-use crate::common::bootstrapped;
 use crate::common::browser::Browser;
 use crate::common::relying_party::RelyingParty;
+use crate::common::{Server, bootstrapped};
 
 #[tokio::test]
 async fn a_list_has_nothing_of_another_tenant() {
     let (server, root) = bootstrapped().await;
-    let create = async |path: &str, body| expect(&server, &root, 201, &format!("POST {path}"), body).await;
     let ada = server.create_user(&root, "ada").await;
 
-    // Create two organisations, each with resources that are named after it.
+    let project_ids = create_tenants(&server, &root).await;
+
+    server.bind(&root, "user/ada", "admin", "organisation/ours").await;
+    let our_project_id = &project_ids[0];
+    let their_project_id = &project_ids[1];
+
+    check_lists(&server, &root, &ada, our_project_id).await;
+    check_lookups(&server, &root, &ada, their_project_id).await;
+    check_misplaced_paths(&server, &ada).await;
+}
+
+/// Creates two organisations, each with resources that are named after it.
+/// Returns the IDs of the projects `ours` and `theirs`.
+async fn create_tenants(server: &Server, root: &str) -> Vec<String> {
+    let create = async |path: &str, body| expect(server, root, 201, &format!("POST {path}"), body).await;
     let mut project_ids = Vec::new();
     for (name, action) in [("ours", "vmc.vm.exec"), ("theirs", "vmc.vm.stop")] {
         let organisation = format!("organisation/{name}");
@@ -32,7 +45,7 @@ async fn a_list_has_nothing_of_another_tenant() {
         .await;
         let account = format!("service-account/{name}/{name}");
         server
-            .bind(&root, &account, "viewer", &format!("project/{name}"))
+            .bind(root, &account, "viewer", &format!("project/{name}"))
             .await;
         create("/v1/keys", json!({"name": name, "subject": account})).await;
         create(
@@ -46,31 +59,35 @@ async fn a_list_has_nothing_of_another_tenant() {
         )
         .await;
     }
-    server.bind(&root, "user/ada", "admin", "organisation/ours").await;
+    project_ids
+}
 
-    // Lists of one organisation never mention the other.
-    let by_id = format!("/v1/audit?project={}", project_ids[0]);
+/// Lists of one organisation never mention the other.
+async fn check_lists(server: &Server, root: &str, ada: &str, our_project_id: &str) {
+    let by_id = format!("/v1/audit?project={our_project_id}");
     for (token, path) in [
-        (&root, "/v1/organisations/ours/folders"),
-        (&ada, "/v1/projects/ours/service-accounts"),
-        (&ada, "/v1/bindings?on=project/ours"),
-        (&ada, "/v1/denies?on=project/ours"),
-        (&ada, "/v1/keys?subject=service-account/ours/ours"),
-        (&ada, "/v1/roles"),
-        (&ada, "/v1/whoami"),
-        (&ada, "/v1/audit?project=ours"),
-        (&ada, &by_id),
+        (root, "/v1/organisations/ours/folders"),
+        (ada, "/v1/projects/ours/service-accounts"),
+        (ada, "/v1/bindings?on=project/ours"),
+        (ada, "/v1/denies?on=project/ours"),
+        (ada, "/v1/keys?subject=service-account/ours/ours"),
+        (ada, "/v1/roles"),
+        (ada, "/v1/whoami"),
+        (ada, "/v1/audit?project=ours"),
+        (ada, &by_id),
     ] {
         let text = server.get(path, token).await.text;
         assert!(text.contains("ours"), "{path}: {text}");
         assert!(!text.contains("theirs"), "{path}: {text}");
     }
+}
 
-    // Requests that name the other's resources work for root, but find nothing for Ada.
-    let by_id = format!("GET /v1/audit?project={}", project_ids[1]);
+/// Requests that name the other's resources work for root, but find nothing for Ada.
+async fn check_lookups(server: &Server, root: &str, ada: &str, their_project_id: &str) {
+    let by_id = format!("GET /v1/audit?project={their_project_id}");
     let simulate = |change: Value| json!({"changes": [change]});
     let deny = server
-        .get("/v1/denies?on=project/theirs", &root)
+        .get("/v1/denies?on=project/theirs", root)
         .await
         .str("/items/0/id");
     for (request, body) in [
@@ -102,16 +119,18 @@ async fn a_list_has_nothing_of_another_tenant() {
             simulate(json!({"change": "move_project", "project": "ours", "organisation": "theirs"})),
         ),
     ] {
-        expect(&server, &ada, 404, request, body.clone()).await;
-        expect(&server, &root, 200, request, body).await;
+        expect(server, ada, 404, request, body.clone()).await;
+        expect(server, root, 200, request, body).await;
     }
+}
 
-    // Nor can she reach them under a path in her own organisation.
+/// Ada cannot reach the other tenant's resources under a path in her own organisation.
+async fn check_misplaced_paths(server: &Server, ada: &str) {
     let misplaced = "GET /v1/projects/ours/service-accounts/theirs/public-keys";
-    expect(&server, &ada, 404, misplaced, Value::Null).await;
+    expect(server, ada, 404, misplaced, Value::Null).await;
     expect(
-        &server,
-        &ada,
+        server,
+        ada,
         404,
         "GET /v1/organisations/ours/folders/theirs",
         Value::Null,

@@ -80,13 +80,13 @@ async fn a_handle_is_not_accepted_as_an_api_key_link_or_account_secret() {
     let secret = create(&format!("{accounts}/robot/secrets"), json!({}))
         .await
         .str("/client_secret");
-    let sign_in =
+    let can_sign_in =
         async |id: &str, secret: &str| server.aegis.client_credentials(id, secret, None).await.is_ok();
-    assert!(!sign_in(&robot, &forge_secret(SecretKind::ServiceAccount, &secret)).await);
-    assert!(!sign_in(&other, &secret).await);
-    assert!(sign_in(&robot, &secret).await);
+    assert!(!can_sign_in(&robot, &forge_secret(SecretKind::ServiceAccount, &secret)).await);
+    assert!(!can_sign_in(&other, &secret).await);
+    assert!(can_sign_in(&robot, &secret).await);
     super::set_principal_field(&server, "robot", "disabled", json!(true)).await;
-    assert!(!sign_in(&robot, &secret).await);
+    assert!(!can_sign_in(&robot, &secret).await);
 }
 
 #[tokio::test]
