@@ -17,6 +17,13 @@ use tokio::time::timeout;
 
 use crate::{sweep, tiny};
 
+const EPOCH: u64 = 3;
+const GENERATION: u64 = 7;
+const ECHO_PORT: u16 = 7;
+const SSH_PORT: u16 = 22;
+/// A guest port is forwarded from the host port that is this much higher.
+const HOST_PORT_OFFSET: u16 = 10_000;
+
 /// Long enough for a guest under TCG on a host that is also running builds.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -30,13 +37,13 @@ fn backend(root: &Path) -> KvmBackend {
 
 fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
     let forward = |port| Forward {
-        host: std::net::SocketAddrV4::new(host, 10_000 + port),
+        host: std::net::SocketAddrV4::new(host, HOST_PORT_OFFSET + port),
         guest_port: port,
     };
     MachineSpec {
         id: MachineId::try_from(format!("qemu-test-{}", std::process::id())).unwrap(),
-        epoch: 3,
-        generation: 7,
+        epoch: EPOCH,
+        generation: GENERATION,
         name: "qemu-test".to_owned(),
         vcpus: 1,
         memory_mib: 192,
@@ -51,7 +58,7 @@ fn spec(image: &Path, host: Ipv4Addr) -> MachineSpec {
         nic: Some(NicSpec {
             mac: "02:00:00:00:00:09".to_owned(),
             backend: NetBackend::User {
-                forwards: vec![forward(7), forward(22)],
+                forwards: vec![forward(ECHO_PORT), forward(SSH_PORT)],
                 outbound: false,
             },
         }),
@@ -86,9 +93,9 @@ async fn read_until(console: &mut Box<dyn ConsoleStream>, marker: &str) -> Strin
     text
 }
 
-/// Sends a line to the guest's echo service (port 7, forwarded from 10007), and returns the reply.
+/// Sends a line to the guest's echo service, and returns the reply.
 async fn echo(address: Ipv4Addr) -> std::io::Result<Vec<u8>> {
-    let mut stream = TcpStream::connect((address, 10_007)).await?;
+    let mut stream = TcpStream::connect((address, HOST_PORT_OFFSET + ECHO_PORT)).await?;
     stream.write_all(b"hello guest\n").await?;
     let mut reply = vec![0; 12];
     stream.read_exact(&mut reply).await?;
@@ -148,11 +155,11 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     let spec = spec(&image, address);
 
     // Boot the guest, and use its console and network.
-    let first = backend(&root);
+    let old_backend = backend(&root);
     let started = Instant::now();
-    let machine = first.start(&spec).await.unwrap();
+    let machine = old_backend.start(&spec).await.unwrap();
     assert!(matches!(
-        first.start(&spec).await,
+        old_backend.start(&spec).await,
         Err(HypervisorError::AlreadyRunning(_))
     ));
     let pid = machine.info().pid;
@@ -169,7 +176,33 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     console.write_all(b"echo 6 times 7 is $((6*7))\n").await.unwrap();
     read_until(&mut console, "6 times 7 is 42").await;
 
-    // QEMU has only devices, its own files and the image open.
+    assert_no_inherited_files(pid, &image);
+
+    // Simulate an agent restart: a new backend adopts the same process, with its whole console history.
+    drop((console, machine, old_backend));
+    let new_backend = backend(&root);
+    let AdoptOutcome::Running(mut machine) = new_backend.adopt(&spec.id).await.unwrap() else {
+        panic!("not adopted")
+    };
+    let info = machine.info().clone();
+    assert_eq!(info.pid, pid);
+    assert_eq!(info.epoch, EPOCH);
+    assert_eq!(info.generation, GENERATION);
+    assert_eq!(info.accelerator.as_str(), "tcg");
+    assert!(String::from_utf8_lossy(&machine.console_history(1 << 16).unwrap()).contains("6 times 7 is 42"));
+    let inventory = new_backend.inventory().unwrap();
+    assert_eq!(inventory.machines, vec![spec.id.clone()]);
+    assert_eq!(inventory.orphans, Vec::<String>::new());
+    pause_and_resume(&mut machine, address).await;
+
+    check_clean_shutdown(&new_backend, &spec, &mut machine, pid).await;
+    check_crash_is_detected(&new_backend, &spec).await;
+    check_deletion(&new_backend, &spec, &root).await;
+    assert_eq!(image_hash, sha256_of(&image), "the base image was written to");
+}
+
+/// QEMU has only devices, its own files and the image open.
+fn assert_no_inherited_files(pid: u32, image: &Path) {
     let unexpected_files: Vec<String> = open_files(pid)
         .into_iter()
         .filter(|f| {
@@ -184,25 +217,15 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
         unexpected_files.is_empty(),
         "inherited files: {unexpected_files:?}"
     );
+}
 
-    // Simulate an agent restart: a new backend adopts the same process, with its whole console history.
-    drop((console, machine, first));
-    let second = backend(&root);
-    let AdoptOutcome::Running(mut machine) = second.adopt(&spec.id).await.unwrap() else {
-        panic!("not adopted")
-    };
-    let info = machine.info().clone();
-    assert_eq!(info.pid, pid);
-    assert_eq!(info.epoch, 3);
-    assert_eq!(info.generation, 7);
-    assert_eq!(info.accelerator.as_str(), "tcg");
-    assert!(String::from_utf8_lossy(&machine.console_history(1 << 16).unwrap()).contains("6 times 7 is 42"));
-    let inventory = second.inventory().unwrap();
-    assert_eq!(inventory.machines, vec![spec.id.clone()]);
-    assert_eq!(inventory.orphans, Vec::<String>::new());
-    pause_and_resume(&mut machine, address).await;
-
-    // A clean shutdown ends the process and is recorded.
+/// A clean shutdown ends the process and is recorded.
+async fn check_clean_shutdown(
+    new_backend: &KvmBackend,
+    spec: &MachineSpec,
+    machine: &mut Box<dyn Machine>,
+    pid: u32,
+) {
     let stop_started = Instant::now();
     assert_eq!(
         machine.stop(Duration::from_secs(20)).await.unwrap(),
@@ -211,16 +234,18 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     println!("stopped after {:.2} s", stop_started.elapsed().as_secs_f64());
     assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
     let AdoptOutcome::Ended {
-        epoch: 3,
-        generation: 7,
+        epoch: EPOCH,
+        generation: GENERATION,
         reason: ExitReason::PoweredOff,
-    } = second.adopt(&spec.id).await.unwrap()
+    } = new_backend.adopt(&spec.id).await.unwrap()
     else {
         panic!("the shutdown was not recorded")
     };
+}
 
-    // Start again with the same disk. A killed process is detected and reported as a crash.
-    let mut machine = second.start(&spec).await.unwrap();
+/// Starts the guest again with the same disk, and kills its process.
+async fn check_crash_is_detected(new_backend: &KvmBackend, spec: &MachineSpec) {
+    let mut machine = new_backend.start(spec).await.unwrap();
     let pid = machine.info().pid;
     nix::sys::signal::kill(
         nix::unistd::Pid::from_raw(pid.cast_signed()),
@@ -236,26 +261,27 @@ async fn a_guest_is_started_adopted_stopped_and_deleted() {
     .unwrap();
     drop(machine);
     assert!(matches!(
-        second.adopt(&spec.id).await.unwrap(),
+        new_backend.adopt(&spec.id).await.unwrap(),
         AdoptOutcome::Ended {
             reason: ExitReason::Crashed,
             ..
         }
     ));
+}
 
-    // Deleting a running VM kills its process.
-    let machine = second.start(&spec).await.unwrap();
+/// Deleting a running VM kills its process.
+async fn check_deletion(new_backend: &KvmBackend, spec: &MachineSpec, root: &Path) {
+    let machine = new_backend.start(spec).await.unwrap();
     let pid = machine.info().pid;
     drop(machine);
-    second.delete(&spec.id).await.unwrap();
+    new_backend.delete(&spec.id).await.unwrap();
     assert!(!Path::new(&format!("/proc/{pid}/fd/0")).exists());
-    assert_eq!(std::fs::read_dir(&root).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(root).unwrap().count(), 0);
     assert!(matches!(
-        second.adopt(&spec.id).await.unwrap(),
+        new_backend.adopt(&spec.id).await.unwrap(),
         AdoptOutcome::Absent
     ));
-    second.delete(&spec.id).await.unwrap();
-    assert_eq!(image_hash, sha256_of(&image), "the base image was written to");
+    new_backend.delete(&spec.id).await.unwrap();
 }
 
 async fn pause_and_resume(machine: &mut Box<dyn Machine>, address: Ipv4Addr) {
@@ -288,7 +314,7 @@ async fn a_failed_start_leaves_neither_process_nor_disk() {
         backend: NetBackend::User {
             forwards: vec![Forward {
                 host: "192.0.2.1:10007".parse().unwrap(),
-                guest_port: 7,
+                guest_port: ECHO_PORT,
             }],
             outbound: false,
         },

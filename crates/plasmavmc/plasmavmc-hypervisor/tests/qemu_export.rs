@@ -14,23 +14,35 @@ use plasmavmc_hypervisor::{
     VolumeDisk,
 };
 
+use self::Chunk::{Data, Unchanged, Zero};
 use crate::qemu_volumes::spec;
 use crate::{monitor, sweep};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 
-/// Summarizes an export with one character per chunk: the chunk's first byte, `0` for zeros or `=` for
-/// unchanged.
-async fn chunks(reader: &mut DiskReader) -> String {
-    let mut chunks = String::new();
+// The outcomes that an export is finished with.
+const COMPLETE: bool = true;
+const INCOMPLETE: bool = false;
+
+/// What an export reports for one chunk.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Chunk {
+    /// Data that starts with this letter.
+    Data(char),
+    Zero,
+    Unchanged,
+}
+
+async fn chunks(reader: &mut DiskReader) -> Vec<Chunk> {
+    let mut chunks = Vec::new();
     while let Some((offset, extent)) = reader.next().await.unwrap() {
         assert_eq!(offset, chunks.len() as u64 * CHUNK);
-        let (letter, bytes) = match extent {
-            Extent::Data(data) => (char::from(data[0]), data.len() as u64),
-            Extent::Zero(bytes) => ('0', bytes),
-            Extent::Unchanged(bytes) => ('=', bytes),
+        let (chunk, bytes) = match extent {
+            Extent::Data(data) => (Data(char::from(data[0])), data.len() as u64),
+            Extent::Zero(bytes) => (Zero, bytes),
+            Extent::Unchanged(bytes) => (Unchanged, bytes),
         };
-        chunks.extend((0..bytes.div_ceil(CHUNK)).map(|_| letter));
+        chunks.extend((0..bytes.div_ceil(CHUNK)).map(|_| chunk));
     }
     chunks
 }
@@ -109,17 +121,50 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     // An export does not show the writes that follow its start.
     let mut reader = export(&mut *machine, &id, "first", "unknown").await;
     machine = write(&backend, machine, &[(1, b'c'), (6, b'd')]).await;
-    assert_eq!(chunks(&mut reader).await, "0a0b000");
-    finish(&mut *machine, true).await;
+    assert_eq!(
+        chunks(&mut reader).await,
+        [Zero, Data('a'), Zero, Data('b'), Zero, Zero, Zero]
+    );
+    finish(&mut *machine, COMPLETE).await;
 
     // Change tracking survives a failed export, a snapshot, its merge, and a backup to a file.
     let _abandoned = export(&mut *machine, &id, "failed", "first").await;
-    finish(&mut *machine, false).await;
+    finish(&mut *machine, INCOMPLETE).await;
     let layered = [LayeredDisk {
         volume: Some(id.clone()),
         active: disk.path.clone(),
     }];
     machine.layers().unwrap().freeze(&layered).await.unwrap();
+    export_in_another_series(&mut machine, &id).await;
+    machine = write(&backend, machine, &[(4, b'e')]).await;
+    crate::qemu_merges::merge_all(&mut *machine, &layered[0]).await;
+    let mut reader = export(&mut *machine, &id, "second", "first").await;
+    // Of the chunks with data, only chunk 3 has not changed since `first`.
+    assert_eq!(
+        chunks(&mut reader).await,
+        [Zero, Data('c'), Zero, Unchanged, Data('e'), Zero, Data('d')]
+    );
+    finish(&mut *machine, COMPLETE).await;
+
+    // Simulate an agent crash during an export. The next agent removes the export and its checkpoint.
+    let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
+    drop(machine);
+    let mut machine = adopt(&backend, &spec.id).await;
+    finish(&mut *machine, INCOMPLETE).await;
+    let mut reader = export(&mut *machine, &id, "third", "orphaned").await;
+    assert_eq!(
+        chunks(&mut reader).await,
+        [Zero, Data('c'), Zero, Data('b'), Data('e'), Zero, Data('d')]
+    );
+    finish(&mut *machine, COMPLETE).await;
+
+    let scratch_dir = dir.path();
+    check_offline_export(&mut machine, &disk, scratch_dir).await;
+    backend.delete(&spec.id).await.unwrap();
+}
+
+/// Completes an export as a backup to a file does, with its own series of checkpoints.
+async fn export_in_another_series(machine: &mut Box<dyn Machine>, id: &DiskId) {
     let to_file = Checkpoint {
         series: "file".to_owned(),
         name: "file".to_owned(),
@@ -130,35 +175,24 @@ async fn exports_are_point_in_time_and_incremental_only_when_safe() {
     let live = machine.export().unwrap();
     live.prepare(&disks).await.unwrap();
     live.start(&disks, Some(&to_file)).await.unwrap();
-    live.finish(true).await.unwrap();
-    machine = write(&backend, machine, &[(4, b'e')]).await;
-    crate::qemu_merges::merge_all(&mut *machine, &layered[0]).await;
-    let mut reader = export(&mut *machine, &id, "second", "first").await;
-    // Of the chunks with data, only chunk 3 has not changed since `first`.
-    assert_eq!(chunks(&mut reader).await, "0c0=e0d");
-    finish(&mut *machine, true).await;
+    live.finish(COMPLETE).await.unwrap();
+}
 
-    // Simulate an agent crash during an export. The next agent removes the export and its checkpoint.
-    let _abandoned = export(&mut *machine, &id, "orphaned", "second").await;
-    drop(machine);
-    let mut machine = adopt(&backend, &spec.id).await;
-    finish(&mut *machine, false).await;
-    let mut reader = export(&mut *machine, &id, "third", "orphaned").await;
-    assert_eq!(chunks(&mut reader).await, "0c0be0d");
-    finish(&mut *machine, true).await;
-
-    // An offline export is refused while QEMU runs, and then locks out writers itself.
-    let open = || DiskReader::open(layers::blockdev("disk", &disk.path, None).unwrap(), dir.path());
+/// An offline export is refused while QEMU runs, and then locks out writers itself.
+async fn check_offline_export(machine: &mut Box<dyn Machine>, disk: &VolumeDisk, scratch_dir: &Path) {
+    let open = || DiskReader::open(layers::blockdev("disk", &disk.path, None).unwrap(), scratch_dir);
     let error = open().await.unwrap_err().to_string();
     assert!(error.contains("lock"), "{error}");
     machine.end().await.unwrap();
     let mut reader = open().await.unwrap();
-    assert_eq!(chunks(&mut reader).await, "0c0be0d");
+    assert_eq!(
+        chunks(&mut reader).await,
+        [Zero, Data('c'), Zero, Data('b'), Data('e'), Zero, Data('d')]
+    );
     assert!(
         volume_file::grow(&disk.path, 8 * CHUNK).await.is_err(),
         "the volume was resized while a reader had it open"
     );
     drop(reader);
     volume_file::grow(&disk.path, 8 * CHUNK).await.unwrap();
-    backend.delete(&spec.id).await.unwrap();
 }

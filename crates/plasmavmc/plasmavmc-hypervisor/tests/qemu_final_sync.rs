@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plasmavmc_hypervisor::{AdoptOutcome, DiskSpec, Hypervisor, Machine, MigrationProgress};
+use plasmavmc_hypervisor::{AdoptOutcome, DiskId, DiskSpec, Hypervisor, Machine, MigrationProgress};
 use serde_json::json;
 use tokio::io::{copy, copy_bidirectional};
 use tokio::time::{sleep, timeout};
@@ -24,6 +24,7 @@ const STRIDE: u64 = 256 << 10;
 /// How long the connection stays stalled once the switch-over is requested.
 const STALL: Duration = Duration::from_secs(1);
 const POLL: Duration = Duration::from_millis(20);
+const ROOT_DISK: Option<DiskId> = None;
 
 /// Returns `qemu-io` commands that `write` a distinct byte pattern at each offset, or `read` and verify it.
 fn requests(verb: &str) -> impl Iterator<Item = String> {
@@ -76,7 +77,8 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     }
     let dir = tempfile::tempdir().unwrap();
     let _sweep = ProcessCleanup(dir.path().to_owned());
-    let mut spec = spec(dir.path(), 1, &[]);
+    let epoch = 1;
+    let mut spec = spec(dir.path(), epoch, &[]);
     spec.memory_mib = 64;
     spec.seed = None;
     spec.seed_url = None;
@@ -94,18 +96,18 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
         .await
         .unwrap();
     let disk_out = source.mirrors().unwrap().listen_for_outgoing().unwrap();
-    // In a list of disks, `None` is the root disk.
+
     let mut disk_in = target
         .mirrors()
         .unwrap()
-        .open_incoming(&[None])
+        .open_incoming(&[ROOT_DISK])
         .await
         .unwrap()
         .remove(0);
     let (memory_out_tx, memory_out) = tokio::sync::oneshot::channel();
     let send = async {
         let mirrors = source.mirrors().unwrap();
-        mirrors.start(&[None]).await.unwrap();
+        mirrors.start(&[ROOT_DISK]).await.unwrap();
         while !mirrors.progress().await.unwrap().is_ready {
             tokio::task::yield_now().await;
         }
@@ -145,14 +147,18 @@ async fn writes_not_yet_mirrored_at_the_switch_over_reach_the_target() {
     })
     .await;
 
-    // Read the target's file directly, because the data must be flushed before the source is discarded.
+    assert_has_all_writes(&target_disk.active);
+    source.end().await.unwrap();
+    target.end().await.unwrap();
+}
+
+/// Reads the target's file directly, because the data must be flushed before the source is discarded.
+fn assert_has_all_writes(target_file: &Path) {
     let read = Command::new("qemu-io")
         .args(["-r", "-U"])
         .args(requests("read").flat_map(|request| ["-c".to_owned(), request]))
-        .arg(&target_disk.active)
+        .arg(target_file)
         .output()
         .unwrap();
     assert!(read.status.success(), "the target lacks writes: {read:?}");
-    source.end().await.unwrap();
-    target.end().await.unwrap();
 }

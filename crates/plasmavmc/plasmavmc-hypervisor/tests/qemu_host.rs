@@ -148,13 +148,9 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     let pid = own.info().pid;
     let other_pid = other.info().pid;
 
-    // Each QEMU has its own, unprivileged user.
-    assert_ne!(status_field(pid, "Uid"), status_field(other_pid, "Uid"));
-    assert!(!status_field(pid, "Uid").split(' ').any(|uid| uid == "0"));
-    assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
-    assert_eq!(status_field(pid, "NoNewPrivs"), "1");
+    assert_separate_unprivileged_users(pid, other_pid);
 
-    // It reads only its own disks, and a volume only once that is attached.
+    // QEMU reads only its own disks, and a volume only once that is attached.
     let own_dir = backend.machine_dir(&own_spec.id);
     let other_dir = backend.machine_dir(&other_spec.id);
     let own_disk = own_dir.join("disk.qcow2");
@@ -186,13 +182,31 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
     own.end().await.unwrap();
     other.end().await.unwrap();
 
-    // Control case: an unconfined QEMU can read the key. A confining agent must still be able to adopt that
-    // guest.
+    check_unconfined_guest(&node, &backend, &own_spec, &own_volume, &key).await;
+}
+
+/// Each QEMU has its own, unprivileged user.
+fn assert_separate_unprivileged_users(pid: u32, other_pid: u32) {
+    assert_ne!(status_field(pid, "Uid"), status_field(other_pid, "Uid"));
+    assert!(!status_field(pid, "Uid").split(' ').any(|uid| uid == "0"));
+    assert_eq!(status_field(pid, "CapPrm"), "0000000000000000");
+    assert_eq!(status_field(pid, "NoNewPrivs"), "1");
+}
+
+/// Control case: an unconfined QEMU can read the key. A confining agent must still be able to adopt that
+/// guest.
+async fn check_unconfined_guest(
+    node: &Node,
+    backend: &KvmBackend,
+    own_spec: &MachineSpec,
+    own_volume: &VolumeDisk,
+    key: &Path,
+) {
     let unconfined = Settings {
         confinement: Confinement::Off,
         ..Settings::default()
     };
-    let started = node.backend("vms", unconfined).start(&own_spec).await.unwrap();
+    let started = node.backend("vms", unconfined).start(own_spec).await.unwrap();
     let pid = started.info().pid;
     drop(started);
     assert!(fs::read(format!("/proc/{pid}/root{}", key.display())).is_ok());
@@ -200,7 +214,7 @@ async fn the_qemu_user_can_read_no_key_and_no_foreign_disk() {
         panic!("the guest was not adopted")
     };
     assert!(!adopted.platform().unwrap().confined);
-    adopted.plug(&own_volume).await.unwrap();
+    adopted.plug(own_volume).await.unwrap();
     adopted.end().await.unwrap();
 }
 
@@ -332,6 +346,27 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
     use_tap(&mut spec, "second0");
     let mut shell = migrate(shell, second, &spec).await;
     assert_eq!(shell.machine.platform().unwrap().machine_type, machine_type);
+    assert_guest_sees_every_feature(&mut shell).await;
+    check_volume_access(node, &mut shell).await;
+
+    // Crash the guest.
+    shell
+        .console
+        .write_all(format!("{}\n", crash.command).as_bytes())
+        .await
+        .unwrap();
+    // Keep draining the console, because the guest blocks while its output is not read.
+    let mut output = tokio::io::sink();
+    let (_, reported) = tokio::join!(
+        tokio::io::copy(&mut shell.console, &mut output),
+        wait_for_crash(&mut *shell.machine)
+    );
+    assert_eq!(reported, crash.reason);
+    first.delete(&spec.id).await.unwrap();
+    second.delete(&spec.id).await.unwrap();
+}
+
+async fn assert_guest_sees_every_feature(shell: &mut Shell) {
     assert_eq!(shell.run("ls /sys/class/net/eth0/queues | grep -c rx").await, "2");
     // x86-64-v3 has AVX2. RDRAND would show that the guest got the default model instead.
     let flags = shell.run("grep -m1 ^flags /proc/cpuinfo").await;
@@ -346,8 +381,10 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         .run("grep -l 0x25ab /sys/bus/pci/devices/*/device | wc -l")
         .await;
     assert_eq!(watchdogs, "1");
+}
 
-    // QEMU can read a volume only while it is attached.
+/// QEMU can read a volume only while it is attached.
+async fn check_volume_access(node: &Node, shell: &mut Shell) {
     let extra = node.volume(8).await;
     shell.machine.plug(&extra).await.unwrap();
     shell.run("until [ -b /dev/vdb ]; do sleep 0.1; done").await;
@@ -367,22 +404,6 @@ async fn use_every_feature(node: &Node, first: &KvmBackend, second: &KvmBackend,
         sleep(Duration::from_millis(200)).await;
     }
     assert!(!can_read(pid, &extra.path));
-
-    // Crash the guest.
-    shell
-        .console
-        .write_all(format!("{}\n", crash.command).as_bytes())
-        .await
-        .unwrap();
-    // Keep draining the console, because the guest blocks while its output is not read.
-    let mut output = tokio::io::sink();
-    let (_, reported) = tokio::join!(
-        tokio::io::copy(&mut shell.console, &mut output),
-        wait_for_crash(&mut *shell.machine)
-    );
-    assert_eq!(reported, crash.reason);
-    first.delete(&spec.id).await.unwrap();
-    second.delete(&spec.id).await.unwrap();
 }
 
 fn enter_network_namespace() {

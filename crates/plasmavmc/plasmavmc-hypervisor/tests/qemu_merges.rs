@@ -7,6 +7,7 @@
 //! No guest OS runs. The tests write to the disk's device through the monitor.
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
@@ -30,6 +31,11 @@ use crate::sweep::ProcessCleanup;
 
 const BLOCK: usize = 64 << 10;
 const BLOCKS: usize = 64;
+/// Writing this byte trims the blocks.
+const TRIM: u8 = 0;
+const PARENT_FILL: u8 = 2;
+const CHILD_FILL: u8 = 3;
+const AFTER_MERGE_FILL: u8 = 4;
 type Contents = [u8; BLOCKS];
 
 fn id(number: usize) -> DiskId {
@@ -134,16 +140,20 @@ impl Fixture {
         monitor::qmp(self.disk.dir(), command, arguments)
     }
 
-    /// Writes `byte` to `count` blocks and flushes them. A `byte` of 0 trims the blocks instead.
-    fn write(&mut self, first: usize, count: usize, byte: u8) {
-        let flags = if byte == 0 {
+    /// Fills the blocks with `byte`, or trims them, and flushes.
+    fn write(&mut self, blocks: Range<usize>, byte: u8) {
+        let flags = if byte == TRIM {
             "-z -u".to_owned()
         } else {
             format!("-P {byte}")
         };
-        let write = format!("write -q {flags} {} {}", first * BLOCK, count * BLOCK);
+        let write = format!(
+            "write -q {flags} {} {}",
+            blocks.start * BLOCK,
+            blocks.len() * BLOCK
+        );
         monitor::disk_io(self.disk.dir(), [write, "flush".to_owned()]);
-        self.expected[first..first + count].fill(byte);
+        self.expected[blocks].fill(byte);
     }
 
     async fn snapshot(&mut self, number: usize) {
@@ -162,6 +172,10 @@ impl Fixture {
 
     fn unpin(&mut self, index: usize) {
         self.disk.unpin(&self.snapshots.remove(index).id).unwrap();
+    }
+
+    fn unpin_oldest(&mut self) {
+        self.unpin(0);
     }
 
     /// Starts the next merge and abandons it.
@@ -247,17 +261,17 @@ async fn the_larger_layer_is_never_copied() {
             // Half of the cases also get a base image.
             let on_image = frozen_child;
             vm.replace_machine(on_image).await;
-            vm.write(0, if large_parent { 60 } else { 2 }, 2);
+            vm.write(if large_parent { 0..60 } else { 0..2 }, PARENT_FILL);
             let parent = inode(&vm.disk.active);
             vm.snapshot(1).await;
-            vm.write(1, if large_parent { 2 } else { 60 }, 3);
+            vm.write(if large_parent { 1..3 } else { 1..61 }, CHILD_FILL);
             let child = inode(&vm.disk.active);
             let mut merged = vm.disk.active.clone();
             if frozen_child {
                 vm.snapshot(2).await;
                 merged.set_file_name(vm.snapshots[1].layer.as_str());
             }
-            vm.unpin(0);
+            vm.unpin_oldest();
 
             // Merge the two layers. The file that remains must be the larger one.
             if mode != "live" {
@@ -273,7 +287,7 @@ async fn the_larger_layer_is_never_copied() {
                 Chain::read(&vm.disk.active).unwrap().frozen.len(),
                 vm.snapshots.len()
             );
-            vm.write(62, 1, 4);
+            vm.write(62..63, AFTER_MERGE_FILL);
             vm.kill().await;
             vm.check();
         }
@@ -285,20 +299,21 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
     let on_image = true;
     let mut vm = Fixture::start(on_image).await;
     // A large parent makes every merge a commit, because the smaller layer is the one that is copied.
-    vm.write(0, 40, 2);
-    let mut byte = 2;
+    vm.write(0..40, PARENT_FILL);
+    let mut byte = PARENT_FILL;
     for stage in [Stage::Ready, Stage::Pending, Stage::Renamed, Stage::Finalized] {
         for qemu_dies in [false, true] {
             println!("{stage:?}, QEMU dies: {qemu_dies}");
             byte += 1;
             vm.snapshot(1).await;
             let parent = vm.disk.dir().join(vm.snapshots[0].layer.as_str());
-            vm.write(1, 1, byte);
-            vm.unpin(0);
+            vm.write(1..2, byte);
+            vm.unpin_oldest();
             vm.begin_merge().await;
             vm.wait_for_job_status("ready").await;
             // Write a new block while the job is mirroring.
-            vm.write(40 + usize::from(byte), 1, byte);
+            let new_block = 40 + usize::from(byte);
+            vm.write(new_block..new_block + 1, byte);
             // Perform the agent's steps by hand, up to the stage.
             if stage >= Stage::Pending {
                 vm.qmp("job-complete", json!({ "id": "merge" }));
@@ -325,7 +340,7 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
                 .reconcile_layers()
                 .await
                 .unwrap();
-            vm.write(2, 1, byte);
+            vm.write(2..3, byte);
             vm.check();
             vm.merge().await;
             vm.check();
@@ -337,12 +352,12 @@ async fn a_crash_at_any_stage_of_an_active_commit_loses_no_write() {
 async fn a_guest_can_be_paused_while_a_commit_ends() {
     let on_image = true;
     let mut vm = Fixture::start(on_image).await;
-    vm.write(0, 60, 2);
+    vm.write(0..60, PARENT_FILL);
     vm.snapshot(0).await;
     for round in 1..6_u8 {
-        vm.write(1, 20, 2 + round);
+        vm.write(1..21, PARENT_FILL + round);
         vm.snapshot(round.into()).await;
-        vm.unpin(0);
+        vm.unpin_oldest();
         let mut machine = vm.adopt().await;
         let step = vm.disk.tree().unwrap().next_step().unwrap();
         assert!(
@@ -372,7 +387,8 @@ async fn random_merges_keep_every_byte() {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             usize::try_from(state >> 33).unwrap() % bound
         };
-        let mut vm = Fixture::start(seed % 2 == 0).await;
+        let on_image = seed % 2 == 0;
+        let mut vm = Fixture::start(on_image).await;
         // By step 36, each of the first two seeds has taken every kind of action.
         for step in 2..=test_env::size(36_u8, 49) {
             let count = [1, 1, 4, 40][random(4)];
@@ -380,7 +396,10 @@ async fn random_merges_keep_every_byte() {
             println!("seed {seed}, step {step}, action {action}");
             let first_block = random(BLOCKS - count);
             let is_trim = random(4) == 0;
-            vm.write(first_block, count, if is_trim { 0 } else { step });
+            vm.write(
+                first_block..first_block + count,
+                if is_trim { TRIM } else { step },
+            );
             match action {
                 0..=2 => vm.snapshot(step.into()).await,
                 // Delete a snapshot, and either abandon or complete the merge.
@@ -408,7 +427,7 @@ async fn random_merges_keep_every_byte() {
 
         // Without snapshots, no frozen layer remains.
         while !vm.snapshots.is_empty() {
-            vm.unpin(0);
+            vm.unpin_oldest();
         }
         vm.merge().await;
         vm.kill().await;

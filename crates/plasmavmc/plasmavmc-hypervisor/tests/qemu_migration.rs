@@ -17,6 +17,7 @@ use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
+const FIRST_EPOCH: u64 = 1;
 /// A guest command that increments a counter in memory and on disk, as fast as the disk allows.
 const WRITER: &str = "until grep -q ' /data ' /proc/mounts; do sleep 0.1; done; { (i=0; while :; do i=$((i+1)); \
     echo $i >/data/n; mv /data/n /data/count; sync; echo $i >/tmp/n; mv /tmp/n /tmp/count; done) & }";
@@ -174,7 +175,7 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
         rbd: None,
         serial: None,
     };
-    let first_spec = spec(dir.path(), 1, &[]);
+    let first_spec = spec(dir.path(), FIRST_EPOCH, &[]);
     let boot = Some((image.as_path(), ImageFormat::Qcow2));
     volume_file::create(&first_spec.disk.image, 512 * MIB, boot)
         .await
@@ -193,7 +194,7 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     assert_eq!(writer_count(&first_spec.disk.image), 1);
 
     // A migration that completes.
-    let second_spec = spec(dir.path(), 2, std::slice::from_ref(&extra));
+    let second_spec = spec(dir.path(), FIRST_EPOCH + 1, std::slice::from_ref(&extra));
     let mut before = read_counter(&mut shell).await;
     let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_b, &second_spec).await;
     println!("to host b: {progress:?}");
@@ -207,21 +208,12 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
 
     let console = machine.console().await.unwrap();
     let mut shell = Shell::attach(machine, console);
-    assert_eq!(shell.run("echo $x").await, "carried");
-    // The NoCloud drive has migrated too, and it does not shift the volume's device name.
-    assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
-    assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
-    assert_counter_advances(&mut shell, before).await;
-    let disks = shell.machine.disks().await.unwrap();
-    assert!(
-        disks.iter().any(|disk| disk.id == extra.id && disk.in_guest),
-        "{disks:?}"
-    );
+    assert_guest_is_intact(&mut shell, &extra, before).await;
 
     // Cancel a migration after everything has been sent. The source resumes, and the target must not be able
     // to.
     before = read_counter(&mut shell).await;
-    let third_spec = spec(dir.path(), 3, std::slice::from_ref(&extra));
+    let third_spec = spec(dir.path(), FIRST_EPOCH + 2, std::slice::from_ref(&extra));
     let (mut machine, progress) = migrate_until_paused(&mut *shell.machine, host_a, &third_spec).await;
     println!("to host a: {progress:?}");
     shell.machine.cancel_migration().await.unwrap();
@@ -248,11 +240,33 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     drop(machine);
     host_a.backend.delete(&third_spec.id).await.unwrap();
 
-    // The connection to the target breaks during the migration. The guest keeps running on the source.
+    check_broken_connection(&mut shell, host_a, &third_spec).await;
+    host_a.backend.delete(&third_spec.id).await.unwrap();
+    host_b.backend.delete(&third_spec.id).await.unwrap();
+    assert_eq!(writer_count(&first_spec.disk.image), 0);
+
+    assert_image_is_consistent(&first_spec.disk.image).await;
+}
+
+async fn assert_guest_is_intact(shell: &mut Shell, extra: &VolumeDisk, before: u64) {
+    assert_eq!(shell.run("echo $x").await, "carried");
+    // The NoCloud drive has migrated too, and it does not shift the volume's device name.
+    assert_eq!(shell.run("head -c 4 /dev/sr0").await, "seed");
+    assert_eq!(shell.run("echo /dev/vd?").await, "/dev/vda /dev/vdb");
+    assert_counter_advances(shell, before).await;
+    let disks = shell.machine.disks().await.unwrap();
+    assert!(
+        disks.iter().any(|disk| disk.id == extra.id && disk.in_guest),
+        "{disks:?}"
+    );
+}
+
+/// The connection to the target breaks during the migration. The guest keeps running on the source.
+async fn check_broken_connection(shell: &mut Shell, host_a: &Host, third_spec: &MachineSpec) {
     let migration_spec = shell.machine.migration_spec().await.unwrap();
     let (machine, incoming) = host_a
         .backend
-        .receive_migration(&third_spec, &migration_spec)
+        .receive_migration(third_spec, &migration_spec)
         .await
         .unwrap();
     let outgoing = shell.machine.start_migration().await.unwrap();
@@ -265,19 +279,14 @@ async fn a_writing_guest_survives_completed_cancelled_and_failed_migrations() {
     })
     .await;
     shell.machine.cancel_migration().await.unwrap();
-    before = read_counter(&mut shell).await;
-    assert_counter_advances(&mut shell, before).await;
-    host_a.backend.delete(&third_spec.id).await.unwrap();
-    host_b.backend.delete(&third_spec.id).await.unwrap();
-    assert_eq!(writer_count(&first_spec.disk.image), 0);
+    let before = read_counter(shell).await;
+    assert_counter_advances(shell, before).await;
+}
 
+async fn assert_image_is_consistent(image: &Path) {
     // A process disappears shortly before its last thread releases the image lock.
     let output = wait::until_async("the image is unlocked", GUEST_TIMEOUT, async || {
-        let output = Command::new("qemu-img")
-            .arg("check")
-            .arg(&first_spec.disk.image)
-            .output()
-            .unwrap();
+        let output = Command::new("qemu-img").arg("check").arg(image).output().unwrap();
         let is_locked = String::from_utf8_lossy(&output.stderr).contains("lock");
         (!is_locked).then_some(output)
     })

@@ -14,7 +14,7 @@ use std::time::Duration;
 use plasmavmc_hypervisor::kvm::layers::{Chain, LayerName, LayeredDisk, Pin, Step};
 use plasmavmc_hypervisor::kvm::volume_file;
 use plasmavmc_hypervisor::{
-    Accelerator, AcceleratorKind, DiskId, Hypervisor, KvmBackend, MachineId, VolumeDisk,
+    Accelerator, AcceleratorKind, DiskId, Hypervisor, KvmBackend, MachineId, MachineSpec, VolumeDisk,
 };
 use tokio::time::sleep;
 
@@ -26,9 +26,15 @@ use crate::{sweep, tiny};
 const MIB: u64 = 1 << 20;
 /// The offset of the marker byte. It is in the free space of the guest's file system.
 const MARKER_OFFSET_MIB: u64 = 520;
+/// The number and the marker of each of the first snapshots.
+const MARKED_SNAPSHOTS: [(usize, char); 4] = [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')];
 
 fn id(number: usize) -> DiskId {
     DiskId::try_from(format!("0199c2f2-7d3c-7a53-9b7e-{number:012}")).unwrap()
+}
+
+fn volume_id() -> DiskId {
+    id(0)
 }
 
 /// Reads the marker with `qemu-io`, which follows the backing files named in the headers.
@@ -133,7 +139,10 @@ async fn check_failed_snapshot_is_undone(guest: &mut Shell, disks: &[LayeredDisk
     guest.machine.layers().unwrap().freeze(disks).await.unwrap_err();
     fs::remove_dir(&obstacle).unwrap();
     for disk in disks {
-        assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), 4);
+        assert_eq!(
+            Chain::read(&disk.active).unwrap().frozen.len(),
+            MARKED_SNAPSHOTS.len()
+        );
         assert_eq!(disk.tree().unwrap().next_step(), None);
     }
 }
@@ -145,11 +154,8 @@ async fn check_deletion_keeps_other_snapshots(guest: &mut Shell, disks: &[Layere
         for disk in disks {
             assert_eq!(Chain::read(&disk.active).unwrap().frozen.len(), remaining.len());
             for snapshot in remaining {
-                // Snapshot 1 has the marker `a`, snapshot 2 has `b`, and so on.
-                assert_eq!(
-                    usize::from(snapshot_marker(disk, *snapshot) - b'a') + 1,
-                    *snapshot
-                );
+                let (_, marker) = MARKED_SNAPSHOTS[*snapshot - 1];
+                assert_eq!(char::from(snapshot_marker(disk, *snapshot)), marker);
             }
         }
         assert_eq!(guest.read_markers().await, "ee");
@@ -220,7 +226,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     };
     let backend = KvmBackend::new(&dir.path().join("vms"), accelerator).unwrap();
     let volume = LayeredDisk {
-        volume: Some(id(0)),
+        volume: Some(volume_id()),
         active: dir.path().join("volume/disk.qcow2"),
     };
     volume.create_dir().unwrap();
@@ -228,7 +234,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         .await
         .unwrap();
     let attached: VolumeDisk =
-        serde_json::from_value(serde_json::json!({ "id": id(0), "path": volume.active })).unwrap();
+        serde_json::from_value(serde_json::json!({ "id": volume_id(), "path": volume.active })).unwrap();
     let mut spec = spec("snapshots", &image, vec![attached]);
     spec.disk.size_bytes = 576 * MIB;
     let disks = [backend.root_disk(&spec.id).unwrap(), volume];
@@ -237,7 +243,7 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.run("until [ -e /data/boots ]; do sleep 1; done").await;
 
     // Take four snapshots, each with its own marker.
-    for (snapshot, marker) in [(1, 'a'), (2, 'b'), (3, 'c'), (4, 'd')] {
+    for (snapshot, marker) in MARKED_SNAPSHOTS {
         guest.write_markers(marker).await;
         guest.snapshot(&disks, snapshot).await;
     }
@@ -248,8 +254,8 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
 
     // A copy of the volume has its current contents.
     let copy = dir.path().join("volume/copy");
-    guest.machine.start_copy(&id(0), &copy).await.unwrap();
-    while !guest.machine.poll_copy(&id(0)).await.unwrap() {
+    guest.machine.start_copy(&volume_id(), &copy).await.unwrap();
+    while !guest.machine.poll_copy(&volume_id()).await.unwrap() {
         sleep(Duration::from_millis(20)).await;
     }
     assert_eq!(read_marker(&copy), b'e');
@@ -262,15 +268,24 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
         assert_eq!(guest.read_markers().await, "ee");
     }
 
-    // A volume with snapshots can still be grown and detached.
+    check_grow_and_detach(&mut guest, &disks).await;
+    check_merge_survives_kill(&mut guest, &disks).await;
+    check_rollback_and_clone(&backend, &spec, root).await;
+}
+
+/// A volume with snapshots can still be grown and detached.
+async fn check_grow_and_detach(guest: &mut Shell, disks: &[LayeredDisk]) {
     guest.write_markers('f').await;
-    guest.machine.grow(&id(0), 580 * MIB).await.unwrap();
-    guest.unplug_and_wait(&id(0)).await;
+    guest.machine.grow(&volume_id(), 580 * MIB).await.unwrap();
+    guest.unplug_and_wait(&volume_id()).await;
     assert_eq!(
         volume_file::size(&disks[1].active).await.unwrap(),
         Some(580 * MIB)
     );
+}
 
+async fn check_merge_survives_kill(guest: &mut Shell, disks: &[LayeredDisk]) {
+    let root = &disks[0];
     // Merge the layer that holds the marker with the active layer, then kill QEMU before it or the guest
     // flushes again.
     guest.snapshot(&disks[..1], 8).await;
@@ -286,8 +301,10 @@ async fn snapshots_and_clones_keep_their_bytes_and_deletion_frees_space() {
     guest.machine.end().await.unwrap();
     assert_eq!(read_marker(&root.active), b'f');
     assert_eq!(read_marker(&disks[1].active), b'f');
+}
 
-    // A rollback keeps later snapshots, and a clone outlives its source.
+/// A rollback keeps later snapshots, and a clone outlives its source.
+async fn check_rollback_and_clone(backend: &KvmBackend, spec: &MachineSpec, root: &LayeredDisk) {
     root.roll_back(&pinned_layer(root, 3)).await.unwrap();
     assert_eq!(read_marker(&root.active), b'c');
     assert_eq!(snapshot_marker(root, 7), b'e');

@@ -17,6 +17,7 @@ use crate::shell::{GUEST_TIMEOUT, Shell};
 use crate::{sweep, tiny};
 
 const MIB: u64 = 1 << 20;
+const SECTOR_BYTES: u64 = 512;
 
 pub(crate) fn spec(name: &str, image: &Path, volumes: Vec<VolumeDisk>) -> MachineSpec {
     MachineSpec {
@@ -58,6 +59,17 @@ impl Shell {
             (!name.is_empty()).then_some(name)
         })
         .await
+    }
+
+    /// Writes a line of text to sector 7 of the device.
+    async fn write_line(&mut self, device: &str, text: &str) {
+        let command = format!("echo {text} | dd of=/dev/{device} bs=512 seek=7 conv=sync,fsync 2>/dev/null");
+        self.run(&command).await;
+    }
+
+    async fn read_line(&mut self, device: &str) -> String {
+        let command = format!("dd if=/dev/{device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
+        self.run(&command).await
     }
 
     /// Unplugs the volume, repeating the request until QEMU has closed it.
@@ -111,72 +123,26 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     };
     volume_file::create(&disk.path, 16 * MIB, None).await.unwrap();
 
-    // Plug the volume, which is idempotent, then write to it and grow it.
-    let first = spec("a", &image, Vec::new());
-    let mut guest_a = Shell::open(backend.start(&first).await.unwrap()).await;
-    assert_eq!(guest_a.machine.disks().await.unwrap(), []);
-    guest_a.machine.plug(&disk).await.unwrap();
-    guest_a.machine.plug(&disk).await.unwrap();
-    let name = guest_a.wait_for_disk(&id).await;
-    assert_eq!(
-        guest_a.run(&format!("cat /sys/block/{name}/size")).await,
-        (16 * MIB / 512).to_string()
-    );
-    guest_a
-        .run(&format!(
-            "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-        ))
-        .await;
-    guest_a.machine.grow(&id, 24 * MIB).await.unwrap();
-    wait::until_async("the guest sees the new size", GUEST_TIMEOUT, async || {
-        guest_a.run(&format!("cat /sys/block/{name}/size")).await == (24 * MIB / 512).to_string()
-    })
-    .await;
+    let spec_a = spec("a", &image, Vec::new());
+    let mut guest_a = Shell::open(backend.start(&spec_a).await.unwrap()).await;
+    let device = plug_write_and_grow(&mut guest_a, &id, &disk).await;
 
     // While the volume is attached, neither another QEMU nor `qemu-img resize` can open it.
-    let second = spec("b", &image, vec![disk.clone()]);
-    let error = backend.start(&second).await.unwrap_err().to_string();
+    let spec_b = spec("b", &image, vec![disk.clone()]);
+    let error = backend.start(&spec_b).await.unwrap_err().to_string();
     assert!(
         error.contains("lock") || error.contains("another process"),
         "{error}"
     );
     assert!(volume_file::grow(&disk.path, 32 * MIB).await.is_err());
 
-    // A copy captures the disk at the time it starts, without the guest's later writes.
-    let copy = VolumeDisk {
-        id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
-        path: dir.path().join("copy.qcow2"),
-        rbd: None,
-        serial: None,
-    };
-    guest_a.machine.start_copy(&id, &copy.path).await.unwrap();
-    guest_a
-        .run(&format!(
-            "echo written after | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-        ))
-        .await;
-    let started = Instant::now();
-    wait::until_async("the copy completes", GUEST_TIMEOUT, async || {
-        guest_a.machine.poll_copy(&id).await.unwrap()
-    })
-    .await;
-    println!("copied after {:.2} s", started.elapsed().as_secs_f64());
-    guest_a.machine.plug(&copy).await.unwrap();
-    let copy_device = guest_a.wait_for_disk(&copy.id).await;
-    let command = format!("dd if=/dev/{copy_device} bs=512 skip=7 count=1 2>/dev/null | head -n 1");
-    assert_eq!(guest_a.run(&command).await, "written by a");
-    // Restore the first text, which the second guest expects below.
-    guest_a
-        .run(&format!(
-            "echo written by a | dd of=/dev/{name} bs=512 seek=7 conv=sync,fsync 2>/dev/null"
-        ))
-        .await;
-    guest_a.unplug_and_wait(&copy.id).await;
+    check_copy(&mut guest_a, &id, &device, dir.path()).await;
 
     // Simulate an agent restart: the adopted machine still reports the attached volume.
     let Shell { machine, console, .. } = guest_a;
     drop((machine, console));
-    let plasmavmc_hypervisor::AdoptOutcome::Running(machine) = backend.adopt(&first.id).await.unwrap() else {
+    let plasmavmc_hypervisor::AdoptOutcome::Running(machine) = backend.adopt(&spec_a.id).await.unwrap()
+    else {
         panic!("not adopted")
     };
     let console = machine.console().await.unwrap();
@@ -189,28 +155,70 @@ async fn a_volume_is_plugged_resized_copied_and_moved_to_another_guest() {
     assert_eq!(guest_a.run("ls /sys/block | grep -c vd").await, "1");
 
     // The second guest reads the data, and locks the first one out until it releases the volume.
-    let mut guest_b = Shell::open(backend.start(&second).await.unwrap()).await;
-    let name = guest_b.wait_for_disk(&id).await;
-    let read = guest_b
-        .run(&format!(
-            "dd if=/dev/{name} bs=512 skip=7 count=1 2>/dev/null | head -n 1"
-        ))
-        .await;
-    assert_eq!(read, "written by a");
-    let plug_error = guest_a.machine.plug(&disk).await.unwrap_err().to_string();
+    let mut guest_b = Shell::open(backend.start(&spec_b).await.unwrap()).await;
+    check_handover(&mut guest_a, &id, &mut guest_b, &disk).await;
+    for machine in [&spec_a, &spec_b] {
+        backend.delete(&machine.id).await.unwrap();
+    }
+    assert_eq!(volume_file::size(&disk.path).await.unwrap(), Some(24 * MIB));
+}
+
+/// Plugs the volume twice, which is idempotent, writes to it and grows it. Returns its device name.
+async fn plug_write_and_grow(guest_a: &mut Shell, id: &DiskId, disk: &VolumeDisk) -> String {
+    assert_eq!(guest_a.machine.disks().await.unwrap(), []);
+    guest_a.machine.plug(disk).await.unwrap();
+    guest_a.machine.plug(disk).await.unwrap();
+    let device = guest_a.wait_for_disk(id).await;
+    assert_eq!(
+        guest_a.run(&format!("cat /sys/block/{device}/size")).await,
+        (16 * MIB / SECTOR_BYTES).to_string()
+    );
+    guest_a.write_line(&device, "written by a").await;
+    guest_a.machine.grow(id, 24 * MIB).await.unwrap();
+    wait::until_async("the guest sees the new size", GUEST_TIMEOUT, async || {
+        guest_a.run(&format!("cat /sys/block/{device}/size")).await == (24 * MIB / SECTOR_BYTES).to_string()
+    })
+    .await;
+    device
+}
+
+/// A copy captures the disk at the time it starts, without the guest's later writes.
+async fn check_copy(guest_a: &mut Shell, id: &DiskId, device: &str, dir: &Path) {
+    let copy = VolumeDisk {
+        id: DiskId::try_from("0199c2f2-7d3c-7a53-9b7e-000000000002".to_owned()).unwrap(),
+        path: dir.join("copy.qcow2"),
+        rbd: None,
+        serial: None,
+    };
+    guest_a.machine.start_copy(id, &copy.path).await.unwrap();
+    guest_a.write_line(device, "written after").await;
+    let started = Instant::now();
+    wait::until_async("the copy completes", GUEST_TIMEOUT, async || {
+        guest_a.machine.poll_copy(id).await.unwrap()
+    })
+    .await;
+    println!("copied after {:.2} s", started.elapsed().as_secs_f64());
+    guest_a.machine.plug(&copy).await.unwrap();
+    let copy_device = guest_a.wait_for_disk(&copy.id).await;
+    assert_eq!(guest_a.read_line(&copy_device).await, "written by a");
+    // Restore the first text, which the second guest expects below.
+    guest_a.write_line(device, "written by a").await;
+    guest_a.unplug_and_wait(&copy.id).await;
+}
+
+async fn check_handover(guest_a: &mut Shell, id: &DiskId, guest_b: &mut Shell, disk: &VolumeDisk) {
+    let device_in_b = guest_b.wait_for_disk(id).await;
+    assert_eq!(guest_b.read_line(&device_in_b).await, "written by a");
+    let plug_error = guest_a.machine.plug(disk).await.unwrap_err().to_string();
     assert!(plug_error.contains("lock"), "{plug_error}");
     assert_eq!(
         guest_a.machine.disks().await.unwrap(),
         [],
         "a failed plug must not leave a block node open"
     );
-    guest_b.unplug_and_wait(&id).await;
-    guest_a.machine.plug(&disk).await.unwrap();
-    guest_a.wait_for_disk(&id).await;
-    for machine in [&first, &second] {
-        backend.delete(&machine.id).await.unwrap();
-    }
-    assert_eq!(volume_file::size(&disk.path).await.unwrap(), Some(24 * MIB));
+    guest_b.unplug_and_wait(id).await;
+    guest_a.machine.plug(disk).await.unwrap();
+    guest_a.wait_for_disk(id).await;
 }
 
 #[tokio::test]

@@ -120,28 +120,30 @@ fn declaring_raw_accepts_unknown_data_but_known_formats_are_still_detected() {
 }
 
 #[test]
-fn unbootable_disks_import_with_a_warning() {
+fn a_gpt_disk_requires_uefi_unless_it_has_boot_code() {
     let fixture = Fixture::new();
-    let assert_warns = |script: &str, expected: &str| {
-        let warnings = fixture.import(script).unwrap().warnings;
-        assert!(
-            matches!(&warnings[..], [warning] if warning.contains(expected)),
-            "`{script}`: {warnings:?}"
-        );
-    };
+
+    let mbr_partition_type_at = 450;
+    let gpt_header_at = 512;
+    let gpt_entry_at = 1024;
+
     // Build a disk with a protective MBR that has no boot code, and a GPT with one EFI system partition.
     fixture.sh("truncate -s 4M uefi");
-    fixture.patch("uefi", 450, b"\xee");
+    fixture.patch("uefi", mbr_partition_type_at, b"\xee");
     fixture.patch("uefi", 510, b"\x55\xaaEFI PART");
     // The table is at sector 2, and has 128 entries of 128 bytes.
-    fixture.patch("uefi", 512 + 72, b"\x02\0\0\0\0\0\0\0\x80\0\0\0\x80\0\0\0");
+    fixture.patch(
+        "uefi",
+        gpt_header_at + 72,
+        b"\x02\0\0\0\0\0\0\0\x80\0\0\0\x80\0\0\0",
+    );
     // The first entry's type GUID and last sector.
     fixture.patch(
         "uefi",
-        1024,
+        gpt_entry_at,
         b"\x28\x73\x2a\xc1\x1f\xf8\xd2\x11\xba\x4b\x00\xa0\xc9\x3e\xc9\x3b",
     );
-    fixture.patch("uefi", 1024 + 40, &8000_u64.to_le_bytes());
+    fixture.patch("uefi", gpt_entry_at + 40, &8000_u64.to_le_bytes());
     for script in ["cp uefi out", "qemu-img convert -O qcow2 uefi out"] {
         let prepared = fixture.import(script).unwrap();
         assert!(
@@ -158,6 +160,18 @@ fn unbootable_disks_import_with_a_warning() {
         !bios_and_uefi.requirements.uefi && bios_and_uefi.warnings.is_empty(),
         "{bios_and_uefi:?}"
     );
+}
+
+#[test]
+fn unbootable_disks_import_with_a_warning() {
+    let fixture = Fixture::new();
+    let assert_warns = |script: &str, expected: &str| {
+        let warnings = fixture.import(script).unwrap().warnings;
+        assert!(
+            matches!(&warnings[..], [warning] if warning.contains(expected)),
+            "`{script}`: {warnings:?}"
+        );
+    };
 
     // A bare file system, a disk made from a truncated file, and an archive with a large extra member.
     fixture.sh("truncate -s 4M ext4; PATH=$PATH:/usr/sbin mkfs.ext4 -q ext4");

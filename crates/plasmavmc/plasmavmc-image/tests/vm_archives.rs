@@ -61,25 +61,31 @@ fn build_header(config: &str, disk: &[u8]) -> Vec<u8> {
 
 /// Builds an extent from numbered clusters. Blocks of zeros are left out.
 fn build_extent(clusters: &[(usize, &[u8])]) -> Vec<u8> {
-    let mut extent = vec![0; 512];
+    const HEADER_BYTES: usize = 512;
+    const BLOCK_BYTES: usize = 4096;
+    const BLOCK_COUNT_AT: usize = 6;
+    const CHECKSUM_AT: usize = 24;
+    const ENTRIES_AT: usize = 40;
+
+    let mut extent = vec![0; HEADER_BYTES];
     write_at(&mut extent, 0, b"VMAE\0\0\0\0an archive's id!");
     for (slot, (number, cluster)) in clusters.iter().enumerate() {
         // An entry has the mask of stored blocks from bit 48, the device ID from bit 32, and the cluster number.
         let mut info = 1 << 32 | *number as u64;
         for (bit, block) in cluster
-            .chunks(4096)
+            .chunks(BLOCK_BYTES)
             .enumerate()
-            .filter(|(_, block)| *block != [0; 4096])
+            .filter(|(_, block)| *block != [0; BLOCK_BYTES])
         {
             info |= 1 << (48 + bit);
             extent.extend(block);
         }
-        write_at(&mut extent, 40 + 8 * slot, &info.to_be_bytes());
+        write_at(&mut extent, ENTRIES_AT + 8 * slot, &info.to_be_bytes());
     }
-    let blocks = (extent.len() / 4096) as u16;
-    write_at(&mut extent, 6, &blocks.to_be_bytes());
-    let digest = Md5::digest(&extent[..512]);
-    write_at(&mut extent, 24, &digest);
+    let blocks = (extent.len() / BLOCK_BYTES) as u16;
+    write_at(&mut extent, BLOCK_COUNT_AT, &blocks.to_be_bytes());
+    let digest = Md5::digest(&extent[..HEADER_BYTES]);
+    write_at(&mut extent, CHECKSUM_AT, &digest);
     extent
 }
 
@@ -140,30 +146,32 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
         fixture.read("/usr/share/OVMF/OVMF_VARS_4M.fd"),
         Vec::new(),
     ];
+    let [disk1, disk2, uefi_variables] = [0, 1, 3];
     let vm: Description = serde_json::from_value(json!({
         "name": "web", "vcpus": 2, "memory_bytes": 1 << 30, "uefi": true, "uuid": "7b10d7af-b932-4c66-b2c3-3996152ec465",
         "disks": [
             {"name": "disk1", "bus": "scsi", "serial": "<a&\"b>", "size_bytes": DISK_BYTES},
-            {"name": "disk2", "bus": "virtio", "size_bytes": contents[1].len()},
+            {"name": "disk2", "bus": "virtio", "size_bytes": contents[disk2].len()},
             {"name": "disk3", "bus": "sata", "size_bytes": 512},
         ],
         "nics": [{"name": "nic1", "model": "virtio", "mac": "52:54:00:00:00:01", "network": "lan"}],
-        "uefi_variables_bytes": contents[3].len(),
+        "uefi_variables_bytes": contents[uefi_variables].len(),
     }))
     .unwrap();
 
     // Export the VM. The third disk receives no data.
     let mut writer = OvaWriter::new(File::create(fixture.path("web.ova")).unwrap(), vm.clone());
-    for index in [0, 1, 3] {
+    for index in [disk1, disk2, uefi_variables] {
         writer.write(vm.parts()[index].start, &contents[index]).unwrap();
     }
     writer.finish().unwrap();
     fixture.sh("[ $(tar -tf web.ova | head -n 1) = web.ovf ]; tar -xf web.ova; sha256sum --strict -c web.mf; qemu-img compare disk.raw web-disk1.vmdk");
 
     // Import it as a server does, and as the CLI does.
+    let server_lookup = None;
     let cli_lookup = Some(&Lookup::default());
     for (file, lookup) in [
-        ("web.ova", None),
+        ("web.ova", server_lookup),
         ("web.ova", cli_lookup),
         ("web.ovf", cli_lookup),
     ] {
@@ -175,7 +183,7 @@ fn an_exported_ova_is_read_by_other_tools_and_imports_as_the_same_vm() {
     // Replace a disk with one that refers to another file.
     fixture.sh("qemu-img create -f qcow2 -F raw -b $PWD/disk.raw web-disk1.vmdk; tar -cf out web.ovf web-*");
     fixture.assert_vm_rejected("web.ovf", "`web-disk1.vmdk` does not match its checksum");
-    for lookup in [None, cli_lookup] {
+    for lookup in [server_lookup, cli_lookup] {
         let error = fixture.read_vm("out", lookup).map(drop).unwrap_err();
         assert_eq!(
             error.to_string(),

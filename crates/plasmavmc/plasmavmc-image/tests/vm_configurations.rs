@@ -104,8 +104,9 @@ fn a_proxmox_vm_keeps_its_disks_uefi_variables_and_tpm() {
     );
 
     // swtpm accepts the converted TPM state.
-    assert!(parts[3].len() > 500);
-    fs::write(fixture.path("tpm2-00.permall"), &parts[3]).unwrap();
+    let tpm_state = &parts[3];
+    assert!(tpm_state.len() > 500);
+    fs::write(fixture.path("tpm2-00.permall"), tpm_state).unwrap();
     fixture.sh(": | swtpm chardev --tpm2 --tpmstate dir=. --fd 3 --flags not-need-init,startup-clear 3<&0");
 
     // Secure Boot is detected from the keys in the variable store.
@@ -153,9 +154,15 @@ fn a_vmware_vm_is_read_through_its_snapshots_and_extents() {
 
     // The first disk includes the write to its snapshot.
     let mut disk = fixture.read("disk.raw");
-    assert!(vm.windows && parts[1] == disk);
+    assert!(vm.windows);
+    assert!(parts[1] == disk);
     disk[1 << 20..][..512].fill(7);
     assert!(parts[0] == disk);
+    check_damaged_vmdks_are_rejected(&fixture);
+}
+
+/// Each script adds to the damage of the earlier ones.
+fn check_damaged_vmdks_are_rejected(fixture: &Fixture) {
     for (damage_script, expected_message) in [
         (
             "truncate -s -4K 1-s001.vmdk",

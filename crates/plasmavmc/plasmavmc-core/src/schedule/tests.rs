@@ -13,6 +13,8 @@ use crate::{Alloc, Hypervisor, Resources};
 use hearth_types::Labels;
 
 const GIB: u64 = 1 << 30;
+/// The random number for decisions that have at most one candidate.
+const FIXED_RANDOM: u64 = 0;
 
 fn labels(pairs: &[(&str, &str)]) -> Labels {
     let pairs = pairs.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned()));
@@ -101,10 +103,10 @@ fn chosen_nodes(cluster: &Cluster, placement: &Placement, pick: Pick) -> BTreeSe
 
 #[test]
 fn spread_and_pack_choose_only_among_the_best_nodes() {
-    let claims = [2, 0, 0, 5, 0, 5, 0];
+    let claimed_gib_by_node = [2, 0, 0, 5, 0, 5, 0];
     let nodes = || {
         (0..)
-            .zip(claims)
+            .zip(claimed_gib_by_node)
             .map(|(i, claimed)| node(&format!("node{i}"), claimed))
     };
     let check = |weigher, pick, expected: &[&str]| {
@@ -171,21 +173,27 @@ fn a_placement_error_lists_every_reason_for_every_node() {
         ..placement_with_memory(2)
     };
     let error = cluster(nodes, Policy::default())
-        .decide(&request, Pick::NearBest, 0)
+        .decide(&request, Pick::NearBest, FIXED_RANDOM)
         .unwrap_err();
     expect_test::expect![
         "no node can take the VM: dead: its agent is unreachable, it is cordoned, the VM needs 2 GiB, and 1 GiB of 8 GiB memory is free, it lacks the label rack=a, it lacks the feature kvm, the VMs of affinity group g are on another node; other: its network mode is user, it does not have the hypervisor kvm, its architecture is aarch64, it lacks the feature kvm, the VMs of affinity group g are on another node; split: no single NUMA cell has enough free CPUs and memory, it already runs a VM of anti-affinity group g"
     ]
     .assert_eq(&error.to_string());
+}
 
-    let empty = Cluster::default()
-        .decide(&placement_with_memory(1), Pick::NearBest, 0)
+#[test]
+fn an_empty_cluster_reports_that_it_has_no_agent() {
+    let error = Cluster::default()
+        .decide(&placement_with_memory(1), Pick::NearBest, FIXED_RANDOM)
         .unwrap_err();
-    assert!(empty.to_string().contains("no agent"));
+    assert!(error.to_string().contains("no agent"));
+}
 
+#[test]
+fn a_placement_error_lists_eight_nodes_and_counts_the_rest() {
     let many = cluster((0..20).map(|n| node(&format!("n{n:02}"), 8)), Policy::default());
     let text = many
-        .decide(&placement_with_memory(1), Pick::NearBest, 0)
+        .decide(&placement_with_memory(1), Pick::NearBest, FIXED_RANDOM)
         .unwrap_err()
         .to_string();
     assert!(
@@ -194,45 +202,52 @@ fn a_placement_error_lists_every_reason_for_every_node() {
     );
 }
 
+/// Returns four nodes, of which `node0` is the emptiest and `node3` the fullest.
+fn unevenly_filled_cluster() -> Cluster {
+    let nodes = (0..4).map(|i| node(&format!("node{i}"), i));
+    cluster(nodes, Policy::default())
+}
+
+/// Returns the first node of the explanation, and checks that the scheduler chooses it at times.
+fn best_node(request: &Placement, cluster: &Cluster) -> String {
+    let explained = cluster.explain(request);
+    assert_eq!(explained.len(), cluster.len());
+    let near = chosen_nodes(cluster, request, Pick::NearBest);
+    assert!(
+        near.contains(&explained[0].node),
+        "the best node in the explanation is never chosen"
+    );
+    explained[0].node.clone()
+}
+
 #[test]
-fn groups_images_and_cells_influence_placement() {
-    let nodes = || (0..4).map(|i| node(&format!("node{i}"), i));
-    let best = |request: &Placement, cluster: &Cluster| {
-        let explained = cluster.explain(request);
-        assert_eq!(explained.len(), cluster.len());
-        let near = chosen_nodes(cluster, request, Pick::NearBest);
-        assert!(
-            near.contains(&explained[0].node),
-            "the best node in the explanation is never chosen"
-        );
-        explained[0].node.clone()
-    };
-    let plain = cluster(nodes(), Policy::default());
+fn groups_influence_placement() {
+    let plain = unevenly_filled_cluster();
     let with_group = |group| Placement {
         groups: vec![group],
         ..placement_with_memory(1)
     };
-    assert_eq!(best(&placement_with_memory(1), &plain), "node0");
+    assert_eq!(best_node(&placement_with_memory(1), &plain), "node0");
     assert_eq!(
-        best(&with_group(soft_group(GroupRule::Apart, &[("node0", 1)])), &plain),
+        best_node(&with_group(soft_group(GroupRule::Apart, &[("node0", 1)])), &plain),
         "node1"
     );
     assert_eq!(
-        best(
+        best_node(
             &with_group(strict_group(GroupRule::Apart, &[("node0", 1), ("node1", 1)])),
             &plain
         ),
         "node2"
     );
     assert_eq!(
-        best(
+        best_node(
             &with_group(soft_group(GroupRule::Together, &[("node3", 1)])),
             &plain
         ),
         "node3"
     );
     assert_eq!(
-        best(
+        best_node(
             &with_group(strict_group(GroupRule::Together, &[("node3", 1)])),
             &plain
         ),
@@ -241,11 +256,11 @@ fn groups_images_and_cells_influence_placement() {
     // The first member of a group may go to any node, and a soft rule that cannot be satisfied does not block
     // placement.
     assert_eq!(
-        best(&with_group(strict_group(GroupRule::Together, &[])), &plain),
+        best_node(&with_group(strict_group(GroupRule::Together, &[])), &plain),
         "node0"
     );
     assert_eq!(
-        best(
+        best_node(
             &with_group(soft_group(
                 GroupRule::Apart,
                 &[("node0", 2), ("node1", 1), ("node2", 1), ("node3", 1)]
@@ -254,9 +269,11 @@ fn groups_images_and_cells_influence_placement() {
         ),
         "node1"
     );
+}
 
-    // A node that has cached the image is preferred.
-    let mut cached = plain.clone();
+#[test]
+fn a_node_that_has_cached_the_image_is_preferred() {
+    let mut cached = unevenly_filled_cluster();
     cached.upsert(NodeView {
         images: BTreeSet::from(["abc".to_owned()]),
         ..node("node3", 0)
@@ -265,9 +282,12 @@ fn groups_images_and_cells_influence_placement() {
         image: Some("abc".to_owned()),
         ..placement_with_memory(1)
     };
-    assert_eq!(best(&image, &cached), "node3");
+    assert_eq!(best_node(&image, &cached), "node3");
+}
 
-    let cells = NodeView {
+#[test]
+fn the_smallest_cell_that_fits_is_chosen() {
+    let numa_node = NodeView {
         cells: vec![
             Cell {
                 vcpus: 4,
@@ -288,8 +308,8 @@ fn groups_images_and_cells_influence_placement() {
         one_cell: true,
         ..placement_with_memory(2)
     };
-    let decision = cluster([cells], Policy::default())
-        .decide(&bound, Pick::NearBest, 0)
+    let decision = cluster([numa_node], Policy::default())
+        .decide(&bound, Pick::NearBest, FIXED_RANDOM)
         .unwrap();
     assert_eq!(
         decision.limits.cell.unwrap().number,
@@ -801,8 +821,24 @@ fn every_mutant_is_detected() {
         },
         RejectionReason::Cell,
     ];
-    // Further mutants: ignoring the reserve, omitting reasons, and rejecting a VM that fits.
-    let others: [(&str, Scheduler); 3] = [
+    let others = other_mutants();
+    let mutants = reasons
+        .iter()
+        .map(|reason| (format!("{reason:?} is ignored"), mutant(reason)));
+    let others = others
+        .into_iter()
+        .map(|(description, scheduler)| (description.to_owned(), scheduler));
+    for (description, scheduler) in mutants.chain(others) {
+        assert!(
+            check_random_histories(scheduler, 400).is_err(),
+            "mutant not detected: {description}"
+        );
+    }
+}
+
+/// Returns mutants that do something other than ignore one filter.
+fn other_mutants() -> [(&'static str, Scheduler); 3] {
+    [
         ("the reserve is ignored", |view, request, random| {
             let policy = Policy {
                 reserve: Resources::default(),
@@ -829,19 +865,7 @@ fn every_mutant_is_detected() {
             }
             real_scheduler(view, request, random)
         }),
-    ];
-    let mutants = reasons
-        .iter()
-        .map(|reason| (format!("{reason:?} is ignored"), mutant(reason)));
-    let others = others
-        .into_iter()
-        .map(|(description, scheduler)| (description.to_owned(), scheduler));
-    for (description, scheduler) in mutants.chain(others) {
-        assert!(
-            check_random_histories(scheduler, 400).is_err(),
-            "mutant not detected: {description}"
-        );
-    }
+    ]
 }
 
 proptest! {

@@ -130,40 +130,56 @@ fn a_detach_completes_only_on_a_complete_and_current_report() {
         size_bytes: GIB,
         error: None,
     };
-    let observation = |is_complete, up_to_date, entry| AttachmentObservation {
+    let conclusive = || AttachmentObservation {
         vm: vm(1),
-        up_to_date,
-        is_complete,
+        up_to_date: true,
+        is_complete: true,
         vm_stopped: false,
-        entry,
+        entry: None,
     };
     let is_free = |observation: &AttachmentObservation| match detaching.apply_vm_report(observation) {
         VolumeTransition::Changed(next) => next.holder == Holder::Nobody,
         VolumeTransition::Unchanged | VolumeTransition::Released => false,
     };
-    for (is_complete, up_to_date, is_listed, free) in [
-        (true, true, false, true),
-        (true, true, true, false),
-        (true, false, false, false),
-        (false, true, false, false),
-        (false, false, true, false),
+    assert!(is_free(&conclusive()));
+    for observation in [
+        AttachmentObservation {
+            entry: Some(entry.clone()),
+            ..conclusive()
+        },
+        AttachmentObservation {
+            up_to_date: false,
+            ..conclusive()
+        },
+        AttachmentObservation {
+            is_complete: false,
+            ..conclusive()
+        },
+        AttachmentObservation {
+            is_complete: false,
+            up_to_date: false,
+            entry: Some(entry.clone()),
+            ..conclusive()
+        },
     ] {
-        let observation = observation(is_complete, up_to_date, is_listed.then(|| entry.clone()));
-        assert_eq!(is_free(&observation), free, "{observation:?}");
+        assert!(!is_free(&observation), "{observation:?}");
     }
     let other = AttachmentObservation {
         vm: vm(2),
-        ..observation(true, true, None)
+        ..conclusive()
     };
     assert!(!is_free(&other), "a report about another VM must be ignored");
+
     let refused = ReportedAttachment {
         detach_refused: true,
         error: Some("busy".to_owned()),
         ..entry
     };
-    let VolumeTransition::Changed(still_attached) =
-        detaching.apply_vm_report(&observation(true, true, Some(refused)))
-    else {
+    let refusal = AttachmentObservation {
+        entry: Some(refused),
+        ..conclusive()
+    };
+    let VolumeTransition::Changed(still_attached) = detaching.apply_vm_report(&refusal) else {
         panic!("a refused detach must change the volume")
     };
     assert!(matches!(

@@ -59,10 +59,12 @@ fn volume_with_an_error_is_neither_gone_nor_ready() {
         };
         reconciler_report(&result).outcome
     };
-    assert!(matches!(outcome(true, "busy"), ReconcilerOutcome::Failed(_)));
-    assert!(matches!(outcome(false, "busy"), ReconcilerOutcome::Failed(_)));
-    assert!(matches!(outcome(true, ""), ReconcilerOutcome::Gone));
-    assert!(matches!(outcome(false, ""), ReconcilerOutcome::Ready(_)));
+    let gone = true;
+    let present = false;
+    assert!(matches!(outcome(gone, "busy"), ReconcilerOutcome::Failed(_)));
+    assert!(matches!(outcome(present, "busy"), ReconcilerOutcome::Failed(_)));
+    assert!(matches!(outcome(gone, ""), ReconcilerOutcome::Gone));
+    assert!(matches!(outcome(present, ""), ReconcilerOutcome::Ready(_)));
 }
 
 #[test]
@@ -70,7 +72,8 @@ fn every_firewall_part_but_the_last_sets_the_more_flag() {
     let mut firewall = agent::Firewall::default();
     firewall.groups.resize_with(3, Default::default);
     // An empty group counts as 128 bytes, so the second group fills the first part.
-    let parts = split_firewall_update(firewall, 200);
+    let part_bytes = 200;
+    let parts = split_firewall_update(firewall, part_bytes);
     let more_flags: Vec<bool> = parts.iter().map(|part| part.more).collect();
     let counts: Vec<usize> = parts.iter().map(|part| part.groups.len()).collect();
     assert_eq!(more_flags, [true, false]);
@@ -93,15 +96,48 @@ fn vm() -> VmRecord {
 #[test]
 fn disks_waiting_for_data_are_not_replicated() {
     // A VM is held while a job, such as a restore, replaces its disks.
-    for (is_held, desired, address, is_replicated) in [
-        (false, Desired::Stopped, "node02:1", true),
+    struct Case {
+        is_held: bool,
+        desired: Desired,
+        address: &'static str,
+        is_replicated: bool,
+    }
+    let cases = [
+        Case {
+            is_held: false,
+            desired: Desired::Stopped,
+            address: "node02:1",
+            is_replicated: true,
+        },
         // The VM still runs, so the job has not touched its disks.
-        (true, Desired::Running, "node02:1", true),
+        Case {
+            is_held: true,
+            desired: Desired::Running,
+            address: "node02:1",
+            is_replicated: true,
+        },
         // The job may be overwriting the disks.
-        (true, Desired::Stopped, "node02:1", false),
+        Case {
+            is_held: true,
+            desired: Desired::Stopped,
+            address: "node02:1",
+            is_replicated: false,
+        },
         // The replica's node has not reported its address yet.
-        (false, Desired::Running, "", false),
-    ] {
+        Case {
+            is_held: false,
+            desired: Desired::Running,
+            address: "",
+            is_replicated: false,
+        },
+    ];
+    for Case {
+        is_held,
+        desired,
+        address,
+        is_replicated,
+    } in cases
+    {
         let mut replication = Replication::new("node02".parse().unwrap(), 60);
         replication.address = address.to_owned();
         let mut vm = vm();
@@ -127,8 +163,9 @@ fn removal_carries_the_migrated_flag_and_trash_item() {
             migrated,
             trash_item,
         };
-        let assignment = removal_assignment(vm.id, 2, &evicted);
-        assert_eq!(assignment.epoch, 2);
+        let epoch_to_remove = 2;
+        let assignment = removal_assignment(vm.id, epoch_to_remove, &evicted);
+        assert_eq!(assignment.epoch, epoch_to_remove);
         let disks = assignment.disks.unwrap();
         assert_eq!(disks.migrated, migrated);
         assert_eq!(disks.trash_item.parse::<Uuid>().ok(), trash_item);

@@ -17,6 +17,12 @@ use super::placement::Candidates;
 use super::state::{EdgeState, RoutedNic, VmSummary};
 
 const PROJECT: ProjectId = ProjectId::from_uuid(Uuid::from_u128(1));
+const VM_ON_A: u128 = 1;
+const VM_ON_B: u128 = 2;
+
+// The states of a candidate node.
+const ACTIVE: bool = false;
+const DRAINING: bool = true;
 
 fn name(text: &str) -> Name {
     text.parse().unwrap()
@@ -27,6 +33,16 @@ fn target(vm: u128) -> Target {
         vm: VmId::from_uuid(Uuid::from_u128(vm)),
         nic: 0,
         serial: 0,
+    }
+}
+
+fn forward(port: u16, vm: u128) -> Forward {
+    Forward {
+        protocol: TransportProtocol::Tcp,
+        port,
+        last_port: port,
+        target: target(vm),
+        target_port: 22,
     }
 }
 
@@ -45,7 +61,7 @@ fn allocation() -> Allocation {
     }
 }
 
-/// Builds a state with nodes a, b and c, where VM 1 runs on a and VM 2 on b.
+/// Builds a state with nodes a, b and c, of which a and b each run one VM.
 fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
     let mut state = EdgeState::default();
     for (number, node) in [(1_u8, "a"), (2, "b"), (3, "c")] {
@@ -58,7 +74,7 @@ fn state(edit: impl FnOnce(&mut EdgeRecord)) -> EdgeState {
         };
         state.statuses.insert(name(node), status);
     }
-    for (number, node) in [(1, "a"), (2, "b")] {
+    for (number, node) in [(VM_ON_A, "a"), (VM_ON_B, "b")] {
         let nic = RoutedNic {
             serial: 0,
             has_ipv6: false,
@@ -109,25 +125,18 @@ fn address_counts(state: &EdgeState) -> [usize; 3] {
 
 #[test]
 fn a_floating_ip_goes_to_both_nodes_of_a_migration_and_not_to_a_replaced_nic() {
-    let mut state = with_floating_ip(Some(target(1)), Vec::new());
+    let mut state = with_floating_ip(Some(target(VM_ON_A)), Vec::new());
     assert_eq!(address_counts(&state), [1, 0, 0]);
-    vm_mut(&mut state, 1).migrating_to = Some(name("c"));
+    vm_mut(&mut state, VM_ON_A).migrating_to = Some(name("c"));
     assert_eq!(address_counts(&state), [1, 0, 1]);
     // Another serial means that a new NIC has replaced the one with the floating IP.
-    vm_mut(&mut state, 1).nics.get_mut(&0).unwrap().serial = 9;
+    vm_mut(&mut state, VM_ON_A).nics.get_mut(&0).unwrap().serial = 9;
     assert_eq!(address_counts(&state), [0, 0, 0]);
 }
 
 #[test]
 fn one_live_node_announces_port_forwards() {
-    let forward = |port: u16, vm| Forward {
-        protocol: TransportProtocol::Tcp,
-        port,
-        last_port: port,
-        target: target(vm),
-        target_port: 22,
-    };
-    let mut state = with_floating_ip(None, vec![forward(2201, 1), forward(2202, 2)]);
+    let mut state = with_floating_ip(None, vec![forward(2201, VM_ON_A), forward(2202, VM_ON_B)]);
     let announcers =
         |state: &EdgeState| ["a", "b"].map(|node| state.plan(&name(node)).addresses[0].announce_forwards);
     assert_eq!(address_counts(&state), [1, 1, 0]);
@@ -180,26 +189,26 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
         format!("{} {ports:?}", balancer.node.as_ref().unwrap())
     };
     assert_eq!(
-        place(&mut state, &[("a", false), ("b", false)]),
+        place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]),
         "a [61001, 61002]"
     );
     assert_eq!(state.plan(&name("b")).relays[0].peer, "10.0.0.1");
     // The load balancer moves when node a fails, and does not move back when it returns.
-    assert_eq!(place(&mut state, &[("b", false)]), "b [61001, 61002]");
+    assert_eq!(place(&mut state, &[("b", ACTIVE)]), "b [61001, 61002]");
     assert_eq!(
-        place(&mut state, &[("a", false), ("b", false)]),
+        place(&mut state, &[("a", ACTIVE), ("b", ACTIVE)]),
         "b [61001, 61002]"
     );
 
     // A stopped backend loses its relay, and a draining node loses the load balancer.
-    vm_mut(&mut state, 1).running = false;
-    assert_eq!(place(&mut state, &[("a", false), ("b", true)]), "a [61002]");
+    vm_mut(&mut state, VM_ON_A).running = false;
+    assert_eq!(place(&mut state, &[("a", ACTIVE), ("b", DRAINING)]), "a [61002]");
     assert_eq!(place(&mut state, &[]), "a [61002]");
 
     // The load balancer leaves a node without a link, even for a node that is being drained, and stays where
     // it is if no node has a link.
     assert_eq!(state.plan(&name("c")).standby[0].address, "192.0.2.7");
-    for node in ["a", "b"] {
+    for (node, state_of_b) in [("a", DRAINING), ("b", ACTIVE)] {
         state
             .statuses
             .get_mut(&name(node))
@@ -207,7 +216,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
             .unreachable
             .insert(allocation().address);
         assert_eq!(
-            place(&mut state, &[("a", false), ("b", node == "a")]),
+            place(&mut state, &[("a", ACTIVE), ("b", state_of_b)]),
             "b [61002]"
         );
     }
@@ -215,14 +224,7 @@ fn a_load_balancer_moves_only_when_it_must_and_backends_keep_their_ports() {
 
 #[test]
 fn node_address_forwards_only_granted_ports_on_the_owner_and_target_nodes() {
-    let forward = |port: u16, vm| Forward {
-        protocol: TransportProtocol::Tcp,
-        port,
-        last_port: port,
-        target: target(vm),
-        target_port: 22,
-    };
-    let mut state = with_floating_ip(None, vec![forward(80, 1), forward(81, 2)]);
+    let mut state = with_floating_ip(None, vec![forward(80, VM_ON_A), forward(81, VM_ON_B)]);
     let record = &mut state.projects.get_mut(&PROJECT).unwrap().value;
     record
         .floating_ips

@@ -67,7 +67,10 @@ fn an_unreadable_or_missing_group_allows_nothing() {
             .put(&key_value(group_key(name), "damaged".to_owned()));
         assert!(!allows_anything(&cache, name), "{name}");
     }
+}
 
+#[test]
+fn a_deleted_group_allows_nothing_although_it_has_members() {
     let cache = loaded_cache(vec![web_group(), address_claim("10.77.0.2", SHOP_PROJECT, "web")]);
     cache.lock().delete(group_key("web").as_bytes());
     assert!(!allows_anything(&cache, "web"));
@@ -101,17 +104,23 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
     cache.lock().delete(&member.key);
     assert!(agent_group(&cache, "db").members.is_empty());
 
-    // A deletion that the watch missed takes effect when the cache reloads.
-    cache.lock().put(&member);
+    check_reload_drops_member(&mut cache, &member);
+}
+
+/// A deletion that the watch missed takes effect when the cache reloads.
+fn check_reload_drops_member(cache: &mut FirewallCache, member: &KeyValue) {
+    cache.lock().put(member);
     let groups_in_use = BTreeSet::from([format!("{SHOP_PROJECT}/web")]);
     let mut sent_groups = GroupVersions::new();
+    // The node needs `web`, and `db`, which the rule of `web` names.
+    let needed_groups = 2;
     assert_eq!(
         cache
             .update_for_node(&groups_in_use, &mut sent_groups)
             .unwrap()
             .groups
             .len(),
-        2
+        needed_groups
     );
     assert!(cache.update_for_node(&groups_in_use, &mut sent_groups).is_none());
     let listing = Listing {
@@ -123,6 +132,6 @@ fn rule_admits_only_current_members_of_a_group_in_the_same_project() {
         .update_for_node(&groups_in_use, &mut sent_groups)
         .unwrap()
         .groups;
-    assert_eq!(groups.len(), 2);
+    assert_eq!(groups.len(), needed_groups);
     assert!(groups.iter().all(|group| group.members.is_empty()));
 }

@@ -1,6 +1,7 @@
 //! Tests of VMs that boot from a volume: either one created with the VM, or an existing one.
 
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, Name};
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{VmCreate, VolumeCreate, VolumeState};
 
 use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
@@ -8,6 +9,15 @@ use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::migration::wait_for_nodes;
 use crate::volumes::wait_for_volume_state;
+
+/// Returns a request for a VM without an image that boots from the existing volume `root`.
+fn boot_from_root(vm: &str) -> VmCreate {
+    VmCreate {
+        boot_volume: Some("root".to_owned()),
+        ha: false,
+        ..VmCreate::new(vm, "")
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_kept() {
@@ -29,18 +39,43 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
         "{rejection}"
     );
 
-    // On a capable node, the boot volume is created with the VM.
     let agent = SimAgent::start(&cluster, "node1", hub, WITH_VOLUMES).await;
     wait_for_nodes(&client, 2).await;
-    let created = client.create_vm(&project, &request, Some("web")).await.unwrap();
+    check_boot_volume_is_created_with_vm(&client, &project, &agent, &request).await;
+    check_boot_volume_is_deleted_with_vm(&client, &project).await;
+
+    let root = VolumeCreate {
+        name: "root".to_owned(),
+        image: Some("tiny".to_owned()),
+        class: "local".to_owned(),
+        ..VolumeCreate::default()
+    };
+    client.create_volume(&project, &root).await.unwrap();
+    wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
+    check_local_volume_excludes_ha_and_image(&client, &project).await;
+    check_existing_volume_outlives_its_vms(&client, &project).await;
+    client.delete_volume(&project, &name("root")).await.unwrap();
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
+    })
+    .await;
+}
+
+async fn check_boot_volume_is_created_with_vm(
+    client: &PlasmaClient,
+    project: &Name,
+    agent: &SimAgent,
+    request: &VmCreate,
+) {
+    let created = client.create_vm(project, request, Some("web")).await.unwrap();
     assert_eq!(
-        client.create_vm(&project, &request, Some("web")).await.unwrap(),
+        client.create_vm(project, request, Some("web")).await.unwrap(),
         created
     );
-    let web = wait_until_settled(&client, &project, "web").await;
+    let web = wait_until_settled(client, project, "web").await;
     assert_eq!(web.node.as_deref(), Some("node1"));
     assert_eq!(web.boot_volume.as_deref(), Some("web"));
-    let volume = wait_for_volume_state(&client, &project, "web", VolumeState::Attached).await;
+    let volume = wait_for_volume_state(client, project, "web", VolumeState::Attached).await;
     assert_eq!(volume.class.as_str(), "shared");
     assert_eq!(volume.image.as_deref(), Some("tiny"));
     assert_eq!(volume.size_bytes, 1 << 20);
@@ -51,66 +86,59 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
     assert!(spec.volumes.is_empty() && spec.movable);
 
     // The root disk is charged as a volume.
-    let quota = client.get_quota(&project).await.unwrap();
+    let quota = client.get_quota(project).await.unwrap();
     assert_eq!(quota.disk_bytes_used, 0);
     assert_eq!(quota.volumes_used, 1);
     assert_eq!(quota.volume_bytes_used, 1 << 20);
+}
 
-    // It cannot be detached, and is deleted with the VM.
-    let rejection = client.detach_volume(&project, &name("web")).await.unwrap_err();
+/// The boot volume of `web` cannot be detached, and is deleted with the VM.
+async fn check_boot_volume_is_deleted_with_vm(client: &PlasmaClient, project: &Name) {
+    let rejection = client.detach_volume(project, &name("web")).await.unwrap_err();
     assert!(
         rejection.to_string().contains("is the VM's boot volume"),
         "{rejection}"
     );
-    client.delete_vm(&project, &name("web")).await.unwrap();
-    wait_until_deleted(&client, &project, "web").await;
+    client.delete_vm(project, &name("web")).await.unwrap();
+    wait_until_deleted(client, project, "web").await;
     wait_until("the boot volume is deleted with the VM", async || {
-        let result = client.get_volume(&project, &name("web")).await;
+        let result = client.get_volume(project, &name("web")).await;
         result.is_err_and(|error| error.is_not_found()).then_some(())
     })
     .await;
+}
 
-    // An existing local volume cannot be combined with HA or with an image.
-    let root = VolumeCreate {
-        name: "root".to_owned(),
-        image: Some("tiny".to_owned()),
-        class: "local".to_owned(),
-        ..VolumeCreate::default()
+async fn check_local_volume_excludes_ha_and_image(client: &PlasmaClient, project: &Name) {
+    let with_ha = VmCreate {
+        ha: true,
+        ..boot_from_root("a")
     };
-    client.create_volume(&project, &root).await.unwrap();
-    wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
-    let boot_from_root = |vm: &str, ha| VmCreate {
-        boot_volume: Some("root".to_owned()),
-        ha,
-        ..VmCreate::new(vm, "")
-    };
-    let rejection = client
-        .create_vm(&project, &boot_from_root("a", true), None)
-        .await
-        .unwrap_err();
+    let rejection = client.create_vm(project, &with_ha, None).await.unwrap_err();
     assert!(
         rejection.to_string().contains("cannot use a local volume"),
         "{rejection}"
     );
     let image_and_volume = VmCreate {
         image: "tiny".to_owned(),
-        ..boot_from_root("a", false)
+        ..boot_from_root("a")
     };
     let rejection = client
-        .create_vm(&project, &image_and_volume, None)
+        .create_vm(project, &image_and_volume, None)
         .await
         .unwrap_err();
     assert_eq!(rejection.kind(), Some(ErrorKind::InvalidArgument), "{rejection}");
+}
 
-    // It boots one VM at a time, and outlives each.
+/// The volume `root` boots one VM at a time, and outlives each.
+async fn check_existing_volume_outlives_its_vms(client: &PlasmaClient, project: &Name) {
     for vm in ["a", "b"] {
         client
-            .create_vm(&project, &boot_from_root(vm, false), None)
+            .create_vm(project, &boot_from_root(vm), None)
             .await
             .unwrap();
-        wait_until_settled(&client, &project, vm).await;
+        wait_until_settled(client, project, vm).await;
         let rejection = client
-            .create_vm(&project, &boot_from_root("c", false), None)
+            .create_vm(project, &boot_from_root("c"), None)
             .await
             .unwrap_err();
         assert_eq!(
@@ -118,13 +146,8 @@ async fn an_owned_boot_volume_is_deleted_with_its_vm_but_an_existing_volume_is_k
             Some(ErrorKind::FailedPrecondition),
             "{rejection}"
         );
-        client.delete_vm(&project, &name(vm)).await.unwrap();
-        wait_until_deleted(&client, &project, vm).await;
-        wait_for_volume_state(&client, &project, "root", VolumeState::Available).await;
+        client.delete_vm(project, &name(vm)).await.unwrap();
+        wait_until_deleted(client, project, vm).await;
+        wait_for_volume_state(client, project, "root", VolumeState::Available).await;
     }
-    client.delete_volume(&project, &name("root")).await.unwrap();
-    wait_until("all keys are deleted", async || {
-        cluster.vm_keys().await.is_empty().then_some(())
-    })
-    .await;
 }

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use hearth_types::Name;
 use plasmavmc_client::agent::{BridgeStatus, BridgedLease, HostNetworkStatus, HostNetworks};
 use plasmavmc_client::bridges::{BridgedNetworkConfig, BridgedNetworkCreate};
 use plasmavmc_client::overlay::OverlayUpdate;
@@ -13,6 +14,8 @@ use serde_json::{Value, json};
 use crate::agent::{NETWORKED, NodeProfile, SimAgent, SimAgentState};
 use crate::harness::{Cluster, Server, assert_refused, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
+
+const UNTRUSTED_ERROR: &str = "may not have unfiltered or trunk NICs";
 
 async fn start_node(cluster: &Cluster, server: &Server, node: &str, address: &str) -> SimAgent {
     let profile = NodeProfile {
@@ -73,6 +76,19 @@ fn bridged_vm(vm: &str, mut nic: Value) -> VmConfig {
     config
 }
 
+fn lan_with_grants(static_range: &str, trusted_projects: &[&str]) -> Value {
+    json!({
+        "bridge": "br0",
+        "all_projects": true,
+        "grants": {
+            "static_ranges": [static_range, "2001:db8::/64"],
+            "ipv6_prefixes": ["2001:db8::/64"],
+            "trunk_vlans": [10],
+            "trusted_projects": trusted_projects,
+        },
+    })
+}
+
 /// Creates the network `lan`, and has the node report it as ready.
 async fn create_ready_lan(client: &PlasmaClient, agent: &SimAgent, fields: Value) {
     client
@@ -111,7 +127,33 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     )
     .await;
 
-    // Only the listed project may use the network, and it cannot choose its own addresses.
+    check_lan_restrictions(&client, &project).await;
+
+    // VMs are placed on the node that has the LAN, and have no address until they get a lease.
+    let mut macs = Vec::new();
+    for vm_name in ["a", "b", "c"] {
+        let created = client
+            .create_vm_from(&project, &bridged_vm(vm_name, json!({})))
+            .await
+            .unwrap();
+        assert_eq!(created.vm.node.as_deref(), Some("node02"));
+        assert_eq!(created.vm.address, None);
+        macs.push(created.nics[0].mac.clone());
+    }
+    check_leases(
+        &cluster,
+        &client,
+        &project,
+        &node_with_lan,
+        &node_without_lan,
+        &macs,
+    )
+    .await;
+    check_lan_is_deleted_only_after_its_vms(&cluster, &client, &project).await;
+}
+
+/// Only the listed project may use the network, and it cannot choose its own addresses.
+async fn check_lan_restrictions(client: &PlasmaClient, project: &Name) {
     let other = name("other");
     let result = client.create_vm_from(&other, &bridged_vm("a", json!({}))).await;
     assert_refused(result, "network `lan` not found");
@@ -123,7 +165,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
             .items
             .is_empty()
     );
-    let offered = client.list_bridged_networks(Some(&project)).await.unwrap().items;
+    let offered = client.list_bridged_networks(Some(project)).await.unwrap().items;
     assert!(
         offered[0].config.bridge.is_none() && offered[0].nodes.is_empty(),
         "{offered:?}"
@@ -139,22 +181,21 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
             "the LAN's DHCP server assigns",
         ),
     ] {
-        let result = client.create_vm_from(&project, &bridged_vm("a", nic)).await;
+        let result = client.create_vm_from(project, &bridged_vm("a", nic)).await;
         assert_refused(result, reason);
     }
+}
 
-    // VMs are placed on the node that has the LAN, and have no address until they get a lease.
-    let mut macs = Vec::new();
-    for vm_name in ["a", "b", "c"] {
-        let created = client
-            .create_vm_from(&project, &bridged_vm(vm_name, json!({})))
-            .await
-            .unwrap();
-        assert_eq!(created.vm.node.as_deref(), Some("node02"));
-        assert_eq!(created.vm.address, None);
-        macs.push(created.nics[0].mac.clone());
-    }
-    let number = wait_for_host_networks(&node_without_lan, |networks| {
+/// Reports leases for the VMs `a`, `b` and `c`, whose MAC addresses are `macs`.
+async fn check_leases(
+    cluster: &Cluster,
+    client: &PlasmaClient,
+    project: &Name,
+    node_with_lan: &SimAgent,
+    node_without_lan: &SimAgent,
+    macs: &[String],
+) {
+    let number = wait_for_host_networks(node_without_lan, |networks| {
         networks.bridges.iter().any(|lan| lan.macs.len() == 3)
     })
     .await
@@ -168,7 +209,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
         address: address.to_owned(),
     };
     let dns_record = async |vm: &str| {
-        let entry = cluster.store.get(names::key(&project, &name(vm))).await.unwrap();
+        let entry = cluster.store.get(names::key(project, &name(vm))).await.unwrap();
         entry.map(|kv| names::parse(&kv.key, &kv.value).unwrap())
     };
 
@@ -193,7 +234,7 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     })
     .await;
     for vm in ["a", "b", "c"] {
-        assert_eq!(client.get_vm(&project, &name(vm)).await.unwrap().address, None);
+        assert_eq!(client.get_vm(project, &name(vm)).await.unwrap().address, None);
     }
     node_with_lan
         .report_network(|status| status.leases.push(lease(vm_b, "192.0.2.50")))
@@ -202,8 +243,10 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
         dns_record("b").await
     })
     .await;
+}
 
-    // The network can be neither changed nor deleted while it has VMs.
+/// The network can be neither changed nor deleted while it has VMs.
+async fn check_lan_is_deleted_only_after_its_vms(cluster: &Cluster, client: &PlasmaClient, project: &Name) {
     let lan = name("lan");
     assert_eq!(
         client.get_bridged_network(&lan).await.unwrap().vms,
@@ -214,8 +257,8 @@ async fn a_vm_gets_the_dhcp_lease_that_its_node_reports() {
     let result = client.update_bridged_network(&lan, &tagged).await;
     assert_refused(result, "cannot change");
     for vm in ["a", "b", "c"] {
-        client.delete_vm(&project, &name(vm)).await.unwrap();
-        wait_until_deleted(&client, &project, vm).await;
+        client.delete_vm(project, &name(vm)).await.unwrap();
+        wait_until_deleted(client, project, vm).await;
     }
     client.delete_bridged_network(&lan).await.unwrap();
     assert_eq!(cluster.vm_keys().await, [""; 0]);
@@ -260,13 +303,13 @@ async fn addresses_come_from_the_range_and_bad_settings_are_refused() {
         Some([192, 0, 2, 11].into())
     );
     assert_refused(create("c", json!({})).await, "no free address");
-    let update = async |range: &str| {
+    let set_range = async |range: &str| {
         client
             .update_bridged_network(&name("lan"), &config(with_range(range)))
             .await
     };
-    assert_refused(update("192.0.2.11-192.0.2.12").await, "can only grow");
-    update("192.0.2.10-192.0.2.12").await.unwrap();
+    assert_refused(set_range("192.0.2.11-192.0.2.12").await, "can only grow");
+    set_range("192.0.2.10-192.0.2.12").await.unwrap();
     assert_eq!(
         create("c", json!({})).await.unwrap().vm.address,
         Some([192, 0, 2, 12].into())
@@ -298,11 +341,11 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     encrypt.encrypted = Some(true);
     let result = client.update_overlay(&encrypt).await;
     assert_refused(result, "node01 cannot encrypt: the kernel has no WireGuard");
-    let with_key = |status: &mut HostNetworkStatus| {
+    let enable_wireguard = |status: &mut HostNetworkStatus| {
         status.public_key = "key".to_owned();
         status.wireguard_missing = String::new();
     };
-    first.report_network(with_key).await;
+    first.report_network(enable_wireguard).await;
     wait_for_host_networks(&first, |networks| {
         networks
             .overlay
@@ -325,7 +368,7 @@ async fn the_overlay_tracks_the_nodes_and_is_encrypted_only_if_all_support_it() 
     older.disconnect().await;
     let second = start_node(&cluster, &server, "node02", "198.51.100.2/24").await;
     assert!(wait_for_overlay(2, unicast).await.tunnel_shared);
-    second.report_network(with_key).await;
+    second.report_network(enable_wireguard).await;
     wait_until("encryption is accepted", async || {
         client.update_overlay(&encrypt).await.ok()
     })
@@ -351,13 +394,45 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
     let (server, client, project) = cluster.start_default_server().await;
     cluster.iam.project("other").unwrap();
     let agent = start_node(&cluster, &server, "node01", "").await;
-    let settings = |range: &str, trusted: &[&str]| {
-        json!({
-            "bridge": "br0", "all_projects": true, "grants": {"static_ranges": [range, "2001:db8::/64"],
-            "ipv6_prefixes": ["2001:db8::/64"], "trunk_vlans": [10], "trusted_projects": trusted},
-        })
-    };
-    create_ready_lan(&client, &agent, settings("192.0.2.10-192.0.2.19", &["default"])).await;
+
+    create_ready_lan(
+        &client,
+        &agent,
+        lan_with_grants("192.0.2.10-192.0.2.19", &["default"]),
+    )
+    .await;
+    check_invalid_grants_are_refused(&client).await;
+
+    // The trusted project may use all grants.
+    let other = name("other");
+    let router = name("router");
+
+    let nic_fields = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
+    let nic = client
+        .create_vm_from(&project, &bridged_vm("router", nic_fields))
+        .await
+        .unwrap()
+        .nics
+        .remove(0);
+    assert!(nic.unfiltered);
+    assert_eq!(nic.trunk_vlans, vec![10]);
+    assert_eq!(nic.ipv6_address, "2001:db8::10".parse().ok());
+
+    check_untrusted_project(&client, &other).await;
+    check_nic_changes_need_grants(&client, &project, &other, &router).await;
+    assert_eq!(
+        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2)
+            .await
+            .bridges[0]
+            .trusted_macs,
+        [nic.mac]
+    );
+
+    check_older_client_keeps_grants(&client).await;
+    check_revoked_trust(&cluster, &client, &project, &agent, &router).await;
+}
+
+async fn check_invalid_grants_are_refused(client: &PlasmaClient) {
     for (fields, reason) in [
         (
             json!({"bridge": "b", "grants": {"ipv6_prefixes": ["fe80::/64"]}}),
@@ -381,26 +456,13 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             .await;
         assert_refused(result, reason);
     }
+}
 
-    // The trusted project may use all grants.
-    let other = name("other");
-    let router = name("router");
-    let untrusted_error = "may not have unfiltered or trunk NICs";
-    let nic = json!({"address": "192.0.2.10", "ipv6_address": "2001:db8::10", "trunk_vlans": [10], "unfiltered": true});
-    let nic = client
-        .create_vm_from(&project, &bridged_vm("router", nic))
-        .await
-        .unwrap()
-        .nics
-        .remove(0);
-    assert!(nic.unfiltered);
-    assert_eq!(nic.trunk_vlans, vec![10]);
-    assert_eq!(nic.ipv6_address, "2001:db8::10".parse().ok());
-
-    // The other project may not, and cannot take addresses that are in use.
+/// An untrusted project gets neither special NICs nor addresses that are in use. Creates its VM `web`.
+async fn check_untrusted_project(client: &PlasmaClient, other: &Name) {
     for (nic, reason) in [
-        (json!({"unfiltered": true}), untrusted_error),
-        (json!({"trunk_vlans": [10]}), untrusted_error),
+        (json!({"unfiltered": true}), UNTRUSTED_ERROR),
+        (json!({"trunk_vlans": [10]}), UNTRUSTED_ERROR),
         (json!({"address": "192.0.2.1"}), "not a static address"),
         (
             json!({"allowed_addresses": [{"address": "192.0.2.1"}]}),
@@ -414,36 +476,33 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
         (json!({"address": "192.0.2.10"}), "already in use"),
         (json!({"ipv6_address": "2001:db8::10"}), "already in use"),
     ] {
-        let result = client.create_vm_from(&other, &bridged_vm("web", nic)).await;
+        let result = client.create_vm_from(other, &bridged_vm("web", nic)).await;
         assert_refused(result, reason);
     }
     client
-        .create_vm_from(&other, &bridged_vm("web", json!({})))
+        .create_vm_from(other, &bridged_vm("web", json!({})))
         .await
         .unwrap();
+}
 
-    // The same rules apply to changes of an existing VM.
+/// The rules for new VMs also apply to changes of an existing VM.
+async fn check_nic_changes_need_grants(client: &PlasmaClient, project: &Name, other: &Name, router: &Name) {
     let update_nic = async |project, vm: &str, fields| {
         client
             .update_nic(project, &name(vm), 0, &serde_json::from_value(fields).unwrap())
             .await
     };
-    let result = update_nic(&other, "web", json!({"unfiltered": true})).await;
-    assert_refused(result, untrusted_error);
-    let result = update_nic(&project, "router", json!({"trunk_vlans": [20]})).await;
+    let result = update_nic(other, "web", json!({"unfiltered": true})).await;
+    assert_refused(result, UNTRUSTED_ERROR);
+    let result = update_nic(project, "router", json!({"trunk_vlans": [20]})).await;
     assert_refused(result, "does not offer VLAN 20");
     let routed = serde_json::from_value(json!({"unfiltered": true})).unwrap();
-    let result = client.add_nic(&project, &router, &routed).await;
+    let result = client.add_nic(project, router, &routed).await;
     assert_refused(result, "only a bridged NIC");
-    assert_eq!(
-        wait_for_host_networks(&agent, |networks| networks.bridges[0].macs.len() == 2)
-            .await
-            .bridges[0]
-            .trusted_macs,
-        [nic.mac]
-    );
+}
 
-    // An older client neither sees the grants in `config` nor removes them.
+/// An older client neither sees the grants in `config` nor removes them.
+async fn check_older_client_keeps_grants(client: &PlasmaClient) {
     let lan = client.get_bridged_network(&name("lan")).await.unwrap();
     assert_eq!(lan.config.grants, None);
     assert_eq!(lan.grants.trusted_projects.len(), 1);
@@ -455,22 +514,34 @@ async fn static_addresses_trunks_and_unfiltered_nics_need_a_grant() {
             .grants,
         lan.grants
     );
-    let update = async |range: &str| {
+}
+
+async fn check_revoked_trust(
+    cluster: &Cluster,
+    client: &PlasmaClient,
+    project: &Name,
+    agent: &SimAgent,
+    router: &Name,
+) {
+    let revoke_trust_with_range = async |range: &str| {
         client
-            .update_bridged_network(&name("lan"), &config(settings(range, &[])))
+            .update_bridged_network(&name("lan"), &config(lan_with_grants(range, &[])))
             .await
     };
-    assert_refused(update("192.0.2.11").await, "which VM default/router has");
-    update("192.0.2.10").await.unwrap();
+    assert_refused(
+        revoke_trust_with_range("192.0.2.11").await,
+        "which VM default/router has",
+    );
+    revoke_trust_with_range("192.0.2.10").await.unwrap();
 
     // The project is no longer trusted, so the node filters the NIC regardless of what the VM's record or a
     // snapshot contains.
-    wait_for_host_networks(&agent, |networks| networks.bridges[0].trusted_macs.is_empty()).await;
+    wait_for_host_networks(agent, |networks| networks.bridges[0].trusted_macs.is_empty()).await;
     let clone = serde_json::from_value(json!({"name": "copy"})).unwrap();
-    assert_refused(client.clone_vm(&project, &router, &clone).await, untrusted_error);
-    client.delete_vm(&project, &router).await.unwrap();
-    wait_until_deleted(&client, &project, "router").await;
-    update("192.0.2.11").await.unwrap();
+    assert_refused(client.clone_vm(project, router, &clone).await, UNTRUSTED_ERROR);
+    client.delete_vm(project, router).await.unwrap();
+    wait_until_deleted(client, project, "router").await;
+    revoke_trust_with_range("192.0.2.11").await.unwrap();
     assert!(
         cluster
             .store

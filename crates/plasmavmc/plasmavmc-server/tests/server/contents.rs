@@ -1,8 +1,10 @@
 //! Tests of uploading and downloading volumes and of creating images from VMs. The simulated agent holds its
 //! disks in memory.
 
+use std::path::Path;
 use std::process::Command;
 
+use hearth_types::Name;
 use iam_client::{Node, Role};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{VmCreate, VolumeState};
@@ -81,9 +83,11 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
     };
 
     // An upload that is shorter than the volume is padded with zeros.
-    let truncated = sparse_disk()[..6 * MIB + 3].to_vec();
+    let end_of_data = 6 * MIB + 3;
+    let truncated = sparse_disk()[..end_of_data].to_vec();
     let sha256 = format!("sha256={}", hex::encode(Sha256::digest(&truncated)));
-    assert_eq!(put(&sha256, truncated).await.0, 200);
+    let (status, _) = put(&sha256, truncated).await;
+    assert_eq!(status, 200);
     assert!(get().await == sparse_disk());
 
     // Refused uploads leave the volume unchanged.
@@ -109,7 +113,8 @@ async fn transfers_are_forwarded_between_servers_and_bad_uploads_change_nothing(
     assert!(get().await == sparse_disk());
 
     // With `raw`, the qcow2 magic is stored as data.
-    assert_eq!(put("raw=true", b"QFI\xfb".to_vec()).await.0, 200);
+    let (status, _) = put("raw=true", b"QFI\xfb".to_vec()).await;
+    assert_eq!(status, 200);
     assert!(get().await == [&b"QFI\xfb"[..], &vec![0; 9 * MIB - 4]].concat());
     let incoming = cluster.data_dir_of("vmc-2").join("images/incoming");
     assert_eq!(std::fs::read_dir(incoming).unwrap().count(), 0);
@@ -159,36 +164,39 @@ async fn an_image_of_a_vm_is_a_qcow2_file_that_qemu_reads_as_the_disk() {
     let error = client.create_image(&project, &golden, "web").await.unwrap_err();
     assert!(error.to_string().contains("already exists"), "{error}");
 
-    // QEMU finds the file valid, and equal to the disk.
     let file = cluster.data_dir_of("vmc-1").join("images").join(&image.sha256);
     let raw = file.with_file_name("expected");
     std::fs::write(&raw, sparse_disk()).unwrap();
+    assert_valid_qcow2_with_contents(&file, &raw);
+    check_upload_needs_stopped_vm(&client, &project, &raw).await;
+}
+
+fn assert_valid_qcow2_with_contents(file: &Path, raw: &Path) {
     assert!(
         Command::new("qemu-img")
             .args(["check", "-q"])
-            .arg(&file)
+            .arg(file)
             .status()
             .unwrap()
             .success()
     );
     let compare = Command::new("qemu-img")
         .args(["compare", "-q", "-F", "raw"])
-        .args([&file, &raw])
+        .args([file, raw])
         .status();
     assert!(compare.unwrap().success());
+}
 
-    // An upload into the volume of a running VM is refused.
+/// An upload into the volume of a running VM is refused.
+async fn check_upload_needs_stopped_vm(client: &PlasmaClient, project: &Name, raw: &Path) {
     client
-        .create_volume(&project, &volume_request("data", "local", 9))
+        .create_volume(project, &volume_request("data", "local", 9))
         .await
         .unwrap();
-    wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
-    client
-        .attach_volume(&project, &name("data"), "web")
-        .await
-        .unwrap();
+    wait_for_volume_state(client, project, "data", VolumeState::Available).await;
+    client.attach_volume(project, &name("data"), "web").await.unwrap();
     let in_use = client
-        .upload_volume(&project, &name("data"), &raw, false, |_, _| {})
+        .upload_volume(project, &name("data"), raw, false, |_, _| {})
         .await;
     assert!(in_use.unwrap_err().to_string().contains("is not stopped"));
 }

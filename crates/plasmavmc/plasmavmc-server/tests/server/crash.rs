@@ -10,7 +10,7 @@ use plasmavmc_client::types::{OperationState, Vm, VmCreate};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, name, wait_until};
+use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 /// Fail points on the path of a creation.
@@ -82,26 +82,7 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
         .chain(DELETE_FAIL_POINTS.iter().map(|point| ("delete", *point)));
     for (number, (action, point)) in points.enumerate() {
         let victim = cluster.start_server(&format!("vmc-{number}")).await;
-        let agent = SimAgent::start(
-            &cluster,
-            &format!("node{number}"),
-            vec![victim.endpoint(), survivor.endpoint()],
-            SMALL,
-        )
-        .await;
-        wait_until(
-            "the node registers with the server that will be killed",
-            async || {
-                agent
-                    .state
-                    .lock()
-                    .unwrap()
-                    .received_messages
-                    .contains(&"full sync")
-                    .then_some(())
-            },
-        )
-        .await;
+        let agent = connect_agent(&cluster, number, &victim, &survivor).await;
         let client = cluster.client(&victim, &token);
         let vm = format!("vm-{number}");
         let create = VmCreate {
@@ -136,6 +117,31 @@ async fn create_and_delete_happen_exactly_once_after_a_crash_at_any_fail_point()
         assert!(agent.guests().is_empty(), "{action} {point}");
         agent.kill().await;
     }
+}
+
+/// Starts an agent that connects to `victim` and can fall back to `survivor`.
+async fn connect_agent(cluster: &Cluster, number: usize, victim: &Server, survivor: &Server) -> SimAgent {
+    let agent = SimAgent::start(
+        cluster,
+        &format!("node{number}"),
+        vec![victim.endpoint(), survivor.endpoint()],
+        SMALL,
+    )
+    .await;
+    wait_until(
+        "the node registers with the server that will be killed",
+        async || {
+            agent
+                .state
+                .lock()
+                .unwrap()
+                .received_messages
+                .contains(&"full sync")
+                .then_some(())
+        },
+    )
+    .await;
+    agent
 }
 
 /// Checks that a retried creation produced one VM that started once. Then deletes the VM, or retries its

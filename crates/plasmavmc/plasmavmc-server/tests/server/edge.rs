@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 
 use hearth_types::Name;
-use plasmavmc_client::PlasmaClient;
-use plasmavmc_client::edge::{IpPoolCreate, NetworkQuotaLimits, TransportProtocol};
+use plasmavmc_client::edge::{FloatingIp, IpPoolCreate, NetworkQuotaLimits, TransportProtocol};
 use plasmavmc_client::types::VmCreate;
+use plasmavmc_client::{ClientError, PlasmaClient};
 use serde_json::{Value, json};
 
 use crate::agent::{NodeProfile, SMALL, SimAgent};
@@ -25,6 +25,10 @@ async fn keys(cluster: &Cluster, prefix: &str) -> Vec<String> {
     listing.kvs.iter().map(|kv| kv.key_text().into_owned()).collect()
 }
 
+async fn allocate(client: &PlasmaClient, project: &str, request: Value) -> Result<FloatingIp, ClientError> {
+    client.create_floating_ip(&name(project), &body(request)).await
+}
+
 async fn create_vms(client: &PlasmaClient, project: &Name, names: &[&str]) {
     for vm in names {
         let mut request = VmCreate::new(*vm, "tiny");
@@ -41,8 +45,9 @@ async fn pools_and_private_networks_do_not_overlap() {
     let cluster = Cluster::start().await;
     let (_server, client, project) = cluster.start_default_server().await;
     cluster.iam.project("other").unwrap();
-    let network = async |request: Value| client.create_network_from(&name("other"), &body(request)).await;
-    network(json!({"name": "a", "subnet": "10.1.0.0/24", "ipv6_subnet": "fd01::/64"}))
+    let create_network =
+        async |request: Value| client.create_network_from(&name("other"), &body(request)).await;
+    create_network(json!({"name": "a", "subnet": "10.1.0.0/24", "ipv6_subnet": "fd01::/64"}))
         .await
         .unwrap();
     for range in ["10.0.255.0-10.1.0.1", "fd01::10-fd01::20"] {
@@ -62,7 +67,7 @@ async fn pools_and_private_networks_do_not_overlap() {
         json!({"name": "b", "subnet": "10.2.0.0/24"}),
         json!({"name": "b", "subnet": "10.3.0.0/24", "ipv6_subnet": "fd02::/64"}),
     ] {
-        assert_refused(network(request).await, "of an IP pool");
+        assert_refused(create_network(request).await, "of an IP pool");
     }
 
     // When an overlapping pool and network are created concurrently, exactly one succeeds.
@@ -83,85 +88,16 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     let cluster = Cluster::start().await;
     let (_server, client, project) = cluster.start_default_server().await;
     cluster.iam.project("other").unwrap();
-    let allocate =
-        async |project: &str, request: Value| client.create_floating_ip(&name(project), &body(request)).await;
-    let result = allocate("default", json!({"name": "a"})).await;
-    assert_refused(result, "no IP pool is offered");
-    for (range, expected) in [
-        ("192.0.2.9-192.0.2.1", "ends before"),
-        ("127.0.0.0/24", "loopback"),
-        ("10.77.3.4", "guests' range"),
-    ] {
-        assert_refused(client.create_ip_pool(&pool("bad", range)).await, expected);
-    }
-    let public = pool("public", "192.0.2.0/29");
-    assert_eq!(
-        client.create_ip_pool(&public).await.unwrap(),
-        client.create_ip_pool(&public).await.unwrap()
-    );
-    let result = client
-        .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
-        .await;
-    assert_refused(result, "overlap");
-    let result = allocate("other", json!({"name": "a", "pool": "public"})).await;
-    assert_refused(result, "not found");
+
+    create_public_pool(&client).await;
     let public = name("public");
     client
         .update_ip_pool(&public, &body(json!({"all_projects": true})))
         .await
         .unwrap();
 
-    // Eight requests from two projects race for six addresses.
-    let racing = (0..8).map(|n| allocate(["default", "other"][n % 2], json!({"name": format!("ip{n}")})));
-    let (succeeded, failed): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
-        .await
-        .into_iter()
-        .partition(Result::is_ok);
-    let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
-    assert_eq!(addresses.len(), 6);
-    assert_eq!(failed.len(), 2);
-    failed
-        .into_iter()
-        .for_each(|result| assert_refused(result, "no free address"));
-    assert_eq!(keys(&cluster, "/plasmavmc/v1/names/").await.len(), 6);
-
-    // Allocated addresses keep the pool from shrinking and from being deleted.
-    let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
-    assert_refused(client.update_ip_pool(&public, &shrink).await, "omit 192.0.2.6");
-    assert_refused(client.delete_ip_pool(&public).await, "still has 6");
-    let offered = client
-        .list_project_ip_pools(&project)
-        .await
-        .unwrap()
-        .items
-        .remove(0);
-    assert!(offered.projects.is_empty() && offered.allocations.is_empty());
-    for address in addresses {
-        client
-            .release_ip_pool_address(&public, address.parse().unwrap())
-            .await
-            .unwrap();
-    }
-
-    // With several pools, a request that names none needs a default pool.
-    client
-        .create_ip_pool(&pool("six", "2001:db8::/64"))
-        .await
-        .unwrap();
-    assert_refused(allocate("default", json!({"name": "a"})).await, "no default");
-    client
-        .update_ip_pool(&name("six"), &body(json!({"default": true})))
-        .await
-        .unwrap();
-    client
-        .set_network_quota(&project, &body(json!({"floating_ips": 1})))
-        .await
-        .unwrap();
-    assert_eq!(
-        allocate("default", json!({"name": "a"})).await.unwrap().address,
-        "2001:db8::1"
-    );
-    assert_refused(allocate("default", json!({"name": "b"})).await, "its quota is 1");
+    check_exhausted_pool(&cluster, &client, &project, &public).await;
+    check_default_pool_and_quota(&client, &project).await;
 
     // Deleting everything leaves no keys.
     let idempotent_client = client.with_idempotency_key("release");
@@ -181,6 +117,102 @@ async fn pools_allocate_each_address_once_and_only_to_allowed_projects() {
     for prefix in ["/plasmavmc/v1/edge/", "/plasmavmc/v1/names/"] {
         assert_eq!(keys(&cluster, prefix).await, Vec::<String>::new());
     }
+}
+
+/// Creates the pool `public` for the project `default`, and checks that invalid requests are refused.
+async fn create_public_pool(client: &PlasmaClient) {
+    let result = allocate(client, "default", json!({"name": "a"})).await;
+    assert_refused(result, "no IP pool is offered");
+    for (range, expected) in [
+        ("192.0.2.9-192.0.2.1", "ends before"),
+        ("127.0.0.0/24", "loopback"),
+        ("10.77.3.4", "guests' range"),
+    ] {
+        assert_refused(client.create_ip_pool(&pool("bad", range)).await, expected);
+    }
+    let request = pool("public", "192.0.2.0/29");
+    assert_eq!(
+        client.create_ip_pool(&request).await.unwrap(),
+        client.create_ip_pool(&request).await.unwrap()
+    );
+    let result = client
+        .create_ip_pool(&pool("second", "192.0.2.6-192.0.2.9"))
+        .await;
+    assert_refused(result, "overlap");
+    let result = allocate(client, "other", json!({"name": "a", "pool": "public"})).await;
+    assert_refused(result, "not found");
+}
+
+/// Allocates all addresses of the pool, and releases them again.
+async fn check_exhausted_pool(cluster: &Cluster, client: &PlasmaClient, project: &Name, public: &Name) {
+    // Eight requests from two projects race for six addresses.
+    let racing = (0..8).map(|n| {
+        allocate(
+            client,
+            ["default", "other"][n % 2],
+            json!({"name": format!("ip{n}")}),
+        )
+    });
+    let (succeeded, failed): (Vec<_>, Vec<_>) = futures::future::join_all(racing)
+        .await
+        .into_iter()
+        .partition(Result::is_ok);
+    let addresses: BTreeSet<String> = succeeded.into_iter().map(|ip| ip.unwrap().address).collect();
+    assert_eq!(addresses.len(), 6);
+    assert_eq!(failed.len(), 2);
+    failed
+        .into_iter()
+        .for_each(|result| assert_refused(result, "no free address"));
+    assert_eq!(keys(cluster, "/plasmavmc/v1/names/").await.len(), 6);
+
+    // Allocated addresses keep the pool from shrinking and from being deleted.
+    let shrink = body(json!({"ranges": ["192.0.2.1-192.0.2.5"]}));
+    assert_refused(client.update_ip_pool(public, &shrink).await, "omit 192.0.2.6");
+    assert_refused(client.delete_ip_pool(public).await, "still has 6");
+    let offered = client
+        .list_project_ip_pools(project)
+        .await
+        .unwrap()
+        .items
+        .remove(0);
+    assert!(offered.projects.is_empty() && offered.allocations.is_empty());
+    for address in addresses {
+        client
+            .release_ip_pool_address(public, address.parse().unwrap())
+            .await
+            .unwrap();
+    }
+}
+
+/// With several pools, a request that names none needs a default pool.
+async fn check_default_pool_and_quota(client: &PlasmaClient, project: &Name) {
+    client
+        .create_ip_pool(&pool("six", "2001:db8::/64"))
+        .await
+        .unwrap();
+    assert_refused(
+        allocate(client, "default", json!({"name": "a"})).await,
+        "no default",
+    );
+    client
+        .update_ip_pool(&name("six"), &body(json!({"default": true})))
+        .await
+        .unwrap();
+    client
+        .set_network_quota(project, &body(json!({"floating_ips": 1})))
+        .await
+        .unwrap();
+    assert_eq!(
+        allocate(client, "default", json!({"name": "a"}))
+            .await
+            .unwrap()
+            .address,
+        "2001:db8::1"
+    );
+    assert_refused(
+        allocate(client, "default", json!({"name": "b"})).await,
+        "its quota is 1",
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -323,25 +355,7 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     for project in [&project, &other] {
         create_vms(&client, project, &["web"]).await;
     }
-    let create = async |node: &str, range: &str, ports: &[&str]| {
-        client.create_ip_pool(&body(json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports}))).await
-    };
-    for (ports, expected) in [
-        ("1-100", "port 22 of a node is reserved"),
-        ("8440", "reserved for api"),
-        ("14789", "the overlay"),
-        ("62000", "load balancers"),
-        ("0", "not a port"),
-        ("90-80", "not a port"),
-    ] {
-        assert_refused(create("node01", "192.0.2.1", &[ports]).await, expected);
-    }
-    assert_refused(create("node01", "192.0.2.1", &[]).await, "need each other");
-    let result = create("node01", "192.0.2.0/29", &["80"]).await;
-    assert_refused(result, "one IPv4 address");
-    assert_refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
-    create("node01", "192.0.2.1", &["80-82", "40000"]).await.unwrap();
-
+    create_node_address_pool(&client).await;
     let result = client
         .create_floating_ip(&project, &body(json!({"name": "host", "vm": "web"})))
         .await;
@@ -380,8 +394,35 @@ async fn projects_share_the_granted_ports_of_a_nodes_address() {
     client.delete_vm(&other, &name("web")).await.unwrap();
     forward(&project, 80).await.unwrap();
 
-    // Node addresses must not be stored in `pools` or `floating_ips`, where an older release would read and
-    // announce them.
+    assert_hidden_from_older_releases(&cluster).await;
+}
+
+/// Creates the pool `host`, which grants ports 80 to 82 and 40000 of node01's address. Invalid pools are
+/// refused first.
+async fn create_node_address_pool(client: &PlasmaClient) {
+    let create = async |node: &str, range: &str, ports: &[&str]| {
+        client.create_ip_pool(&body(json!({"name": "host", "ranges": [range], "all_projects": true, "node": node, "ports": ports}))).await
+    };
+    for (ports, expected) in [
+        ("1-100", "port 22 of a node is reserved"),
+        ("8440", "reserved for api"),
+        ("14789", "the overlay"),
+        ("62000", "load balancers"),
+        ("0", "not a port"),
+        ("90-80", "not a port"),
+    ] {
+        assert_refused(create("node01", "192.0.2.1", &[ports]).await, expected);
+    }
+    assert_refused(create("node01", "192.0.2.1", &[]).await, "need each other");
+    let result = create("node01", "192.0.2.0/29", &["80"]).await;
+    assert_refused(result, "one IPv4 address");
+    assert_refused(create("ghost", "192.0.2.1", &["80"]).await, "not found");
+    create("node01", "192.0.2.1", &["80-82", "40000"]).await.unwrap();
+}
+
+/// Node addresses must not be stored in `pools` or `floating_ips`, where an older release would read and
+/// announce them.
+async fn assert_hidden_from_older_releases(cluster: &Cluster) {
     let pools_and_projects_prefix = "/plasmavmc/v1/edge/p";
     for kv in cluster.store.list(pools_and_projects_prefix).await.unwrap().kvs {
         let record: Value = serde_json::from_slice(&kv.value).unwrap();

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use hearth_types::Name;
 use iam_client::{Node, Role};
 use plasmavmc_client::ClientError;
 use plasmavmc_client::events::{Event, Events};
 use plasmavmc_client::types::{OperationState, VmCreate, VmState, VmStop};
 
 use crate::agent::{SMALL, SimAgent};
-use crate::harness::{Cluster, WAIT_TIMEOUT, name, wait_until};
+use crate::harness::{Cluster, Server, WAIT_TIMEOUT, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
 /// A VM's usage, summed over all months.
@@ -94,8 +95,29 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
     )
     .await;
 
-    // Events carry the current state, so the deletion may be reported before the stream has reached the last
-    // change.
+    read_to_last_change(&cluster, &mut events).await;
+    let position = events.position().map(str::to_owned);
+
+    // Resuming after the last event yields nothing, even if that revision has been compacted.
+    compact_past_last_change(&cluster).await;
+    let mut events = client.events(&project, position);
+    assert!(
+        tokio::time::timeout(Duration::from_millis(300), events.next())
+            .await
+            .is_err()
+    );
+
+    let unknown_position = "99999999".to_owned();
+    let mut events = client.events(&project, Some(unknown_position));
+    assert_eq!(events.next().await.unwrap(), Event::Reset);
+    assert!(events.position().is_some());
+
+    check_outsider_cannot_subscribe(&cluster, &server, &project).await;
+}
+
+/// Events carry the current state, so the deletion may be reported before the stream has reached the last
+/// change.
+async fn read_to_last_change(cluster: &Cluster, events: &mut Events) {
     let last_revision = cluster.store.list("/plasmavmc/v1/changes/").await.unwrap().kvs[0].mod_revision;
     while events.position().unwrap().parse::<i64>().unwrap() < last_revision {
         tokio::time::timeout(WAIT_TIMEOUT, events.next())
@@ -103,37 +125,30 @@ async fn a_subscriber_misses_no_events_when_its_server_dies() {
             .unwrap()
             .unwrap();
     }
-    let position = events.position().map(str::to_owned);
+}
 
-    // Resuming after the last event yields nothing, even if that revision has been compacted. Resuming from a
-    // position that never existed yields a reset.
-    for _ in 0..2 {
-        cluster.store.put("/elsewhere", "something").await.unwrap();
-    }
-    let revision = cluster.store.list("/elsewhere").await.unwrap().revision;
-    cluster.store.compact(revision).await.unwrap();
-    let mut events = client.events(&project, position);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(300), events.next())
-            .await
-            .is_err()
-    );
-    let mut events = client.events(&project, Some("99999999".to_owned()));
-    assert_eq!(events.next().await.unwrap(), Event::Reset);
-    assert!(events.position().is_some());
-
-    // A user who may not list the project's VMs may not subscribe to its events.
+/// A user who may not list the project's VMs may not subscribe to its events.
+async fn check_outsider_cannot_subscribe(cluster: &Cluster, server: &Server, project: &Name) {
     let other_project = Node::Project(cluster.iam.project("eves").unwrap());
-    let outsider = cluster.user_token("eve", Role::Viewer, other_project);
-    let outsider = cluster.client(&server, &outsider);
+    let token = cluster.user_token("eve", Role::Viewer, other_project);
+    let outsider = cluster.client(server, &token);
     assert!(
         outsider
-            .events(&project, None)
+            .events(project, None)
             .next()
             .await
             .unwrap_err()
             .is_not_found()
     );
+}
+
+/// Advances the store's revision with unrelated writes, and compacts up to it.
+async fn compact_past_last_change(cluster: &Cluster) {
+    for _ in 0..2 {
+        cluster.store.put("/elsewhere", "something").await.unwrap();
+    }
+    let revision = cluster.store.list("/elsewhere").await.unwrap().revision;
+    cluster.store.compact(revision).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

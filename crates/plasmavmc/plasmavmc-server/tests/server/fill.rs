@@ -19,6 +19,9 @@ const VMS_PER_NODE: usize = 20;
 const CONCURRENT_CREATES: usize = 300;
 /// VM quota of the project `limited`, which requests more VMs than this.
 const VM_QUOTA: u32 = 50;
+/// One request in this many goes to the project `limited`.
+const LIMITED_REQUEST_INTERVAL: usize = 5;
+const DEFAULT_VM_MEMORY_BYTES: u64 = 256 << 20;
 /// Maximum number of consecutive retryable errors for one creation.
 const MAX_RETRIES: u32 = 60;
 
@@ -45,7 +48,7 @@ fn test_scale() -> TestScale {
 async fn register_simulated_node(cluster: &Cluster, lease: i64, node: &str) {
     let info = serde_json::json!({
         "version": 1, "network_mode": "routed", "accelerator": "tcg", "accelerator_reason": "simulated",
-        "capacity": {"vcpus": 64, "memory_bytes": (256_u64 << 20) * VMS_PER_NODE as u64, "disk_bytes": 1_u64 << 40},
+        "capacity": {"vcpus": 64, "memory_bytes": DEFAULT_VM_MEMORY_BYTES * VMS_PER_NODE as u64, "disk_bytes": 1_u64 << 40},
         "labels": {}, "agent_version": "sim", "boot_id": "boot", "schedulable": true, "features": ["trash"],
     });
     let info_key = format!("/plasmavmc/v1/nodes/{node}/info");
@@ -85,7 +88,8 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
     // Record the cluster id, as an agent's first session would. If the nodes were older than the id, the
     // server would wait for them as it does after a restore.
     clients[0].list_orphans().await.unwrap();
-    let lease = cluster.store.lease_grant(3600).await.unwrap();
+    let session_ttl_s = 3600;
+    let lease = cluster.store.lease_grant(session_ttl_s).await.unwrap();
     let registrations = (0..nodes).map(|number| {
         let cluster = &cluster;
         let lease = lease.id();
@@ -105,9 +109,13 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
 
     let started_at = Instant::now();
 
-    // Every fifth request goes to the project with a quota. In total, the requests exceed the capacity.
+    // In total, the requests exceed the capacity.
     let requests = (0..creates).map(|number| {
-        let project = if number % 5 == 0 { &limited } else { &unlimited };
+        let project = if number % LIMITED_REQUEST_INTERVAL == 0 {
+            &limited
+        } else {
+            &unlimited
+        };
         let client = &clients[number % SERVERS];
         async move {
             (
@@ -151,7 +159,7 @@ async fn every_slot_is_filled_once_and_quotas_are_exact() {
         limited_vms <= VM_QUOTA,
         "{limited_vms} VMs in a project that may have {VM_QUOTA}"
     );
-    let unlimited_requests = creates - creates.div_ceil(5);
+    let unlimited_requests = creates - creates.div_ceil(LIMITED_REQUEST_INTERVAL);
     assert_eq!(
         placed.len(),
         slots.min(unlimited_requests + limited_vms as usize),
@@ -200,7 +208,7 @@ async fn assert_store_matches_responses(
         assert_eq!(quota.vcpus_used, *vms, "{project}");
         assert_eq!(
             quota.memory_bytes_used,
-            u64::from(*vms) * (256 << 20),
+            u64::from(*vms) * DEFAULT_VM_MEMORY_BYTES,
             "{project}"
         );
     }

@@ -44,53 +44,8 @@ async fn any_server_reaches_the_guest() {
         GuestAgentState::Connected
     );
 
-    // A command starts once per idempotency key. The simulated guest echoes its input.
-    let mut exec = ExecCreate::default();
-    let error = client.start_exec(&project, &web, &exec).await.unwrap_err();
-    assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
-    exec.command = vec!["cat".to_owned()];
-    exec.stdin_base64 = BASE64.encode(b"\0\xff");
-    let idempotent_client = client.with_idempotency_key("once");
-    let pid = idempotent_client
-        .start_exec(&project, &web, &exec)
-        .await
-        .unwrap()
-        .pid;
-    assert_eq!(
-        idempotent_client
-            .start_exec(&project, &web, &exec)
-            .await
-            .unwrap()
-            .pid,
-        pid
-    );
-    assert_ne!(client.start_exec(&project, &web, &exec).await.unwrap().pid, pid);
-    let finished_exec = client.get_exec(&project, &web, pid, 0).await.unwrap();
-    assert_eq!(finished_exec.exit_code, Some(3));
-    assert_eq!(finished_exec.stdout_base64, exec.stdin_base64);
-    assert_eq!(
-        BASE64.decode(finished_exec.stderr_base64).unwrap().len(),
-        MAX_OUTPUT_BYTES
-    );
-
-    // Files of several chunks, of exactly one, and of none are copied intact.
-    for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
-        let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));
-        let reader = Box::new(std::io::Cursor::new(contents.clone()));
-        client
-            .write_guest_file(&project, &web, "/a &b", 0o600, reader)
-            .await
-            .unwrap();
-        let chunks = client.read_guest_file(&project, &web, "/a &b").await.unwrap();
-        assert!(chunks.try_collect::<Vec<_>>().await.unwrap().concat() == contents);
-    }
-    let missing_file_error = client
-        .read_guest_file(&project, &web, "/missing")
-        .await
-        .err()
-        .unwrap();
-    assert_eq!(missing_file_error.to_string(), "VM `web`: no such file");
-
+    check_exec(&client, &project, &web).await;
+    check_file_copies(&client, &project, &web).await;
     let point = client
         .vm_metrics(&project, &web, 60)
         .await
@@ -107,6 +62,58 @@ async fn any_server_reaches_the_guest() {
         .forward(ForwardedGuestCall::default())
         .await;
     assert_eq!(result.unwrap_err().code(), tonic::Code::PermissionDenied);
+}
+
+/// A command starts once per idempotency key. The simulated guest echoes its input.
+async fn check_exec(client: &PlasmaClient, project: &Name, web: &Name) {
+    let mut exec = ExecCreate::default();
+    let error = client.start_exec(project, web, &exec).await.unwrap_err();
+    assert_eq!(error.kind(), Some(ErrorKind::InvalidArgument));
+    exec.command = vec!["cat".to_owned()];
+    exec.stdin_base64 = BASE64.encode(b"\0\xff");
+    let idempotent_client = client.with_idempotency_key("once");
+    let pid = idempotent_client
+        .start_exec(project, web, &exec)
+        .await
+        .unwrap()
+        .pid;
+    assert_eq!(
+        idempotent_client
+            .start_exec(project, web, &exec)
+            .await
+            .unwrap()
+            .pid,
+        pid
+    );
+    assert_ne!(client.start_exec(project, web, &exec).await.unwrap().pid, pid);
+    let wait_s = 0;
+    let finished_exec = client.get_exec(project, web, pid, wait_s).await.unwrap();
+    assert_eq!(finished_exec.exit_code, Some(3));
+    assert_eq!(finished_exec.stdout_base64, exec.stdin_base64);
+    assert_eq!(
+        BASE64.decode(finished_exec.stderr_base64).unwrap().len(),
+        MAX_OUTPUT_BYTES
+    );
+}
+
+/// Files of several chunks, of exactly one, and of none are copied intact.
+async fn check_file_copies(client: &PlasmaClient, project: &Name, web: &Name) {
+    for length in [5 * FILE_CHUNK_BYTES + 1, FILE_CHUNK_BYTES, 0] {
+        let contents = Vec::from_iter((0..length).map(|index| (index % 251) as u8));
+        let reader = Box::new(std::io::Cursor::new(contents.clone()));
+        client
+            .write_guest_file(project, web, "/a &b", 0o600, reader)
+            .await
+            .unwrap();
+        let chunks = client.read_guest_file(project, web, "/a &b").await.unwrap();
+        assert!(chunks.try_collect::<Vec<_>>().await.unwrap().concat() == contents);
+    }
+    let missing_file_error = client
+        .read_guest_file(project, web, "/missing")
+        .await
+        .err()
+        .unwrap();
+    assert_eq!(missing_file_error.to_string(), "VM `web`: no such file");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

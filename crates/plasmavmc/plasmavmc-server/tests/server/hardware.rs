@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use hearth_types::Name;
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::hardware::{Cdrom, Firmware, ImageKind};
 use plasmavmc_client::images::{ImageImport, ProjectImage};
@@ -77,40 +78,7 @@ async fn cds_reach_the_node_and_protect_their_images() {
     let agent = start_node(&cluster, &client, server.endpoint()).await;
     let cd = import_from_script(&client, "cd", "echo a > a; genisoimage -quiet -o out a").await;
     assert_eq!(cd.kind, ImageKind::Iso);
-    for (fields, expected_message) in [
-        (json!({}), "the size of an empty root disk"),
-        (json!({ "image": "cd" }), "cannot boot as a disk"),
-        (
-            json!({ "image": "tiny", "cdroms": ["tiny"] }),
-            "is a disk, not an ISO image",
-        ),
-        (
-            json!({ "image": "tiny", "cdroms": ["cd", "cd", "cd"] }),
-            "3 CDs do not fit",
-        ),
-        (
-            json!({ "image": "tiny", "cdroms": ["cd"], "hypervisor": "microvm" }),
-            "a VM on microvm cannot have",
-        ),
-        (
-            json!({ "image": "tiny", "settings": { "firmware": "bios", "secure_boot": true } }),
-            "Secure Boot needs",
-        ),
-        (
-            json!({ "image": "tiny", "settings": { "boot_order": ["disk", "disk"] } }),
-            "names a device twice",
-        ),
-        (
-            json!({ "image": "tiny", "settings": { "tpm": true } }),
-            "install the package swtpm",
-        ),
-    ] {
-        let error = client
-            .create_vm_from(&project, &vm_config(fields))
-            .await
-            .unwrap_err();
-        assert!(error.to_string().contains(expected_message), "{error}");
-    }
+    check_invalid_hardware_is_refused(&client, &project).await;
 
     // A VM that installs from a CD has an empty root disk.
     let request = vm_config(json!({ "cdroms": ["cd"], "disk_bytes": 1 << 30 }));
@@ -142,6 +110,43 @@ async fn cds_reach_the_node_and_protect_their_images() {
     assert!(error.to_string().contains("in use by VM `pc`"), "{error}");
     client.eject_cdrom(&project, &pc, 2).await.unwrap();
     client.delete_project_image(&project, &cd.name).await.unwrap();
+}
+
+async fn check_invalid_hardware_is_refused(client: &PlasmaClient, project: &Name) {
+    for (fields, expected_message) in [
+        (json!({}), "the size of an empty root disk"),
+        (json!({ "image": "cd" }), "cannot boot as a disk"),
+        (
+            json!({ "image": "tiny", "cdroms": ["tiny"] }),
+            "is a disk, not an ISO image",
+        ),
+        (
+            json!({ "image": "tiny", "cdroms": ["cd", "cd", "cd"] }),
+            "3 CDs do not fit",
+        ),
+        (
+            json!({ "image": "tiny", "cdroms": ["cd"], "hypervisor": "microvm" }),
+            "a VM on microvm cannot have",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "firmware": "bios", "secure_boot": true } }),
+            "Secure Boot needs",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "boot_order": ["disk", "disk"] } }),
+            "names a device twice",
+        ),
+        (
+            json!({ "image": "tiny", "settings": { "tpm": true } }),
+            "install the package swtpm",
+        ),
+    ] {
+        let error = client
+            .create_vm_from(project, &vm_config(fields))
+            .await
+            .unwrap_err();
+        assert!(error.to_string().contains(expected_message), "{error}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

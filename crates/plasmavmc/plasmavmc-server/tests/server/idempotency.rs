@@ -10,6 +10,12 @@ use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 use crate::races::{ServerGroup, start_three_servers};
 
+enum WaitFor {
+    Nothing,
+    VmState(&'static str),
+    VmDeletion,
+}
+
 /// A mutating request, and a different request with the same method that reuses its key.
 struct Mutation {
     method: &'static str,
@@ -17,8 +23,8 @@ struct Mutation {
     body: &'static str,
     other_path: &'static str,
     other_body: &'static str,
-    /// The state that the VM `web` must reach before the next mutation is sent.
-    expected_state: Option<&'static str>,
+    /// What the VM `web` must do before the next mutation is sent.
+    wait_for: WaitFor,
 }
 
 /// Query string for uploading the raw image whose contents are `abc`.
@@ -41,7 +47,7 @@ const MUTATIONS: [Mutation; 15] = [
         r#"{"name": "db", "rule": "apart", "strict": true}"#,
     ),
     Mutation {
-        expected_state: Some("running"),
+        wait_for: WaitFor::VmState("running"),
         ..with_other_body(
             "POST",
             "/projects/default/vms",
@@ -50,7 +56,7 @@ const MUTATIONS: [Mutation; 15] = [
         )
     },
     Mutation {
-        expected_state: Some("stopped"),
+        wait_for: WaitFor::VmState("stopped"),
         ..with_other_body(
             "POST",
             "/projects/default/vms/web/stop",
@@ -59,7 +65,7 @@ const MUTATIONS: [Mutation; 15] = [
         )
     },
     Mutation {
-        expected_state: Some("running"),
+        wait_for: WaitFor::VmState("running"),
         ..with_other_path(
             "POST",
             "/projects/default/vms/web/start",
@@ -72,7 +78,7 @@ const MUTATIONS: [Mutation; 15] = [
         "/projects/default/vms/db/reset",
     ),
     Mutation {
-        expected_state: Some("gone"),
+        wait_for: WaitFor::VmDeletion,
         ..with_other_path("DELETE", "/projects/default/vms/web", "/projects/default/vms/db")
     },
     with_other_path(
@@ -81,10 +87,8 @@ const MUTATIONS: [Mutation; 15] = [
         "/projects/default/groups/web",
     ),
     Mutation {
-        body: "abc",
         other_path: "/images/cba",
-        other_body: "abc",
-        ..with_other_body("PUT", "/images/abc", "", "")
+        ..with_other_body("PUT", "/images/abc", "abc", "abc")
     },
     with_other_path("DELETE", "/images/abc", "/images/tiny"),
     Mutation {
@@ -121,7 +125,7 @@ const fn with_other_body(
         body,
         other_path: path,
         other_body,
-        expected_state: None,
+        wait_for: WaitFor::Nothing,
     }
 }
 
@@ -217,13 +221,13 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         let key = format!("key-{number}");
         let first = raw_client.send(method, path, mutation.body, &key).await;
         assert!((200..300).contains(&first.status), "{method} {path}: {first:?}");
-        match mutation.expected_state {
-            Some("gone") => crate::lifecycle::wait_until_deleted(&client, &project, "web").await,
-            Some(state) => {
+        match mutation.wait_for {
+            WaitFor::VmDeletion => crate::lifecycle::wait_until_deleted(&client, &project, "web").await,
+            WaitFor::VmState(state) => {
                 let vm = wait_until_settled(&client, &project, "web").await;
                 assert_eq!(vm.state.as_str(), state, "{method} {path}");
             }
-            None => {}
+            WaitFor::Nothing => {}
         }
         let replayed = raw_client.send(method, path, mutation.body, &key).await;
         assert_eq!(replayed, first, "{method} {path}");
@@ -233,7 +237,8 @@ async fn every_mutation_runs_once_per_idempotency_key() {
         assert_eq!(conflicting.status, 409, "{method} {path}: {conflicting:?}");
         let message = conflicting.body["error"]["message"].as_str().unwrap();
         assert!(message.contains("used for a different request"), "{message}");
-        let invalid_key_response = raw_client.send(method, path, mutation.body, "a b").await;
+        let key_with_space = "a b";
+        let invalid_key_response = raw_client.send(method, path, mutation.body, key_with_space).await;
         assert_eq!(
             invalid_key_response.status, 400,
             "{method} {path}: {invalid_key_response:?}"

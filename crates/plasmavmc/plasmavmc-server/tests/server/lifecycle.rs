@@ -54,16 +54,29 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     })
     .await;
 
-    // Create the VM.
+    create_and_check_vm(&cluster, &client, &project, &agent).await;
+    check_stop(&cluster, &client, &project).await;
+    check_start_and_reset(&client, &project, &agent).await;
+
+    let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
+    assert_eq!(deleting.state, VmState::Deleting);
+    wait_until_deleted(&client, &project, "web").await;
+    assert!(agent.guests().is_empty());
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
+    server.stop().await;
+}
+
+/// Creates the VM `web`, which the following steps use.
+async fn create_and_check_vm(cluster: &Cluster, client: &PlasmaClient, project: &Name, agent: &SimAgent) {
     let mut request = VmCreate::new("web", "tiny");
     request.ssh_keys = vec![SSH_KEY.to_owned()];
-    let vm = client.create_vm(&project, &request, None).await.unwrap();
+    let vm = client.create_vm(project, &request, None).await.unwrap();
     assert_eq!(vm.state, VmState::Scheduled);
     assert_eq!(vm.generation, 1);
     assert_eq!(vm.observed_generation, 0);
     assert_eq!(vm.node.as_deref(), Some("node01"));
     assert_eq!(vm.dns_name, "web.default.hearth.test");
-    let vm = wait_until_settled(&client, &project, "web").await;
+    let vm = wait_until_settled(client, project, "web").await;
     assert_eq!(vm.state, VmState::Running);
     assert_eq!(vm.accelerator.as_deref(), Some("tcg"));
 
@@ -76,52 +89,49 @@ async fn a_vm_is_created_stopped_started_and_deleted_and_nothing_is_left() {
     assert_eq!(Some(nic.address.parse().unwrap()), vm.address);
     assert_eq!(nic.gateway.as_str(), "10.77.0.1");
     assert_eq!(nic.prefix_length, 16);
-    let key = names::key(&project, &name("web"));
+    let dns_key = names::key(project, &name("web"));
     let dns_record = cluster
         .store
-        .get(&key)
+        .get(&dns_key)
         .await
         .unwrap()
         .expect("a running VM has a DNS record");
     let dns_record = names::parse(&dns_record.key, &dns_record.value).unwrap();
     assert_eq!(dns_record.vm, vm.id);
     assert_eq!(dns_record.addresses, vec![vm.address.unwrap()]);
+}
 
-    // Stop it.
+/// A stop withdraws the DNS record, and can be repeated.
+async fn check_stop(cluster: &Cluster, client: &PlasmaClient, project: &Name) {
+    let dns_key = names::key(project, &name("web"));
     let stopping = client
-        .stop_vm(&project, &name("web"), &VmStop::default())
+        .stop_vm(project, &name("web"), &VmStop::default())
         .await
         .unwrap();
     assert_eq!(stopping.desired_power, Power::Off);
     assert_eq!(stopping.generation, 2);
-    let stopped = wait_until_settled(&client, &project, "web").await;
+    let stopped = wait_until_settled(client, project, "web").await;
     assert_eq!(stopped.state, VmState::Stopped);
     assert!(
-        cluster.store.get(&key).await.unwrap().is_none(),
+        cluster.store.get(&dns_key).await.unwrap().is_none(),
         "a stopped VM has no DNS record"
     );
     let repeated = client
-        .stop_vm(&project, &name("web"), &VmStop::default())
+        .stop_vm(project, &name("web"), &VmStop::default())
         .await
         .unwrap();
     assert_eq!(repeated.generation, 2, "a second stop changes nothing");
+}
 
-    // Start and reset it.
-    client.start_vm(&project, &name("web")).await.unwrap();
-    let vm = wait_until_settled(&client, &project, "web").await;
+/// Starts the stopped VM, and then resets it.
+async fn check_start_and_reset(client: &PlasmaClient, project: &Name, agent: &SimAgent) {
+    client.start_vm(project, &name("web")).await.unwrap();
+    let vm = wait_until_settled(client, project, "web").await;
     assert_eq!(vm.state, VmState::Running);
     assert_eq!(vm.generation, 3);
-    client.reset_vm(&project, &name("web")).await.unwrap();
-    wait_until_settled(&client, &project, "web").await;
+    client.reset_vm(project, &name("web")).await.unwrap();
+    wait_until_settled(client, project, "web").await;
     assert_eq!(agent.guests()[0].resets, 1);
-
-    // Delete it.
-    let deleting = client.delete_vm(&project, &name("web")).await.unwrap();
-    assert_eq!(deleting.state, VmState::Deleting);
-    wait_until_deleted(&client, &project, "web").await;
-    assert!(agent.guests().is_empty());
-    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
-    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -346,7 +356,8 @@ async fn vms_are_listed_page_by_page() {
         }
     }
     assert_eq!(listed_names, ["vm-0", "vm-1", "vm-2", "vm-3", "vm-4"]);
-    assert_eq!(client.all_vms(&project, 3).await.unwrap().len(), 3);
+    let max_vms = 3;
+    assert_eq!(client.all_vms(&project, max_vms).await.unwrap().len(), max_vms);
     page.page_size = Some(0);
     assert_eq!(
         error_kind(&client.list_vms(&project, &page).await.unwrap_err()),

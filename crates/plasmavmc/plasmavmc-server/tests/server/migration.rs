@@ -12,7 +12,7 @@ use plasmavmc_client::types::{
 
 use crate::agent::{GuestMigrationState, MigrationBehavior, SimAgent, SimAgentState, WITH_MIGRATION};
 use crate::crash::{retry_while_unavailable, send_until_fail_point};
-use crate::harness::{Cluster, name, wait_until};
+use crate::harness::{Cluster, Server, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 use crate::volumes::wait_for_volume_state;
 
@@ -127,25 +127,44 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
     let agent2 = SimAgent::start(&cluster, "node2", hub, WITH_MIGRATION).await;
     wait_for_nodes(&client, 2).await;
 
-    // Migrate the VM. It and its volume get a new epoch, the number that tells owners apart.
+    check_migration_to_node2(&cluster, &client, &project, &web, &agent1, &agent2).await;
+    check_pause_during_migration_to_node1(&client, &project, &web).await;
+    check_invalid_targets_are_refused(&client, &project, &web).await;
+    client.delete_vm(&project, &web.name).await.unwrap();
+    wait_until_deleted(&client, &project, "web").await;
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
+    })
+    .await;
+}
+
+/// The VM and its volume get a new epoch, the number that tells owners apart.
+async fn check_migration_to_node2(
+    cluster: &Cluster,
+    client: &PlasmaClient,
+    project: &Name,
+    web: &Vm,
+    agent1: &SimAgent,
+    agent2: &SimAgent,
+) {
     let idempotent_client = client.with_idempotency_key("away");
     let migrating = idempotent_client
-        .migrate_vm(&project, &web.name, &VmMigrate::default())
+        .migrate_vm(project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
-    let operation = wait_for_operation(&client, &project, &migrating).await;
+    let operation = wait_for_operation(client, project, &migrating).await;
     assert_eq!(operation.kind.as_str(), "migrate", "{operation:?}");
     assert_eq!(operation.state, OperationState::Done, "{operation:?}");
     let detail = operation.detail.unwrap();
     assert_eq!(detail, "migrated from node1 to node2 with 90 ms of downtime");
-    let agents = [&agent1, &agent2];
-    let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
+    let agents = [agent1, agent2];
+    let migrated = wait_for_single_copy(cluster, client, &agents, web).await;
     assert_eq!(migrated.node.as_deref(), Some("node2"));
     assert_eq!(migrated.epoch, 2);
     assert_eq!(migrated.address, web.address);
     assert_eq!(migrated.id, web.id);
     assert_eq!(
-        wait_for_volume_state(&client, &project, "web", VolumeState::Attached)
+        wait_for_volume_state(client, project, "web", VolumeState::Attached)
             .await
             .epoch,
         2
@@ -156,28 +175,32 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
         "the guest was not booted on the target"
     );
     let replayed = idempotent_client
-        .migrate_vm(&project, &web.name, &VmMigrate::default())
+        .migrate_vm(project, &web.name, &VmMigrate::default())
         .await
         .unwrap();
     assert_eq!(replayed, migrating, "a repeated request gets the same response");
+}
 
-    // A pause does not abort the migration, and is applied on whichever node has the VM.
+/// A pause does not abort the migration, and is applied on whichever node has the VM.
+async fn check_pause_during_migration_to_node1(client: &PlasmaClient, project: &Name, web: &Vm) {
     let migrating_back = client
-        .migrate_vm(&project, &web.name, &migrate_to("node1"))
+        .migrate_vm(project, &web.name, &migrate_to("node1"))
         .await
         .unwrap();
-    client.pause_vm(&project, &web.name).await.unwrap();
+    client.pause_vm(project, &web.name).await.unwrap();
     assert_eq!(
-        wait_for_operation(&client, &project, &migrating_back).await.kind,
+        wait_for_operation(client, project, &migrating_back).await.kind,
         "migrate"
     );
     wait_until("the VM is paused on node1", async || {
-        let vm = client.get_vm(&project, &web.name).await.unwrap();
+        let vm = client.get_vm(project, &web.name).await.unwrap();
         (vm.paused && vm.node.as_deref() == Some("node1")).then_some(())
     })
     .await;
+}
 
-    // Invalid targets are refused.
+/// The VM must be on node1.
+async fn check_invalid_targets_are_refused(client: &PlasmaClient, project: &Name, web: &Vm) {
     for (request, kind, expected_message) in [
         (
             migrate_to("node1"),
@@ -195,19 +218,10 @@ async fn a_running_vm_moves_with_its_disk_and_its_address() {
             "is not a valid node name",
         ),
     ] {
-        let error = client
-            .migrate_vm(&project, &web.name, &request)
-            .await
-            .unwrap_err();
+        let error = client.migrate_vm(project, &web.name, &request).await.unwrap_err();
         assert!(error.to_string().contains(expected_message), "{error}");
         assert_eq!(error.kind(), Some(kind), "{error}");
     }
-    client.delete_vm(&project, &web.name).await.unwrap();
-    wait_until_deleted(&client, &project, "web").await;
-    wait_until("all keys are deleted", async || {
-        cluster.vm_keys().await.is_empty().then_some(())
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -226,65 +240,12 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     wait_for_nodes(&client, 2).await;
     let agents = [&agent1, &agent2];
 
-    // The source fails the migration, and then the target does.
-    for failing_agent in agents {
-        failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Fail;
-        let migrating = client
-            .migrate_vm(&project, &web.name, &VmMigrate::default())
-            .await
-            .unwrap();
-        let failed = wait_for_operation(&client, &project, &migrating).await;
-        assert_eq!(failed.error.as_deref(), Some("simulated migration failure"));
-        let unmoved = wait_for_single_copy(&cluster, &client, &agents, &web).await;
-        assert_eq!(unmoved.node, web.node.clone());
-        assert_eq!(unmoved.epoch, 1);
-        failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
-    }
+    check_failure_on_either_node(&cluster, &client, &project, &web, agents).await;
 
-    // A stop supersedes a stalled migration instead of waiting for it.
+    // Until node2 has restarted, every migration to it stalls.
     agent2.state.lock().unwrap().migration_behavior = MigrationBehavior::Stall;
-    let migrating = client
-        .migrate_vm(&project, &web.name, &VmMigrate::default())
-        .await
-        .unwrap();
-    assert_eq!(migrating.moving_to.as_deref(), Some("node2"));
-    let repeated = client
-        .migrate_vm(&project, &web.name, &migrate_to("node2"))
-        .await
-        .unwrap();
-    assert_eq!(repeated.operation, migrating.operation);
-    client
-        .stop_vm(&project, &web.name, &plasmavmc_client::types::VmStop::default())
-        .await
-        .unwrap();
-    let failed = wait_for_operation(&client, &project, &migrating).await;
-    assert!(failed.error.unwrap().contains("superseded by `stop`"));
-    wait_until("the VM is stopped", async || {
-        let vm = client.get_vm(&project, &web.name).await.unwrap();
-        (vm.state == VmState::Stopped).then_some(())
-    })
-    .await;
-    client.start_vm(&project, &web.name).await.unwrap();
-    wait_until_settled(&client, &project, "web").await;
-
-    let migrating = client
-        .migrate_vm(&project, &web.name, &VmMigrate::default())
-        .await
-        .unwrap();
-
-    // A stalled migration can be cancelled, but not by a viewer.
-    let id = migrating.operation.as_ref().unwrap();
-    let viewer = cluster.client(&server, &cluster.user_token("vera", Role::Viewer, Node::Root));
-    let denied = viewer.cancel_operation(Some(&project), id).await.unwrap_err();
-    assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
-    client.cancel_operation(Some(&project), id).await.unwrap();
-    assert_eq!(
-        wait_for_operation(&client, &project, &migrating)
-            .await
-            .error
-            .unwrap(),
-        "cancelled by root; the VM stays on node node1"
-    );
+    check_stop_supersedes_migration(&client, &project, &web).await;
+    check_cancellation(&cluster, &server, &client, &project, &web).await;
 
     // The target node dies during the migration.
     let migrating = client
@@ -310,7 +271,86 @@ async fn an_interrupted_migration_leaves_the_vm_on_its_source_node() {
     );
     let migrated = wait_for_single_copy(&cluster, &client, &agents, &web).await;
     assert_eq!(migrated.node.as_deref(), Some("node2"));
-    assert_eq!(migrated.epoch, 7);
+    let first_epoch = 1;
+    let failed_migrations = 5;
+    assert_eq!(migrated.epoch, first_epoch + failed_migrations + 1);
+}
+
+/// The source fails the migration, and then the target does.
+async fn check_failure_on_either_node(
+    cluster: &Cluster,
+    client: &PlasmaClient,
+    project: &Name,
+    web: &Vm,
+    agents: [&SimAgent; 2],
+) {
+    for failing_agent in agents {
+        failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Fail;
+        let migrating = client
+            .migrate_vm(project, &web.name, &VmMigrate::default())
+            .await
+            .unwrap();
+        let failed = wait_for_operation(client, project, &migrating).await;
+        assert_eq!(failed.error.as_deref(), Some("simulated migration failure"));
+        let unmoved = wait_for_single_copy(cluster, client, &agents, web).await;
+        assert_eq!(unmoved.node, web.node.clone());
+        assert_eq!(unmoved.epoch, 1);
+        failing_agent.state.lock().unwrap().migration_behavior = MigrationBehavior::Succeed;
+    }
+}
+
+/// A stop supersedes a stalled migration instead of waiting for it.
+async fn check_stop_supersedes_migration(client: &PlasmaClient, project: &Name, web: &Vm) {
+    let migrating = client
+        .migrate_vm(project, &web.name, &VmMigrate::default())
+        .await
+        .unwrap();
+    assert_eq!(migrating.moving_to.as_deref(), Some("node2"));
+    let repeated = client
+        .migrate_vm(project, &web.name, &migrate_to("node2"))
+        .await
+        .unwrap();
+    assert_eq!(repeated.operation, migrating.operation);
+    client
+        .stop_vm(project, &web.name, &plasmavmc_client::types::VmStop::default())
+        .await
+        .unwrap();
+    let failed = wait_for_operation(client, project, &migrating).await;
+    assert!(failed.error.unwrap().contains("superseded by `stop`"));
+    wait_until("the VM is stopped", async || {
+        let vm = client.get_vm(project, &web.name).await.unwrap();
+        (vm.state == VmState::Stopped).then_some(())
+    })
+    .await;
+    client.start_vm(project, &web.name).await.unwrap();
+    wait_until_settled(client, project, "web").await;
+}
+
+/// A stalled migration can be cancelled, but not by a viewer.
+async fn check_cancellation(
+    cluster: &Cluster,
+    server: &Server,
+    client: &PlasmaClient,
+    project: &Name,
+    web: &Vm,
+) {
+    let migrating = client
+        .migrate_vm(project, &web.name, &VmMigrate::default())
+        .await
+        .unwrap();
+
+    let id = migrating.operation.as_ref().unwrap();
+    let viewer = cluster.client(server, &cluster.user_token("vera", Role::Viewer, Node::Root));
+    let denied = viewer.cancel_operation(Some(project), id).await.unwrap_err();
+    assert_eq!(denied.kind(), Some(ErrorKind::PermissionDenied));
+    client.cancel_operation(Some(project), id).await.unwrap();
+    assert_eq!(
+        wait_for_operation(client, project, &migrating)
+            .await
+            .error
+            .unwrap(),
+        "cancelled by root; the VM stays on node node1"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -326,28 +366,8 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
     let mut web = None;
     for (number, point) in FAIL_POINTS.into_iter().enumerate() {
         let victim = cluster.start_server(&format!("vmc-{number}")).await;
-        let hubs = vec![victim.endpoint(), survivor.endpoint()];
-        let mut agents = Vec::new();
-        for (node, agent_state) in ["node1", "node2"].into_iter().zip(&agent_states) {
-            agent_state.lock().unwrap().received_messages.clear();
-            agents.push(
-                SimAgent::start_with(&cluster, node, hubs.clone(), WITH_MIGRATION, agent_state.clone()).await,
-            );
-        }
-        for agent_state in &agent_states {
-            wait_until(
-                "the node registers with the server that will be killed",
-                async || {
-                    agent_state
-                        .lock()
-                        .unwrap()
-                        .received_messages
-                        .contains(&"full sync")
-                        .then_some(())
-                },
-            )
-            .await;
-        }
+        let hubs = [victim.endpoint(), survivor.endpoint()];
+        let agents = connect_agents(&cluster, &hubs, &agent_states).await;
         if web.is_none() {
             survivor_client
                 .create_vm(&project, &vm_on_shared_storage("web"), None)
@@ -388,6 +408,36 @@ async fn exactly_one_copy_runs_after_a_server_crash_at_any_migration_fail_point(
             agent.disconnect().await;
         }
     }
+}
+
+/// Starts the agents of node1 and node2 with their earlier state, and waits until both have synchronized.
+async fn connect_agents(
+    cluster: &Cluster,
+    hubs: &[String],
+    agent_states: &[Arc<Mutex<SimAgentState>>],
+) -> Vec<SimAgent> {
+    let mut agents = Vec::new();
+    for (node, agent_state) in ["node1", "node2"].into_iter().zip(agent_states) {
+        agent_state.lock().unwrap().received_messages.clear();
+        agents.push(
+            SimAgent::start_with(cluster, node, hubs.to_vec(), WITH_MIGRATION, agent_state.clone()).await,
+        );
+    }
+    for agent_state in agent_states {
+        wait_until(
+            "the node registers with the server that will be killed",
+            async || {
+                agent_state
+                    .lock()
+                    .unwrap()
+                    .received_messages
+                    .contains(&"full sync")
+                    .then_some(())
+            },
+        )
+        .await;
+    }
+    agents
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -484,7 +534,8 @@ async fn vms_leave_for_maintenance_and_return_afterwards() {
 
     // Repeating the request keeps the record of the VMs that must return.
     let repeated = client.set_maintenance(&node1, true).await.unwrap();
-    assert_eq!(repeated, Maintenance::new(MaintenanceState::On, 4));
+    let vms_to_return = 4;
+    assert_eq!(repeated, Maintenance::new(MaintenanceState::On, vms_to_return));
     client
         .create_vm(&project, &vm_on_shared_storage("later"), None)
         .await
@@ -581,15 +632,19 @@ async fn a_drain_is_an_operation_that_can_be_cancelled_and_outlives_its_server()
     )
     .await;
 
-    // An operation that a node carries out cannot be cancelled.
+    check_pause_cannot_be_cancelled(&client, &project, &agent2).await;
+}
+
+/// An operation that a node carries out cannot be cancelled.
+async fn check_pause_cannot_be_cancelled(client: &PlasmaClient, project: &Name, agent2: &SimAgent) {
     agent2.disconnect().await;
     let pause = client
-        .pause_vm(&project, &name("web"))
+        .pause_vm(project, &name("web"))
         .await
         .unwrap()
         .operation
         .unwrap();
-    let error = client.cancel_operation(Some(&project), &pause).await.unwrap_err();
+    let error = client.cancel_operation(Some(project), &pause).await.unwrap_err();
     assert!(
         error.to_string().contains("`pause` cannot be cancelled"),
         "{error}"

@@ -8,6 +8,12 @@ use super::*;
 
 const BLOCKS: usize = 8;
 const MAX_SNAPSHOTS: usize = 32;
+const MAX_DISKS: usize = 5;
+
+// The ways in which `Disk::apply` ends.
+const COMPLETED: bool = false;
+const INTERRUPTED: bool = true;
+
 type Contents = [u64; BLOCKS];
 
 /// An inode. `Rc` counts its hard links.
@@ -124,14 +130,14 @@ impl Disk {
             if step == Step::Flatten {
                 flatten_count += 1;
             }
-            self.apply(step, false);
+            self.apply(step, COMPLETED);
         }
         panic!("the steps do not terminate");
     }
 }
 
 /// Runs one random history, and returns how often a disk was flattened.
-fn run(seed: u64) -> usize {
+fn run_random_history(seed: u64) -> usize {
     // An xorshift generator.
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut random = move |bound: usize| {
@@ -183,16 +189,16 @@ fn run(seed: u64) -> usize {
             }
             _ => {}
         }
-        if disks.len() > 5 {
+        if disks.len() > MAX_DISKS {
             // Delete a disk, but never the template at index 0.
-            let victim = random(4);
+            let victim = random(MAX_DISKS - 1);
             disks.remove(if is_template { victim + 1 } else { victim });
         }
 
         // Collect garbage, or in one case of three, crash during the first step.
         let index = index.min(disks.len() - 1);
         match (random(3), disks[index].tree().next_step()) {
-            (0, Some(step)) => disks[index].apply(step, true),
+            (0, Some(step)) => disks[index].apply(step, INTERRUPTED),
             _ => flatten_count += disks[index].collect_garbage(),
         }
         disks.iter().for_each(|disk| disk.check(seed));
@@ -208,6 +214,6 @@ fn run(seed: u64) -> usize {
 
 #[test]
 fn every_snapshot_and_clone_keeps_its_contents_and_nothing_leaks() {
-    let flatten_count: usize = (0..16).map(run).sum();
+    let flatten_count: usize = (0..16).map(run_random_history).sum();
     assert!(flatten_count > 0, "no run reached the depth limit");
 }

@@ -11,20 +11,24 @@ use super::schedules::finished_run;
 use super::{Fixture, default_locator};
 use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name, wait_until};
 
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const OTHER_FILL: u8 = 2;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
-    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.create_filled_vm(json!({"name": "db"}), 2).await;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.create_filled_vm(json!({"name": "db"}), OTHER_FILL).await;
     let schedule = json!({"name": "nightly", "schedule": "yearly", "selection": {"vms": ["web", "db"]}, "retention": {"keep_last": 2}});
     client
         .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
 
-    // Runs the schedule, and returns the backups of `web`, oldest first.
-    let run_nightly = async |fill| {
+    // Fills the disk of `web` with a new byte, runs the schedule, and returns the backup ids, oldest first.
+    let web_backups_after_run = async |fill| {
         fixture.fill_disk(&format!("{}/root", web.id), fill);
         client
             .run_backup_schedule(&fixture.project, &name("nightly"))
@@ -40,16 +44,16 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
     };
 
     // Corrupt the second backup, and let a verification record the damage.
-    let first = run_nightly(3).await.remove(0);
+    let first_id = web_backups_after_run(3).await.remove(0);
     let intact = fixture.chunks();
-    let second = run_nightly(4).await.remove(1);
+    let second_id = web_backups_after_run(4).await.remove(1);
     for chunk in fixture.chunks().iter().filter(|chunk| !intact.contains(chunk)) {
         let mut bytes = std::fs::read(chunk).unwrap();
         bytes[0] ^= 1;
         std::fs::write(chunk, bytes).unwrap();
     }
     let verification = client
-        .verify_backup(&fixture.project, &second, &default_locator(), &body(json!({})))
+        .verify_backup(&fixture.project, &second_id, &default_locator(), &body(json!({})))
         .await
         .unwrap();
     assert!(
@@ -62,10 +66,15 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
     );
 
     // The corrupt backup does not count, so the first survives one more run.
-    assert!(run_nightly(5).await.contains(&first));
-    assert!(!run_nightly(6).await.contains(&first));
+    assert!(web_backups_after_run(5).await.contains(&first_id));
+    assert!(!web_backups_after_run(6).await.contains(&first_id));
 
-    // The retention of another schedule counts only that schedule's backups.
+    check_schedules_prune_separately(&fixture).await;
+}
+
+/// The retention of another schedule counts only that schedule's backups.
+async fn check_schedules_prune_separately(fixture: &Fixture) {
+    let client = &fixture.client;
     let before = fixture.backups().await;
     let weekly = name("weekly");
     let schedule = json!({"name": weekly, "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1}});
@@ -91,8 +100,8 @@ async fn neither_another_vms_backup_nor_a_corrupt_one_displaces_a_good_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_overwrites_no_protected_vm_or_volume() {
     let fixture = Fixture::start().await;
-    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
     let restore = async || {
         fixture
@@ -160,26 +169,29 @@ impl Fixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_spares_a_backup_that_is_being_restored() {
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let takes_snapshots = false;
     fixture.create_keep_one_schedule(takes_snapshots).await;
     fixture.run_schedule().await;
-    let first = fixture.backups().await.remove(0).id;
+    let first_id = fixture.backups().await.remove(0).id;
     // The restore stays blocked at this fail point while the schedule runs twice.
     let reached = fixture.server.fail_points.arm("restore.copied");
-    fixture.restore(&first, json!({"name": "copy"})).await.unwrap();
+    fixture.restore(&first_id, json!({"name": "copy"})).await.unwrap();
     timeout(WAIT_TIMEOUT, reached).await.unwrap().unwrap();
     fixture.run_schedule().await;
     fixture.run_schedule().await;
     let remaining = fixture.backups().await;
     assert_eq!(remaining.len(), 2);
-    assert_eq!(remaining[0].id, first);
+    assert_eq!(remaining[0].id, first_id);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retention_spares_a_users_own_snapshots() {
     let fixture = Fixture::start().await;
-    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await.name;
+    let web = fixture
+        .create_filled_vm(json!({"name": "web"}), ROOT_FILL)
+        .await
+        .name;
     let manual = VmSnapshotCreate::new("manual");
     fixture
         .client
@@ -209,11 +221,11 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let project = &fixture.project;
     let store = &fixture.cluster.store;
     let vm = fixture
-        .create_filled_vm(json!({"name": "web", "start": false}), 1)
+        .create_filled_vm(json!({"name": "web", "start": false}), ROOT_FILL)
         .await;
     let web = &vm.name;
     let data = name("data");
-    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture.attach_filled_volume("web", "data", OTHER_FILL).await;
     let volume = client.get_volume(project, &data).await.unwrap().id.to_string();
     let backup = fixture.back_up("web").await;
 
@@ -221,7 +233,8 @@ async fn a_replica_is_not_started_while_its_vm_may_run_nor_discarded_while_it_ma
     let key = plasmavmc_store::keys::vm(vm.project_id, vm.id);
     let stored = store.get(&key).await.unwrap().unwrap().value;
     let mut record: serde_json::Value = serde_json::from_slice(&stored).unwrap();
-    let mut replication = json!(Replication::new(name("node02"), 60));
+    let interval_s = 60;
+    let mut replication = json!(Replication::new(name("node02"), interval_s));
     replication["last"] = json!({
         "taken_at_ms": 1, "generation": record["generation"], "request": 0, "disks": {"root": "", volume: ""},
         "state_files": [], "sent_bytes": 0, "duration_ms": 0,

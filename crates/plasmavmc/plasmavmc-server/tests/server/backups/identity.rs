@@ -6,6 +6,10 @@ use super::Fixture;
 use crate::harness::{body, name, wait_until};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
 
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const VOLUME_FILL: u8 = 2;
+
 #[derive(Debug, PartialEq)]
 struct GuestIdentity {
     instance_id: String,
@@ -68,13 +72,13 @@ async fn restored_vm_keeps_its_identity_unless_another_vm_has_it() {
         .create_network(&fixture.project, &network_request)
         .await
         .unwrap();
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     fixture
         .client
         .add_nic(&fixture.project, &name("web"), &body(json!({"network": "back"})))
         .await
         .unwrap();
-    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     set_user_data(&fixture, "first").await;
     let original = guest_identity(&fixture, "web").await;
     let backup = fixture.back_up("web").await;
@@ -127,7 +131,7 @@ async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let project = &fixture.project;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let original = client.get_nic(project, &name("web"), 0).await.unwrap();
     let backup = fixture.back_up("web").await;
     delete_vm_and_wait(&fixture, "web").await;
@@ -143,8 +147,6 @@ async fn a_guest_keeps_its_mac_address_when_its_address_is_taken() {
     );
     fixture.wait_for_job_success(&job).await;
     let nic = client.get_nic(project, &name("web"), 0).await.unwrap();
-    assert!(
-        nic.address != original.address && nic.mac == original.mac,
-        "{nic:?}"
-    );
+    assert_ne!(nic.address, original.address, "{nic:?}");
+    assert_eq!(nic.mac, original.mac, "{nic:?}");
 }

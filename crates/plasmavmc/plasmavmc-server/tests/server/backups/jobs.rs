@@ -1,8 +1,9 @@
 //! Tests of behaviour common to all jobs: their operations, cancellation, and recovery after a server crash.
 
 use axum::routing::get;
-use hearth_types::ErrorKind;
+use hearth_types::{ErrorKind, Name};
 use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{Operation, OperationState, VolumeState};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -14,6 +15,12 @@ use super::{Fixture, MIB};
 use crate::crash::retry_while_unavailable;
 use crate::harness::{WAIT_TIMEOUT, assert_refused, body, wait_until};
 use crate::volumes::{volume_request, wait_for_volume_state};
+
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const VOLUME_FILL: u8 = 2;
+const IMPORTED_FILL: u8 = 5;
+const UPLOADED_FILL: u8 = 9;
 
 /// Test fixture with the VM `web`, the detached volumes `in` and `out`, and a web server that serves an
 /// image. Requests are sent as the user `olga`.
@@ -38,11 +45,11 @@ pub(crate) fn vm_stream() -> Vec<u8> {
         "HEARTHVM{}",
         json!({"name": "new", "memory_bytes": 64 * MIB, "disks": [disk, disk]})
     );
-    // The header and each disk take 1 MiB. The first disk is empty, and the second is filled with 5.
+    // The header and each disk take 1 MiB. The first disk is empty.
     let mut encoder = plasmavmc_client::sparse::Encoder::new(3 << 20);
     [
         encoder.extent(0, header.as_bytes()),
-        encoder.extent(2 << 20, &vec![5; MIB]),
+        encoder.extent(2 << 20, &vec![IMPORTED_FILL; MIB]),
         encoder.finish(),
     ]
     .concat()
@@ -51,7 +58,7 @@ pub(crate) fn vm_stream() -> Vec<u8> {
 impl JobFixture {
     pub(super) async fn start() -> Self {
         let fixture = Fixture::start().await;
-        fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+        fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
         for volume in ["in", "out"] {
             fixture
                 .client
@@ -61,7 +68,7 @@ impl JobFixture {
             let created =
                 wait_for_volume_state(&fixture.client, &fixture.project, volume, VolumeState::Available)
                     .await;
-            fixture.fill_disk(&created.id.to_string(), 2);
+            fixture.fill_disk(&created.id.to_string(), VOLUME_FILL);
         }
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let image_url = format!("http://{}/disk", listener.local_addr().unwrap());
@@ -106,7 +113,9 @@ impl JobFixture {
                 json!({"name": "downloaded", "url": self.image_url, "checksum": checksum}),
             ),
             "upload_image" => build_request(Method::PUT, "images/uploaded").body(image_bytes()),
-            "upload_volume" => build_request(Method::PUT, "volumes/in/contents?raw=true").body(vec![9; MIB]),
+            "upload_volume" => {
+                build_request(Method::PUT, "volumes/in/contents?raw=true").body(vec![UPLOADED_FILL; MIB])
+            }
             "download_volume" => build_request(Method::GET, "volumes/out/contents"),
             "import_vm" => build_request(Method::POST, "vm-imports?sparse=true").body(vm_stream()),
             "a truncated import" => {
@@ -121,12 +130,14 @@ impl JobFixture {
         });
     }
 
-    async fn next_response(&mut self) -> reqwest::Result<(u16, String)> {
-        timeout(WAIT_TIMEOUT, self.requests.join_next())
+    /// Waits for the next response. Fails if the connection broke off.
+    async fn next_status(&mut self) -> reqwest::Result<u16> {
+        let response = timeout(WAIT_TIMEOUT, self.requests.join_next())
             .await
             .unwrap()
             .unwrap()
-            .unwrap()
+            .unwrap();
+        response.map(|(status, _body)| status)
     }
 
     /// Starts a job of this `kind`, waits until it blocks at the fail point, and returns its operation.
@@ -210,14 +221,14 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
         let Operation { id, who, state, .. } = jobs.start_and_block(kind, "job.copied").await;
         assert_eq!(who.as_str(), "olga", "{kind}");
         assert_eq!(state, OperationState::Running, "{kind}");
-        for (client, project, error) in [
+        for (caller, scope, error) in [
             (&viewer, Some(&project), ErrorKind::PermissionDenied),
             (&other_admin, Some(&project), ErrorKind::NotFound),
             (&other_admin, Some(&other_project), ErrorKind::NotFound),
             (&other_admin, None, ErrorKind::PermissionDenied),
         ] {
             assert_eq!(
-                client.cancel_operation(project, &id).await.unwrap_err().kind(),
+                caller.cancel_operation(scope, &id).await.unwrap_err().kind(),
                 Some(error),
                 "{kind}"
             );
@@ -227,20 +238,21 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
             jobs.assert_ended(kind, OperationState::Failed, detail).await,
             "cancelled by root"
         );
-        assert_eq!(
-            jobs.next_response().await.ok().map(|(status, _)| status),
-            status,
-            "{kind}"
-        );
+        assert_eq!(jobs.next_status().await.ok(), status, "{kind}");
         let result = client.cancel_operation(Some(&project), &id).await;
         assert_refused(result, "already ended");
     }
     assert!(jobs.base.backups().await.is_empty());
     assert_eq!(jobs.count_keys("images").await, 0);
     assert_eq!(jobs.count_keys("job").await, 0);
-    assert_eq!(jobs.base.volume_fill_byte("in").await, 2);
+    assert_eq!(jobs.base.volume_fill_byte("in").await, VOLUME_FILL);
 
-    // A second upload waits for the first, and runs once the first is cancelled.
+    check_queued_upload(&mut jobs, &client, &project).await;
+    check_signed_url_is_hidden(&mut jobs).await;
+}
+
+/// A second upload waits for the first, and runs once the first is cancelled.
+async fn check_queued_upload(jobs: &mut JobFixture, client: &PlasmaClient, project: &Name) {
     let first = jobs.start_and_block("upload_volume", "job.copied").await;
     jobs.send_request("upload_volume");
     let second = jobs
@@ -249,12 +261,14 @@ async fn cancelling_a_job_requires_permission_and_leaves_data_unchanged() {
         })
         .await;
     assert!(second.detail.unwrap().starts_with("waiting for"));
-    client.cancel_operation(Some(&project), &first.id).await.unwrap();
+    client.cancel_operation(Some(project), &first.id).await.unwrap();
     jobs.assert_ended("upload_volume", OperationState::Done, "replaced the contents")
         .await;
-    assert_eq!(jobs.base.volume_fill_byte("in").await, 9);
+    assert_eq!(jobs.base.volume_fill_byte("in").await, UPLOADED_FILL);
+}
 
-    // The operation must not reveal the query of a signed URL to other project members.
+/// The operation must not reveal the query of a signed URL to other project members.
+async fn check_signed_url_is_hidden(jobs: &mut JobFixture) {
     jobs.image_url += "-missing?secret";
     jobs.send_request("download_image");
     let failed = jobs
@@ -304,7 +318,7 @@ async fn server_crash_resumes_image_jobs_and_fails_transfers() {
         .await;
     jobs.send_request("create_image");
     assert_eq!(
-        jobs.next_response().await.unwrap().0,
+        jobs.next_status().await.unwrap(),
         201,
         "the repeated request gets the image"
     );
@@ -373,13 +387,13 @@ async fn unfinished_vm_import_leaves_no_records() {
     for failure in ["truncated", "cancelled", "interrupted"] {
         if failure == "truncated" {
             jobs.send_request("a truncated import");
-            assert_eq!(jobs.next_response().await.unwrap().0, 400);
+            assert_eq!(jobs.next_status().await.unwrap(), 400);
         } else if failure == "cancelled" {
             let import = jobs.start_and_block("import_vm", "job.copied").await;
             let result = client.start_vm(&project, &"new".parse().unwrap()).await;
             assert_refused(result, "being imported");
             client.cancel_operation(Some(&project), &import.id).await.unwrap();
-            assert_eq!(jobs.next_response().await.unwrap().0, 412);
+            assert_eq!(jobs.next_status().await.unwrap(), 412);
         } else {
             jobs.start_and_block("import_vm", "job.copied").await;
             jobs.base.server = jobs
@@ -403,6 +417,6 @@ async fn unfinished_vm_import_leaves_no_records() {
         .await;
     }
     jobs.send_request("import_vm");
-    assert_eq!(jobs.next_response().await.unwrap().0, 200);
-    assert_eq!(jobs.base.volume_fill_byte("new-disk2").await, 5);
+    assert_eq!(jobs.next_status().await.unwrap(), 200);
+    assert_eq!(jobs.base.volume_fill_byte("new-disk2").await, IMPORTED_FILL);
 }

@@ -8,6 +8,13 @@ use super::schedules::finished_run;
 use super::{Fixture, PASSPHRASE};
 use crate::harness::{assert_refused, body, name, wait_until};
 
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const VOLUME_FILL: u8 = 2;
+const CHANGED_ROOT_FILL: u8 = 3;
+const UEFI_FILL: u8 = 4;
+const RESCUED_FILL: u8 = 7;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_repository_is_not_silently_created_again() {
     let fixture = Fixture::start().await;
@@ -53,7 +60,9 @@ async fn a_missing_repository_is_not_silently_created_again() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 7).await;
+    fixture
+        .create_filled_vm(json!({"name": "web"}), RESCUED_FILL)
+        .await;
     let backup = fixture.back_up("web").await;
     let tmpfs_dir = tempfile::tempdir_in("/dev/shm").unwrap();
     let target = body(json!({"name": "ram", "directory": tmpfs_dir.path(), "passphrase": PASSPHRASE}));
@@ -90,7 +99,7 @@ async fn a_repository_in_memory_is_copied_to_the_data_directory() {
     drop(tmpfs_dir);
     let job = fixture.restore(&backup, json!({"name": "copy"})).await.unwrap();
     fixture.wait_for_job_success(&job).await;
-    assert_eq!(fixture.root_fill_byte("copy").await, 7);
+    assert_eq!(fixture.root_fill_byte("copy").await, RESCUED_FILL);
     fixture.back_up("web").await;
 }
 
@@ -99,14 +108,14 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let project = &fixture.project;
-    let web = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    let web = fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let schedule = json!({"name": "nightly", "schedule": "yearly", "selection": {"vms": ["web"]}, "retention": {"keep_last": 1}});
     client
         .create_backup_schedule(project, &body(schedule))
         .await
         .unwrap();
-    let run = async || {
+    let run_schedule = async || {
         client
             .run_backup_schedule(project, &name("nightly"))
             .await
@@ -115,7 +124,7 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     };
 
     // Take backups with the volume, then with UEFI variables instead, then with neither.
-    run().await;
+    run_schedule().await;
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::wait_for_volume_state(
         client,
@@ -124,12 +133,12 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
         plasmavmc_client::types::VolumeState::Available,
     )
     .await;
-    let state = format!("{}/state/uefi-vars", web.id);
-    fixture.fill_disk(&state, 4);
-    run().await;
-    run().await;
-    fixture.agent.state.lock().unwrap().disks.remove(&state);
-    run().await;
+    let uefi_vars = format!("{}/state/uefi-vars", web.id);
+    fixture.fill_disk(&uefi_vars, UEFI_FILL);
+    run_schedule().await;
+    run_schedule().await;
+    fixture.agent.state.lock().unwrap().disks.remove(&uefi_vars);
+    run_schedule().await;
     let good_backups = fixture.backups().await;
     assert_eq!(
         good_backups.len(),
@@ -140,7 +149,7 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
     // Corrupt the chunks that a manual backup has just stored. The next scheduled backup reuses them, so it
     // must fail without pruning the good backups.
     let intact_chunks = fixture.chunks();
-    fixture.fill_disk(&format!("{}/root", web.id), 3);
+    fixture.fill_disk(&format!("{}/root", web.id), CHANGED_ROOT_FILL);
     fixture.back_up("web").await;
     for chunk in fixture
         .chunks()
@@ -151,7 +160,8 @@ async fn retention_keeps_the_last_good_backup_of_every_disk() {
         bytes[0] ^= 1;
         fs::write(chunk, bytes).unwrap();
     }
-    assert_eq!(run().await, "failed");
+    let run_state = run_schedule().await;
+    assert_eq!(run_state, "failed");
     let remaining = fixture.backups().await;
     assert!(
         good_backups.iter().all(|backup| remaining.contains(backup)),

@@ -15,11 +15,17 @@ use crate::crash::retry_while_unavailable;
 use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name, wait_until};
 use crate::lifecycle::wait_until_settled;
 
+// The bytes that disks are filled with, to tell their contents apart.
+const ORIGINAL_FILL: u8 = 1;
+const OTHER_FILL: u8 = 2;
+
 /// Creates the VM `web` with the snapshot `s`, and starts a backup that blocks before it commits. Returns the
 /// fixture and the backup's operation id.
 async fn fixture_with_blocked_backup() -> (Fixture, String) {
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture
+        .create_filled_vm(json!({"name": "web"}), ORIGINAL_FILL)
+        .await;
     let snapshot = fixture
         .client
         .create_vm_snapshot(&fixture.project, &name("web"), &VmSnapshotCreate::new("s"))
@@ -45,14 +51,15 @@ async fn start_blocked_backup(fixture: &Fixture) -> BackupJob {
     backup
 }
 
-/// Creates the VM `web` and backs it up with its disk filled with 1. Then fills the disk with 2 and starts a
-/// second backup, which blocks before it commits. Returns the fixture, the first backup's id and the second
-/// backup's job.
+/// Backs up a new VM `web` with `ORIGINAL_FILL`. Then writes `OTHER_FILL` and starts a second backup, which
+/// blocks before it commits. Returns the fixture, the first backup's id and the second backup's job.
 async fn fixture_with_blocked_second_backup() -> (Fixture, String, BackupJob) {
     let fixture = Fixture::start().await;
-    let vm = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    let vm = fixture
+        .create_filled_vm(json!({"name": "web"}), ORIGINAL_FILL)
+        .await;
     let first = fixture.back_up("web").await;
-    fixture.fill_disk(&format!("{}/root", vm.id), 2);
+    fixture.fill_disk(&format!("{}/root", vm.id), OTHER_FILL);
     let second = start_blocked_backup(&fixture).await;
     (fixture, first, second)
 }
@@ -144,7 +151,7 @@ async fn queued_requests_survive_a_server_crash_and_run_in_order() {
         .await
         .unwrap();
     fixture.wait_for_job_success(&job).await;
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -168,7 +175,7 @@ async fn no_data_is_discarded_after_a_failed_backup() {
         assert_eq!(ended.detail.as_deref(), Some("nothing was changed"));
         assert!(ended.error.unwrap().contains(&backup));
     }
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -214,8 +221,10 @@ async fn stop_bypasses_the_queue_and_cancelling_a_queued_request_requires_permis
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restore_waits_for_a_volume_copy_interrupted_by_stopping_the_vm() {
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture
+        .create_filled_vm(json!({"name": "web"}), ORIGINAL_FILL)
+        .await;
+    fixture.attach_filled_volume("web", "data", OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
     fixture.agent.state.lock().unwrap().defers_volume_tasks = true;
     let copy = body(json!({"name": "copy", "source": "data"}));
@@ -293,8 +302,8 @@ async fn a_restore_stops_its_vm_only_after_an_export() {
         .await
         .unwrap();
     fixture.wait_for_job_success(&job).await;
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
-    assert_eq!(fixture.root_fill_byte("copy").await, 2);
+    assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
+    assert_eq!(fixture.root_fill_byte("copy").await, OTHER_FILL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -338,8 +347,8 @@ async fn a_queued_export_reads_the_disks_before_a_later_restore() {
         fixture.wait_for_job_success(&restore).await;
     };
     let (exported, ()) = tokio::join!(export, restore);
-    assert!(exported.ends_with(&vec![2; MIB]));
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert!(exported.ends_with(&vec![OTHER_FILL; MIB]));
+    assert_eq!(fixture.root_fill_byte("web").await, ORIGINAL_FILL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -348,9 +357,12 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
 
     // `GuestState::Running` covers the case where the node has not reported the shutdown yet.
     for (vm, reported_state) in [("web", GuestState::Stopping), ("db", GuestState::Running)] {
-        let id = fixture.create_filled_vm(json!({"name": vm}), 1).await.id;
+        let id = fixture
+            .create_filled_vm(json!({"name": vm}), ORIGINAL_FILL)
+            .await
+            .id;
         let backup = fixture.back_up(vm).await;
-        fixture.fill_disk(&format!("{id}/root"), 2);
+        fixture.fill_disk(&format!("{id}/root"), OTHER_FILL);
         fixture.agent.state.lock().unwrap().hung_shutdown = Some(reported_state);
         let restore = fixture
             .restore(&backup, json!({"overwrite": true}))
@@ -376,7 +388,7 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
             .await
             .state;
         assert_eq!(state, VmState::Stopped);
-        assert_eq!(fixture.root_fill_byte(vm).await, 1);
+        assert_eq!(fixture.root_fill_byte(vm).await, ORIGINAL_FILL);
     }
     assert!(fixture.agent.guests().iter().all(|guest| guest.starts == 1));
 }
@@ -384,10 +396,36 @@ async fn forced_stop_unblocks_a_restore_and_leaves_the_vm_stopped() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
     let mut fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.create_filled_vm(json!({"name": "db"}), 2).await;
+    fixture
+        .create_filled_vm(json!({"name": "web"}), ORIGINAL_FILL)
+        .await;
+    fixture.create_filled_vm(json!({"name": "db"}), OTHER_FILL).await;
     let backup = fixture.back_up("web").await;
-    for (vm, is_cancelled, expected_fill) in [("new", false, 1), ("web", false, 1), ("db", true, 2)] {
+
+    struct Case {
+        vm: &'static str,
+        is_cancelled: bool,
+        expected_fill: u8,
+    }
+    let cases = [
+        Case {
+            vm: "new",
+            is_cancelled: false,
+            expected_fill: ORIGINAL_FILL,
+        },
+        Case {
+            vm: "web",
+            is_cancelled: false,
+            expected_fill: ORIGINAL_FILL,
+        },
+        Case {
+            vm: "db",
+            is_cancelled: true,
+            expected_fill: OTHER_FILL,
+        },
+    ];
+    for case in cases {
+        let vm = case.vm;
         let reached = fixture.server.fail_points.arm("restore.copied");
         let options = json!({"name": vm, "overwrite": true, "start": true});
         let restore = fixture.restore(&backup, options).await.unwrap();
@@ -397,7 +435,7 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
             .stop_vm(&fixture.project, &name(vm), &VmStop::default())
             .await
             .unwrap();
-        if is_cancelled {
+        if case.is_cancelled {
             fixture
                 .client
                 .cancel_operation(Some(&fixture.project), &restore.operation)
@@ -417,7 +455,7 @@ async fn a_restore_does_not_start_a_vm_that_was_stopped_during_the_import() {
             .await
             .state;
         assert_eq!(state, VmState::Stopped, "{vm}");
-        assert_eq!(fixture.root_fill_byte(vm).await, expected_fill, "{vm}");
+        assert_eq!(fixture.root_fill_byte(vm).await, case.expected_fill, "{vm}");
     }
     let total_starts: u32 = fixture.agent.guests().iter().map(|guest| guest.starts).sum();
     assert_eq!(

@@ -1,12 +1,19 @@
 //! Tests of restores under a new name and in place, and of the state that a failed restore leaves.
 
 use plasmavmc_client::types::{VmState, VolumeState};
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::{Fixture, MIB, default_locator};
 use crate::harness::{WAIT_TIMEOUT, assert_refused, body, name};
 use crate::lifecycle::{wait_until_deleted, wait_until_settled};
+
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const VOLUME_FILL: u8 = 2;
+const UEFI_FILL: u8 = 3;
+const CHANGED_ROOT_FILL: u8 = 8;
+const LATER_VOLUME_FILL: u8 = 9;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deleted_vm_is_restored_without_silently_widening_network_access() {
@@ -22,13 +29,12 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         .await
         .unwrap();
     let fields = json!({"name": "web", "vcpus": 2, "labels": {"tier": "front"}, "network": "back", "security_groups": ["tight"]});
-    let original = fixture.create_filled_vm(fields, 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
-    fixture.fill_disk(&format!("{}/state/uefi-vars", original.id), 3);
+    let original = fixture.create_filled_vm(fields, ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
+    fixture.fill_disk(&format!("{}/state/uefi-vars", original.id), UEFI_FILL);
     let backup = fixture.back_up("web").await;
     assert_refused(fixture.restore(&backup, json!({})).await, "--overwrite");
 
-    // Delete the VM, its network and its group. The restore is refused until both are replaced.
     client.delete_vm(project, &name("web")).await.unwrap();
     wait_until_deleted(client, project, "web").await;
     client.delete_network(project, &name("back")).await.unwrap();
@@ -36,23 +42,9 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
         .delete_security_group(project, &name("tight"))
         .await
         .unwrap();
-    let result = fixture.restore(&backup, json!({})).await;
-    assert_refused(result, "network `back` not found");
+
     let options = json!({"shared_network": true, "start": true});
-    let result = fixture.restore(&backup, options.clone()).await;
-    assert_refused(result, "security group `tight`");
-    let permissive_group =
-        json!({"name": "tight", "rules": [{"direction": "ingress", "traffic": "any", "peer": "anyone"}]});
-    client
-        .create_security_group(project, &body(permissive_group))
-        .await
-        .unwrap();
-    client
-        .set_quota(project, &body(json!({"vcpus": 1})))
-        .await
-        .unwrap();
-    assert_refused(fixture.restore(&backup, options.clone()).await, "quota");
-    client.set_quota(project, &body(json!({}))).await.unwrap();
+    check_refusals_and_replace_group(&fixture, &backup, &options).await;
 
     // The restore now succeeds, with a warning about the wider rules.
     let idempotent_client = client.with_idempotency_key("restore-1");
@@ -73,9 +65,12 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     assert_eq!(vm.state, VmState::Running);
     assert_eq!(vm.vcpus, 2);
     assert_eq!(vm.labels, original.labels);
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
-    assert_eq!(fixture.volume_fill_byte("web-data").await, 2);
-    assert_eq!(fixture.fill_byte(&format!("{}/state/uefi-vars", vm.id)), 3);
+    assert_eq!(fixture.root_fill_byte("web").await, ROOT_FILL);
+    assert_eq!(fixture.volume_fill_byte("web-data").await, VOLUME_FILL);
+    assert_eq!(
+        fixture.fill_byte(&format!("{}/state/uefi-vars", vm.id)),
+        UEFI_FILL
+    );
 
     // Deleting the only backup frees all chunks.
     client
@@ -85,22 +80,48 @@ async fn deleted_vm_is_restored_without_silently_widening_network_access() {
     fixture.wait_for_chunk_count(0).await;
 }
 
+/// A restore is refused without the network, the security group or enough quota. Creates the group again,
+/// with wider rules.
+async fn check_refusals_and_replace_group(fixture: &Fixture, backup: &str, options: &Value) {
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let result = fixture.restore(backup, json!({})).await;
+    assert_refused(result, "network `back` not found");
+
+    let result = fixture.restore(backup, options.clone()).await;
+    assert_refused(result, "security group `tight`");
+    let permissive_group =
+        json!({"name": "tight", "rules": [{"direction": "ingress", "traffic": "any", "peer": "anyone"}]});
+    client
+        .create_security_group(project, &body(permissive_group))
+        .await
+        .unwrap();
+    client
+        .set_quota(project, &body(json!({"vcpus": 1})))
+        .await
+        .unwrap();
+    assert_refused(fixture.restore(backup, options.clone()).await, "quota");
+    client.set_quota(project, &body(json!({}))).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_in_place_replaces_everything_or_nothing() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let project = &fixture.project;
     let web = name("web");
-    let original = fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    let original = fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let backup = fixture.back_up("web").await;
     let root = format!("{}/root", original.id);
-    fixture.fill_disk(&root, 8);
+    fixture.fill_disk(&root, CHANGED_ROOT_FILL);
     client
         .update_vm(project, &web, &body(json!({"vcpus": 3})), None)
         .await
         .unwrap();
-    fixture.attach_filled_volume("web", "later", 9).await;
+    fixture
+        .attach_filled_volume("web", "later", LATER_VOLUME_FILL)
+        .await;
 
     let job = fixture
         .restore(&backup, json!({"overwrite": true}))
@@ -115,14 +136,21 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     assert_eq!(vm.id, original.id);
     assert_eq!(vm.state, VmState::Running);
     assert_eq!(vm.vcpus, 1);
-    assert_eq!(fixture.fill_byte(&root), 1);
-    assert_eq!(fixture.volume_fill_byte("later").await, 9);
+    assert_eq!(fixture.fill_byte(&root), ROOT_FILL);
+    assert_eq!(fixture.volume_fill_byte("later").await, LATER_VOLUME_FILL);
+
+    check_failed_restore_changes_nothing(&fixture, &backup, &root).await;
+}
+
+async fn check_failed_restore_changes_nothing(fixture: &Fixture, backup: &str, root: &str) {
+    let client = &fixture.client;
+    let project = &fixture.project;
 
     // Detach the volume, so that the next restore has to create one, and corrupt the backup, so that the
     // restore fails.
     client.detach_volume(project, &name("data")).await.unwrap();
     crate::volumes::wait_for_volume_state(client, project, "data", VolumeState::Available).await;
-    fixture.fill_disk(&root, 8);
+    fixture.fill_disk(root, CHANGED_ROOT_FILL);
     for chunk in fixture.chunks() {
         let mut bytes = std::fs::read(&chunk).unwrap();
         bytes[0] ^= 1;
@@ -131,7 +159,7 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
     let quota_before = client.get_quota(project).await.unwrap();
     for options in [json!({"overwrite": true}), json!({"name": "copy"})] {
         let error = fixture
-            .wait_for_job_end(&fixture.restore(&backup, options).await.unwrap())
+            .wait_for_job_end(&fixture.restore(backup, options).await.unwrap())
             .await
             .error
             .unwrap();
@@ -142,7 +170,7 @@ async fn a_restore_in_place_replaces_everything_or_nothing() {
         wait_until_settled(client, project, "web").await.state,
         VmState::Running
     );
-    assert_eq!(fixture.fill_byte(&root), 8);
+    assert_eq!(fixture.fill_byte(root), CHANGED_ROOT_FILL);
     assert!(!fixture.backups().await[0].verification.clone().unwrap().intact);
     assert_eq!(fixture.backups().await[0].disks[0].size_bytes, MIB as u64);
 }
@@ -152,8 +180,8 @@ async fn a_cancelled_restore_leaves_no_vm_and_no_volume() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let project = &fixture.project;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let backup = fixture.back_up("web").await;
     let quota_before = client.get_quota(project).await.unwrap();
 
@@ -206,7 +234,7 @@ async fn restored_vm_keeps_its_nics_and_reuses_free_addresses() {
     let web = name("web");
     let network_request = body(json!({"name": "back", "subnet": "10.0.0.0/24"}));
     client.create_network(project, &network_request).await.unwrap();
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let nic = json!({"index": 3, "network": "back", "address": "10.0.0.5", "mac": "02:00:00:00:00:05", "mtu": 1400});
     let original = client
         .add_nic(project, &web, &body(nic))

@@ -1,12 +1,18 @@
 //! Tests of backup schedules: VM selection, missed runs and retention.
 
 use plasmavmc_client::backups::BackupScheduleRun;
-use plasmavmc_client::types::PageQuery;
+use plasmavmc_client::types::{PageQuery, Vm};
 use serde_json::{Value, json};
 
 use super::Fixture;
 use crate::harness::{assert_refused, body, name, wait_until};
 use crate::restore::mark_as_restored;
+
+// The bytes that disks are filled with, to tell their contents apart.
+const WEB_FILL: u8 = 1;
+const DB_FILL: u8 = 2;
+const SCRATCH_FILL: u8 = 3;
+const LATER_WEB_FILLS: [u8; 3] = [4, 5, 6];
 
 /// Waits until the latest run of the schedule `nightly` has ended, and returns that run.
 pub(super) async fn finished_run(fixture: &Fixture) -> BackupScheduleRun {
@@ -24,20 +30,30 @@ pub(super) async fn finished_run(fixture: &Fixture) -> BackupScheduleRun {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups() {
     let fixture = Fixture::start().await;
-    let client = &fixture.client;
-    let project = &fixture.project;
-    let nightly = name("nightly");
+
     let web = fixture
-        .create_filled_vm(json!({"name": "web", "labels": {"backup": "yes"}}), 1)
+        .create_filled_vm(json!({"name": "web", "labels": {"backup": "yes"}}), WEB_FILL)
         .await;
     fixture
         .create_filled_vm(
             json!({"name": "db", "labels": {"backup": "yes"}, "start": false}),
-            2,
+            DB_FILL,
         )
         .await;
-    fixture.create_filled_vm(json!({"name": "scratch"}), 3).await;
-    let manual = fixture.back_up("web").await;
+    fixture
+        .create_filled_vm(json!({"name": "scratch"}), SCRATCH_FILL)
+        .await;
+    let manual_backup_id = fixture.back_up("web").await;
+
+    create_yearly_schedule(&fixture).await;
+    check_catch_up_after_downtime(&fixture).await;
+    check_retention(&fixture, &web, &manual_backup_id).await;
+    check_manual_run_with_deleted_vm(&fixture).await;
+}
+
+async fn create_yearly_schedule(fixture: &Fixture) {
+    let client = &fixture.client;
+    let project = &fixture.project;
 
     // February 30 does not exist.
     let mut schedule = json!({
@@ -56,7 +72,9 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     assert!(created.next_run_at.unwrap().contains("-01-01T00:00:00"));
     let result = client.delete_backup_target(&name("nas")).await;
     assert_refused(result, "schedule `nightly`");
+}
 
+async fn check_catch_up_after_downtime(fixture: &Fixture) {
     // Backdate the schedule to simulate a cluster that was down for three years.
     let stored = fixture
         .cluster
@@ -68,7 +86,9 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .remove(0);
     let mut record: Value = serde_json::from_slice(&stored.value).unwrap();
     let day_ms = 86_400_000;
-    let downtime_ms = 3 * 365 * day_ms + day_ms / 2;
+    let year_ms = 365 * day_ms;
+    let margin_ms = day_ms / 2;
+    let downtime_ms = 3 * year_ms + margin_ms;
     record["handled_at_ms"] = json!(record["handled_at_ms"].as_i64().unwrap() - downtime_ms);
     fixture
         .cluster
@@ -76,18 +96,25 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
         .put(stored.key, record.to_string())
         .await
         .unwrap();
-    let run = finished_run(&fixture).await;
+    let run = finished_run(fixture).await;
     assert_eq!(run.state, "succeeded");
     assert_eq!(run.succeeded, 2);
     assert!((1..=3).contains(&run.missed_runs), "{run:?}");
+}
 
-    // After three more runs, the manual backup and two verified backups of each selected VM remain.
-    for fill in 4..7 {
+/// After three more runs, the manual backup and two verified backups of each selected VM remain.
+async fn check_retention(fixture: &Fixture, web: &Vm, manual_backup_id: &str) {
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let nightly = name("nightly");
+    for fill in LATER_WEB_FILLS {
         fixture.fill_disk(&format!("{}/root", web.id), fill);
         client.run_backup_schedule(project, &nightly).await.unwrap();
-        assert_eq!(finished_run(&fixture).await.errors, [""; 0]);
+        assert_eq!(finished_run(fixture).await.errors, [""; 0]);
     }
     let backups = fixture.backups().await;
+    let verified = true;
+    let unverified = false;
     let summary: Vec<_> = backups
         .iter()
         .map(|backup| (&*backup.vm, backup.verification.is_some()))
@@ -95,21 +122,29 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     assert_eq!(
         summary,
         [
-            ("web", false),
-            ("web", true),
-            ("db", true),
-            ("web", true),
-            ("db", true)
+            ("web", unverified),
+            ("web", verified),
+            ("db", verified),
+            ("web", verified),
+            ("db", verified)
         ]
     );
-    assert_eq!(backups[0].id, manual);
+    assert_eq!(backups[0].id, manual_backup_id);
     assert_eq!(backups[2].consistency, "stopped");
 
-    // The remaining backups hold disks filled with 1, 2, 5 and 6. Each has one data chunk and one index
-    // chunk.
-    fixture.wait_for_chunk_count(8).await;
+    // The backups hold `WEB_FILL`, `DB_FILL` and the last two of `LATER_WEB_FILLS`.
+    let distinct_disks = 4;
+    let chunks_per_disk = 2; // One for the data and one for the index.
+    fixture
+        .wait_for_chunk_count(distinct_disks * chunks_per_disk)
+        .await;
+}
 
-    // A disabled schedule can be run by hand. A deleted VM fails the run, but the other VM is backed up.
+/// A disabled schedule can be run by hand. A deleted VM fails the run, but the other VM is backed up.
+async fn check_manual_run_with_deleted_vm(fixture: &Fixture) {
+    let client = &fixture.client;
+    let project = &fixture.project;
+    let nightly = name("nightly");
     let update = json!({"selection": {"vms": ["scratch", "db"]}, "enabled": false});
     assert_eq!(
         client
@@ -121,11 +156,12 @@ async fn schedule_catches_up_on_missed_runs_once_and_prunes_only_its_own_backups
     );
     client.delete_vm(project, &name("db")).await.unwrap();
     client.run_backup_schedule(project, &nightly).await.unwrap();
-    let run = finished_run(&fixture).await;
+    let run = finished_run(fixture).await;
     assert_eq!(run.state, "failed");
     assert_eq!(run.succeeded, 1);
     assert_eq!(run.failed, 1);
     client.delete_backup_schedule(project, &nightly).await.unwrap();
+    // The five earlier backups and that of `scratch` outlive the schedule.
     assert_eq!(fixture.backups().await.len(), 6);
 }
 
@@ -161,9 +197,15 @@ async fn run_and_list_remaining(fixture: &Fixture) -> Vec<String> {
         .collect()
 }
 
-async fn check_restored_schedule(use_snapshots: bool) {
+enum ScheduleKind {
+    Backups,
+    Snapshots,
+}
+
+async fn check_restored_schedule(kind: ScheduleKind) {
+    let use_snapshots = matches!(kind, ScheduleKind::Snapshots);
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
+    fixture.create_filled_vm(json!({"name": "web"}), WEB_FILL).await;
     let schedule = json!({
         "name": "nightly", "schedule": "yearly", "selection": {"all": true}, "retention": {"keep_last": 9}, "snapshot": use_snapshots,
     });
@@ -172,32 +214,42 @@ async fn check_restored_schedule(use_snapshots: bool) {
         .create_backup_schedule(&fixture.project, &body(schedule))
         .await
         .unwrap();
-    let update = async |fields| {
+    let update_schedule = async |fields| {
         fixture
             .client
             .update_backup_schedule(&fixture.project, &name("nightly"), &body(fields))
             .await
             .unwrap()
-            .keep_all_before
     };
     let keep_one = json!({"retention": {"keep_last": 1}});
     run_and_list_remaining(&fixture).await;
-    let old = run_and_list_remaining(&fixture).await;
+    let ids_before_restore = run_and_list_remaining(&fixture).await;
 
     // Simulate a restore of Chainfire that brings back a stricter retention.
-    assert_eq!(update(keep_one.clone()).await, None);
+    assert_eq!(update_schedule(keep_one.clone()).await.keep_all_before, None);
     mark_as_restored(&fixture.cluster).await;
 
-    assert!(update(json!({"enabled": true})).await.is_some());
-    let first = run_and_list_remaining(&fixture).await;
-    let second = run_and_list_remaining(&fixture).await;
-    assert!(second.starts_with(&old), "{old:?} became {second:?}");
     assert!(
-        second.len() == 3 && second != first,
-        "backups taken after the restore are still pruned"
+        update_schedule(json!({"enabled": true}))
+            .await
+            .keep_all_before
+            .is_some()
     );
+    let after_first_run = run_and_list_remaining(&fixture).await;
+    let after_second_run = run_and_list_remaining(&fixture).await;
+    assert!(
+        after_second_run.starts_with(&ids_before_restore),
+        "{ids_before_restore:?} became {after_second_run:?}"
+    );
+    // Retention still applies to what is taken after the restore: the second run replaces the first.
+    assert_eq!(
+        after_second_run.len(),
+        3,
+        "expected two from before the restore and the newest"
+    );
+    assert_ne!(after_second_run, after_first_run);
 
-    assert_eq!(update(keep_one).await, None);
+    assert_eq!(update_schedule(keep_one).await.keep_all_before, None);
     assert_eq!(run_and_list_remaining(&fixture).await.len(), 1);
     mark_as_restored(&fixture.cluster).await;
     assert_eq!(
@@ -209,10 +261,10 @@ async fn check_restored_schedule(use_snapshots: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_schedule_keeps_older_backups_until_its_retention_is_set() {
-    check_restored_schedule(false).await;
+    check_restored_schedule(ScheduleKind::Backups).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_schedule_keeps_older_snapshots_until_its_retention_is_set() {
-    check_restored_schedule(true).await;
+    check_restored_schedule(ScheduleKind::Snapshots).await;
 }

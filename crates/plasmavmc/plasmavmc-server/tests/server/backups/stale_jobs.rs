@@ -14,7 +14,10 @@ use crate::lifecycle::wait_until_settled;
 use crate::restore::mark_as_restored;
 use crate::volumes::{volume_request, wait_for_volume_state};
 
-const NEW_DATA: u8 = 7;
+// The bytes that disks are filled with, to tell their contents apart.
+const ROOT_FILL: u8 = 1;
+const VOLUME_FILL: u8 = 2;
+const NEWER_FILL: u8 = 7;
 
 /// Simulates a restore of Chainfire: restarts the server with the current records marked as restored, and
 /// writes newer data to the VM's root disk and the volume.
@@ -30,7 +33,7 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
     mark_as_restored(&fixture.cluster).await;
     for disk in [format!("{}/root", vm.id), volume.id.to_string()] {
         let mut memory = fixture.agent.state.lock().unwrap();
-        memory.disks.insert(disk, vec![NEW_DATA; super::MIB]);
+        memory.disks.insert(disk, vec![NEWER_FILL; super::MIB]);
     }
     fixture.server = fixture
         .cluster
@@ -40,8 +43,8 @@ async fn restore_chainfire(mut fixture: Fixture, vm: &str, volume: &str) -> Fixt
 }
 
 async fn assert_data_is_kept(fixture: &Fixture, vm: &str, volume: &str) {
-    assert_eq!(fixture.root_fill_byte(vm).await, NEW_DATA);
-    assert_eq!(fixture.volume_fill_byte(volume).await, NEW_DATA);
+    assert_eq!(fixture.root_fill_byte(vm).await, NEWER_FILL);
+    assert_eq!(fixture.volume_fill_byte(volume).await, NEWER_FILL);
     fixture
         .client
         .start_vm(&fixture.project, &name(vm))
@@ -74,8 +77,8 @@ async fn check_job_is_abandoned(fixture: Fixture, operation: &str, vm: &str, vol
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_is_neither_repeated_nor_undone() {
     let mut fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 1).await;
-    fixture.attach_filled_volume("web", "data", 2).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
+    fixture.attach_filled_volume("web", "data", VOLUME_FILL).await;
     let backup = fixture.back_up("web").await;
     for (vm, volume) in [("web", "data"), ("copy", "copy-data")] {
         let reached = fixture.server.fail_points.arm("restore.copied");
@@ -91,7 +94,7 @@ async fn a_restore_is_neither_repeated_nor_undone() {
         .await
         .unwrap();
     fixture.wait_for_job_success(&job).await;
-    assert_eq!(fixture.root_fill_byte("web").await, 1);
+    assert_eq!(fixture.root_fill_byte("web").await, ROOT_FILL);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -104,7 +107,10 @@ async fn an_imported_vm_is_not_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_restore_imports_no_further_disk() {
     let fixture = Fixture::start().await;
-    let vm = fixture.create_filled_vm(json!({"name": "web"}), 1).await.id;
+    let vm = fixture
+        .create_filled_vm(json!({"name": "web"}), ROOT_FILL)
+        .await
+        .id;
     let request = volume_request("data", "local", 1);
     fixture
         .client

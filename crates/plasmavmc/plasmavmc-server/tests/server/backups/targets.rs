@@ -1,6 +1,8 @@
 //! Tests of backup targets, their secrets, and which projects can access which backups.
 
+use hearth_types::Name;
 use iam_client::{Node, Role};
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::backups::BackupFilter;
 use serde_json::json;
 
@@ -8,10 +10,12 @@ use super::schedules::finished_run;
 use super::{Fixture, PASSPHRASE, default_locator};
 use crate::harness::{assert_refused, body, name, wait_until};
 
+const ROOT_FILL: u8 = 7;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn project_accesses_only_its_own_backups_and_another_clusters_admin_accesses_all() {
     let fixture = Fixture::start().await;
-    fixture.create_filled_vm(json!({"name": "web"}), 7).await;
+    fixture.create_filled_vm(json!({"name": "web"}), ROOT_FILL).await;
     let backup = fixture.back_up("web").await;
 
     // The passphrase is not stored in plain text.
@@ -22,61 +26,72 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .any(|kv| String::from_utf8_lossy(&kv.value).contains("horse"))
     );
 
-    // The administrator of another project can neither see nor use the backup.
     let other_project = name("other");
-    let no_filter = BackupFilter::default();
+
     let id = fixture.cluster.iam.project("other").unwrap();
     let eve = fixture.cluster.client(
         &fixture.server,
         &fixture.cluster.user_token("eve", Role::Admin, Node::Project(id)),
     );
+    check_backup_is_hidden(&fixture, &eve, &other_project, &backup).await;
+    check_target_visibility(&fixture, &eve, &other_project).await;
+
+    // The project in the new cluster has the same name but a different id.
+    let new_cluster = Fixture::with_repository(Some(&fixture.repository)).await;
+    check_only_cluster_admin_restores_foreign_backup(&new_cluster, &backup).await;
+    check_revoked_target(&fixture).await;
+}
+
+/// Eve, the administrator of another project, can neither see nor use the backup.
+async fn check_backup_is_hidden(fixture: &Fixture, eve: &PlasmaClient, other_project: &Name, backup: &str) {
+    let no_filter = BackupFilter::default();
     assert_eq!(
-        eve.list_backups(&other_project, &no_filter).await.unwrap().items,
+        eve.list_backups(other_project, &no_filter).await.unwrap().items,
         []
     );
-    let result = eve.get_backup(&other_project, &backup, &default_locator()).await;
+    let result = eve.get_backup(other_project, backup, &default_locator()).await;
+    assert_refused(result, "not found");
+    let result = eve.delete_backup(other_project, backup, &default_locator()).await;
     assert_refused(result, "not found");
     let result = eve
-        .delete_backup(&other_project, &backup, &default_locator())
+        .restore_backup(other_project, backup, &default_locator(), &body(json!({})))
         .await;
     assert_refused(result, "not found");
     let result = eve
-        .restore_backup(&other_project, &backup, &default_locator(), &body(json!({})))
-        .await;
-    assert_refused(result, "not found");
-    let result = eve
-        .list_backups(&other_project, &body(json!({"all_projects": true})))
+        .list_backups(other_project, &body(json!({"all_projects": true})))
         .await;
     assert_refused(result, "permission denied");
     let result = eve
-        .verify_backup(&other_project, &backup, &default_locator(), &body(json!({})))
+        .verify_backup(other_project, backup, &default_locator(), &body(json!({})))
         .await;
     assert_refused(result, "not found");
     let cluster_backup_locator = body(json!({"from_vm": "default/web"}));
     let result = eve
-        .get_backup(&other_project, &backup, &cluster_backup_locator)
+        .get_backup(other_project, backup, &cluster_backup_locator)
         .await;
     assert_refused(result, "permission denied");
     let result = fixture
         .client
-        .delete_backup(&fixture.project, &backup, &cluster_backup_locator)
+        .delete_backup(&fixture.project, backup, &cluster_backup_locator)
         .await;
     assert_refused(result, "cannot delete one VM");
     assert_eq!(
         fixture
             .client
-            .list_backups(&other_project, &no_filter)
+            .list_backups(other_project, &no_filter)
             .await
             .unwrap()
             .items,
         []
     );
+}
 
-    // That project sees the target without its location, and only while it is offered.
+/// Eve's project sees the target without its location, and only while it is offered.
+async fn check_target_visibility(fixture: &Fixture, eve: &PlasmaClient, other_project: &Name) {
     let nas_filter: BackupFilter = body(json!({"target": "nas"}));
-    eve.list_backups(&other_project, &nas_filter).await.unwrap();
+    eve.list_backups(other_project, &nas_filter).await.unwrap();
     assert_eq!(
-        eve.list_project_backup_targets(&other_project)
+        eve.list_project_backup_targets(other_project)
             .await
             .unwrap()
             .items[0]
@@ -89,7 +104,7 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
         .await
         .unwrap();
     assert_eq!(
-        eve.list_project_backup_targets(&other_project)
+        eve.list_project_backup_targets(other_project)
             .await
             .unwrap()
             .items,
@@ -101,12 +116,13 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
             .update_backup_target(&name("nas"), &body(update))
             .await
             .unwrap();
-        let result = eve.list_backups(&other_project, &nas_filter).await;
+        let result = eve.list_backups(other_project, &nas_filter).await;
         assert_refused(result, "target `nas` not found");
     }
+}
 
-    // The project in the new cluster has the same name but a different id.
-    let new_cluster = Fixture::with_repository(Some(&fixture.repository)).await;
+async fn check_only_cluster_admin_restores_foreign_backup(new_cluster: &Fixture, backup: &str) {
+    let no_filter = BackupFilter::default();
     let id = new_cluster
         .cluster
         .iam
@@ -128,23 +144,16 @@ async fn project_accesses_only_its_own_backups_and_another_clusters_admin_access
         []
     );
     let result = ada
-        .restore_backup(
-            &new_cluster.project,
-            &backup,
-            &default_locator(),
-            &body(json!({})),
-        )
+        .restore_backup(&new_cluster.project, backup, &default_locator(), &body(json!({})))
         .await;
     assert_refused(result, "not found");
     let listed = new_cluster.backups().await;
     assert_eq!(listed[0].id, backup);
     assert!(listed[0].foreign);
     new_cluster
-        .wait_for_job_success(&new_cluster.restore(&backup, json!({})).await.unwrap())
+        .wait_for_job_success(&new_cluster.restore(backup, json!({})).await.unwrap())
         .await;
-    assert_eq!(new_cluster.root_fill_byte("web").await, 7);
-
-    check_revoked_target(&fixture).await;
+    assert_eq!(new_cluster.root_fill_byte("web").await, ROOT_FILL);
 }
 
 /// Revokes the project's access to the target, and checks that neither backups nor schedules can write to it.
@@ -196,16 +205,7 @@ async fn a_target_is_checked_on_every_server() {
     let fixture = Fixture::start().await;
     let client = &fixture.client;
     let nas = name("nas");
-    let target_request = |passphrase: &str| {
-        body(json!({"name": "again", "directory": fixture.repository, "passphrase": passphrase}))
-    };
-    let result = client.create_backup_target(&target_request("guess")).await;
-    assert_refused(result, "wrong passphrase");
-    let result = client.create_backup_target(&target_request(PASSPHRASE)).await;
-    assert_refused(result, "`nas` already uses that repository");
-    let result = client.create_backup_target(&target_request("")).await;
-    assert_refused(result, "the passphrase must have");
-
+    check_second_target_for_repository_is_refused(&fixture).await;
     let _second = fixture
         .cluster
         .start_server_with("vmc-2", fixture.config.clone())
@@ -229,8 +229,38 @@ async fn a_target_is_checked_on_every_server() {
         [""; 0]
     );
 
-    // All servers in this process see the same files. The test therefore registers a fake server, and
-    // responds to the probe on its behalf that the file is missing.
+    check_unshared_directory_is_detected(&fixture, &nas).await;
+
+    // A target whose repository has vanished reports an error, and can still be deleted.
+    std::fs::rename(
+        &fixture.repository,
+        fixture.repository.with_extension("unmounted"),
+    )
+    .unwrap();
+    let result = client
+        .list_backups(&fixture.project, &BackupFilter::default())
+        .await;
+    assert_refused(result, "no backup repository");
+    client.delete_backup_target(&nas).await.unwrap();
+}
+
+async fn check_second_target_for_repository_is_refused(fixture: &Fixture) {
+    let client = &fixture.client;
+    let target_request = |passphrase: &str| {
+        body(json!({"name": "again", "directory": fixture.repository, "passphrase": passphrase}))
+    };
+    let result = client.create_backup_target(&target_request("guess")).await;
+    assert_refused(result, "wrong passphrase");
+    let result = client.create_backup_target(&target_request(PASSPHRASE)).await;
+    assert_refused(result, "`nas` already uses that repository");
+    let result = client.create_backup_target(&target_request("")).await;
+    assert_refused(result, "the passphrase must have");
+}
+
+/// All servers in this process see the same files. The test therefore registers a fake server, and
+/// responds to the probe on its behalf that the file is missing.
+async fn check_unshared_directory_is_detected(fixture: &Fixture, nas: &Name) {
+    let client = &fixture.client;
     let store = &fixture.cluster.store;
     let fake_server = "127.0.0.1:1";
     store
@@ -256,21 +286,9 @@ async fn a_target_is_checked_on_every_server() {
             .await
             .unwrap();
     };
-    let (result, ()) = tokio::join!(client.check_backup_target(&nas), respond_to_probe);
+    let (result, ()) = tokio::join!(client.check_backup_target(nas), respond_to_probe);
     assert_refused(
         result,
         "is not the same directory on all control-plane machines: the server at 127.0.0.1:1",
     );
-
-    // A target whose repository has vanished reports an error, and can still be deleted.
-    std::fs::rename(
-        &fixture.repository,
-        fixture.repository.with_extension("unmounted"),
-    )
-    .unwrap();
-    let result = client
-        .list_backups(&fixture.project, &BackupFilter::default())
-        .await;
-    assert_refused(result, "no backup repository");
-    client.delete_backup_target(&nas).await.unwrap();
 }

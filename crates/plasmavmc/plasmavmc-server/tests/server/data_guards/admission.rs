@@ -42,15 +42,19 @@ fn only_a_ready_snapshot_is_rolled_back_to_or_cloned() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_is_not_released_while_unfinished_work_needs_it() {
     let fixture = StoreFixture::start().await;
-    let store = &fixture.store;
     fixture.reset().await;
+    check_source_of_unfinished_copy_is_kept(&fixture).await;
+    check_busy_vm_refuses_requests(&fixture).await;
+    check_detachment_needs_confirmation(&fixture).await;
+}
+
+async fn check_source_of_unfinished_copy_is_kept(fixture: &StoreFixture) {
     fixture.put_volume(&volume(StorageClass::Local)).await;
     let source = Subject {
         vm: None,
         volume: Some(fixture.volume().await),
     };
 
-    // A volume cannot be deleted while a copy of it is being made.
     for (case, is_refused) in [
         ("unfinished", true),
         ("failing", true),
@@ -75,8 +79,11 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
             "{case}"
         );
     }
+}
 
-    // Each state of a VM blocks a request that an idle VM admits.
+/// Each state of a VM blocks a request that an idle VM admits.
+async fn check_busy_vm_refuses_requests(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let on_hold = json!({"hold": {"id": Uuid::max(), "reason": "being restored"}});
     let being_cloned = json!({"snapshots": {"entries": [], "clones": [Uuid::max()]}});
     let clone_source = json!({"vm": Uuid::max(), "volumes": {}});
@@ -101,16 +108,49 @@ async fn disk_is_not_released_while_unfinished_work_needs_it() {
     }
     assert!(check_transferable(store, &vm(&on_hold)).await.is_err());
     check_transferable(store, &vm(&json!({}))).await.unwrap();
+}
 
-    // The volume was detached in generation 5, and no report lists it. It becomes free only after a report
-    // that has reached that generation and has a complete list of volumes.
-    for (generation, is_complete, is_free) in [(4, true, false), (5, false, false), (5, true, true)] {
+/// A detached volume that no report lists becomes free only after a report that has reached the generation
+/// of the detachment and has a complete list of volumes.
+async fn check_detachment_needs_confirmation(fixture: &StoreFixture) {
+    let store = &fixture.store;
+    let detached_in = 5;
+    struct Case {
+        generation: u64,
+        is_complete: bool,
+        is_free: bool,
+    }
+    let cases = [
+        Case {
+            generation: detached_in - 1,
+            is_complete: true,
+            is_free: false,
+        },
+        Case {
+            generation: detached_in,
+            is_complete: false,
+            is_free: false,
+        },
+        Case {
+            generation: detached_in,
+            is_complete: true,
+            is_free: true,
+        },
+    ];
+    for Case {
+        generation,
+        is_complete,
+        is_free,
+    } in cases
+    {
         fixture.reset().await;
         let mut detaching = attached_volume(StorageClass::Shared);
         detaching.volume = detaching.volume.detach().unwrap();
         let mut holder = vm(&json!({}));
         let is_detaching = true;
-        holder.volumes.push(detaching.to_vm_volume(5, is_detaching));
+        holder
+            .volumes
+            .push(detaching.to_vm_volume(detached_in, is_detaching));
         fixture.put_vm(&holder).await;
         fixture.put_volume(&detaching).await;
         let volumes = ReportedVolumes {

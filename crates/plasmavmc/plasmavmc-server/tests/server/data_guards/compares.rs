@@ -132,6 +132,14 @@ impl StoreFixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
     let fixture = StoreFixture::start().await;
+
+    check_fencing_and_ha_restart(&fixture).await;
+    check_failover(&fixture).await;
+    check_migration_start_and_abort(&fixture).await;
+    check_node_deletion(&fixture).await;
+}
+
+async fn check_fencing_and_ha_restart(fixture: &StoreFixture) {
     let store = &fixture.store;
 
     // Fencing, which declares a node dead, fails if the node returns or the leader changes.
@@ -161,10 +169,10 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
         )
     };
     fixture
-        .check_races("an HA restart", &races, read, async |(vm, to, fence)| {
+        .check_races("an HA restart", &races, read, async |(vm, to, fence_revision)| {
             let restart = FailoverMove {
                 vm: &vm,
-                fence_revision: fence,
+                fence_revision,
                 to: &to,
                 alloc: &to.alloc.value,
                 devices: WriteSet::default(),
@@ -173,7 +181,10 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
             store.move_vm(&restart).await.unwrap()
         })
         .await;
+}
 
+async fn check_failover(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let races = [volume_changes(), Race::Write(keys::node_alloc(&lost_node()))];
     fixture
         .check_write_set("a failover", &races, async || {
@@ -185,7 +196,10 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
             write_set
         })
         .await;
+}
 
+async fn check_migration_start_and_abort(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let mut races = target_changes();
     races.push(vm_changes());
     fixture
@@ -224,7 +238,10 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
             abort_migration,
         )
         .await;
+}
 
+async fn check_node_deletion(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let races = [
         keys::session(&lost_node()),
         keys::node_info(&lost_node()),
@@ -245,15 +262,25 @@ async fn vm_moves_only_if_the_records_behind_the_decision_are_unchanged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_changes_do_not_overwrite_concurrent_changes() {
     let fixture = StoreFixture::start().await;
-    let store = &fixture.store;
 
+    check_vm_change(&fixture).await;
+    check_volume_changes(&fixture).await;
+    check_volume_creation(&fixture).await;
+    check_reliance_on_lack_of_protection(&fixture).await;
+    check_purge_and_single_record_writes(&fixture).await;
+}
+
+async fn check_vm_change(fixture: &StoreFixture) {
     fixture
         .check_write_set("changing a VM", &[vm_changes()], async || {
             let vm = fixture.vm().await;
             vm_rewrite(&vm, &vm.value).unwrap()
         })
         .await;
+}
 
+async fn check_volume_changes(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let races = [
         vm_changes(),
         volume_changes(),
@@ -289,7 +316,9 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
             .unwrap()
         })
         .await;
+}
 
+async fn check_volume_creation(fixture: &StoreFixture) {
     let races = [
         volume_changes(),
         Race::Write(format!("/plasmavmc/v1/volumenames/{PROJECT}/data")),
@@ -316,7 +345,10 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
             })
             .await;
     }
+}
 
+async fn check_reliance_on_lack_of_protection(fixture: &StoreFixture) {
+    let store = &fixture.store;
     fixture
         .check_write_set(
             "relying on a volume's lack of protection",
@@ -327,7 +359,10 @@ async fn disk_changes_do_not_overwrite_concurrent_changes() {
             },
         )
         .await;
+}
 
+async fn check_purge_and_single_record_writes(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let item = trash_item(&json!({}));
     let races = [
         Race::Write(format!("/plasmavmc/v1/trash/{PROJECT}/{}", item.id)),

@@ -25,14 +25,21 @@ use super::{IMAGE, StoreFixture, VM, VOLUME, attached_volume, healthy_node, lost
 // The two values of the argument of `failover_blocker`.
 const AFTER_CRASH: bool = false;
 const AFTER_SHUTDOWN: bool = true;
+
 const NOW_MS: i64 = 0;
+const NO_ERROR: &str = "";
+const VM_EPOCH: u64 = 3;
+const MIGRATION_EPOCH: u64 = 4;
+const REPLICATED_GENERATION: u64 = 5;
+const REPLICATION_INTERVAL_S: u32 = 60;
 
 /// Returns the record fields of a VM that was replicated to the healthy node in generation 5. `disks` maps
 /// each copied disk to its storage pool, where `""` is the default pool.
 pub(super) fn replicated(disks: &Value) -> Value {
-    let mut replication = json!(Replication::new(healthy_node(), 60));
+    let mut replication = json!(Replication::new(healthy_node(), REPLICATION_INTERVAL_S));
     replication["last"] = json!({
-        "taken_at_ms": 1, "generation": 5, "request": 0, "disks": disks, "state_files": [], "sent_bytes": 0, "duration_ms": 0,
+        "taken_at_ms": 1, "generation": REPLICATED_GENERATION, "request": 0, "disks": disks,
+        "state_files": [], "sent_bytes": 0, "duration_ms": 0,
     });
     json!({"disks": {"replication": replication}})
 }
@@ -67,8 +74,16 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
     let restarts = false;
     for (case, vm, waits_after_crash) in [
         ("a scratch disk", vm(&json!({})), restarts),
-        ("a complete replica", with_local_volume(&complete, 5), restarts),
-        ("a local volume", with_local_volume(&json!({}), 5), waits),
+        (
+            "a complete replica",
+            with_local_volume(&complete, REPLICATED_GENERATION),
+            restarts,
+        ),
+        (
+            "a local volume",
+            with_local_volume(&json!({}), REPLICATED_GENERATION),
+            waits,
+        ),
         (
             "protection",
             vm(&json!({"settings": {"deletion_protection": true}})),
@@ -80,22 +95,25 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
         ("no image", vm(&json!({"image": null})), waits),
         (
             "a replica without the root disk",
-            with_local_volume(&replicated(&json!({&volume: ""})), 5),
+            with_local_volume(&replicated(&json!({&volume: ""})), REPLICATED_GENERATION),
             waits,
         ),
         (
             "a replica without the volume",
-            with_local_volume(&replicated(&json!({"root": ""})), 5),
+            with_local_volume(&replicated(&json!({"root": ""})), REPLICATED_GENERATION),
             waits,
         ),
         (
             "a replica from before the attachment",
-            with_local_volume(&complete, 6),
+            with_local_volume(&complete, REPLICATED_GENERATION + 1),
             waits,
         ),
         (
             "a replica in another pool",
-            with_local_volume(&replicated(&json!({"root": "", &volume: "ssd"})), 5),
+            with_local_volume(
+                &replicated(&json!({"root": "", &volume: "ssd"})),
+                REPLICATED_GENERATION,
+            ),
             waits,
         ),
     ] {
@@ -112,12 +130,12 @@ fn ha_does_not_restart_a_vm_elsewhere_if_data_would_be_left_behind() {
 fn vm_boots_only_from_a_replica_of_its_current_boot_disk() {
     let volume = VOLUME.to_string();
     for (disks, attached_in_generation, is_bootable) in [
-        (json!({&volume: ""}), 5, true),
+        (json!({&volume: ""}), REPLICATED_GENERATION, true),
         // The volume was attached after the replication, or was not copied.
-        (json!({&volume: ""}), 6, false),
-        (json!({}), 5, false),
+        (json!({&volume: ""}), REPLICATED_GENERATION + 1, false),
+        (json!({}), REPLICATED_GENERATION, false),
         // The root disk was converted to the volume after this replication.
-        (json!({"root": "", &volume: ""}), 5, false),
+        (json!({"root": "", &volume: ""}), REPLICATED_GENERATION, false),
     ] {
         let mut vm = with_local_volume(&replicated(&disks), attached_in_generation);
         vm.volumes[0].boot = true;
@@ -145,16 +163,59 @@ fn a_vm_on_shared_storage_waits_for_its_tpm_state_after_a_planned_shutdown() {
 fn a_replica_that_may_be_the_last_copy_is_kept() {
     let root_only = replicated(&json!({"root": ""}));
     let complete = replicated(&json!({"root": "", VOLUME.to_string(): ""}));
-    for (changes, node_alive, missing, is_dispensable) in [
-        (&complete, true, json!([]), true),
+    struct Case<'a> {
+        changes: &'a Value,
+        node_alive: bool,
+        missing: Value,
+        is_dispensable: bool,
+    }
+    let cases = [
+        Case {
+            changes: &complete,
+            node_alive: true,
+            missing: json!([]),
+            is_dispensable: true,
+        },
         // The VM's node is down, or has lost one of the VM's own files or its volume.
-        (&complete, false, json!([]), false),
-        (&complete, true, json!(["own_file"]), false),
-        (&complete, true, json!([{"volume": VOLUME}]), false),
+        Case {
+            changes: &complete,
+            node_alive: false,
+            missing: json!([]),
+            is_dispensable: false,
+        },
+        Case {
+            changes: &complete,
+            node_alive: true,
+            missing: json!(["own_file"]),
+            is_dispensable: false,
+        },
+        Case {
+            changes: &complete,
+            node_alive: true,
+            missing: json!([{"volume": VOLUME}]),
+            is_dispensable: false,
+        },
         // A lost volume does not count if the replica lacks it too.
-        (&root_only, true, json!([{"volume": VOLUME}]), true),
-        (&root_only, true, json!([{"volume": VOLUME}, "own_file"]), false),
-    ] {
+        Case {
+            changes: &root_only,
+            node_alive: true,
+            missing: json!([{"volume": VOLUME}]),
+            is_dispensable: true,
+        },
+        Case {
+            changes: &root_only,
+            node_alive: true,
+            missing: json!([{"volume": VOLUME}, "own_file"]),
+            is_dispensable: false,
+        },
+    ];
+    for Case {
+        changes,
+        node_alive,
+        missing,
+        is_dispensable,
+    } in cases
+    {
         let report = observed(&json!({"disks": {"files": [], "missing": [], "missing_disks": missing}}));
         let view = VmView {
             record: Stored {
@@ -203,6 +264,11 @@ impl StoreFixture {
 async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
     let fixture = StoreFixture::start().await;
     fixture.reset().await;
+    check_failover(&fixture).await;
+    check_migration(&fixture).await;
+}
+
+async fn check_failover(fixture: &StoreFixture) {
     fixture.put_vm_with_volume(StorageClass::Local, &json!({})).await;
     assert!(!fixture.fail_over().await, "the volume has no replica");
 
@@ -225,7 +291,7 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
         .await
         .unwrap();
     assert!(fixture.fail_over().await);
-    assert_eq!(fixture.vm().await.value.placement.epoch, 4);
+    assert_eq!(fixture.vm().await.value.placement.epoch, VM_EPOCH + 1);
     let item = fixture.store.trash(None).await.unwrap().remove(0).value;
     assert_eq!(item.reason, TrashReason::Superseded);
     assert_eq!(item.volumes.len(), 1);
@@ -241,10 +307,12 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
     );
     let is_trashed = |task: &TaskRecord| matches!(task.task, Task::Discard { trash_item, .. } if trash_item == Some(item.id));
     assert!(fixture.tasks(&lost_node()).await.iter().any(is_trashed));
+}
 
-    // A migration completes only if the target is alive and can reach the volume.
+/// A migration completes only if the target is alive and can reach the volume.
+async fn check_migration(fixture: &StoreFixture) {
     let report = MigrationReport {
-        epoch: 4,
+        epoch: MIGRATION_EPOCH,
         address: String::new(),
         handed_over: true,
         downtime_ms: 0,
@@ -280,7 +348,11 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
             is_moved,
             "{class:?}, {removed_key:?}"
         );
-        assert_eq!(after.next_epoch(), 5, "the migration's epoch is never reused");
+        assert_eq!(
+            after.next_epoch(),
+            MIGRATION_EPOCH + 1,
+            "the migration's epoch is never reused"
+        );
         assert_eq!(fixture.volume().await.value.volume.epoch > volume_epoch, is_moved);
     }
 }
@@ -288,8 +360,13 @@ async fn a_failover_or_migration_keeps_the_old_disks_and_fences_their_holder() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
     let fixture = StoreFixture::start().await;
-    let store = &fixture.store;
     fixture.reset().await;
+    check_move_confirmation(&fixture).await;
+    check_replica_confirmation(&fixture).await;
+}
+
+async fn check_move_confirmation(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let mut moving = volume(StorageClass::Local);
     let to = Location {
         node: Some(healthy_node().to_string()),
@@ -310,10 +387,10 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
 
     // A move discards its source only after a successful report from its target.
     for (node, task, error, is_moved) in [
-        (lost_node(), &current, "", false),
-        (healthy_node(), &aborted, "", false),
+        (lost_node(), &current, NO_ERROR, false),
+        (healthy_node(), &aborted, NO_ERROR, false),
         (healthy_node(), &current, "the disk is full", false),
-        (healthy_node(), &current, "", true),
+        (healthy_node(), &current, NO_ERROR, true),
     ] {
         fixture.put_volume(&moving).await;
         fixture
@@ -337,10 +414,13 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
             is_moved
         );
     }
+}
 
-    // The same holds for confirming a replica.
-    let current = Replication::new(healthy_node(), 60);
-    let former = Replication::new(healthy_node(), 60);
+/// A replica is complete only after a successful report from the target of the current replication.
+async fn check_replica_confirmation(fixture: &StoreFixture) {
+    let store = &fixture.store;
+    let current = Replication::new(healthy_node(), REPLICATION_INTERVAL_S);
+    let former = Replication::new(healthy_node(), REPLICATION_INTERVAL_S);
     let vm = vm(&json!({"disks": {"replication": current}}));
     fixture.put_vm(&vm).await;
     fixture
@@ -350,10 +430,10 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
         ])
         .await;
     for (node, replication, error, is_confirmed) in [
-        (lost_node(), &current, "", false),
-        (healthy_node(), &former, "", false),
+        (lost_node(), &current, NO_ERROR, false),
+        (healthy_node(), &former, NO_ERROR, false),
         (healthy_node(), &current, "the disk is full", false),
-        (healthy_node(), &current, "", true),
+        (healthy_node(), &current, NO_ERROR, true),
     ] {
         let report = StorageReport {
             id: replication.id.clone(),
@@ -381,11 +461,43 @@ async fn only_the_receiver_of_the_current_task_confirms_a_copy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_report_removes_only_what_was_marked_for_deletion() {
     let fixture = StoreFixture::start().await;
-    let store = &fixture.store;
 
-    // A deleted VM takes only its own, unprotected root volume with it.
-    for (is_owned_by_vm, is_protected, is_deleted) in
-        [(true, false, true), (true, true, false), (false, false, false)]
+    check_volumes_of_deleted_vm(&fixture).await;
+    check_omitted_file(&fixture).await;
+    check_snapshot_removal(&fixture).await;
+    check_image_users(&fixture).await;
+}
+
+/// A deleted VM takes only its own, unprotected root volume with it.
+async fn check_volumes_of_deleted_vm(fixture: &StoreFixture) {
+    let store = &fixture.store;
+    struct Case {
+        is_owned_by_vm: bool,
+        is_protected: bool,
+        is_deleted: bool,
+    }
+    let cases = [
+        Case {
+            is_owned_by_vm: true,
+            is_protected: false,
+            is_deleted: true,
+        },
+        Case {
+            is_owned_by_vm: true,
+            is_protected: true,
+            is_deleted: false,
+        },
+        Case {
+            is_owned_by_vm: false,
+            is_protected: false,
+            is_deleted: false,
+        },
+    ];
+    for Case {
+        is_owned_by_vm,
+        is_protected,
+        is_deleted,
+    } in cases
     {
         fixture.reset().await;
         let mut volume = attached_volume(StorageClass::Shared);
@@ -408,8 +520,11 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         );
         assert_eq!(after.trash_item, is_deleted.then(|| Uuid::max().to_string()));
     }
+}
 
-    // A file that a report omits stays in the VM's record.
+/// A file that a report omits stays in the VM's record.
+async fn check_omitted_file(fixture: &StoreFixture) {
+    let store = &fixture.store;
     fixture.put_vm(&vm(&json!({"disks": {"files": ["root"]}}))).await;
     let without_root = observed(&json!({"disks": {"files": ["efivars.fd"], "missing": []}}));
     store
@@ -420,8 +535,11 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         json!(fixture.vm().await.value.disks.files),
         json!(["efivars.fd", "root"])
     );
+}
 
-    // A snapshot is removed only if its deletion was requested, and reported in the current epoch (3).
+/// A snapshot is removed only if its deletion was requested, and reported in the current epoch.
+async fn check_snapshot_removal(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let deleted = SnapshotSeen {
         id: Uuid::nil().to_string(),
         status: SnapshotStatus::Deleted.into(),
@@ -431,7 +549,11 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         snapshots: vec![deleted],
         ..SnapshotReport::default()
     };
-    for (state, epoch, is_kept) in [("ready", 3, true), ("deleting", 2, true), ("deleting", 3, false)] {
+    for (state, epoch, is_kept) in [
+        ("ready", VM_EPOCH, true),
+        ("deleting", VM_EPOCH - 1, true),
+        ("deleting", VM_EPOCH, false),
+    ] {
         fixture.put_vm(&vm(&with_snapshot(state))).await;
         store
             .apply_snapshot_report(&lost_node(), VM, epoch, &report, NOW_MS)
@@ -445,8 +567,11 @@ async fn node_report_removes_only_what_was_marked_for_deletion() {
         );
         assert_eq!(after.check_detachable(VOLUME).is_err(), is_kept);
     }
+}
 
-    // An image is in use as a root disk, rescue disk or CD, and by a volume that is being created from it.
+/// An image is in use as a root disk, rescue disk or CD, and by a volume that is being created from it.
+async fn check_image_users(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let image = json!(vm(&json!({})).image);
     for (changes, is_used) in [
         (json!({"image": null}), false),

@@ -13,6 +13,9 @@ use serde_json::json;
 use super::copies::{observed, with_snapshot};
 use super::{MIB, StoreFixture, VM, VOLUME, healthy_node, lost_node, vm};
 
+/// The epoch in the test VM's record.
+const VM_EPOCH: u64 = 3;
+
 fn inventory_with_vm(epoch: u64) -> Holdings {
     let vm = Assignment {
         vm_id: VM.to_string(),
@@ -36,7 +39,7 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
     let fixture = StoreFixture::start().await;
     fixture.reset().await;
     let empty = Holdings::default();
-    let mut vm_and_volume = inventory_with_vm(3);
+    let mut vm_and_volume = inventory_with_vm(VM_EPOCH);
     vm_and_volume.volumes.push(HeldVolume {
         volume_id: VOLUME.to_string(),
         class: "local".to_owned(),
@@ -90,12 +93,12 @@ async fn orphan_is_recorded_and_removed_only_on_a_report_from_its_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
     let fixture = StoreFixture::start().await;
-    let mut deleted = inventory_with_vm(2);
+    let mut deleted = inventory_with_vm(VM_EPOCH - 1);
     deleted.vms[0].delete = true;
-    let mut arriving = inventory_with_vm(4);
+    let mut arriving = inventory_with_vm(VM_EPOCH + 1);
     arriving.vms[0].migrate_in = Some(MigrateIn::default());
 
-    // The VM's record is in epoch 3. Once the store is restored from a backup, an epoch can be used twice.
+    // Once the store is restored from a backup, an epoch can be used twice.
     let restored_store = true;
     let original_store = false;
     let trashed = true;
@@ -104,28 +107,28 @@ async fn only_a_superseded_vm_copy_is_evicted_to_the_trash() {
         (
             "an earlier epoch",
             healthy_node(),
-            inventory_with_vm(2),
+            inventory_with_vm(VM_EPOCH - 1),
             original_store,
             trashed,
         ),
         (
             "the same epoch",
             healthy_node(),
-            inventory_with_vm(3),
+            inventory_with_vm(VM_EPOCH),
             original_store,
             kept,
         ),
         (
             "an epoch that was reused",
             healthy_node(),
-            inventory_with_vm(3),
+            inventory_with_vm(VM_EPOCH),
             restored_store,
             trashed,
         ),
         (
             "its own node",
             lost_node(),
-            inventory_with_vm(2),
+            inventory_with_vm(VM_EPOCH - 1),
             original_store,
             kept,
         ),
@@ -177,28 +180,30 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
 
     let listed = true;
     let unlisted = false;
+    let root_exists = true;
+    let no_root = false;
     for (changes, report, is_in_inventory, has_root) in [
         // Without a report, the disk exists if the VM has run and its record has no list of files.
-        (&plain, &None, listed, false),
-        (&has_run, &None, listed, true),
-        (&failed_over, &None, listed, false),
+        (&plain, &None, listed, no_root),
+        (&has_run, &None, listed, root_exists),
+        (&failed_over, &None, listed, no_root),
         // A report that lists the files decides.
-        (&plain, &with_root, listed, true),
-        (&has_run, &without_root, listed, false),
+        (&plain, &with_root, listed, root_exists),
+        (&has_run, &without_root, listed, no_root),
         // A VM that has run has its disk, unless an HA restart on this node is still recreating it.
-        (&has_run, &running, listed, true),
-        (&has_run, &starting, listed, false),
-        (&has_run, &starting, unlisted, true),
-        (&has_run_without_ha, &starting, listed, true),
+        (&has_run, &running, listed, root_exists),
+        (&has_run, &starting, listed, no_root),
+        (&has_run, &starting, unlisted, root_exists),
+        (&has_run_without_ha, &starting, listed, root_exists),
         // A VM that never ran has a disk only if there are signs of a restore, clone or snapshot.
-        (&plain, &stopped, listed, false),
-        (&plain, &stopped, unlisted, true),
-        (&plain, &starting, unlisted, false),
-        (&new, &stopped, unlisted, false),
-        (&on_hold, &stopped, unlisted, false),
-        (&without_image, &stopped, listed, true),
-        (&layered, &stopped, listed, true),
-        (&snapshotted, &stopped, listed, true),
+        (&plain, &stopped, listed, no_root),
+        (&plain, &stopped, unlisted, root_exists),
+        (&plain, &starting, unlisted, no_root),
+        (&new, &stopped, unlisted, no_root),
+        (&on_hold, &stopped, unlisted, no_root),
+        (&without_image, &stopped, listed, root_exists),
+        (&layered, &stopped, listed, root_exists),
+        (&snapshotted, &stopped, listed, root_exists),
     ] {
         fixture.reset().await;
         fixture.put_vm(&vm(changes)).await;
@@ -206,7 +211,7 @@ async fn the_root_disk_of_an_older_vm_is_recorded_if_it_has_ever_existed() {
             fixture.put(&keys::observed(VM), &observed(report)).await;
         }
         let inventory = if is_in_inventory {
-            inventory_with_vm(3)
+            inventory_with_vm(VM_EPOCH)
         } else {
             Holdings::default()
         };
@@ -234,9 +239,10 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     store.check_all_reported().await.unwrap();
 
     // When a whole node shuts down, the other nodes count as shut down too.
+    let announced_at_ms = 0;
     for is_whole_node in [false, true] {
         store
-            .announce_shutdown(&lost_node(), "first", is_whole_node, 0)
+            .announce_shutdown(&lost_node(), "first", is_whole_node, announced_at_ms)
             .await
             .unwrap();
         assert_eq!(store.is_shut_down(&healthy_node()).await.unwrap(), is_whole_node);

@@ -21,6 +21,9 @@ use super::{
 use crate::harness::{Cluster, name};
 
 const TRASHED_AT_MS: i64 = 3000;
+
+// Expected outcomes for `assert_outcome`: success, or a part of the error message.
+const ACCEPTED: Option<&str> = None;
 const NOT_STOPPED: Option<&str> = Some("is not stopped");
 const LOSES_SNAPSHOT: Option<&str> = Some("would lose its snapshot");
 
@@ -73,12 +76,20 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     let fixture = StoreFixture::start().await;
     fixture.reset().await;
     let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS)}));
+    check_stop_must_be_confirmed(&fixture, &item).await;
+    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
+
+    check_stopped_vm_loses_nothing(&fixture, &item).await;
+    check_snapshots_around_failover(&fixture).await;
+}
+
+async fn check_stop_must_be_confirmed(fixture: &StoreFixture, item: &TrashRecord) {
     let plain = stopped_vm(&json!({}));
     let changed = stopped_vm(&json!({"power_generation": 4}));
 
     // The node must have confirmed the stop in the VM's current epoch (3) and generation (5).
     for (case, vm, report, refusal) in [
-        ("stopped", &plain, json!({}), None),
+        ("stopped", &plain, json!({}), ACCEPTED),
         ("about to start", &vm(&json!({})), json!({}), NOT_STOPPED),
         ("still running", &plain, json!({"phase": "running"}), NOT_STOPPED),
         (
@@ -96,17 +107,17 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
     ] {
         fixture.put_vm(vm).await;
         fixture.put(&keys::observed(VM), &observed(&report)).await;
-        assert_outcome(fixture.overwrite(&item).await, refusal, case);
+        assert_outcome(fixture.overwrite(item).await, refusal, case);
     }
+}
 
-    fixture.put(&keys::observed(VM), &observed(&json!({}))).await;
-
-    // Even a stopped VM is not overwritten if that would lose data, or if its disk has moved.
+/// Even a stopped VM is not overwritten if that would lose data, or if its disk has moved.
+async fn check_stopped_vm_loses_nothing(fixture: &StoreFixture, item: &TrashRecord) {
     let protected = stopped_vm(&json!({"settings": {"deletion_protection": true}}));
     let only_replica = stopped_vm(&replicated(&json!({"root": ""})));
-    let mut migrated = plain.clone();
+    let mut migrated = stopped_vm(&json!({}));
     migrated.placement.node = healthy_node();
-    let mut converted = plain.clone();
+    let mut converted = stopped_vm(&json!({}));
     converted
         .volumes
         .push(attached_volume(StorageClass::Shared).new_attachment(1));
@@ -124,7 +135,11 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
             converted,
             Some("has moved to other storage"),
         ),
-        ("an older snapshot", vm_with_snapshot_at(TRASHED_AT_MS - 1), None),
+        (
+            "an older snapshot",
+            vm_with_snapshot_at(TRASHED_AT_MS - 1),
+            ACCEPTED,
+        ),
         (
             "a newer snapshot",
             vm_with_snapshot_at(TRASHED_AT_MS + 1),
@@ -132,18 +147,20 @@ async fn only_a_stopped_vm_that_loses_nothing_else_is_overwritten() {
         ),
     ] {
         fixture.put_vm(&vm).await;
-        assert_outcome(fixture.overwrite(&item).await, refusal, case);
+        assert_outcome(fixture.overwrite(item).await, refusal, case);
     }
+}
 
-    // The VM failed over at 2000 ms. The disks that it left behind (`superseded`) contain only the earlier
-    // snapshots. Disks that were trashed since (`replaced`) contain only the later ones.
-    let failover =
-        json!({"replica": "", "volumes": [], "from": healthy_node(), "at_ms": 2000, "replica_age_s": 0});
+/// The disks that a failover left behind (`superseded`) contain only the earlier
+/// snapshots. Disks that were trashed since (`replaced`) contain only the later ones.
+async fn check_snapshots_around_failover(fixture: &StoreFixture) {
+    let failover_ms = 2000;
+    let failover = json!({"replica": "", "volumes": [], "from": healthy_node(), "at_ms": failover_ms, "replica_age_s": 0});
     for (reason, snapshot_at_ms, refusal) in [
-        ("replaced", 1999, LOSES_SNAPSHOT),
-        ("replaced", 2001, None),
-        ("superseded", 1999, None),
-        ("superseded", 2001, LOSES_SNAPSHOT),
+        ("replaced", failover_ms - 1, LOSES_SNAPSHOT),
+        ("replaced", failover_ms + 1, ACCEPTED),
+        ("superseded", failover_ms - 1, ACCEPTED),
+        ("superseded", failover_ms + 1, LOSES_SNAPSHOT),
     ] {
         let item = trash_item(&json!({"id": id_at(TRASHED_AT_MS), "reason": reason}));
         let mut vm = vm_with_snapshot_at(snapshot_at_ms);
@@ -161,7 +178,7 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
         |class| trash_item(&json!({"id": id_at(TRASHED_AT_MS), "vm": null, "volumes": [volume(class)]}));
     let item = item_for_class(StorageClass::Local);
     for (case, refusal) in [
-        ("idle", None),
+        ("idle", ACCEPTED),
         ("protected", Some("has deletion protection")),
         ("deleting", Some("no longer exists")),
         ("moved", Some("the data is in")),
@@ -193,7 +210,7 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
             vm(&json!({})),
             NOT_STOPPED,
         ),
-        ("an older snapshot", StorageClass::Local, older.clone(), None),
+        ("an older snapshot", StorageClass::Local, older.clone(), ACCEPTED),
         ("a newer snapshot", StorageClass::Local, newer, LOSES_SNAPSHOT),
         ("a snapshot in Ceph", StorageClass::Rbd, older, LOSES_SNAPSHOT),
     ] {
@@ -208,6 +225,12 @@ async fn only_an_idle_unprotected_volume_in_its_original_location_is_overwritten
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
     let fixture = StoreFixture::start().await;
+    check_id_reuse(&fixture).await;
+    check_boot_volume_reuse(&fixture).await;
+    check_conflicting_address(&fixture).await;
+}
+
+async fn check_id_reuse(fixture: &StoreFixture) {
     let vm_item = trash_item(&json!({"parts": []}));
     let volume_item = trash_item(&json!({"parts": [], "vm": null, "volumes": [volume(StorageClass::Local)]}));
 
@@ -226,8 +249,10 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
         let id = fixture.restore(&volume_item, Some("copy")).await.unwrap();
         assert_eq!(id == *VOLUME.as_uuid(), case == "gone", "{case}");
     }
+}
 
-    // A restored VM gets its boot volume back only if that is free.
+/// A restored VM gets its boot volume back only if that is free.
+async fn check_boot_volume_reuse(fixture: &StoreFixture) {
     fixture.reset().await;
     let mut trashed_vm = vm(&json!({}));
     trashed_vm
@@ -267,9 +292,11 @@ async fn a_restore_takes_no_id_volume_or_address_that_is_in_use() {
             );
         }
     }
+}
 
-    // Releasing a VM frees the address in its record, so an orphan whose address conflicts must be stored
-    // without one.
+/// Releasing a VM frees the address in its record, so an orphan whose address conflicts must be stored
+/// without one.
+async fn check_conflicting_address(fixture: &StoreFixture) {
     for conflict in [false, true] {
         fixture.reset().await;
         let orphan = OrphanVm {

@@ -22,6 +22,7 @@ use super::{
 use crate::harness::name;
 
 const NOW_MS: i64 = 0;
+const REPLICATION_INTERVAL_S: u32 = 60;
 const STUCK_TIMEOUT_MS: i64 = 60_000;
 const FUTURE_VERSION_RECORD: &str = r#"{"version": 99}"#;
 
@@ -44,6 +45,14 @@ impl StoreFixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sweep_frees_only_resources_known_to_have_no_owner() {
     let fixture = StoreFixture::start().await;
+    check_address_and_capacity(&fixture).await;
+    check_unreadable_dns_record(&fixture).await;
+    check_deleted_vm(&fixture).await;
+    check_assignments(&fixture).await;
+    check_replica_tasks(&fixture).await;
+}
+
+async fn check_address_and_capacity(fixture: &StoreFixture) {
     let store = &fixture.store;
     let web = vm(&json!({}));
     let vm_key = keys::vm(PROJECT, VM);
@@ -78,25 +87,35 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         let claims = fixture.node(&lost_node()).await.alloc.value.alloc;
         assert_eq!(claims.claim_of(VM).is_some(), is_kept, "{case}");
     }
+}
 
-    // An unreadable DNS record is kept.
+/// An unreadable DNS record is kept.
+async fn check_unreadable_dns_record(fixture: &StoreFixture) {
     fixture.reset().await;
     let foreign_name = format!("{}default/web", names::PREFIX);
     fixture.put_text(&foreign_name, "unreadable").await;
     fixture.sweep().await;
     assert!(fixture.has_key(&foreign_name).await);
+}
 
-    // A deleted VM is released only if it was reported gone in its current placement epoch, which is 3.
+/// A deleted VM is released only if it was reported gone in its current placement epoch.
+async fn check_deleted_vm(fixture: &StoreFixture) {
+    let vm_key = keys::vm(PROJECT, VM);
     fixture.reset().await;
     fixture.put_vm(&vm(&json!({"desired": "deleted"}))).await;
-    for (epoch, is_kept) in [(2, true), (3, false)] {
+    let current_epoch = 3;
+    for (epoch, is_kept) in [(current_epoch - 1, true), (current_epoch, false)] {
         let gone = observed(&json!({"phase": "gone", "epoch": epoch}));
         fixture.put(&keys::observed(VM), &gone).await;
         fixture.sweep().await;
         assert_eq!(fixture.has_key(&vm_key).await, is_kept, "gone in epoch {epoch}");
     }
+}
 
-    // The target of a migration keeps its assignment; an unrelated node does not.
+/// The target of a migration keeps its assignment; an unrelated node does not.
+async fn check_assignments(fixture: &StoreFixture) {
+    let store = &fixture.store;
+    let web = vm(&json!({}));
     fixture.reset().await;
     fixture.put_text(&keys::session(&lost_node()), "{}").await;
     fixture.put_vm(&vm(&json!({"migration": migration()}))).await;
@@ -117,11 +136,15 @@ async fn sweep_frees_only_resources_known_to_have_no_owner() {
         fixture.sweep().await;
         assert_eq!(fixture.has_key(&key).await, has_vm, "{node}");
     }
+}
 
-    // The task that deletes a replica remains until it is done or its node is removed.
+/// The task that deletes a replica remains until it is done or its node is removed.
+async fn check_replica_tasks(fixture: &StoreFixture) {
+    let store = &fixture.store;
+    let web = vm(&json!({}));
     fixture.reset().await;
-    let replica = Replication::new(lost_node(), 60);
-    let obsolete = Replication::new(lost_node(), 60);
+    let replica = Replication::new(lost_node(), REPLICATION_INTERVAL_S);
+    let obsolete = Replication::new(lost_node(), REPLICATION_INTERVAL_S);
     fixture
         .write(vec![
             replica.keep_replica_op(&web).unwrap(),
@@ -197,7 +220,11 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         );
     }
 
-    // A replica has a claim unless its node is down while the VM's node is up.
+    check_replica_claims(&fixture).await;
+}
+
+/// A replica has a claim unless its node is down while the VM's node is up.
+async fn check_replica_claims(fixture: &StoreFixture) {
     for (source, replica, is_claimed) in [
         (name("also-healthy"), healthy_node(), true),
         (name("also-lost"), lost_node(), true),
@@ -207,7 +234,7 @@ async fn every_copy_that_may_be_needed_has_a_claim_on_its_node() {
         fixture
             .put_text(&keys::session(&name("also-healthy")), "{}")
             .await;
-        let replication = Replication::new(replica.clone(), 60);
+        let replication = Replication::new(replica.clone(), REPLICATION_INTERVAL_S);
         let mut replicated = vm(&json!({"disks": {"replication": replication}}));
         replicated.placement.node = source.clone();
         fixture.put_vm(&replicated).await;
@@ -252,7 +279,12 @@ async fn unreadable_record_is_not_treated_as_absent() {
         .await;
     assert!(store.images().await.is_err());
 
-    // A node whose fencing record is unreadable cannot be fenced.
+    check_unreadable_fencing_record(&fixture).await;
+}
+
+/// A node whose fencing record is unreadable cannot be fenced.
+async fn check_unreadable_fencing_record(fixture: &StoreFixture) {
+    let store = &fixture.store;
     let key = guard::record_key(lost_node().as_str());
     for (version, is_readable) in [(99, false), (1, true)] {
         let record = json!({"version": version, "node": lost_node(), "boot_id": "", "incarnation": ""});
@@ -276,20 +308,21 @@ async fn a_deferred_deletion_spares_a_security_group_that_is_used_or_newer() {
     let web = name("web");
     let key = keys::security_group(PROJECT, &web);
 
+    let created_at_ms = 5;
     // Every group built here has a rule that refers to the group `web`.
     let group = |group_name: &str| SecurityGroupRecord {
         version: 1,
         name: name(group_name),
         rules: default_rules(&web).into_iter().collect(),
-        created_at_ms: 5,
+        created_at_ms,
     };
     for case in ["unused", "created again", "has a VM", "named by a rule"] {
         fixture.reset().await;
-        let marker = DeferredDeletion::new(Some(PROJECT), &web, 5);
+        let marker = DeferredDeletion::new(Some(PROJECT), &web, created_at_ms);
         fixture.write(vec![marker.write(SECURITY_GROUPS).unwrap()]).await;
         let mut marked = group("web");
         match case {
-            "created again" => marked.created_at_ms = 6,
+            "created again" => marked.created_at_ms = created_at_ms + 1,
             "has a VM" => fixture.put_vm(&vm(&json!({"security_groups": [web]}))).await,
             "named by a rule" => {
                 fixture

@@ -11,12 +11,14 @@ use plasmavmc_store::keys;
 use plasmavmc_store::time::now_ms;
 use plasmavmc_store::trash::TrashItemState;
 use plasmavmc_store::vm::migration;
-use serde_json::json;
+use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::{LEADER, PROJECT, StoreFixture, VM, healthy_node, leader_guard, lost_node, trash_item, vm};
 
 pub(super) const RETENTION_MS: i64 = 3_600_000;
+/// An item with this much time left does not expire during a test.
+const EXPIRY_MARGIN_MS: i64 = 300_000;
 
 /// Returns a UUIDv7 with this timestamp, for use as an item id.
 pub(super) fn id_at(time_ms: i64) -> Uuid {
@@ -62,11 +64,20 @@ impl StoreFixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
     let fixture = StoreFixture::start().await;
+    check_expiry(&fixture).await;
+    check_former_leader_expires_nothing(&fixture).await;
+    check_purge_order_recipient(&fixture).await;
+}
+
+async fn check_expiry(fixture: &StoreFixture) {
     // An item is created at time 0, long before the retention period, unless the row says otherwise.
     for (changes, expires) in [
         (json!({"created_at_ms": now_ms() - RETENTION_MS}), true),
         (json!({"reason": "replaced"}), true),
-        (json!({"created_at_ms": now_ms() - RETENTION_MS + 300_000}), false),
+        (
+            json!({"created_at_ms": now_ms() - RETENTION_MS + EXPIRY_MARGIN_MS}),
+            false,
+        ),
         // The disks that a failover left behind never expire.
         (json!({"reason": "superseded"}), false),
         (json!({"state": {"restoring": {"at_ms": now_ms()}}}), false),
@@ -94,7 +105,9 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
         };
         assert_eq!(fixture.trash_states().await, [expected], "{changes}");
     }
+}
 
+async fn check_former_leader_expires_nothing(fixture: &StoreFixture) {
     fixture
         .write(vec![trash_item(&json!({})).put().unwrap(), Op::delete(LEADER)])
         .await;
@@ -108,8 +121,10 @@ async fn only_items_that_have_expired_or_were_purged_are_destroyed() {
         [TrashItemState::Retained],
         "a former leader"
     );
+}
 
-    // A purge order goes only to the node and the storage class that hold the item.
+/// A purge order goes only to the node and the storage class that hold the item.
+async fn check_purge_order_recipient(fixture: &StoreFixture) {
     let item = trash_item(&json!({"state": "purging"}));
     let entry = [item.entry(VM.as_uuid())];
     fixture.write(vec![item.put().unwrap()]).await;
@@ -147,36 +162,70 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
     let fixture = StoreFixture::start().await;
     let entry = |item: Uuid, reason: &str| format!("{item}.{}.{reason}", VM.as_uuid());
     let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
-    let recent_id = id_at(now_ms() - RETENTION_MS + 300_000);
+    let recent_id = id_at(now_ms() - RETENTION_MS + EXPIRY_MARGIN_MS);
     let restoring =
         json!({"disks": {"restore": {"entry": entry(expired_id, "deleted"), "replaced_item": ""}}});
-    // `owner` holds the fields of the entry's VM, if it exists. `item_count` counts the new items.
-    for (case, entry, owner, is_purged, item_count) in [
-        ("old", entry(expired_id, "deleted"), None, true, 0),
-        ("young", entry(recent_id, "deleted"), None, false, 0),
-        ("superseded", entry(expired_id, "superseded"), None, false, 0),
-        (
-            "of a known VM",
-            entry(expired_id, "replaced"),
-            Some(json!({})),
-            false,
-            1,
-        ),
-        (
-            "being restored",
-            entry(expired_id, "deleted"),
-            Some(restoring),
-            false,
-            0,
-        ),
-        (
-            "being deleted",
-            entry(expired_id, "deleted"),
-            Some(json!({"disks": {"trash_item": expired_id}})),
-            false,
-            0,
-        ),
-    ] {
+
+    struct Case {
+        case: &'static str,
+        entry: String,
+        /// The fields of the entry's VM, if it exists.
+        owner: Option<Value>,
+        is_purged: bool,
+        new_items: usize,
+    }
+    let cases = [
+        Case {
+            case: "old",
+            entry: entry(expired_id, "deleted"),
+            owner: None,
+            is_purged: true,
+            new_items: 0,
+        },
+        Case {
+            case: "young",
+            entry: entry(recent_id, "deleted"),
+            owner: None,
+            is_purged: false,
+            new_items: 0,
+        },
+        Case {
+            case: "superseded",
+            entry: entry(expired_id, "superseded"),
+            owner: None,
+            is_purged: false,
+            new_items: 0,
+        },
+        Case {
+            case: "of a known VM",
+            entry: entry(expired_id, "replaced"),
+            owner: Some(json!({})),
+            is_purged: false,
+            new_items: 1,
+        },
+        Case {
+            case: "being restored",
+            entry: entry(expired_id, "deleted"),
+            owner: Some(restoring),
+            is_purged: false,
+            new_items: 0,
+        },
+        Case {
+            case: "being deleted",
+            entry: entry(expired_id, "deleted"),
+            owner: Some(json!({"disks": {"trash_item": expired_id}})),
+            is_purged: false,
+            new_items: 0,
+        },
+    ];
+    for Case {
+        case,
+        entry,
+        owner,
+        is_purged,
+        new_items,
+    } in cases
+    {
         fixture.reset().await;
         if let Some(changes) = owner {
             fixture.put_vm(&vm(&changes)).await;
@@ -190,11 +239,15 @@ async fn unrecorded_entry_is_destroyed_only_if_it_is_expired_and_unowned() {
         );
         assert_eq!(
             fixture.store.trash(Some(PROJECT)).await.unwrap().len(),
-            item_count,
+            new_items,
             "{case}"
         );
     }
 
+    check_entry_of_unexpired_item_is_kept(&fixture, expired_id).await;
+}
+
+async fn check_entry_of_unexpired_item_is_kept(fixture: &StoreFixture, expired_id: Uuid) {
     fixture.reset().await;
     let item = trash_item(&json!({"id": expired_id, "created_at_ms": now_ms()}));
     fixture.write(vec![item.put().unwrap()]).await;

@@ -9,7 +9,7 @@ use plasmavmc_client::agent::{Purge, TrashEntry, TrashReport};
 use plasmavmc_core::{StorageClass, TrashSource};
 use plasmavmc_store::keys;
 use plasmavmc_store::time::now_ms;
-use plasmavmc_store::trash::TrashItemState;
+use plasmavmc_store::trash::{TrashItemState, TrashRecord};
 use plasmavmc_store::vm::snapshot;
 use serde_json::json;
 use uuid::Uuid;
@@ -44,9 +44,15 @@ impl StoreFixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
     let fixture = StoreFixture::start().await;
-    let store = &fixture.store;
     fixture.reset().await;
     let mut item = trash_item(&json!({"created_at_ms": now_ms()}));
+    check_reports_that_remove_item(&fixture, &mut item).await;
+    check_missing_entry(&fixture, &mut item).await;
+    check_removed_node(&fixture, &mut item).await;
+    check_project_purge(&fixture, &mut item).await;
+}
+
+async fn check_reports_that_remove_item(fixture: &StoreFixture, item: &mut TrashRecord) {
     let entry = item.entry(VM.as_uuid());
     let empty = TrashReport::default();
     let listed = report_with_entry(&entry);
@@ -55,17 +61,19 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
         ..TrashReport::default()
     };
     let restoring = TrashItemState::Restoring { at_ms: now_ms() };
+    let kept = true;
+    let removed = false;
     for (state, node, report, is_kept) in [
-        (TrashItemState::Retained, lost_node(), &empty, true),
-        (TrashItemState::Retained, lost_node(), &purged, true),
+        (TrashItemState::Retained, lost_node(), &empty, kept),
+        (TrashItemState::Retained, lost_node(), &purged, kept),
         // A purge ends when the item's own node confirms it.
-        (TrashItemState::Purging, lost_node(), &empty, true),
-        (TrashItemState::Purging, healthy_node(), &purged, true),
-        (TrashItemState::Purging, lost_node(), &purged, false),
+        (TrashItemState::Purging, lost_node(), &empty, kept),
+        (TrashItemState::Purging, healthy_node(), &purged, kept),
+        (TrashItemState::Purging, lost_node(), &purged, removed),
         // A restore ends when the item's own node no longer lists the entry.
-        (restoring, lost_node(), &listed, true),
-        (restoring, healthy_node(), &empty, true),
-        (restoring, lost_node(), &empty, false),
+        (restoring, lost_node(), &listed, kept),
+        (restoring, healthy_node(), &empty, kept),
+        (restoring, lost_node(), &empty, removed),
     ] {
         item.state = state;
         fixture.write(vec![item.put().unwrap()]).await;
@@ -77,9 +85,14 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
             "{state:?}, {node}, {report:?}"
         );
     }
+}
 
-    // An entry that has vanished must not be restored as an empty disk. The reports are sent in order: the
-    // entry of a deletion counts as missing only after it has been listed once.
+/// An entry that has vanished must not be restored as an empty disk. The reports are sent in order: the
+/// entry of a deletion counts as missing only after it has been listed once.
+async fn check_missing_entry(fixture: &StoreFixture, item: &mut TrashRecord) {
+    let store = &fixture.store;
+    let empty = TrashReport::default();
+    let listed = report_with_entry(&item.entry(VM.as_uuid()));
     item.state = TrashItemState::Retained;
     fixture.write(vec![item.put().unwrap()]).await;
     for (report, is_missing) in [
@@ -98,13 +111,39 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
             .missing_entry()
             .is_some()
     );
+}
 
-    // A removed node can no longer confirm a purge, so its purged items are dropped.
-    for (state, is_node_removed, is_kept) in [
-        (TrashItemState::Purging, false, true),
-        (TrashItemState::Retained, true, true),
-        (TrashItemState::Purging, true, false),
-    ] {
+/// A removed node can no longer confirm a purge, so its purged items are dropped.
+async fn check_removed_node(fixture: &StoreFixture, item: &mut TrashRecord) {
+    let store = &fixture.store;
+    struct Case {
+        state: TrashItemState,
+        is_node_removed: bool,
+        is_kept: bool,
+    }
+    let cases = [
+        Case {
+            state: TrashItemState::Purging,
+            is_node_removed: false,
+            is_kept: true,
+        },
+        Case {
+            state: TrashItemState::Retained,
+            is_node_removed: true,
+            is_kept: true,
+        },
+        Case {
+            state: TrashItemState::Purging,
+            is_node_removed: true,
+            is_kept: false,
+        },
+    ];
+    for Case {
+        state,
+        is_node_removed,
+        is_kept,
+    } in cases
+    {
         fixture.reset().await;
         item.state = state;
         let mut writes = vec![item.put().unwrap()];
@@ -120,8 +159,11 @@ async fn item_is_removed_only_after_its_node_has_purged_or_restored_it() {
             "{state:?}, removed: {is_node_removed}"
         );
     }
+}
 
-    // Purging a project leaves the trash of other projects alone.
+/// Purging a project leaves the trash of other projects alone.
+async fn check_project_purge(fixture: &StoreFixture, item: &mut TrashRecord) {
+    let store = &fixture.store;
     let foreign = trash_item(&json!({"project_id": OTHER_PROJECT, "id": Uuid::max()}));
     item.state = TrashItemState::Retained;
     fixture
@@ -198,12 +240,12 @@ async fn a_purge_spares_the_snapshots_of_a_vm_that_may_still_exist() {
 async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
     let fixture = StoreFixture::start().await;
     let store = &fixture.store;
-    let old = id_at(now_ms() - RETENTION_MS - 1000);
-    let entry = format!("{old}.{}.replaced", VOLUME.as_uuid());
+    let expired_id = id_at(now_ms() - RETENTION_MS - 1000);
+    let entry = format!("{expired_id}.{}.replaced", VOLUME.as_uuid());
     let report = report_with_entry(&entry);
     let known_volume = volume(StorageClass::Local);
     let mut deleting = known_volume.clone();
-    deleting.volume.trash_item = Some(old.to_string());
+    deleting.volume.trash_item = Some(expired_id.to_string());
     let mut restoring = known_volume.clone();
     restoring.volume.restore = Some(Box::new(TrashSource {
         entry,
@@ -216,7 +258,9 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
         1,
         "an entry without an owner is purged"
     );
-    for (owner, item_count) in [(&known_volume, 1), (&deleting, 0), (&restoring, 0)] {
+    // Only an entry that no deletion or restore accounts for gets a new item.
+    for (owner, gets_item) in [(&known_volume, true), (&deleting, false), (&restoring, false)] {
+        let item_count = usize::from(gets_item);
         fixture.reset().await;
         fixture.put_volume(owner).await;
         assert!(
@@ -234,15 +278,15 @@ async fn an_unrecorded_entry_of_a_known_volume_is_kept_for_its_project() {
     for (project, volume_count) in [(PROJECT, 1), (OTHER_PROJECT, 0)] {
         fixture.reset().await;
         fixture.put_volume(&known_volume).await;
-        let item = trash_item(&json!({"id": old, "project_id": project, "created_at_ms": now_ms()}));
+        let item = trash_item(&json!({"id": expired_id, "project_id": project, "created_at_ms": now_ms()}));
         fixture.write(vec![item.put().unwrap()]).await;
         fixture.report_trash(&lost_node(), &report).await;
-        let stored = store.trash_item(project, old).await.unwrap().unwrap();
+        let stored = store.trash_item(project, expired_id).await.unwrap().unwrap();
         assert_eq!(stored.value.volumes.len(), volume_count, "{project}");
     }
 
     // An item is not in the trash until the deletion of its volume has finished.
-    let item = trash_item(&json!({"id": old, "volumes": [known_volume]}));
+    let item = trash_item(&json!({"id": expired_id, "volumes": [known_volume]}));
     for (current, is_in_trash) in [(&known_volume, true), (&deleting, false)] {
         fixture.put_volume(current).await;
         assert_eq!(store.is_in_trash(&item).await.unwrap(), is_in_trash);
