@@ -221,6 +221,8 @@ fn merges_use_minimal_space_and_respect_the_reserve() -> Result<()> {
 }
 
 fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()> {
+    const BYTES_PER_TABLE: u64 = 512 << 20;
+    const CLUSTER_BYTES: u64 = 64 << 10;
     run(
         platform,
         &[
@@ -233,9 +235,13 @@ fn a_backup_of_many_layers_takes_little_memory(platform: &Platform) -> Result<()
     let file = volume_file(platform, "huge")?;
     for day in 1..=4_u64 {
         // Touch one cluster in each L2 table, which allocates 32 MiB of tables.
-        // A table maps 512 MiB (1 << 29), and a cluster is 64 KiB (1 << 16).
         let writes: Vec<_> = (0..512_u64)
-            .map(|table| format!("write -q -z {} 64k", (table << 29) + (day << 16)))
+            .map(|table| {
+                format!(
+                    "write -q -z {} 64k",
+                    table * BYTES_PER_TABLE + day * CLUSTER_BYTES
+                )
+            })
             .collect();
         qemu_io(&file, "-t unsafe", &writes.join("\n"))?;
         if day == 4 {

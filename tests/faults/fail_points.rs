@@ -18,21 +18,29 @@ pub(super) const SERVER: &str = "plasmavmc";
 /// Pairs of a service and the fail point at which it crashes.
 type FailPoints = &'static [(&'static str, &'static str)];
 
-/// For each cycle, the fail points of a creation and those of the following deletion.
-const CYCLES: [(FailPoints, FailPoints); 4] = [
-    (
-        &[(SERVER, "create.written"), (AGENT, "agent.start.journaled")],
-        &[(AGENT, "agent.delete.ended"), (SERVER, "release.decided")],
-    ),
-    (&[(AGENT, "agent.start.image")], &[(AGENT, "agent.delete.files")]),
-    (
-        &[(AGENT, "agent.start.network")],
-        &[(AGENT, "agent.delete.network")],
-    ),
-    (
-        &[(AGENT, "agent.start.started")],
-        &[(AGENT, "agent.delete.noted")],
-    ),
+/// The crashes during the creation of one VM, and during its deletion.
+struct Cycle {
+    creation: FailPoints,
+    deletion: FailPoints,
+}
+
+const CYCLES: [Cycle; 4] = [
+    Cycle {
+        creation: &[(SERVER, "create.written"), (AGENT, "agent.start.journaled")],
+        deletion: &[(AGENT, "agent.delete.ended"), (SERVER, "release.decided")],
+    },
+    Cycle {
+        creation: &[(AGENT, "agent.start.image")],
+        deletion: &[(AGENT, "agent.delete.files")],
+    },
+    Cycle {
+        creation: &[(AGENT, "agent.start.network")],
+        deletion: &[(AGENT, "agent.delete.network")],
+    },
+    Cycle {
+        creation: &[(AGENT, "agent.start.started")],
+        deletion: &[(AGENT, "agent.delete.noted")],
+    },
 ];
 
 #[test]
@@ -46,7 +54,7 @@ fn crashes_at_fail_points_neither_duplicate_nor_leak_vms() -> Result<()> {
         platform.up("--no-first-vm --nodes 1")?;
         let baseline = leaks::VmResources::capture(platform)?;
         let mut ids = vec![];
-        for (number, (creation, deletion)) in CYCLES.into_iter().enumerate() {
+        for (number, Cycle { creation, deletion }) in CYCLES.into_iter().enumerate() {
             ids.push(
                 create_through_crashes(platform, number, creation)
                     .with_context(|| format!("{creation:?}"))?,

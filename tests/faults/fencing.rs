@@ -289,20 +289,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
     // Data that was written before the partition must be on both the root disk and the volume.
     verify_marks(platform, run, &mut observer).context("after the failover")?;
 
-    // When the partition heals, the old node must not start the guest again.
-    proxy.set_cut(false);
-    wait::until_ok("the node is healthy again", 60, || {
-        observer.sample();
-        let status = platform.hearth("status --local").ok()?;
-        status.expect_text(&["guard-node01"])?;
-        ensure!(!status.stdout.contains("fenced"), "{status}");
-        Ok(())
-    })?;
-    let healed_at = Instant::now();
-    while healed_at.elapsed() < Duration::from_secs(5) {
-        observer.sample();
-        Observer::pause();
-    }
+    heal_partition(platform, proxy, &mut observer)?;
     println!(
         "run {run}: ended {:.1} s after the cut, elsewhere after {:.1} s; {} samples, at most {} at once",
         stopped_after.unwrap_or_default().as_secs_f64(),
@@ -316,6 +303,28 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
         observer.max_concurrent
     );
 
+    delete_vm_and_volume(platform, &data)
+}
+
+/// When the partition heals, the old node must not start the guest again.
+fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Observer<'_>) -> Result<()> {
+    proxy.set_cut(false);
+    wait::until_ok("the node is healthy again", 60, || {
+        observer.sample();
+        let status = platform.hearth("status --local").ok()?;
+        status.expect_text(&["guard-node01"])?;
+        ensure!(!status.stdout.contains("fenced"), "{status}");
+        Ok(())
+    })?;
+    let healed_at = Instant::now();
+    while healed_at.elapsed() < Duration::from_secs(5) {
+        observer.sample();
+        Observer::pause();
+    }
+    Ok(())
+}
+
+fn delete_vm_and_volume(platform: &Platform, data: &str) -> Result<()> {
     platform.hearth("vm delete web --wait").ok()?;
     wait::until_ok("the VM's root disk is deleted", 30, || {
         ensure!(

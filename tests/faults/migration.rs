@@ -178,7 +178,51 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         .to_owned();
     let target = if source == "node01" { "node02" } else { "node01" };
 
-    // Arm the fail points, and run the migration until it ends either way.
+    let armed = arm_fail_points(platform, points, &source, target)?;
+    let kills_qemu = points.iter().any(|(victim, _)| *victim == Victim::Guest);
+    let command = format!("--idempotency-key go-{id}-{number} vm migrate web --to {target}");
+    if kills_qemu {
+        let old_pid = platform.guest_pid(id)?;
+        platform.hearth(&command).ok()?;
+        wait::until_ok("the target QEMU has started", 60, || {
+            ensure!(platform.guests().len() == 2, "not yet");
+            Ok(())
+        })?;
+        send_signal(old_pid, Signal::SIGKILL);
+    } else {
+        retry_transient(|| platform.hearth(&command), |_| false)?;
+    }
+    let operation = wait_until_migration_ends(platform)?;
+    println!(
+        "{number}: {source} to {target}, {points:?}: {} {}{}",
+        operation["state"], operation["detail"], operation["error"]
+    );
+    for file in &armed {
+        ensure!(!file.exists(), "not reached: {}", file.display());
+    }
+
+    // Exactly one copy runs, on the node that the operation's result implies.
+    let node = wait_for_node_of_only_copy(platform)?;
+    let has_moved = node == target;
+    ensure!(
+        has_moved == (operation["state"] == "done"),
+        "the VM is on {node}: {operation}"
+    );
+    ensure!(
+        has_moved || !points.is_empty(),
+        "the migration failed without a fault: {operation}"
+    );
+
+    check_guest_survived(platform, &before, kills_qemu)
+}
+
+/// Returns the files that arm `points`. A service deletes its file when it reaches the fail point.
+fn arm_fail_points(
+    platform: &Platform,
+    points: &[(Victim, &str)],
+    source: &str,
+    target: &str,
+) -> Result<Vec<PathBuf>> {
     let armed: Vec<PathBuf> = points
         .iter()
         .filter_map(|(victim, point)| {
@@ -194,19 +238,10 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
     for file in &armed {
         fs::write(file, "")?;
     }
-    let kills_qemu = points.iter().any(|(victim, _)| *victim == Victim::Guest);
-    let command = format!("--idempotency-key go-{id}-{number} vm migrate web --to {target}");
-    if kills_qemu {
-        let old_pid = platform.guest_pid(id)?;
-        platform.hearth(&command).ok()?;
-        wait::until_ok("the target QEMU has started", 60, || {
-            ensure!(platform.guests().len() == 2, "not yet");
-            Ok(())
-        })?;
-        send_signal(old_pid, Signal::SIGKILL);
-    } else {
-        retry_transient(|| platform.hearth(&command), |_| false)?;
-    }
+    Ok(armed)
+}
+
+fn wait_until_migration_ends(platform: &Platform) -> Result<serde_json::Value> {
     let operation = wait::until("the migration has ended", 120, || {
         // The server may be down at this moment.
         let Ok(operations) = platform.json("op list --vm web") else {
@@ -216,15 +251,10 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
         let last = operations.into_iter().rfind(|entry| entry["kind"] == "migrate");
         Ok(last.filter(|entry| entry["state"] == "done" || entry["state"] == "failed"))
     })?;
-    println!(
-        "{number}: {source} to {target}, {points:?}: {} {}{}",
-        operation["state"], operation["detail"], operation["error"]
-    );
-    for file in &armed {
-        ensure!(!file.exists(), "not reached: {}", file.display());
-    }
+    Ok(operation)
+}
 
-    // Exactly one copy runs, on the node that the operation's result implies.
+fn wait_for_node_of_only_copy(platform: &Platform) -> Result<String> {
     let node = wait::until("one copy is left", 90, || {
         let Ok(vm) = platform.vm("web") else {
             return Ok(None);
@@ -237,17 +267,7 @@ fn migrate(platform: &Platform, id: &str, number: usize, points: &[(Victim, &str
             .any(|(_, line)| line.contains(&format!("agent-{node}/")));
         Ok((vm["state"] == "running" && is_only_copy && is_on_node).then_some(node))
     })?;
-    let has_moved = node == target;
-    ensure!(
-        has_moved == (operation["state"] == "done"),
-        "the VM is on {node}: {operation}"
-    );
-    ensure!(
-        has_moved || !points.is_empty(),
-        "the migration failed without a fault: {operation}"
-    );
-
-    check_guest_survived(platform, &before, kills_qemu)
+    Ok(node)
 }
 
 /// Checks that the guest is reachable after a migration, and has lost no write.

@@ -11,6 +11,12 @@ use hearth_tests::wait::until;
 use hearth_tests::{Platform, backup_target};
 use serde_json::Value;
 
+// The letters that fill the volumes `data` and `cache` when they are backed up, and afterwards.
+const DATA_FILL: u8 = b'd';
+const CACHE_FILL: u8 = b'c';
+const LATER_DATA_FILL: u8 = b'x';
+const LATER_CACHE_FILL: u8 = b'y';
+
 fn run(platform: &Platform, commands: &[&str]) -> Result<()> {
     for args in commands {
         platform.hearth(args).dir(platform.sandbox().path()).ok()?;
@@ -61,19 +67,19 @@ fn check_excluded_volumes(platform: &Platform) -> Result<()> {
     expect_download(
         platform,
         &format!("backup download {complete_backup} --volume cache"),
-        b'c',
+        CACHE_FILL,
     )?;
 
     // An in-place restore leaves the excluded volume as it is.
     run(platform, &["vm stop web --force --wait"])?;
-    fill(platform, "data", b'x')?;
-    fill(platform, "cache", b'y')?;
+    fill(platform, "data", LATER_DATA_FILL)?;
+    fill(platform, "cache", LATER_CACHE_FILL)?;
     platform
         .hearth(&format!("vm restore {} --overwrite --wait", id(&partial)?))
         .ok()?
         .expect_text(&["excluded volume `cache`"])?;
-    expect_download(platform, "volume download data", b'd')?;
-    expect_download(platform, "volume download cache", b'y')
+    expect_download(platform, "volume download data", DATA_FILL)?;
+    expect_download(platform, "volume download cache", LATER_CACHE_FILL)
 }
 
 /// Returns the CLI arguments that select `web` in the cluster backup.
@@ -101,7 +107,7 @@ fn check_restore_from_cluster_backup(platform: &Platform) -> Result<String> {
         ],
     )?;
     ensure!(platform.vm("web")?["address"] == before["address"]);
-    expect_download(platform, "volume download data", b'd')?;
+    expect_download(platform, "volume download data", DATA_FILL)?;
     ensure!(platform.json("cluster backup list")?[0] == backup);
     Ok(source_args)
 }
@@ -122,15 +128,19 @@ fn check_scheduled_snapshots(platform: &Platform) -> Result<()> {
     )?;
 
     // Retention replaces the scheduled snapshot, and spares the manual one despite its similar name.
-    let list = || anyhow::Ok(column(&platform.json("vm snapshot list web")?, "id"));
-    let first = list()?;
+    let snapshot_ids = || anyhow::Ok(column(&platform.json("vm snapshot list web")?, "id"));
+    let before = snapshot_ids()?;
     run(platform, &["backup schedule run snap --wait"])?;
-    let second = until("the expired snapshot is deleted", 60, || {
-        Ok(Some(list()?).filter(|ids| ids.len() == 2))
+    let after = until("the expired snapshot is deleted", 60, || {
+        Ok(Some(snapshot_ids()?).filter(|ids| ids.len() == 2))
     })?;
+    let [manual, scheduled] = before.as_slice() else {
+        anyhow::bail!("expected two snapshots: {before:?}");
+    };
+    ensure!(after[0] == *manual, "the manual snapshot is gone: {after:?}");
     ensure!(
-        first.len() == 2 && first[0] == second[0] && first[1] != second[1],
-        "{first:?} {second:?}"
+        after[1] != *scheduled,
+        "the scheduled snapshot was not replaced: {after:?}"
     );
     Ok(())
 }
@@ -181,24 +191,7 @@ fn check_scheduled_databases(platform: &Platform) -> Result<String> {
 /// `from_cluster` holds the arguments that select a VM in a cluster backup, and `database` is the id of a
 /// database backup.
 fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &str) -> Result<()> {
-    run(platform, &["project create other"])?;
-    let password = "a long enough password";
-    platform
-        .hearth("iam user create eve --password-stdin")
-        .stdin(password)
-        .ok()?;
-    run(
-        platform,
-        &["iam binding create user/eve admin --on project/other"],
-    )?;
-    platform
-        .hearth_as(
-            "eve",
-            "login --url https://127.0.0.1:8440 --username eve --password-stdin --ca",
-        )
-        .arg(platform.data().join("pki/ca.crt"))
-        .stdin(password)
-        .ok()?;
+    sign_in_eve_as_admin_of_another_project(platform)?;
 
     // The administrator of another project reaches none of this project's backups.
     for (args, message) in [
@@ -226,7 +219,33 @@ fn check_tenant_isolation(platform: &Platform, from_cluster: &str, database: &st
         .expect_failure()?
         .expect_text(&["--project default"])?;
 
-    // Permissions on backups do not include reading the data in them.
+    check_backup_permissions_grant_no_data(platform, database)
+}
+
+fn sign_in_eve_as_admin_of_another_project(platform: &Platform) -> Result<()> {
+    run(platform, &["project create other"])?;
+    let password = "a long enough password";
+    platform
+        .hearth("iam user create eve --password-stdin")
+        .stdin(password)
+        .ok()?;
+    run(
+        platform,
+        &["iam binding create user/eve admin --on project/other"],
+    )?;
+    platform
+        .hearth_as(
+            "eve",
+            "login --url https://127.0.0.1:8440 --username eve --password-stdin --ca",
+        )
+        .arg(platform.data().join("pki/ca.crt"))
+        .stdin(password)
+        .ok()?;
+    Ok(())
+}
+
+/// Permissions on backups do not include reading the data in them.
+fn check_backup_permissions_grant_no_data(platform: &Platform, database: &str) -> Result<()> {
     run(
         platform,
         &[
@@ -279,7 +298,7 @@ fn partial_backups_are_restored_only_for_authorized_users() -> Result<()> {
                 "vm stop web --force --wait",
             ],
         )?;
-        for (volume, letter) in [("data", b'd'), ("cache", b'c')] {
+        for (volume, letter) in [("data", DATA_FILL), ("cache", CACHE_FILL)] {
             run(
                 platform,
                 &[

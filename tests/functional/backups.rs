@@ -85,39 +85,43 @@ fn a_guest_is_restored_from_its_backups() -> Result<()> {
             "{first} {second}"
         );
         ensure!(second["consistency"] == "filesystem", "{second}");
-        let first = text(&first["id"])?;
-        let second = text(&second["id"])?;
-        check_boot_tests(platform, second)?;
+        let first_id = text(&first["id"])?;
+        let second_id = text(&second["id"])?;
+        check_boot_tests(platform, second_id)?;
 
         platform
-            .hearth(&format!("vm restore {first} --overwrite --wait"))
+            .hearth(&format!("vm restore {first_id} --overwrite --wait"))
             .ok()?;
         expect_markers(platform, "web", "first")?;
 
         // An incremental backup needs neither its predecessor, nor its VM, nor its image.
-        platform.hearth(&format!("backup delete {first}")).ok()?;
+        platform.hearth(&format!("backup delete {first_id}")).ok()?;
         platform.hearth("backup target gc nas --wait").ok()?;
         platform.hearth("vm delete web --wait").ok()?;
         platform.hearth("volume delete data --wait").ok()?;
         platform.hearth("image delete tiny").ok()?;
         platform
-            .hearth(&format!("vm restore {second} --name copy --start --wait"))
+            .hearth(&format!("vm restore {second_id} --name copy --start --wait"))
             .ok()?;
         expect_markers(platform, "copy", "second")?;
 
-        // A schedule that keeps one backup deletes the older one.
-        platform.hearth("vm stop copy --force --wait").ok()?;
-        platform
-            .hearth("backup schedule create nightly --schedule yearly --all --keep-last 1 --verify")
-            .ok()?;
-        for _ in 0..2 {
-            platform.hearth("backup schedule run nightly --wait").ok()?;
-        }
-        let listed = platform.json("backup list --vm copy")?;
-        ensure!(listed[0]["consistency"] == "stopped", "{listed}");
-        ensure!(listed[1].is_null(), "{listed}");
-        Ok(())
+        check_schedule_retention(platform)
     })
+}
+
+/// A schedule that keeps one backup deletes the older one.
+fn check_schedule_retention(platform: &Platform) -> Result<()> {
+    platform.hearth("vm stop copy --force --wait").ok()?;
+    platform
+        .hearth("backup schedule create nightly --schedule yearly --all --keep-last 1 --verify")
+        .ok()?;
+    for _ in 0..2 {
+        platform.hearth("backup schedule run nightly --wait").ok()?;
+    }
+    let listed = platform.json("backup list --vm copy")?;
+    ensure!(listed[0]["consistency"] == "stopped", "{listed}");
+    ensure!(listed[1].is_null(), "{listed}");
+    Ok(())
 }
 
 /// Returns the identity of the guest `app`: its address, the UUID, MAC address and disk serials that QEMU
@@ -159,15 +163,15 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
             .iter()
             .try_for_each(|args| platform.hearth(args).arg("--wait").ok().map(drop))
     };
-    let create = [
+    let create_stopped = [
         "vm create app --image tiny --memory 96MiB --volume-class shared",
         "vm stop app --force",
         "volume create state --size 1MiB",
         "volume attach state app",
-        "vm start app",
     ];
     let delete = ["vm delete app", "volume delete state"];
-    run(&create)?;
+    run(&create_stopped)?;
+    run(&["vm start app"])?;
     let original = identity(platform)?;
     let backup = back_up(platform, "app")?;
     let expect_original_identity = |after: &str| {
@@ -194,8 +198,7 @@ pub(super) fn a_guest_keeps_its_identity_through_rollback_and_restore(platform: 
     expect_original_identity("a restore")?;
 
     run(&delete)?;
-    // Create the VM again, but leave out the last command, which starts it.
-    run(&create[..4])?;
+    run(&create_stopped)?;
     run(&[&format!("{restore} --overwrite"), "vm start app"])?;
     expect_original_identity("a restore into another VM")?;
     a_backup_stops_at_the_reserve(platform)

@@ -325,10 +325,10 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         ceph.hearth("volume create data --size 4MiB --class rbd --wait")?;
         ceph.hearth("volume attach data web --wait")?;
         ceph.write("web", "data", "before")?;
-        let first = ceph.field("vm show web", "node")?;
+        let source_node = ceph.field("vm show web", "node")?;
         ceph.hearth("vm migrate web --wait")?;
-        let second = ceph.field("vm show web", "node")?;
-        ensure!(second != first);
+        let target_node = ceph.field("vm show web", "node")?;
+        ensure!(target_node != source_node);
         // The shell is still logged in, and the new node's console history has no login prompt.
         let mut console = Console::open(ceph.platform.hearth("vm console web"))?;
         ceph.write_on(&mut console, "data", "migrated")?;
@@ -342,7 +342,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
 
         // With its node's agent and guard frozen, only Ceph can stop the old guest from writing.
         let old_qemu = ceph.platform.guest_pid(&ceph.field("vm show web", "id")?)?;
-        let pid = |role| ceph.platform.pid(&format!("{role}-{second}"));
+        let pid = |role| ceph.platform.pid(&format!("{role}-{target_node}"));
         let frozen = [pid("agent")?, pid("guard")?];
         for pid in frozen {
             send_signal(pid, Signal::SIGSTOP);
@@ -353,7 +353,7 @@ fn a_guest_migrates_and_fails_over_and_its_old_qemu_cannot_write() -> Result<()>
         })?;
         wait::until_true("the VM restarts on the other node", 300, || {
             let vm = ceph.platform.vm("web")?;
-            Ok(vm["node"] == first.as_str() && vm["state"] == "running")
+            Ok(vm["node"] == source_node.as_str() && vm["state"] == "running")
         })?;
         ceph.assert_note("web", "kept")?;
         ceph.write("web", "data", "restarted")?;
@@ -522,10 +522,10 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
             .hearth("volume move data --class rbd")
             .expect_failure()?
             .expect_text(&["stopped"])?;
-        for (class, images) in [("rbd", 2), ("local", 0), ("rbd", 2), ("shared", 0)] {
-            // `images` is the number of RBD images after the move. Adding it makes consecutive rounds write
-            // different values.
-            writer.fill(0..64, 7 + images)?;
+        for (class, fill_value) in [("rbd", 9), ("local", 7), ("rbd", 9), ("shared", 7)] {
+            // On Ceph, the root disk and `data` have one image each.
+            let expected_images = if class == "rbd" { 2 } else { 0 };
+            writer.fill(0..64, fill_value)?;
             ceph.hearth("vm stop vm --force --wait")?;
             ceph.hearth(&format!("vm move-disk vm --class {class} --wait"))?;
             ceph.hearth(&format!("volume move data --class {class} --wait"))?;
@@ -533,7 +533,7 @@ fn the_disks_of_a_stopped_vm_move_to_ceph_and_back() -> Result<()> {
             writer.check().context(class)?;
             wait::until_ok("the old copies are gone", 90, || {
                 let listed = ceph.admin("rbd", &format!("ls {POOL}")).ok()?.stdout;
-                ensure!(listed.lines().count() == images as usize, "{listed}");
+                ensure!(listed.lines().count() == expected_images, "{listed}");
                 Ok(())
             })?;
         }

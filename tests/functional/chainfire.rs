@@ -34,11 +34,19 @@ fn commands_backup_and_disaster_recovery_work() -> Result<()> {
         check_standalone_member(platform, &backup).context("a standalone member")?;
         create_records(platform, "before").context("records")?;
         check_loss_of_two_disks(platform).context("two of three disks are lost")?;
-        expect_records(platform, &["before"], &["before"]).context("after the recovery")?;
+        let recovered = Records {
+            vms: &["before"],
+            users: &["before"],
+        };
+        expect_records(platform, &recovered).context("after the recovery")?;
         create_records(platform, "between")?;
         restore_backup(platform, &backup).context("restore")?;
         // Permissions and credentials are not rolled back by a Chainfire restore (docs/guides/identity.md).
-        expect_records(platform, &[], &["before", "between"]).context("after the restore")
+        let restored = Records {
+            vms: &[],
+            users: &["before", "between"],
+        };
+        expect_records(platform, &restored).context("after the restore")
     })
 }
 
@@ -181,29 +189,7 @@ fn start_fourth(platform: &Platform) -> Result<KillOnDrop> {
 
 /// Adds a member as a learner, waits for it to catch up, promotes it and removes it.
 fn check_fourth_member(platform: &Platform) -> Result<()> {
-    // The member is added with the wrong peer URL, which `member update` corrects below.
-    let add_output = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
-    add_output.expect_text(&["start its process now", "member promote"])?;
-    let list = json(platform, "member list")?;
-    let learners = list.as_array().into_iter().flatten();
-    let mut learners = learners.filter(|entry| entry["learner"] == true);
-    let id = learners.next().and_then(|entry| entry["id"].as_str());
-    let id = id.with_context(|| format!("no learner: {list}"))?;
-    expect_refused(
-        platform,
-        "member add https://127.0.0.1:2397",
-        exit_code::FAILED_PRECONDITION,
-        &["Peer URLs already exists"],
-    )?;
-    chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?
-        .expect_text(&[PEER_ADDRESS])?;
-    expect_refused(
-        platform,
-        &format!("member promote {id}"),
-        exit_code::FAILED_PRECONDITION,
-        &["retry shortly"],
-    )?;
-
+    add_learner(platform)?;
     let mut fourth = start_fourth(platform)?;
     wait::until_ok("the learner has caught up", 90, || {
         chainfire(platform, "member promote chainfire-4")?.expect_text(&["to a voting member"])?;
@@ -235,6 +221,32 @@ fn check_fourth_member(platform: &Platform) -> Result<()> {
         &["there is no member", "member list"],
     )?;
     check_read_only_commands(platform)
+}
+
+/// The member is added with the wrong peer URL, which `member update` corrects below.
+fn add_learner(platform: &Platform) -> Result<()> {
+    let add_output = chainfire(platform, "member add https://127.0.0.1:2397 --learner")?;
+    add_output.expect_text(&["start its process now", "member promote"])?;
+    let list = json(platform, "member list")?;
+    let learners = list.as_array().into_iter().flatten();
+    let mut learners = learners.filter(|entry| entry["learner"] == true);
+    let id = learners.next().and_then(|entry| entry["id"].as_str());
+    let id = id.with_context(|| format!("no learner: {list}"))?;
+    expect_refused(
+        platform,
+        "member add https://127.0.0.1:2397",
+        exit_code::FAILED_PRECONDITION,
+        &["Peer URLs already exists"],
+    )?;
+    chainfire(platform, &format!("member update {id} https://{PEER_ADDRESS}"))?
+        .expect_text(&[PEER_ADDRESS])?;
+    expect_refused(
+        platform,
+        &format!("member promote {id}"),
+        exit_code::FAILED_PRECONDITION,
+        &["retry shortly"],
+    )?;
+    Ok(())
 }
 
 /// Checks the backup commands, and returns the path of an intact backup.
@@ -297,12 +309,17 @@ fn create_records(platform: &Platform, name: &str) -> Result<()> {
         .map(drop)
 }
 
+struct Records {
+    vms: &'static [&'static str],
+    users: &'static [&'static str],
+}
+
 /// Checks that exactly the given VMs and users from [`create_records`] exist, that these users can sign in, and that
 /// the VMs run.
-fn expect_records(platform: &Platform, expected_vms: &[&str], users: &[&str]) -> Result<()> {
+fn expect_records(platform: &Platform, expected: &Records) -> Result<()> {
     platform.wait_until_healthy(90)?;
     let vms = platform.json("vm list")?;
-    ensure!(names(&vms)? == expected_vms, "VMs: {vms}");
+    ensure!(names(&vms)? == expected.vms, "VMs: {vms}");
     for name in ["before", "between"] {
         let login = platform
             .hearth_as(
@@ -312,9 +329,10 @@ fn expect_records(platform: &Platform, expected_vms: &[&str], users: &[&str]) ->
             .arg(platform.data().join("pki/ca.crt"))
             .stdin(PASSWORD)
             .run()?;
-        ensure!((login.code == Some(0)) == users.contains(&name), "{login}");
+        let is_signed_in = login.code == Some(0);
+        ensure!(is_signed_in == expected.users.contains(&name), "{login}");
     }
-    for name in expected_vms {
+    for name in expected.vms {
         platform.wait_until_settled(name, "running", 120)?;
     }
     check_read_only_commands(platform)

@@ -40,8 +40,8 @@ pub(super) fn check_remote_and_scripted_use(platform: &Platform) -> Result<()> {
         .map(drop)
 }
 
-/// Compares a listing's rows with `expected`, which is written as `a b; c d`.
-fn expect_rows(command: Cmd, expected: &str) -> Result<()> {
+/// Compares a listing's rows with `expected`, in which one space separates the columns.
+fn expect_rows(command: Cmd, expected: &[&str]) -> Result<()> {
     let output = command.arg("--no-header").ok()?;
     let rows = Vec::from_iter(
         output
@@ -49,11 +49,7 @@ fn expect_rows(command: Cmd, expected: &str) -> Result<()> {
             .lines()
             .map(|line| Vec::from_iter(line.split_whitespace()).join(" ")),
     );
-    ensure!(
-        rows.join("; ") == expected,
-        "{} printed {rows:?}",
-        output.command_line
-    );
+    ensure!(rows == expected, "{} printed {rows:?}", output.command_line);
     Ok(())
 }
 
@@ -82,11 +78,11 @@ fn check_contexts(platform: &Platform) -> Result<()> {
             .ok()
     };
     login("--url https://127.0.0.1:8440 --project team")?;
-    expect_rows(laptop("vm list -c name"), "c")?;
+    expect_rows(laptop("vm list -c name"), &["c"])?;
     login("--url https://127.0.0.1:8443")?.expect_text(&["set-project team"])?;
     expect_rows(
         laptop("context list -c name,current,project"),
-        "local no team; local-2 yes default",
+        &["local no team", "local-2 yes default"],
     )?;
     laptop("vm list").expect_failure()?;
 
@@ -97,7 +93,7 @@ fn check_contexts(platform: &Platform) -> Result<()> {
         .expect_failure()?
         .expect_text(&["exists"])?;
     laptop("context rename local-2 work").ok()?;
-    expect_rows(laptop("vm list -c name"), "c")?;
+    expect_rows(laptop("vm list -c name"), &["c"])?;
 
     laptop("context delete work").ok()?;
     laptop("vm list")
@@ -114,19 +110,22 @@ fn check_lists(platform: &Platform) -> Result<()> {
     for (args, rows) in [
         (
             "vm list -A -c project,name",
-            "default a; default b; default d; team c",
+            vec!["default a", "default b", "default d", "team c"],
         ),
         (
             "vm list -l env=prod -c name,state,labels.tier,memory_bytes",
-            "a stopped - 67108864; b stopped db 67108864",
+            vec!["a stopped - 67108864", "b stopped db 67108864"],
         ),
-        ("vm list -l env,tier!=db -c name", "a"),
-        ("node list -l rack=none", ""),
-        ("volume list -A -c project,vm,size", "team c 8 MiB"),
+        ("vm list -l env,tier!=db -c name", vec!["a"]),
+        ("node list -l rack=none", vec![]),
+        ("volume list -A -c project,vm,size", vec!["team c 8 MiB"]),
     ] {
-        expect_rows(platform.hearth(args), rows)?;
+        expect_rows(platform.hearth(args), &rows)?;
     }
-    expect_rows(platform.hearth_as("ada", "vm list -A -c project,name"), "team c")?;
+    expect_rows(
+        platform.hearth_as("ada", "vm list -A -c project,name"),
+        &["team c"],
+    )?;
     platform
         .hearth("vm list -c nmae")
         .ok()?
@@ -146,7 +145,10 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
 
     // A repeated idempotency key does not start the VMs again.
     platform.json("--idempotency-key once vm start a b")?;
-    expect_rows(platform.hearth("vm list -c desired_power"), "off; off; off")?;
+    expect_rows(
+        platform.hearth("vm list -c desired_power"),
+        &["off", "off", "off"],
+    )?;
 
     for args in [
         "vm delete",
@@ -157,7 +159,7 @@ fn check_bulk_commands(platform: &Platform) -> Result<()> {
         platform.hearth(args).expect_failure()?;
     }
     platform.hearth("vm delete -l env=prod --wait").ok()?;
-    expect_rows(platform.hearth("vm list -A -c name"), "d; c")
+    expect_rows(platform.hearth("vm list -A -c name"), &["d", "c"])
 }
 
 fn check_errors(platform: &Platform) -> Result<()> {

@@ -136,7 +136,8 @@ fn the_guest_agent_survives_pauses_crashes_and_a_migration() -> Result<()> {
         // Log in now for the later steps, because the login prompt does not migrate with the guest.
         Console::open(platform.hearth("vm console web"))?.log_in("web")?;
         check_clock_and_migration(platform).context("clock and migration")?;
-        check_snapshot(platform, "frozen", true).context("a snapshot")?;
+        let snapshot = take_snapshot(platform, "frozen").context("a snapshot")?;
+        ensure!(snapshot["consistent"] == true, "{snapshot}");
         check_thaw_after_crash(platform).context("thaw")?;
         check_hung_agent(platform).context("a hung guest agent")
     })
@@ -302,14 +303,12 @@ fn check_clock_and_migration(platform: &Platform) -> Result<()> {
     Ok(())
 }
 
-fn check_snapshot(platform: &Platform, name: &str, is_consistent: bool) -> Result<()> {
+fn take_snapshot(platform: &Platform, name: &str) -> Result<Value> {
     platform
         .hearth(&format!("vm snapshot create web {name} --wait"))
         .timeout_s(300)
         .ok()?;
-    let snapshot_json = platform.json(&format!("vm snapshot show web {name}"))?;
-    ensure!(snapshot_json["consistent"] == is_consistent, "{snapshot_json}");
-    Ok(())
+    platform.json(&format!("vm snapshot show web {name}"))
 }
 
 fn check_thaw_after_crash(platform: &Platform) -> Result<()> {
@@ -346,7 +345,8 @@ fn check_hung_agent(platform: &Platform) -> Result<()> {
             .expect_text(&["not responding"])
             .map(drop)
     })?;
-    check_snapshot(platform, "hung", false)?;
+    let snapshot = take_snapshot(platform, "hung")?;
+    ensure!(snapshot["consistent"] == false, "{snapshot}");
     for action in ["pause", "resume", "stop"] {
         platform.hearth(&format!("vm {action} web --wait")).ok()?;
     }

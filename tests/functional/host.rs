@@ -46,19 +46,7 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
         for vm in ["web", "db --network back"] {
             host.hearth_ok(&format!("vm create {vm} --image tiny --memory 96MiB --wait"))?;
         }
-        let running_state = network_state(host)?;
-        // Expect the gateway address, a routing rule, a private network's device, a firewall chain and proxy
-        // ARP. Global forwarding stays off.
-        for change in [
-            "10.78.0.1/32",
-            "fwmark",
-            "hx",
-            "guests_only",
-            "ip_forward:0",
-            "eth0/proxy_arp:1",
-        ] {
-            ensure!(running_state.contains(change), "no `{change}` in {running_state}");
-        }
+        check_network_changes(host)?;
         if !test_env::requires_full("a guest's connection through the host") {
             let mut console = Console::open(host.hearth("vm console web"))?;
             console.log_in("web")?;
@@ -76,19 +64,40 @@ fn down_and_reset_leave_the_host_as_it_was_found() -> Result<()> {
             "before:\n{initial_state}\nafter:\n{final_state}"
         );
 
-        // `reset` deletes only Hearth's own files.
-        host.hearth("reset")
-            .expect_failure()?
-            .expect_text(&["deletes the VMs", "--yes"])?;
-        let notes = host.data().join("agent-notes");
-        fs::write(&notes, "not Hearth's")?;
-        host.hearth("reset --yes").ok()?.expect_text(&["agent-notes"])?;
-        let remaining_files: Vec<_> = fs::read_dir(host.data())?
-            .flatten()
-            .map(|entry| entry.path())
-            .collect();
-        ensure!(remaining_files == [notes], "{remaining_files:?}");
-        ensure!(!host.data().with_file_name("config.toml").exists());
-        Ok(())
+        check_reset(host)
     })
+}
+
+fn check_network_changes(host: &Machine) -> Result<()> {
+    let running_state = network_state(host)?;
+    // Expect the gateway address, a routing rule, a private network's device, a firewall chain and proxy
+    // ARP. Global forwarding stays off.
+    for change in [
+        "10.78.0.1/32",
+        "fwmark",
+        "hx",
+        "guests_only",
+        "ip_forward:0",
+        "eth0/proxy_arp:1",
+    ] {
+        ensure!(running_state.contains(change), "no `{change}` in {running_state}");
+    }
+    Ok(())
+}
+
+/// `reset` deletes only Hearth's own files.
+fn check_reset(host: &Machine) -> Result<()> {
+    host.hearth("reset")
+        .expect_failure()?
+        .expect_text(&["deletes the VMs", "--yes"])?;
+    let notes = host.data().join("agent-notes");
+    fs::write(&notes, "not Hearth's")?;
+    host.hearth("reset --yes").ok()?.expect_text(&["agent-notes"])?;
+    let remaining_files: Vec<_> = fs::read_dir(host.data())?
+        .flatten()
+        .map(|entry| entry.path())
+        .collect();
+    ensure!(remaining_files == [notes], "{remaining_files:?}");
+    ensure!(!host.data().with_file_name("config.toml").exists());
+    Ok(())
 }

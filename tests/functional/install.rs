@@ -13,6 +13,9 @@ use nix::sys::signal::Signal;
 const BOOTED_MESSAGE: &str = "hearth-installer: booted from disk";
 const EXPECTED_MARKERS: &str = "uefi=survives tpm=survives";
 const BOOT_TIMEOUT_S: u64 = 600;
+/// The guest numbers its CD drives from 0, and the CLI from 1.
+const INSTALLER_DRIVE: u8 = 0;
+const DRIVERS_DRIVE: u8 = 1;
 
 #[test]
 fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result<()> {
@@ -28,65 +31,10 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
             .arg(&installer)
             .ok()?;
         import_drivers(platform)?;
-        for (command, message) in [
-            ("vm create pc --image installer", "cannot boot as a disk"),
-            (
-                "vm create pc --cdrom tiny --disk 1GiB",
-                "is a disk, not an ISO image",
-            ),
-        ] {
-            platform
-                .hearth(command)
-                .expect_failure()?
-                .expect_text(&[message])?;
-        }
-
-        let options = "--secure-boot --tpm --disk-bus sata --nic-model e1000 --memory 512MiB";
-        platform
-            .hearth(&format!(
-                "vm create pc --cdrom installer --disk 1GiB {options} --wait"
-            ))
-            .ok()?;
-        let mut console = Console::open(platform.hearth("vm console pc"))?;
-        console.expect("hearth-installer: installed to /dev/sda", BOOT_TIMEOUT_S)?;
-        console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
-        expect_output(
-            &mut console,
-            "dmesg | grep -i 'secure boot'",
-            "Secure boot enabled",
-        )?;
-        expect_output(
-            &mut console,
-            "ip link set eth0 up; udhcpc -n -q -s /bin/true",
-            &platform.address("pc")?.to_string(),
-        )?;
-        ensure!(!console.run("marker read")?.contains("survives"));
-        expect_output(
-            &mut console,
-            "marker write survives; marker read",
-            EXPECTED_MARKERS,
-        )?;
-        check_cd_changes(platform, &mut console).context("changing CDs")?;
-        drop(console);
-
-        platform.hearth("vm migrate pc --wait").timeout_s(600).ok()?;
-        let mut console = Console::open(platform.hearth("vm console pc"))?;
-        expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a live migration")?;
-        expect_output(&mut console, &read_cd_command(1), "a driver")?;
-        drop(console);
-
-        // The guest is never resumed on the target node, but its UEFI and TPM state must be there when it
-        // restarts.
-        for command in ["pause pc", "migrate pc", "stop pc --force", "start pc"] {
-            platform
-                .hearth(&format!("vm {command} --wait"))
-                .timeout_s(600)
-                .ok()?;
-        }
-        let mut console = Console::open(platform.hearth("vm console pc"))?;
-        console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
-        expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a stop and a start")?;
-        drop(console);
+        check_wrong_media_are_refused(platform)?;
+        install_and_write_markers(platform)?;
+        check_live_migration(platform)?;
+        check_paused_migration(platform)?;
 
         // swtpm must not outlive a QEMU that crashes.
         let id = platform.vm("pc")?["id"].as_str().context("no id")?.to_owned();
@@ -101,6 +49,75 @@ fn a_system_installs_itself_from_an_iso_and_keeps_its_firmware_state() -> Result
         baseline.wait_until_restored(platform, 60)?;
         leaks::assert_no_vm_files(platform, &[id])
     })
+}
+
+fn check_wrong_media_are_refused(platform: &Platform) -> Result<()> {
+    for (command, message) in [
+        ("vm create pc --image installer", "cannot boot as a disk"),
+        (
+            "vm create pc --cdrom tiny --disk 1GiB",
+            "is a disk, not an ISO image",
+        ),
+    ] {
+        platform
+            .hearth(command)
+            .expect_failure()?
+            .expect_text(&[message])?;
+    }
+    Ok(())
+}
+
+fn install_and_write_markers(platform: &Platform) -> Result<()> {
+    let options = "--secure-boot --tpm --disk-bus sata --nic-model e1000 --memory 512MiB";
+    platform
+        .hearth(&format!(
+            "vm create pc --cdrom installer --disk 1GiB {options} --wait"
+        ))
+        .ok()?;
+    let mut console = Console::open(platform.hearth("vm console pc"))?;
+    console.expect("hearth-installer: installed to /dev/sda", BOOT_TIMEOUT_S)?;
+    console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
+    expect_output(
+        &mut console,
+        "dmesg | grep -i 'secure boot'",
+        "Secure boot enabled",
+    )?;
+    expect_output(
+        &mut console,
+        "ip link set eth0 up; udhcpc -n -q -s /bin/true",
+        &platform.address("pc")?.to_string(),
+    )?;
+    ensure!(!console.run("marker read")?.contains("survives"));
+    expect_output(
+        &mut console,
+        "marker write survives; marker read",
+        EXPECTED_MARKERS,
+    )?;
+    check_cd_changes(platform, &mut console).context("changing CDs")?;
+    Ok(())
+}
+
+fn check_live_migration(platform: &Platform) -> Result<()> {
+    platform.hearth("vm migrate pc --wait").timeout_s(600).ok()?;
+    let mut console = Console::open(platform.hearth("vm console pc"))?;
+    expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a live migration")?;
+    expect_output(&mut console, &read_cd_command(DRIVERS_DRIVE), "a driver")?;
+    Ok(())
+}
+
+/// The guest is never resumed on the target node, but its UEFI and TPM state must be there when it
+/// restarts.
+fn check_paused_migration(platform: &Platform) -> Result<()> {
+    for command in ["pause pc", "migrate pc", "stop pc --force", "start pc"] {
+        platform
+            .hearth(&format!("vm {command} --wait"))
+            .timeout_s(600)
+            .ok()?;
+    }
+    let mut console = Console::open(platform.hearth("vm console pc"))?;
+    console.expect(BOOTED_MESSAGE, BOOT_TIMEOUT_S)?;
+    expect_output(&mut console, "marker read", EXPECTED_MARKERS).context("after a stop and a start")?;
+    Ok(())
 }
 
 fn expect_output(console: &mut Console, command: &str, expected: &str) -> Result<()> {
@@ -131,13 +148,13 @@ fn check_cd_changes(platform: &Platform, console: &mut Console) -> Result<()> {
         .hearth("vm cdrom insert pc drivers --drive 2 --wait")
         .ok()?;
     wait::until_ok("the guest reads the new CD", 60, || {
-        expect_output(console, &read_cd_command(1), "a driver")
+        expect_output(console, &read_cd_command(DRIVERS_DRIVE), "a driver")
     })?;
     for image in ["installer", "drivers"] {
         let delete = platform.hearth(&format!("image delete {image}"));
         delete.expect_failure()?.expect_text(&["in use by VM `pc`"])?;
     }
     platform.hearth("vm cdrom eject pc --wait").ok()?;
-    expect_output(console, &read_cd_command(0), "No medium found")?;
+    expect_output(console, &read_cd_command(INSTALLER_DRIVE), "No medium found")?;
     platform.hearth("image delete installer").ok().map(drop)
 }

@@ -134,7 +134,9 @@ fn check_confinement(node: &mut Node) -> Result<()> {
     // Confined QEMU processes get user ids from a reserved high range.
     let user: u32 = in_qemu_process(node, "grep ^Uid status | cut -f 2")?.parse()?;
     ensure!(user >= 0x7000_0000, "QEMU runs as user {user}");
-    check_cgroup_limits(node, 1, 256)
+    let vcpus = 1;
+    let memory_mib = 256;
+    check_cgroup_limits(node, vcpus, memory_mib)
 }
 
 fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
@@ -148,7 +150,9 @@ fn check_hot_plug(control: &Machine, node: &mut Node) -> Result<()> {
         "grep -l online /sys/devices/system/memory/*/state | wc -l",
         "3",
     )?;
-    check_cgroup_limits(node, 2, 384)?;
+    let vcpus = 2;
+    let memory_mib = 384;
+    check_cgroup_limits(node, vcpus, memory_mib)?;
 
     control.hearth("network create back --subnet 10.20.0.0/24").ok()?;
     control

@@ -13,12 +13,12 @@ use hearth_tests::{Platform, backup_target, cloud_image, exec, leaks, store};
 fn a_tiny_guest_keeps_its_data_through_its_life_cycle() -> Result<()> {
     Platform::scenario(&[store::NEEDS_ETCDCTL], |platform| {
         platform.up("--no-first-vm --nodes 1")?;
-        run_life_cycle(
+        let fixture = LifeCycleFixture {
             platform,
-            "--image tiny --memory 192MiB --disk 512MiB",
-            "/data",
-            300,
-        )
+            directory: "/data",
+            limit_s: 300,
+        };
+        run_life_cycle(&fixture, "--image tiny --memory 192MiB --disk 512MiB")
     })
 }
 
@@ -37,12 +37,12 @@ fn a_debian_guest_keeps_its_data_through_its_life_cycle() -> Result<()> {
             .arg(&image)
             .timeout_s(600)
             .ok()?;
-        run_life_cycle(
+        let fixture = LifeCycleFixture {
             platform,
-            "--image debian --memory 512MiB --disk 3GiB",
-            "/srv",
-            900,
-        )
+            directory: "/srv",
+            limit_s: 900,
+        };
+        run_life_cycle(&fixture, "--image debian --memory 512MiB --disk 3GiB")
     })
 }
 
@@ -93,12 +93,8 @@ fn id(resource: &serde_json::Value) -> Result<String> {
     id.with_context(|| format!("no id in {resource}"))
 }
 
-fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit_s: u64) -> Result<()> {
-    let fixture = LifeCycleFixture {
-        platform,
-        directory,
-        limit_s,
-    };
+fn run_life_cycle(fixture: &LifeCycleFixture<'_>, create_args: &str) -> Result<()> {
+    let platform = fixture.platform;
     let baseline = leaks::VmResources::capture(platform)?;
     let _s3 = backup_target::s3_or_directory(platform, "vault")?;
     let web = fixture.run(&format!(
@@ -116,28 +112,8 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
         "the guest was restarted"
     );
 
-    // The file must be larger than one 256 KiB chunk of `vm cp`.
-    let word_count: u32 = test_env::size(75_000, 300_000);
-    // The file is deliberately not synced in the guest: the snapshot's file system freeze must flush it.
-    let contents: Vec<u8> = (0..word_count)
-        .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
-        .collect();
-    let file = platform.sandbox().path().join("precious");
-    fs::write(&file, &contents)?;
-    platform
-        .hearth("vm cp")
-        .arg(&file)
-        .arg(format!("web:{directory}/precious"))
-        .ok()?;
-
-    fixture.run("vm snapshot create web good")?;
-    fixture.shell("web", "echo broken >precious; touch younger; sync")?;
-    fixture.run("vm snapshot rollback web good")?;
-    fixture
-        .expect_file_contents("web", &contents)
-        .context("after the rollback")?;
-    fixture.shell("web", "test ! -e younger")?;
-    fixture.eventually("web", "nproc", "2")?;
+    let contents = upload_precious_file(platform, fixture.directory)?;
+    check_rollback(fixture, &contents)?;
 
     // The clone must outlive its source, and the incremental backup its base.
     fixture.run("vm clone web twin")?;
@@ -170,4 +146,33 @@ fn run_life_cycle(platform: &Platform, create_args: &str, directory: &str, limit
 
     baseline.wait_until_restored(platform, 30)?;
     leaks::assert_no_vm_files(platform, &[id(&web)?, id(&twin)?, id(&restored)?])
+}
+
+fn upload_precious_file(platform: &Platform, directory: &str) -> Result<Vec<u8>> {
+    // The file must be larger than one 256 KiB chunk of `vm cp`.
+    let word_count: u32 = test_env::size(75_000, 300_000);
+    // The file is deliberately not synced in the guest: the snapshot's file system freeze must flush it.
+    let contents: Vec<u8> = (0..word_count)
+        .flat_map(|n| n.wrapping_mul(2_654_435_761).to_le_bytes())
+        .collect();
+    let file = platform.sandbox().path().join("precious");
+    fs::write(&file, &contents)?;
+    platform
+        .hearth("vm cp")
+        .arg(&file)
+        .arg(format!("web:{directory}/precious"))
+        .ok()?;
+    Ok(contents)
+}
+
+fn check_rollback(fixture: &LifeCycleFixture<'_>, contents: &[u8]) -> Result<()> {
+    fixture.run("vm snapshot create web good")?;
+    fixture.shell("web", "echo broken >precious; touch younger; sync")?;
+    fixture.run("vm snapshot rollback web good")?;
+    fixture
+        .expect_file_contents("web", contents)
+        .context("after the rollback")?;
+    fixture.shell("web", "test ! -e younger")?;
+    fixture.eventually("web", "nproc", "2")?;
+    Ok(())
 }

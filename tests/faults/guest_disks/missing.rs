@@ -9,6 +9,11 @@ use hearth_tests::{Cmd, Platform, backup_target, wait};
 
 use super::{DiskFixture, SMALL_VM_ARGS};
 
+// The bytes with which the test fills disks, to recognize their contents later.
+const ROOT_MARK: u8 = 1;
+const VOLUME_MARK: u8 = 2;
+const REPLACEMENT_MARK: u8 = 3;
+
 #[test]
 fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
@@ -17,11 +22,11 @@ fn a_missing_disk_is_reported_and_never_recreated() -> Result<()> {
         let disks = DiskFixture { platform };
         for vm in ["web", "old"] {
             disks.run(&[&format!("vm create {vm} {SMALL_VM_ARGS}")])?;
-            disks.mark(vm, 1)?;
+            disks.mark(vm, ROOT_MARK)?;
         }
         for volume in ["data", "spare"] {
             disks.run(&[&format!("volume create {volume} --size 8MiB --wait")])?;
-            disks.upload(volume, 2)?;
+            disks.upload(volume, VOLUME_MARK)?;
         }
         disks.run(&["volume attach data web --wait"])?;
         let backup = disks.back_up("web")?;
@@ -84,8 +89,8 @@ fn check_late_mount(disks: &DiskFixture<'_>) -> Result<()> {
     nix::fcntl::renameat2(cwd, &hidden_dir, cwd, &agent_dir, exchange)?;
     wait::until_ok("the findings are gone", 90, || disks.run(&["status"]))?;
     platform.wait_until_settled("web", "running", 60)?;
-    disks.start_and_expect_mark("web", 1)?;
-    disks.expect_volume_contents("spare", 2)
+    disks.start_and_expect_mark("web", ROOT_MARK)?;
+    disks.expect_volume_contents("spare", VOLUME_MARK)
 }
 
 fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
@@ -119,8 +124,8 @@ fn check_lost_files(disks: &DiskFixture<'_>, backup: &str) -> Result<()> {
         "vm delete old --wait",
         "volume delete spare --wait",
     ])?;
-    disks.start_and_expect_mark("web", 1)?;
-    disks.expect_volume_contents("data", 2)?;
+    disks.start_and_expect_mark("web", ROOT_MARK)?;
+    disks.expect_volume_contents("data", VOLUME_MARK)?;
     disks.run(&["status"])
 }
 
@@ -132,8 +137,8 @@ fn check_loss_during_resize(disks: &DiskFixture<'_>) -> Result<()> {
     fs::remove_dir_all(disks.platform.data().join("agent-node01/volumes").join(id))?;
     disks.run(&["volume resize grown 16MiB"])?;
     disks.expect_refused("volume download grown got", "is missing")?;
-    disks.upload("grown", 3)?;
-    disks.expect_volume_contents("grown", 3)?;
+    disks.upload("grown", REPLACEMENT_MARK)?;
+    disks.expect_volume_contents("grown", REPLACEMENT_MARK)?;
     ensure!(fs::metadata(disks.platform.sandbox().path().join("download"))?.len() == 16 << 20);
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Deleted and overwritten disks can be restored from the trash.
 //!
-//! Each version of a disk is marked with its own byte (1, 2, ...), which shows which version a restore has
+//! Each version of a disk is marked with its own byte, which shows which version a restore has
 //! brought back. The checks run in order, and each uses what the previous ones left.
 //!
 //! Covers: plasmavmc-agent::trash, plasmavmc-vms::trash, plasmavmc-store::trash, hearth::trash
@@ -11,6 +11,13 @@ use anyhow::{Context, Result, ensure};
 use hearth_tests::{Cmd, Platform, backup_target, leaks, store, wait};
 
 use super::{DiskFixture, SMALL_VM_ARGS, text};
+
+// The byte that marks each version of a disk.
+const ORIGINAL: u8 = 1;
+const AFTER_SNAPSHOT: u8 = 2;
+const AFTER_BACKUP: u8 = 3;
+const SHARED_ROOT: u8 = 4;
+const UPLOADED: u8 = 5;
 
 #[test]
 fn deleted_and_replaced_disks_are_restored_from_the_trash() -> Result<()> {
@@ -36,13 +43,13 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
         &format!("vm create web {SMALL_VM_ARGS} --label tier=front --nic network=back"),
         "volume create data --size 8MiB --wait",
     ])?;
-    disks.upload("data", 1)?;
-    disks.mark("web", 1)?;
+    disks.upload("data", ORIGINAL)?;
+    disks.mark("web", ORIGINAL)?;
     disks.run(&[
         "volume attach data web --wait",
         "vm snapshot create web first --wait",
     ])?;
-    disks.mark("web", 2)?;
+    disks.mark("web", AFTER_SNAPSHOT)?;
     let before = disks.platform.vm("web")?;
 
     // A new VM takes the deleted VM's name and the last of the quota.
@@ -71,15 +78,15 @@ fn check_deleted_vm(disks: &DiskFixture<'_>) -> Result<()> {
             "{field} of {before} became {after}"
         );
     }
-    disks.start_and_expect_mark("web", 2)?;
+    disks.start_and_expect_mark("web", AFTER_SNAPSHOT)?;
     disks.run(&["vm snapshot rollback web first --wait"])?;
-    disks.start_and_expect_mark("web", 1)
+    disks.start_and_expect_mark("web", ORIGINAL)
 }
 
 fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     let backup = disks.back_up("web")?;
-    disks.mark("web", 3)?;
-    disks.upload("data", 3)?;
+    disks.mark("web", AFTER_BACKUP)?;
+    disks.upload("data", AFTER_BACKUP)?;
     disks.run(&[
         "trash purge data",
         &format!("vm restore {backup} --overwrite --wait"),
@@ -94,8 +101,8 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&["vm snapshot delete web later --wait"])?;
     disks.platform.wait_until_settled("web", "stopped", 30)?;
     disks.run(&["trash restore web --overwrite"])?;
-    disks.start_and_expect_mark("web", 3)?;
-    disks.expect_volume_contents("data", 3)?;
+    disks.start_and_expect_mark("web", AFTER_BACKUP)?;
+    disks.expect_volume_contents("data", AFTER_BACKUP)?;
 
     // The disks that the undo replaced can be restored as another VM.
     wait::until_ok("the swapped disks are in the trash", 30, || {
@@ -103,10 +110,10 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
         Ok(())
     })?;
     disks.run(&["trash restore web --name copy"])?;
-    disks.start_and_expect_mark("copy", 1)?;
+    disks.start_and_expect_mark("copy", ORIGINAL)?;
     let copy = disks.platform.vm("copy")?;
     ensure!(copy["nics"].as_array().map(Vec::len) == Some(2), "{copy}");
-    disks.expect_volume_contents(copy["volumes"][0].as_str().context("no volume")?, 1)?;
+    disks.expect_volume_contents(copy["volumes"][0].as_str().context("no volume")?, ORIGINAL)?;
 
     // Once the VMs are deleted, nothing is left of them. That includes `pin.json`, which records that a
     // snapshot needs a volume's layers.
@@ -128,7 +135,7 @@ fn check_overwritten_vm(disks: &DiskFixture<'_>) -> Result<()> {
 
 fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     disks.run(&[&format!("vm create db {SMALL_VM_ARGS} --volume-class shared")])?;
-    disks.mark("db", 4)?;
+    disks.mark("db", SHARED_ROOT)?;
     let before = disks.platform.vm("db")?;
     // Another VM takes the address while `db` is in the trash.
     let create_successor = format!(
@@ -139,7 +146,7 @@ fn check_shared_root(disks: &DiskFixture<'_>) -> Result<()> {
     let after = disks.platform.vm("db")?;
     ensure!(after["address"] != before["address"], "{after}");
     ensure!(after["nics"][0]["mac"] == before["nics"][0]["mac"], "{after}");
-    disks.start_and_expect_mark("db", 4)?;
+    disks.start_and_expect_mark("db", SHARED_ROOT)?;
     let id = text(&disks.platform.json("volume show db")?, "id")?;
     disks.run(&["vm delete db --wait"])?;
     leaks::assert_no_vm_files(disks.platform, &[id])
@@ -152,10 +159,10 @@ fn check_volumes(disks: &DiskFixture<'_>) -> Result<()> {
         "volume create data --size 8MiB --wait",
     ])?;
     ensure!(disks.platform.json("trash restore data --name former")?["id"] == id);
-    disks.expect_volume_contents("former", 3)?;
-    disks.upload("former", 5)?;
+    disks.expect_volume_contents("former", AFTER_BACKUP)?;
+    disks.upload("former", UPLOADED)?;
     disks.run(&["trash restore former --overwrite"])?;
-    disks.expect_volume_contents("former", 3)?;
+    disks.expect_volume_contents("former", AFTER_BACKUP)?;
     wait::until_ok("the swapped disk is in the trash", 30, || {
         disks.expect_trash(&["former replaced"])
     })

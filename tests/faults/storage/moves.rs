@@ -5,6 +5,7 @@
 
 use anyhow::{Context, Result, ensure};
 use hearth_tests::Platform;
+use hearth_tests::soak::writer::Writer;
 
 use super::TwoNodeCluster;
 
@@ -72,11 +73,11 @@ fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
             .collect())
     };
     // In the default pool, the root disk is not a separate volume.
-    for (option, pool, count) in [("", "fast", 3), ("--pool default", "default", 2)] {
+    for (option, pool, volume_count) in [("", "fast", 3), ("--pool default", "default", 2)] {
         nodes.run(&["vm delete pooled --purge --wait"])?;
         hearth_tests::wait::until_true("the VM's volumes are deleted", 60, || Ok(volumes()?.is_empty()))?;
         nodes.run(&[&format!("{restore} {option}")])?;
-        ensure!(volumes()?.len() == count);
+        ensure!(volumes()?.len() == volume_count);
         for name in volumes()? {
             let volume = nodes.platform.json(&format!("volume show {name}"))?;
             ensure!(volume["pool"] == pool, "{volume}");
@@ -92,89 +93,111 @@ fn a_restore_keeps_pools(nodes: &TwoNodeCluster<'_>) -> Result<()> {
 fn disks_change_pool_and_class_in_place() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
-        for (options, message) in [
-            ("", "no destination"),
-            ("--pool slow", "no storage pool `slow`"),
-            ("--pool ../x", "invalid pool name"),
-            ("--class shared --pool fast", "has no storage pools"),
-            ("--class rbd", "no `rbd` storage"),
-            ("--node node02", "hearth vm migrate"),
-        ] {
-            nodes.expect_refused(&format!("volume move data {options}"), message)?;
-        }
-        nodes.with_full_pool("node01", || {
-            nodes.expect_refused("volume move data --pool fast --wait", "space")
-        })?;
-        nodes.wait_for_disk_dirs(&ON_NODE01)?;
-
-        // Move the disks while the guest writes.
-        nodes.run(&["vm snapshot create vm first --wait"])?;
-        let snapshot = writer.expected.clone();
-        writer.write_during(|| {
-            nodes.run(&[
-                "volume move data --pool fast",
-                "volume move log --class shared --wait",
-            ])?;
-            nodes.with_crash("agent-node01", "agent.move.held", || {
-                nodes.run(&["vm move-disk vm --pool fast"])
-            })?;
-            nodes.run(&[
-                "vm move-disk vm --pool fast --wait",
-                "vm snapshot create vm second --wait",
-                "vm snapshot delete vm second --wait",
-            ])?;
-            nodes.wait_for_disk_dirs(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
-            nodes.run(&["vm migrate vm --wait"])
-        })?;
-
-        // Move the disks of the stopped VM. The snapshot must still be usable.
-        nodes.run(&[
-            "vm stop vm --force --wait",
-            "vm move-disk vm --class shared --wait",
-            "volume move log --pool default --wait",
-            "vm start vm --wait-for running",
-        ])?;
-        writer.check()?;
-        nodes.run(&["vm snapshot rollback vm first --wait"])?;
-        writer.expected = snapshot;
-        writer.check()?;
-
-        // Move a detached volume.
-        nodes.run(&[
-            "vm snapshot delete vm first --wait",
-            "vm stop vm --force --wait",
-            "volume detach data --wait",
-            "volume move data --class shared --wait",
-            "volume move data --node node01 --wait",
-            "volume attach data vm",
-            "vm start vm --wait-for running",
-        ])?;
-        writer.check()?;
-
-        // Move a volume while its VM is in the trash.
-        nodes.run(&["vm delete vm --wait", "volume move data --node node01 --wait"])?;
-        let restored = platform.hearth("trash restore vm").ok()?;
-        restored.expect_text(&["the volume `data`", "has moved"])?;
-        nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
-        writer.check()?;
-        nodes.wait_for_disk_dirs(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
-
-        // A clone stays in its source's pool, and so does a disk in the trash.
-        nodes.run(&[
-            "vm delete vm --purge --wait",
-            "node cordon node02",
-            "vm create new --image writer --memory 64MiB --pool fast --wait-for running",
-            "vm update new --disk 4MiB --wait",
-            "vm clone new twin --wait",
-            "vm delete new --wait",
-        ])?;
-        nodes.wait_for_disk_dirs(&[
-            "agent-node02/volumes",
-            "agent-node02/volumes",
-            "fast/node01/fast",
-            "fast/node01/fast/.trash",
-        ])
+        check_refused_moves(&nodes)?;
+        check_live_and_offline_moves(&nodes, &mut writer)?;
+        check_move_of_detached_volume(&nodes, &mut writer)?;
+        check_move_while_vm_is_in_trash(platform, &nodes, &mut writer)?;
+        check_clone_and_trash_keep_pool(&nodes)
     })
+}
+
+fn check_refused_moves(nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    for (options, message) in [
+        ("", "no destination"),
+        ("--pool slow", "no storage pool `slow`"),
+        ("--pool ../x", "invalid pool name"),
+        ("--class shared --pool fast", "has no storage pools"),
+        ("--class rbd", "no `rbd` storage"),
+        ("--node node02", "hearth vm migrate"),
+    ] {
+        nodes.expect_refused(&format!("volume move data {options}"), message)?;
+    }
+    nodes.with_full_pool("node01", || {
+        nodes.expect_refused("volume move data --pool fast --wait", "space")
+    })?;
+    nodes.wait_for_disk_dirs(&ON_NODE01)?;
+    Ok(())
+}
+
+fn check_live_and_offline_moves(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
+    // Move the disks while the guest writes.
+    nodes.run(&["vm snapshot create vm first --wait"])?;
+    let snapshot = writer.expected.clone();
+    writer.write_during(|| {
+        nodes.run(&[
+            "volume move data --pool fast",
+            "volume move log --class shared --wait",
+        ])?;
+        nodes.with_crash("agent-node01", "agent.move.held", || {
+            nodes.run(&["vm move-disk vm --pool fast"])
+        })?;
+        nodes.run(&[
+            "vm move-disk vm --pool fast --wait",
+            "vm snapshot create vm second --wait",
+            "vm snapshot delete vm second --wait",
+        ])?;
+        nodes.wait_for_disk_dirs(&["fast/node01/fast", "fast/node01/fast", "shared/volumes"])?;
+        nodes.run(&["vm migrate vm --wait"])
+    })?;
+
+    // Move the disks of the stopped VM. The snapshot must still be usable.
+    nodes.run(&[
+        "vm stop vm --force --wait",
+        "vm move-disk vm --class shared --wait",
+        "volume move log --pool default --wait",
+        "vm start vm --wait-for running",
+    ])?;
+    writer.check()?;
+    nodes.run(&["vm snapshot rollback vm first --wait"])?;
+    writer.expected = snapshot;
+    writer.check()?;
+    Ok(())
+}
+
+fn check_move_of_detached_volume(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
+    nodes.run(&[
+        "vm snapshot delete vm first --wait",
+        "vm stop vm --force --wait",
+        "volume detach data --wait",
+        "volume move data --class shared --wait",
+        "volume move data --node node01 --wait",
+        "volume attach data vm",
+        "vm start vm --wait-for running",
+    ])?;
+    writer.check()?;
+    Ok(())
+}
+
+fn check_move_while_vm_is_in_trash(
+    platform: &Platform,
+    nodes: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+) -> Result<()> {
+    nodes.run(&["vm delete vm --wait", "volume move data --node node01 --wait"])?;
+    let restored = platform.hearth("trash restore vm").ok()?;
+    restored.expect_text(&["the volume `data`", "has moved"])?;
+    nodes.run(&["volume attach data vm", "vm start vm --wait-for running"])?;
+    writer.check()?;
+    nodes.wait_for_disk_dirs(&["agent-node02/volumes", "agent-node02/volumes", "shared/volumes"])?;
+    Ok(())
+}
+
+/// A clone stays in its source's pool, and so does a disk in the trash.
+fn check_clone_and_trash_keep_pool(nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    nodes.run(&[
+        "vm delete vm --purge --wait",
+        "node cordon node02",
+        "vm create new --image writer --memory 64MiB --pool fast --wait-for running",
+        "vm update new --disk 4MiB --wait",
+        "vm clone new twin --wait",
+        "vm delete new --wait",
+    ])?;
+    nodes.wait_for_disk_dirs(&[
+        "agent-node02/volumes",
+        "agent-node02/volumes",
+        "fast/node01/fast",
+        "fast/node01/fast/.trash",
+    ])
 }
 
 #[test]
@@ -185,40 +208,8 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
 
-        // Crashes during a move between pools.
-        let agent = ["mirrored", "copied", "held", "switched"]
-            .map(|point| ("agent-node01", format!("agent.move.{point}")));
-        let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
-        for (service, point) in agent.into_iter().chain(server) {
-            writer
-                .write_during(|| {
-                    nodes.with_crash(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
-                    nodes.run(&["volume move data --pool default --wait"])
-                })
-                .context(point)?;
-        }
-
-        // Crashes during a live migration.
-        for (service, point) in [
-            ("agent-node01", "agent.migrate.files"),
-            ("agent-node02", "agent.migrate.waiting"),
-            ("agent-node01", "agent.migrate.sending"),
-            ("agent-node02", "agent.migrate.loaded"),
-            ("agent-node01", "agent.migrate.sent"),
-            ("agent-node01", "agent.migrate.handed"),
-            ("agent-node02", "agent.migrate.claimed"),
-        ] {
-            writer
-                .write_during(|| {
-                    nodes.with_crash(service, point, || nodes.run(&["vm migrate vm"]))?;
-                    if platform.vm("vm")?["node"] == "node02" {
-                        nodes.run(&["vm migrate vm --wait"])?;
-                    }
-                    Ok(())
-                })
-                .context(point)?;
-            nodes.wait_for_disk_dirs(&ON_NODE01).context(point)?;
-        }
+        crash_during_pool_moves(&nodes, &mut writer)?;
+        crash_during_live_migrations(platform, &nodes, &mut writer)?;
 
         // Crashes during the move of a detached volume to another node.
         nodes.run(&["vm stop vm --force --wait", "volume detach data --wait"])?;
@@ -232,4 +223,47 @@ fn a_crash_at_any_step_of_a_move_loses_nothing() -> Result<()> {
         nodes.restart_and_verify(&mut writer)?;
         nodes.wait_for_disk_dirs(&ON_NODE01)
     })
+}
+
+fn crash_during_pool_moves(nodes: &TwoNodeCluster<'_>, writer: &mut Writer) -> Result<()> {
+    let agent = ["mirrored", "copied", "held", "switched"]
+        .map(|point| ("agent-node01", format!("agent.move.{point}")));
+    let server = ["move.copied", "move.committed"].map(|point| ("plasmavmc", point.to_owned()));
+    for (service, point) in agent.into_iter().chain(server) {
+        writer
+            .write_during(|| {
+                nodes.with_crash(service, &point, || nodes.run(&["volume move data --pool fast"]))?;
+                nodes.run(&["volume move data --pool default --wait"])
+            })
+            .context(point)?;
+    }
+    Ok(())
+}
+
+fn crash_during_live_migrations(
+    platform: &Platform,
+    nodes: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+) -> Result<()> {
+    for (service, point) in [
+        ("agent-node01", "agent.migrate.files"),
+        ("agent-node02", "agent.migrate.waiting"),
+        ("agent-node01", "agent.migrate.sending"),
+        ("agent-node02", "agent.migrate.loaded"),
+        ("agent-node01", "agent.migrate.sent"),
+        ("agent-node01", "agent.migrate.handed"),
+        ("agent-node02", "agent.migrate.claimed"),
+    ] {
+        writer
+            .write_during(|| {
+                nodes.with_crash(service, point, || nodes.run(&["vm migrate vm"]))?;
+                if platform.vm("vm")?["node"] == "node02" {
+                    nodes.run(&["vm migrate vm --wait"])?;
+                }
+                Ok(())
+            })
+            .context(point)?;
+        nodes.wait_for_disk_dirs(&ON_NODE01).context(point)?;
+    }
+    Ok(())
 }

@@ -8,12 +8,20 @@
 //! hearth::replication, hearth::storage
 
 use anyhow::{Context, Result, ensure};
+use hearth_tests::soak::writer::Writer;
 use hearth_tests::{Platform, backup_target, send_signal, wait};
 use nix::sys::signal::Signal;
 
 use super::TwoNodeCluster;
 
 const MIB: u64 = 1 << 20;
+const BLOCK_BYTES: u64 = 16 << 10;
+const ALL_DISKS_BYTES: u64 = 17 * MIB;
+
+// Arbitrary values that tell successive writes apart.
+const FIRST_FILL: u32 = 8;
+const SECOND_FILL: u32 = 9;
+const UNREPLICATED_FILL: u32 = 10;
 
 impl TwoNodeCluster<'_> {
     /// Runs one replication and returns the number of bytes transferred.
@@ -45,6 +53,16 @@ impl TwoNodeCluster<'_> {
     }
 }
 
+fn show_replication(platform: &Platform) -> Result<serde_json::Value> {
+    platform.json("vm replication show vm")
+}
+
+fn wait_until_caught_up(platform: &Platform) -> Result<()> {
+    wait::until_true("the replication run has finished", 120, || {
+        Ok(show_replication(platform)?["pending"] == false)
+    })
+}
+
 #[test]
 fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> {
     Platform::light_scenario(&[], |platform| {
@@ -53,24 +71,7 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         nodes.expect_refused("vm replication set vm --to node01", "another node")?;
         nodes.expect_refused("vm replication run vm", "not replicated")?;
 
-        // The first run copies all three disks. Later runs copy only the changed 16 KiB blocks of both
-        // volumes.
-        let first = platform.json("vm replication set vm --every 1d --wait")?;
-        ensure!(first["node"] == "node02", "{first}");
-        ensure!(first["last_run"]["transferred_bytes"] == 17 * MIB, "{first}");
-        nodes.expect_refused("vm replication failover vm", "is up")?;
-        ensure!(nodes.replicate()? == 0);
-        for blocks in [4, 64] {
-            writer.fill(0..blocks, 8)?;
-            ensure!(nodes.replicate()? == 2 * blocks as u64 * (16 << 10));
-        }
-
-        // The restart drops the dirty bitmaps, so 4 MiB chunks are compared. In each volume one chunk has
-        // changed and the other is now all zeros.
-        writer.fill(0..1, 9)?;
-        writer.fill(256..512, 0)?;
-        nodes.restart_and_verify(&mut writer)?;
-        ensure!(nodes.replicate()? == 8 * MIB);
+        check_transferred_bytes(platform, &nodes, &mut writer)?;
         writer.write_during(|| {
             nodes.run(&["vm replication run vm", "vm snapshot create vm first --wait"])?;
             nodes.replicate().map(drop)
@@ -81,20 +82,10 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         // This run transfers the root disk and `data` but fails on `log`, so the replica must not include any
         // of it.
         writer.write()?;
-        writer.fill(0..256, 10)?;
+        writer.fill(0..256, UNREPLICATED_FILL)?;
         // The guest must read the replica's contents after the failover.
         let latest = std::mem::replace(&mut writer.expected, replica);
-        nodes.with_full_pool("node02", || {
-            nodes.expect_refused("vm replication run vm --wait", "space")?;
-            nodes.run(&["vm update vm --ha true --wait"])?;
-            nodes.with_power_cut("node01", || {
-                wait::until_ok("the failover", 120, || {
-                    ensure!(platform.vm("vm")?["node"] == "node02");
-                    Ok(())
-                })?;
-                platform.wait_until_settled("vm", "running", 90).map(drop)
-            })
-        })?;
+        fail_a_run_and_cut_power(platform, &nodes)?;
         writer.check()?;
         // The direction is now reversed. The replica was at least as old as the 15 s lease that had to
         // expire.
@@ -105,35 +96,8 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
             "{after}"
         );
 
-        // When the old node returns, it receives the new replica and keeps the superseded disks.
-        wait::until_true("the new replica", 120, || {
-            Ok(platform.json("vm replication show vm")?["ready"] == true)
-        })?;
-        // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
-        let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
-        ensure!(claimed()? >= Some(17 * MIB), "the replica claims no space");
-        platform
-            .hearth("vm replication delete vm")
-            .ok()?
-            .expect_text(&["HA is off"])?;
-        ensure!(claimed()? == Some(0), "the deleted replica still claims space");
-        nodes.run(&["node uncordon node01"])?;
-
-        // The superseded disks hold the writes that the failover lost.
-        nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
-        nodes.wait_for_disk_dirs(&[
-            "agent-node01/vms",
-            "agent-node01/vms/.trash",
-            "agent-node01/volumes",
-            "agent-node01/volumes/.trash",
-            "fast/node01/fast",
-            "fast/node01/fast/.trash",
-        ])?;
-        wait::until_ok("the trash is reported", 60, || {
-            ensure!(platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(16 * MIB));
-            Ok(())
-        })?;
-        nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
+        check_replica_on_returned_node(platform, &nodes)?;
+        restore_superseded_disks(platform, &nodes)?;
         writer.expected = latest;
         writer.check()?;
 
@@ -145,6 +109,86 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
         nodes.run(&["vm stop vm --force --wait"])?;
         nodes.expect_refused("trash restore vm --overwrite", "would lose its snapshot `first`")
     })
+}
+
+fn check_transferred_bytes(
+    platform: &Platform,
+    nodes: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+) -> Result<()> {
+    // The first run copies all three disks. Later runs copy only the changed 16 KiB blocks of both
+    // volumes.
+    let first = platform.json("vm replication set vm --every 1d --wait")?;
+    ensure!(first["node"] == "node02", "{first}");
+    ensure!(
+        first["last_run"]["transferred_bytes"] == ALL_DISKS_BYTES,
+        "{first}"
+    );
+    nodes.expect_refused("vm replication failover vm", "is up")?;
+    ensure!(nodes.replicate()? == 0);
+    for blocks in [4, 64] {
+        writer.fill(0..blocks, FIRST_FILL)?;
+        ensure!(nodes.replicate()? == 2 * blocks as u64 * BLOCK_BYTES);
+    }
+
+    // The restart drops the dirty bitmaps, so 4 MiB chunks are compared. In each volume one chunk has
+    // changed and the other is now all zeros.
+    writer.fill(0..1, SECOND_FILL)?;
+    writer.fill(256..512, 0)?;
+    nodes.restart_and_verify(writer)?;
+    ensure!(nodes.replicate()? == 8 * MIB);
+    Ok(())
+}
+
+fn fail_a_run_and_cut_power(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    nodes.with_full_pool("node02", || {
+        nodes.expect_refused("vm replication run vm --wait", "space")?;
+        nodes.run(&["vm update vm --ha true --wait"])?;
+        nodes.with_power_cut("node01", || {
+            wait::until_ok("the failover", 120, || {
+                ensure!(platform.vm("vm")?["node"] == "node02");
+                Ok(())
+            })?;
+            platform.wait_until_settled("vm", "running", 90).map(drop)
+        })
+    })?;
+    Ok(())
+}
+
+fn check_replica_on_returned_node(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    // When the old node returns, it receives the new replica and keeps the superseded disks.
+    wait::until_true("the new replica", 120, || {
+        Ok(platform.json("vm replication show vm")?["ready"] == true)
+    })?;
+    // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
+    let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
+    ensure!(claimed()? >= Some(ALL_DISKS_BYTES), "the replica claims no space");
+    platform
+        .hearth("vm replication delete vm")
+        .ok()?
+        .expect_text(&["HA is off"])?;
+    ensure!(claimed()? == Some(0), "the deleted replica still claims space");
+    nodes.run(&["node uncordon node01"])?;
+    Ok(())
+}
+
+/// The superseded disks hold the writes that the failover lost.
+fn restore_superseded_disks(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    nodes.run(&["vm stop vm --force --wait", "vm migrate vm --wait"])?;
+    nodes.wait_for_disk_dirs(&[
+        "agent-node01/vms",
+        "agent-node01/vms/.trash",
+        "agent-node01/volumes",
+        "agent-node01/volumes/.trash",
+        "fast/node01/fast",
+        "fast/node01/fast/.trash",
+    ])?;
+    wait::until_ok("the trash is reported", 60, || {
+        ensure!(platform.json("trash list")?[0]["used_bytes"].as_u64() > Some(16 * MIB));
+        Ok(())
+    })?;
+    nodes.run(&["trash restore vm --overwrite", "vm start vm --wait-for running"])?;
+    Ok(())
 }
 
 #[test]
@@ -164,15 +208,15 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
             "vm start vm --wait-for running",
         ])?;
         writer.check()?;
-        writer.fill(0..64, 8)?;
+        writer.fill(0..64, FIRST_FILL)?;
         nodes.run(&["vm replication set vm --every 1d --wait"])?;
 
         // The volume's directory disappears while the guest runs, and later reappears.
-        let log = platform.json("volume show log")?["id"].take();
+        let log_id = platform.json("volume show log")?["id"].take();
         let log = nodes
             .pool()
             .join("node01/fast")
-            .join(log.as_str().context("no ID")?);
+            .join(log_id.as_str().context("no ID")?);
         let hidden_dir = nodes.pool().join("node01/away");
         let status = || platform.hearth("-o json status").run();
         std::fs::rename(&log, &hidden_dir)?;
@@ -190,7 +234,7 @@ fn no_request_destroys_the_replica_of_a_lost_volume() -> Result<()> {
             nodes.expect_refused(request, "only copy")?;
         }
         // The guest still has the file open, so its latest writes can be replicated and backed up.
-        writer.fill(0..32, 9)?;
+        writer.fill(0..32, SECOND_FILL)?;
         nodes.run(&["vm replication run vm --wait", "backup create vm --wait"])?;
         std::fs::rename(&hidden_dir, &log)?;
         wait::until_ok("the finding is gone", 60, || {
@@ -258,93 +302,19 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
     }
     Platform::light_scenario(&[], |platform| {
         let (nodes, mut writer) = TwoNodeCluster::start(platform)?;
-        let show_replication = || platform.json("vm replication show vm");
-        let wait_until_caught_up = || {
-            wait::until_true("the replication run has finished", 120, || {
-                Ok(show_replication()?["pending"] == false)
-            })
-        };
         nodes.run(&["vm replication set vm --every 1m --wait"])?;
 
-        // Crash the sender or the receiver at each step of a run.
-        for (node, point) in [
-            ("01", "sent"),
-            ("02", "staged"),
-            ("02", "committed"),
-            ("02", "applying"),
-        ] {
-            writer.write()?;
-            nodes.with_crash(
-                &format!("agent-node{node}"),
-                &format!("agent.replica.{point}"),
-                || nodes.run(&["vm replication run vm"]),
-            )?;
-            wait_until_caught_up()?;
-        }
-        writer.write()?;
-        nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
-        nodes.replicate()?;
-
-        // A damaged replica is replaced.
-        let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
-            .flatten()
-            .find(|entry| entry.path().join("replica.json").exists())
-            .context("no replica")?;
-        ensure!(nodes.replicate()? == 0);
-        std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
-        nodes.replicate()?;
-        ensure!(nodes.replicate()? == 0);
-
-        // The schedule starts a run without a request.
-        let last = show_replication()?["last_run"]["taken_at"].take();
-        wait::until_true("the scheduled run", 120, || {
-            Ok(show_replication()?["last_run"]["taken_at"] != last)
-        })?;
-        ensure!(show_replication()?["last_run"]["transferred_bytes"] == 0);
-
-        // Crash the receiver during a failover.
-        nodes.with_crash("agent-node02", "agent.replica.promoting", || {
-            // Stopping the agent leaves this detach unfinished when the failover starts.
-            send_signal(platform.pid("agent-node01")?, Signal::SIGSTOP);
-            nodes.run(&["volume detach log"])?;
-            nodes.with_power_cut("node01", || {
-                wait::until_ok("the replication lag is reported", 300, || {
-                    platform
-                        .hearth("-o json status")
-                        .run()?
-                        .expect_text(&["replication-lag", "default/vm"])
-                        .map(drop)
-                })?;
-                nodes.expect_refused("vm replication delete vm", "only copy")?;
-                nodes.run(&["vm replication failover vm"])
-            })
-        })?;
-        nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
-        writer.check()?;
-        wait_until_caught_up()?;
+        check_crashes_during_runs(platform, &nodes, &mut writer)?;
+        check_damaged_replica(platform, &nodes)?;
+        check_scheduled_run(platform)?;
+        check_crash_during_failover(platform, &nodes, &mut writer)?;
 
         // A migration to the replica's node reverses the direction.
         writer.write_during(|| nodes.run(&["vm migrate vm --wait"]))?;
-        wait_until_caught_up()?;
-        ensure!(show_replication()?["node"] == "node02");
+        wait_until_caught_up(platform)?;
+        ensure!(show_replication(platform)?["node"] == "node02");
 
-        // While both nodes are down, the replica still claims its space.
-        let receiver = platform.pid("agent-node02")?;
-        nodes.with_power_cut("node01", || {
-            send_signal(receiver, Signal::SIGKILL);
-            wait::until_true("both nodes are down", 120, || {
-                let node_list = platform.json("node list")?;
-                Ok(node_list[0]["state"] == "down" && node_list[1]["state"] == "down")
-            })?;
-            let node = platform.json("node cordon node02")?;
-            ensure!(
-                node["disk_bytes_claimed"].as_u64() >= Some(17 * MIB),
-                "the last copy does not prevent a removal: {node}"
-            );
-            Ok(())
-        })?;
-        platform.wait_until_settled("vm", "running", 90)?;
-
+        check_claim_while_nodes_are_down(platform, &nodes)?;
         nodes.run(&["vm delete vm --purge --wait"])?;
         nodes.wait_for_disk_dirs(&[
             "agent-node01/vms/.trash",
@@ -354,4 +324,100 @@ fn replication_survives_crashes_and_follows_its_schedule() -> Result<()> {
             "fast/node01/fast/.trash",
         ])
     })
+}
+
+fn check_crashes_during_runs(
+    platform: &Platform,
+    nodes: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+) -> Result<()> {
+    // Crash the sender or the receiver at each step of a run.
+    for (node, point) in [
+        ("01", "sent"),
+        ("02", "staged"),
+        ("02", "committed"),
+        ("02", "applying"),
+    ] {
+        writer.write()?;
+        nodes.with_crash(
+            &format!("agent-node{node}"),
+            &format!("agent.replica.{point}"),
+            || nodes.run(&["vm replication run vm"]),
+        )?;
+        wait_until_caught_up(platform)?;
+    }
+    writer.write()?;
+    nodes.run(&["volume resize data 9MiB --wait", "vm stop vm --force --wait"])?;
+    nodes.replicate()?;
+    Ok(())
+}
+
+/// A damaged replica is replaced.
+fn check_damaged_replica(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    let replica = std::fs::read_dir(platform.data().join("agent-node02/vms/.replicas"))?
+        .flatten()
+        .find(|entry| entry.path().join("replica.json").exists())
+        .context("no replica")?;
+    ensure!(nodes.replicate()? == 0);
+    std::fs::write(replica.path().join("disk.qcow2"), "damaged")?;
+    nodes.replicate()?;
+    ensure!(nodes.replicate()? == 0);
+    Ok(())
+}
+
+/// The schedule starts a run without a request.
+fn check_scheduled_run(platform: &Platform) -> Result<()> {
+    let last = show_replication(platform)?["last_run"]["taken_at"].take();
+    wait::until_true("the scheduled run", 120, || {
+        Ok(show_replication(platform)?["last_run"]["taken_at"] != last)
+    })?;
+    ensure!(show_replication(platform)?["last_run"]["transferred_bytes"] == 0);
+    Ok(())
+}
+
+fn check_crash_during_failover(
+    platform: &Platform,
+    nodes: &TwoNodeCluster<'_>,
+    writer: &mut Writer,
+) -> Result<()> {
+    nodes.with_crash("agent-node02", "agent.replica.promoting", || {
+        // Stopping the agent leaves this detach unfinished when the failover starts.
+        send_signal(platform.pid("agent-node01")?, Signal::SIGSTOP);
+        nodes.run(&["volume detach log"])?;
+        nodes.with_power_cut("node01", || {
+            wait::until_ok("the replication lag is reported", 300, || {
+                platform
+                    .hearth("-o json status")
+                    .run()?
+                    .expect_text(&["replication-lag", "default/vm"])
+                    .map(drop)
+            })?;
+            nodes.expect_refused("vm replication delete vm", "only copy")?;
+            nodes.run(&["vm replication failover vm"])
+        })
+    })?;
+    nodes.run(&["volume attach log vm --wait", "vm start vm --wait-for running"])?;
+    writer.check()?;
+    wait_until_caught_up(platform)?;
+    Ok(())
+}
+
+/// While both nodes are down, the replica still claims its space.
+fn check_claim_while_nodes_are_down(platform: &Platform, nodes: &TwoNodeCluster<'_>) -> Result<()> {
+    let receiver = platform.pid("agent-node02")?;
+    nodes.with_power_cut("node01", || {
+        send_signal(receiver, Signal::SIGKILL);
+        wait::until_true("both nodes are down", 120, || {
+            let node_list = platform.json("node list")?;
+            Ok(node_list[0]["state"] == "down" && node_list[1]["state"] == "down")
+        })?;
+        let node = platform.json("node cordon node02")?;
+        ensure!(
+            node["disk_bytes_claimed"].as_u64() >= Some(ALL_DISKS_BYTES),
+            "the last copy does not prevent a removal: {node}"
+        );
+        Ok(())
+    })?;
+    platform.wait_until_settled("vm", "running", 90)?;
+    Ok(())
 }

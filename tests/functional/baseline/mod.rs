@@ -86,15 +86,15 @@ fn with_release_cluster(release: &str, upgrade: fn(&Cluster<'_>, &str) -> Result
             .baseline_cli(first, "-o json iam key create upgrade")
             .ok()?
             .json()?;
-        let key = key["secret"].as_str().context("no API key")?;
+        let api_key = key["secret"].as_str().context("no API key")?;
         cluster
-            .write("before", key)
+            .write("before", api_key)
             .context("writing with the baseline")?;
-        upgrade(&cluster, key)
+        upgrade(&cluster, api_key)
     })
 }
 
-fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
+fn upgrade_live(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
     let machines = cluster.machines;
     let first = machines.get(1)?;
     let create = "vm create web --image tiny --memory 96MiB --node-label place=second --wait";
@@ -118,29 +118,39 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
     }
     check_all_servers_run(machines, &program("hearthd")?)?;
     cluster
-        .check(&["before"], key, guest_pid)
+        .check(&["before"], api_key, guest_pid)
         .context("after the upgrade")?;
-    cluster.write("after", key).context("writing after the upgrade")?;
+    cluster
+        .write("after", api_key)
+        .context("writing after the upgrade")?;
     first.hearth_ok("vm create second --image tiny --memory 96MiB --wait")?;
     Console::open(first.hearth("vm console second"))?.log_in("second")?;
 
-    // A rollback keeps what the new build has written.
+    roll_back(cluster, first, api_key, guest_pid)?;
+    finalize(cluster, first, api_key, guest_pid)
+}
+
+/// A rollback keeps what the new build has written.
+fn roll_back(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u32) -> Result<()> {
     first
         .hearth("status")
         .run()?
         .expect_text(&["upgrade-not-finalized"])?;
     first.hearth("cluster rollback").timeout_s(1200).ok()?;
-    check_all_servers_run(machines, &cluster.programs.join("hearthd"))?;
+    check_all_servers_run(cluster.machines, &cluster.programs.join("hearthd"))?;
     cluster
-        .check(&["before", "after"], key, guest_pid)
+        .check(&["before", "after"], api_key, guest_pid)
         .context("after the rollback")?;
     let vm = cluster
         .baseline_cli(first, "-o json vm show second")
         .ok()?
         .json()?;
     ensure!(vm["state"] == "running", "{vm}");
+    Ok(())
+}
 
-    // After finalizing, there is no rollback.
+/// After finalizing, there is no rollback.
+fn finalize(cluster: &Cluster<'_>, first: &Machine, api_key: &str, guest_pid: u32) -> Result<()> {
     first
         .hearth("cluster upgrade --finalize")
         .expect_failure()?
@@ -155,11 +165,11 @@ fn upgrade_live(cluster: &Cluster<'_>, key: &str) -> Result<()> {
         .expect_failure()?
         .expect_text(&["feature-level"])?;
     cluster
-        .check(&["before", "after"], key, guest_pid)
+        .check(&["before", "after"], api_key, guest_pid)
         .context("after finalizing")
 }
 
-fn upgrade_stopped(cluster: &Cluster<'_>, key: &str) -> Result<()> {
+fn upgrade_stopped(cluster: &Cluster<'_>, api_key: &str) -> Result<()> {
     let machines = [
         cluster.machines.get(1)?,
         cluster.machines.get(2)?,
@@ -177,8 +187,10 @@ fn upgrade_stopped(cluster: &Cluster<'_>, key: &str) -> Result<()> {
             .try_for_each(|start| start.join().unwrap().map(drop))
     })?;
     check_all_servers_run(cluster.machines, &program("hearthd")?)?;
-    cluster.write("after", key).context("writing after the upgrade")?;
-    cluster.check_data(&["before", "after"], key)?;
+    cluster
+        .write("after", api_key)
+        .context("writing after the upgrade")?;
+    cluster.check_data(&["before", "after"], api_key)?;
     let first = machines[0];
     cluster
         .baseline_cli(first, "vm create web --image tiny --memory 96MiB --wait")
@@ -231,7 +243,7 @@ impl Cluster<'_> {
     }
 
     /// Creates a resource called `name` in every service, using the baseline's CLI.
-    fn write(&self, name: &str, key: &str) -> Result<()> {
+    fn write(&self, name: &str, api_key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         first
             .run("etcdctl")
@@ -253,7 +265,7 @@ impl Cluster<'_> {
         self.baseline_cli(first, &format!("db create {name} --project default"))
             .ok()?;
         wait::until_ok("the database accepts a write", 120, || {
-            database_request(first, name, key)
+            database_request(first, name, api_key)
                 .words(&format!("-X PUT -d value-{name}"))
                 .ok()
                 .map(drop)
@@ -261,7 +273,7 @@ impl Cluster<'_> {
     }
 
     /// Checks that every machine serves the data that `write` stored under each of `names`.
-    fn check_data(&self, names: &[&str], key: &str) -> Result<()> {
+    fn check_data(&self, names: &[&str], api_key: &str) -> Result<()> {
         let first = self.machines.get(1)?;
         for name in names {
             let value = format!("value-{name}");
@@ -275,7 +287,7 @@ impl Cluster<'_> {
                         .expect_text(&[&value])?;
                     let query = format!("@127.0.0.1 -p 5300 +short {name}.{ZONE} TXT");
                     machine.run("dig").words(&query).ok()?.expect_text(&[&value])?;
-                    database_request(machine, name, key)
+                    database_request(machine, name, api_key)
                         .ok()?
                         .expect_text(&[&value])
                         .map(drop)
@@ -290,8 +302,8 @@ impl Cluster<'_> {
     }
 
     /// Checks the stored data, and that the guest is still running without a restart.
-    fn check(&self, names: &[&str], key: &str, guest_pid: u32) -> Result<()> {
-        self.check_data(names, key)?;
+    fn check(&self, names: &[&str], api_key: &str, guest_pid: u32) -> Result<()> {
+        self.check_data(names, api_key)?;
         let first = self.machines.get(1)?;
         ensure!(self.guest_pid()? == guest_pid, "the guest was restarted");
         wait::until_ok("the guest has its file", 120, || {

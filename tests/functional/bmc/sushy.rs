@@ -11,10 +11,9 @@ use serde_json::{Value, json};
 
 use super::{Certificate, MACHINE, NEEDS, PASSWORD, PORT, Server, start_cluster, with_password};
 
-const SYSTEMS: [&str; 2] = [
-    "00000000-0000-4000-8000-000000000001",
-    "00000000-0000-4000-8000-000000000002",
-];
+const OTHER_SYSTEM: &str = "00000000-0000-4000-8000-000000000001";
+const REGISTERED_SYSTEM: &str = "00000000-0000-4000-8000-000000000002";
+const SYSTEMS: [&str; 2] = [OTHER_SYSTEM, REGISTERED_SYSTEM];
 const HASH_PASSWORD_SCRIPT: &str =
     "import bcrypt, sys; print(bcrypt.hashpw(sys.stdin.buffer.read(), bcrypt.gensalt(4)).decode())";
 
@@ -40,41 +39,45 @@ fn sushy_emulator_is_powered_and_booted() -> Result<()> {
         with_password(platform, &add, PASSWORD)
             .expect_failure()?
             .expect_text(&SYSTEMS)?;
-        let added = with_password(platform, &format!("{add} --system {}", SYSTEMS[1]), PASSWORD).ok()?;
+        let added = with_password(platform, &format!("{add} --system {REGISTERED_SYSTEM}"), PASSWORD).ok()?;
         added.expect_text(&["Sushy Emulator"])?;
 
-        for (words, power, boot) in [
-            ("boot MACHINE pxe", "Off", "Pxe"),
-            ("power on MACHINE --wait", "On", "Pxe"),
-            ("boot MACHINE disk", "On", "Hdd"),
-            ("power cycle MACHINE --wait", "On", "Hdd"),
-            ("power off MACHINE --graceful --wait", "Off", "Hdd"),
-            ("power cycle MACHINE --wait", "On", "Hdd"),
-            ("power off MACHINE --wait", "Off", "Hdd"),
-        ] {
-            let output = platform
-                .hearth("metal")
-                .words(&words.replace("MACHINE", MACHINE))
-                .ok()?;
-            // The emulator ignores `Once`.
-            output.expect_text(&[&format!("{boot}, every boot")])?;
-            let other_system = read_system(SYSTEMS[0])?;
-            let registered_system = read_system(SYSTEMS[1])?;
-            ensure!(
-                registered_system["PowerState"] == power
-                    && registered_system["Boot"]["BootSourceOverrideTarget"] == boot,
-                "after `{words}`: {registered_system}"
-            );
-            ensure!(
-                other_system["PowerState"] == "Off",
-                "after `{words}`: {other_system}"
-            );
-        }
-        let log = fs::read_to_string(platform.data().join("log/redfish.log"))?;
-        let resets = log.matches("/Actions/ComputerSystem.Reset").count();
-        ensure!(resets == 5, "{log}");
-        Ok(())
+        check_power_and_boot(platform)
     })
+}
+
+fn check_power_and_boot(platform: &Platform) -> Result<()> {
+    for (words, power, boot) in [
+        ("boot MACHINE pxe", "Off", "Pxe"),
+        ("power on MACHINE --wait", "On", "Pxe"),
+        ("boot MACHINE disk", "On", "Hdd"),
+        ("power cycle MACHINE --wait", "On", "Hdd"),
+        ("power off MACHINE --graceful --wait", "Off", "Hdd"),
+        ("power cycle MACHINE --wait", "On", "Hdd"),
+        ("power off MACHINE --wait", "Off", "Hdd"),
+    ] {
+        let output = platform
+            .hearth("metal")
+            .words(&words.replace("MACHINE", MACHINE))
+            .ok()?;
+        // The emulator ignores `Once`.
+        output.expect_text(&[&format!("{boot}, every boot")])?;
+        let other_system = read_system(OTHER_SYSTEM)?;
+        let registered_system = read_system(REGISTERED_SYSTEM)?;
+        ensure!(
+            registered_system["PowerState"] == power
+                && registered_system["Boot"]["BootSourceOverrideTarget"] == boot,
+            "after `{words}`: {registered_system}"
+        );
+        ensure!(
+            other_system["PowerState"] == "Off",
+            "after `{words}`: {other_system}"
+        );
+    }
+    let log = fs::read_to_string(platform.data().join("log/redfish.log"))?;
+    let resets = log.matches("/Actions/ComputerSystem.Reset").count();
+    ensure!(resets == 5, "expected one reset for each `power` command: {log}");
+    Ok(())
 }
 
 fn start_emulator(platform: &Platform, certificate: &Certificate) -> Result<Server> {

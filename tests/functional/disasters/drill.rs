@@ -39,6 +39,12 @@ const LIST_STORAGE_SCRIPT: &str = r#"cd "$HOME/.."; find nas shared -printf '%p 
 const COUNT_PACKETS_SCRIPT: &str = "nft 'add table ip watch; add chain ip watch out { type filter hook postrouting priority 0; }; \
     add rule ip watch out oifname eth0 counter'";
 
+/// Returns [`LIVE_SETUP_SCRIPT`] without the lines that contain one of `commands`.
+fn setup_script_without(commands: &[&str]) -> String {
+    let is_needed = |line: &&str| !commands.iter().any(|command| line.contains(*command));
+    Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n")
+}
+
 fn check_no_packets_sent(spare: &Machine) -> Result<()> {
     spare
         .shell("nft list table ip watch")
@@ -87,7 +93,7 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
         let backups = live.hearth_ok("-o json cluster backup list")?.json()?;
         let backup = backups[0]["id"].as_str().context("no id")?;
         live.hearth_ok("cluster backup create --wait")?;
-        let storage = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
+        let storage_before = live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout;
 
         // The newest backup has no disks, so the drill must name the earlier one.
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
@@ -101,42 +107,8 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
             .expect_failure()?
             .expect_text(&["was started with --drill"])?;
 
-        // The cluster is still a drill after a restart. Its VM and volume are usable.
-        spare.shell("hearth down; hearth up").ok()?;
-        spare
-            .hearth_output("status")?
-            .expect_text(&["this cluster is a restore drill"])?;
-        ensure!(spare.hearth_ok("-o json vm show web")?.json()?["state"] == "stopped");
-        spare.hearth_ok("vm start web --wait")?;
-        spare
-            .shell(r#"cd "$HOME"; hearth volume download data data.raw; cmp data.raw ../data.raw"#)
-            .ok()?;
-        spare.hearth_ok("volume delete data --wait")?;
-        spare.hearth_ok(&format!("cluster backup verify {backup}"))?;
-
-        // The drill writes neither to the original's storage nor to the network.
-        for write in [
-            "backup create web",
-            "cluster backup create",
-            "backup target gc nas",
-            &format!("cluster backup delete {backup}"),
-        ] {
-            spare
-                .hearth(write)
-                .expect_failure()?
-                .expect_text(&["restore drill"])?;
-        }
-        ensure!(
-            live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage,
-            "the drill has changed the original's storage"
-        );
-        // There must be no tap device of a guest (`hv...`), and proxy ARP, the last line, must be off.
-        let links = spare
-            .shell("ip -brief link; cat /proc/sys/net/ipv4/conf/eth0/proxy_arp")
-            .ok()?;
-        ensure!(!links.stdout.contains("hv"), "{links}");
-        ensure!(links.stdout.ends_with("\n0\n"), "{links}");
-        check_no_packets_sent(spare)?;
+        check_drill_is_usable(spare, backup)?;
+        check_drill_has_no_side_effects(live, spare, backup, &storage_before)?;
         check_clusters_are_isolated(live, spare)?;
 
         join(machines.get(3)?, spare, "--roles compute")?;
@@ -155,18 +127,61 @@ fn a_drill_changes_nothing_outside_its_machines() -> Result<()> {
     })
 }
 
+/// The cluster is still a drill after a restart. Its VM and volume are usable.
+fn check_drill_is_usable(spare: &Machine, backup: &str) -> Result<()> {
+    spare.shell("hearth down; hearth up").ok()?;
+    spare
+        .hearth_output("status")?
+        .expect_text(&["this cluster is a restore drill"])?;
+    ensure!(spare.hearth_ok("-o json vm show web")?.json()?["state"] == "stopped");
+    spare.hearth_ok("vm start web --wait")?;
+    spare
+        .shell(r#"cd "$HOME"; hearth volume download data data.raw; cmp data.raw ../data.raw"#)
+        .ok()?;
+    spare.hearth_ok("volume delete data --wait")?;
+    spare.hearth_ok(&format!("cluster backup verify {backup}"))?;
+    Ok(())
+}
+
+fn check_drill_has_no_side_effects(
+    live: &Machine,
+    spare: &Machine,
+    backup: &str,
+    storage_before: &str,
+) -> Result<()> {
+    // The drill writes neither to the original's storage nor to the network.
+    for write in [
+        "backup create web",
+        "cluster backup create",
+        "backup target gc nas",
+        &format!("cluster backup delete {backup}"),
+    ] {
+        spare
+            .hearth(write)
+            .expect_failure()?
+            .expect_text(&["restore drill"])?;
+    }
+    ensure!(
+        live.shell(LIST_STORAGE_SCRIPT).ok()?.stdout == storage_before,
+        "the drill has changed the original's storage"
+    );
+    // There must be no tap device of a guest (`hv...`), and proxy ARP, the last line, must be off.
+    let links = spare
+        .shell("ip -brief link; cat /proc/sys/net/ipv4/conf/eth0/proxy_arp")
+        .ok()?;
+    ensure!(!links.stdout.contains("hv"), "{links}");
+    ensure!(links.stdout.ends_with("\n0\n"), "{links}");
+    check_no_packets_sent(spare)?;
+    Ok(())
+}
+
 #[test]
 fn a_restored_cluster_never_contacts_its_original() -> Result<()> {
     scenario(2, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
         // This cluster needs no special settings, volume or VM.
-        let is_needed = |line: &&str| {
-            !["config set", "volume", "vm create"]
-                .iter()
-                .any(|word| line.contains(word))
-        };
-        let setup = Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n");
+        let setup = setup_script_without(&["config set", "volume", "vm create"]);
         with_light_image(live.shell(&setup))?.ok()?;
         spare.shell(COUNT_PACKETS_SCRIPT).ok()?;
         spare.shell(RESTORE_SCRIPT).ok()?;
@@ -194,8 +209,7 @@ fn a_restored_vm_does_not_rely_on_the_originals_replica() -> Result<()> {
     scenario(3, |machines| {
         let live = machines.get(1)?;
         let spare = machines.get(2)?;
-        let is_needed = |line: &&str| !line.contains("config set") && !line.contains("volume");
-        live.shell(&Vec::from_iter(LIVE_SETUP_SCRIPT.lines().filter(is_needed)).join("\n"))
+        live.shell(&setup_script_without(&["config set", "volume"]))
             .ok()?;
         join(machines.get(3)?, live, "--roles compute")?;
         live.hearth_ok("vm stop web --force --wait")?;

@@ -9,7 +9,7 @@ use std::fs;
 
 use anyhow::{Context, Result, ensure};
 use hearth_seal::{Keyring, Sealer};
-use hearth_tests::machines::Machine;
+use hearth_tests::machines::{Machine, Machines};
 use hearth_tests::{Cmd, send_signal, wait};
 use nix::sys::signal::Signal;
 
@@ -126,7 +126,8 @@ fn interrupt_rotation(first: &Machine, second: &Machine, api_key: &str) -> Resul
     send_signal(second_aegis, Signal::SIGSTOP);
     rotation(first).words("--json {}").ok()?;
     wait::until_true("the first node has the new key", 60, || {
-        Ok(keyrings(first)?[0].keys().count() == 2)
+        let [aegis_keyring, _] = keyrings(first)?;
+        Ok(aegis_keyring.keys().count() == 2)
     })?;
     rotation(first)
         .ok()?
@@ -174,46 +175,12 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
                 .map(drop)
         })?;
 
-        // Collect credentials that depend on the old keys, and show that they work.
-        let pki = first.data().join("pki");
-        let certificate = machines.path().join("old.pem");
-        fs::write(
-            &certificate,
-            [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
-        )?;
-        let token = json_field(first, "iam narrow admin --on root", "/access_token")?;
-        let api_key = json_field(first, "iam key create ci", "/secret")?;
-        let whoami = || aegis_request(second, "/v1/whoami");
-        let old_credentials = || {
-            [
-                whoami().arg("--cert").arg(&certificate),
-                whoami().arg("--oauth2-bearer").arg(&token),
-            ]
-        };
-        for request in old_credentials() {
-            request.ok()?;
-        }
-        ensure!(count_decryptable_records(&old_sealer, first)? > 0);
-
-        // After the rotation, they no longer do.
-        interrupt_rotation(first, second, &api_key)?;
-        Runbook::open("lost-machine")?
-            .run("Rotate the keys", first, &[])?
-            .expect_text(&["TSIG"])?;
-        for request in old_credentials() {
-            request.expect_failure()?;
-        }
-        ensure!(
-            count_decryptable_records(&old_sealer, first)? == 0,
-            "the old seal key still decrypts records"
-        );
+        rotate_and_check_old_credentials(machines, first, second, &old_sealer)?;
         ensure!(keyrings(first)? == keyrings(second)?);
-        ensure!(
-            keyrings(first)?
-                .iter()
-                .zip(&old_keys)
-                .all(|(new, old)| new.current() != old.current() && new.keys().count() == 2)
-        );
+        for (new, old) in keyrings(first)?.iter().zip(&old_keys) {
+            ensure!(new.current() != old.current(), "a seal key was not replaced");
+            ensure!(new.keys().count() == 2, "expected the old key and the new one");
+        }
 
         wait::until_ok("status no longer warns", 60, || {
             let status = second.hearth("status").ok()?;
@@ -234,4 +201,46 @@ fn a_removed_machines_keys_are_replaced_despite_a_crash() -> Result<()> {
         }
         Ok(())
     })
+}
+
+fn rotate_and_check_old_credentials(
+    machines: &Machines,
+    first: &Machine,
+    second: &Machine,
+    old_sealer: &Sealer,
+) -> Result<()> {
+    // Collect credentials that depend on the old keys, and show that they work.
+    let pki = first.data().join("pki");
+    let certificate = machines.path().join("old.pem");
+    fs::write(
+        &certificate,
+        [fs::read(pki.join("root.crt"))?, fs::read(pki.join("root.key"))?].concat(),
+    )?;
+    let token = json_field(first, "iam narrow admin --on root", "/access_token")?;
+    let api_key = json_field(first, "iam key create ci", "/secret")?;
+    let whoami = || aegis_request(second, "/v1/whoami");
+    let old_credentials = || {
+        [
+            whoami().arg("--cert").arg(&certificate),
+            whoami().arg("--oauth2-bearer").arg(&token),
+        ]
+    };
+    for request in old_credentials() {
+        request.ok()?;
+    }
+    ensure!(count_decryptable_records(old_sealer, first)? > 0);
+
+    // After the rotation, they no longer do.
+    interrupt_rotation(first, second, &api_key)?;
+    Runbook::open("lost-machine")?
+        .run("Rotate the keys", first, &[])?
+        .expect_text(&["TSIG"])?;
+    for request in old_credentials() {
+        request.expect_failure()?;
+    }
+    ensure!(
+        count_decryptable_records(old_sealer, first)? == 0,
+        "the old seal key still decrypts records"
+    );
+    Ok(())
 }

@@ -259,31 +259,10 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
         old.hearth_ok("backup schedule create nightly --schedule yearly --all --keep-last 1")?;
         let vm_backup = old.hearth_ok("-o json backup create blank --wait")?.json()?;
 
-        old.hearth("cluster backup schedule set --keep-last 1 --schedule")
-            .arg("* * * * *")
-            .ok()?;
-        wait::until_ok("the second scheduled backup has replaced the first", 300, || {
-            let runs = old.hearth_ok("-o json cluster backup status")?.json()?["runs"].take();
-            let backups = old.hearth_ok("-o json cluster backup list")?.json()?;
-            ensure!(runs[0]["state"] == "succeeded", "{runs}");
-            ensure!(runs[1]["state"] == "succeeded", "{runs}");
-            ensure!(backups[0]["id"] == runs[0]["backup"], "{backups}");
-            ensure!(backups[1].is_null(), "{backups}");
-            Ok(())
-        })?;
+        take_two_scheduled_backups(old)?;
         destroy(old, machines)?;
 
-        // An interrupted restore can be repeated.
-        let restore = format!("{} --address {}", offsite.restore_command(), new.address);
-        interrupt_restore(new, &restore)?;
-        new.hearth("up")
-            .expect_failure()?
-            .expect_text(&["was interrupted"])?;
-        new.hearth(&restore)
-            .timeout_s(600)
-            .ok()?
-            .expect_text(&["the disks of VM default/blank", "backup schedule nightly"])?;
-        ensure!(new.hearth_ok("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+        restore_with_interruption(new, &offsite)?;
 
         // The VM now belongs to node01, and gets its disk from its own backup.
         let nodes = new.hearth_ok("-o json node list")?.json()?;
@@ -296,6 +275,37 @@ fn a_scheduled_backup_without_disks_restores_onto_one_node() -> Result<()> {
         ))?;
         check_restored_retention(new)
     })
+}
+
+fn take_two_scheduled_backups(old: &Machine) -> Result<()> {
+    old.hearth("cluster backup schedule set --keep-last 1 --schedule")
+        .arg("* * * * *")
+        .ok()?;
+    wait::until_ok("the second scheduled backup has replaced the first", 300, || {
+        let runs = old.hearth_ok("-o json cluster backup status")?.json()?["runs"].take();
+        let backups = old.hearth_ok("-o json cluster backup list")?.json()?;
+        ensure!(runs[0]["state"] == "succeeded", "{runs}");
+        ensure!(runs[1]["state"] == "succeeded", "{runs}");
+        ensure!(backups[0]["id"] == runs[0]["backup"], "{backups}");
+        ensure!(backups[1].is_null(), "{backups}");
+        Ok(())
+    })?;
+    Ok(())
+}
+
+/// An interrupted restore can be repeated.
+fn restore_with_interruption(new: &Machine, offsite: &OffsiteRepository) -> Result<()> {
+    let restore = format!("{} --address {}", offsite.restore_command(), new.address);
+    interrupt_restore(new, &restore)?;
+    new.hearth("up")
+        .expect_failure()?
+        .expect_text(&["was interrupted"])?;
+    new.hearth(&restore)
+        .timeout_s(600)
+        .ok()?
+        .expect_text(&["the disks of VM default/blank", "backup schedule nightly"])?;
+    ensure!(new.hearth_ok("-o json backup schedule show nightly")?.json()?["enabled"] == false);
+    Ok(())
 }
 
 /// Checks that the restored schedule (keep one backup, run every minute) prunes pre-restore backups only

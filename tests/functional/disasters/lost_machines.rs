@@ -60,22 +60,27 @@ fn cluster_recovers_from_address_changes_and_machine_losses() -> Result<()> {
         destroy(worker, machines)?;
         destroy(third, machines)?;
         destroy(machines.get(4)?, machines)?;
-        let runbook = Runbook::open("lost-quorum")?;
-        runbook
-            .run("Recover on the survivor", second, &[])?
-            .expect_text(&["shop"])?;
-        sign_in(second, &password)?;
-        let remaining_nodes = runbook.run(
-            "Remove the lost nodes",
-            second,
-            &[("LOST_NODES", "node03 node04")],
-        )?;
-        ensure!(!remaining_nodes.stdout.contains("node03"), "{remaining_nodes}");
-        runbook.finish()?;
+        recover_quorum(second, &password)?;
         check_database(second, &api_key)?;
 
         lose_all_replicas(second, machines, &api_key).context("lost database replicas")
     })
+}
+
+fn recover_quorum(survivor: &Machine, password: &str) -> Result<()> {
+    let runbook = Runbook::open("lost-quorum")?;
+    runbook
+        .run("Recover on the survivor", survivor, &[])?
+        .expect_text(&["shop"])?;
+    sign_in(survivor, password)?;
+    let remaining_nodes = runbook.run(
+        "Remove the lost nodes",
+        survivor,
+        &[("LOST_NODES", "node03 node04")],
+    )?;
+    ensure!(!remaining_nodes.stdout.contains("node03"), "{remaining_nodes}");
+    runbook.finish()?;
+    Ok(())
 }
 
 /// Changes a machine's address. The old address is removed before Hearth is notified of the new one.

@@ -59,12 +59,7 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
         check_worker_logs_and_metrics(machines, &key).context("logs and metrics of a compute-only node")?;
         check_worker_faults(worker, &status).context("faults of a compute-only node")?;
 
-        // One machine cannot reach another's Chainfire member.
-        let rule = format!("ip saddr {} tcp dport 2379 reject with tcp reset", first.address);
-        set_foreign_firewall(third.run("nft"), "input", &rule)?;
-        wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?
-            .expect_text(&["chainfire-node03"])?;
-        set_foreign_firewall(third.run("nft"), "input", "policy accept")?;
+        check_unreachable_member(first, third)?;
 
         // A cluster that reports no findings must survive the loss of one machine.
         wait_for_findings(status, &[])?;
@@ -81,25 +76,40 @@ fn machine_faults_are_reported_to_local_and_remote_clients() -> Result<()> {
 
         // Without a quorum, the status is still served, but logs are not.
         second.cut_power(machines)?;
-        let expected = [
-            "node-down on node02",
-            "node-down on node03",
-            "chainfire-no-quorum",
-        ];
-        wait_for_findings(|| first.hearth(STATUS_COMMAND), &expected)?;
-        wait::until_ok("permissions cannot be checked", 180, || {
-            laptop
-                .hearth("logs -n 1")
-                .expect_failure()?
-                .expect_text(&["authz-stale"])
-                .map(drop)
-        })?;
-        wait_for_findings(status, &expected)?;
-        // With a credential that the monitor does not know, the CLI falls back to probing the API addresses.
-        let config = laptop.data().with_file_name("config.toml");
-        fs::write(&config, fs::read_to_string(&config)?.replace(&key, "unknown"))?;
-        wait_for_findings(status, &["chainfire-no-quorum", "api-unreachable"]).map(drop)
+        check_status_without_quorum(first, laptop, &key)
     })
+}
+
+/// Blocks `first` from reaching the Chainfire member of `third`, until that is reported.
+fn check_unreachable_member(first: &Machine, third: &Machine) -> Result<()> {
+    let rule = format!("ip saddr {} tcp dport 2379 reject with tcp reset", first.address);
+    set_foreign_firewall(third.run("nft"), "input", &rule)?;
+    wait_for_findings(|| first.hearth(STATUS_COMMAND), &["chainfire-member-down"])?
+        .expect_text(&["chainfire-node03"])?;
+    set_foreign_firewall(third.run("nft"), "input", "policy accept")?;
+    Ok(())
+}
+
+fn check_status_without_quorum(first: &Machine, laptop: &Machine, key: &str) -> Result<()> {
+    let status = || laptop.hearth(STATUS_COMMAND);
+    let expected = [
+        "node-down on node02",
+        "node-down on node03",
+        "chainfire-no-quorum",
+    ];
+    wait_for_findings(|| first.hearth(STATUS_COMMAND), &expected)?;
+    wait::until_ok("permissions cannot be checked", 180, || {
+        laptop
+            .hearth("logs -n 1")
+            .expect_failure()?
+            .expect_text(&["authz-stale"])
+            .map(drop)
+    })?;
+    wait_for_findings(status, &expected)?;
+    // With a credential that the monitor does not know, the CLI falls back to probing the API addresses.
+    let config = laptop.data().with_file_name("config.toml");
+    fs::write(&config, fs::read_to_string(&config)?.replace(key, "unknown"))?;
+    wait_for_findings(status, &["chainfire-no-quorum", "api-unreachable"]).map(drop)
 }
 
 fn check_worker_logs_and_metrics(machines: &Machines, key: &str) -> Result<()> {

@@ -43,58 +43,75 @@ fn a_failed_backup_and_a_lost_quorum_are_notified() -> Result<()> {
             .hearth("dns zone create own.test --notify 127.0.0.1:2553")
             .ok()?;
 
-        // Make backups fail by hiding their repository.
-        let repository = backup_target::directory(platform, "nas")?;
-        platform
-            .hearth("vm create web --image tiny --memory 96MiB --wait")
-            .ok()?;
-        platform
-            .hearth("backup schedule create nightly --all --schedule")
-            // 29 February, so that only the manual run below happens.
-            .arg("0 0 29 2 *")
-            .ok()?;
-        with_file_missing(&repository, || {
-            let started_at = Instant::now();
-            platform
-                .hearth("backup schedule run nightly --wait")
-                .expect_failure()?;
-            platform.hearth("backup create web --wait").expect_failure()?;
-            receiver.wait_for_both(BACKUP_FAILED, started_at)?;
-            receiver.wait_for_both("job-failed in project default", started_at)
-        })?;
+        check_failed_backups(platform, &receiver)?;
         receiver.wait("mail", "127.0.0.1:2553 responds with REFUSED")?;
         platform.hearth("dns zone delete own.test --force").ok()?;
 
-        // Make the first delivery attempt fail, and kill the monitor before it retries.
-        receiver.check_count(0, "mail", "dns-zone-unserved")?;
-        fs::write(&receiver.outage_file, "")?;
-        platform
-            .hearth("notification silence delete")
-            .arg(silence["id"].as_str().context("no id")?)
-            .ok()?;
-        receiver.wait("refused", "copy.test. is not served")?;
-        // Suspending the only Chainfire member loses the quorum.
-        let member = platform.pid("chainfire-1")?;
-        let started_at = Instant::now();
-        send_signal(member, Signal::SIGSTOP);
-        send_signal(platform.pid("monitor")?, Signal::SIGKILL);
-        fs::remove_file(&receiver.outage_file)?;
-        let notify_result = receiver.wait_for_both(NO_QUORUM, started_at);
-        send_signal(member, Signal::SIGCONT);
-        notify_result?;
-        receiver.wait("webhook", "copy.test. is not served")?;
-        receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
-        receiver.wait("mail", "resolved: dns-notify-rejected")?;
-
-        // Nothing was repeated or resolved by mistake, and each target's filter was applied.
-        receiver.check_count(1, "mail", BACKUP_FAILED)?;
-        receiver.check_count(0, "mail", "resolved: backup-failed")?;
-        receiver.wait("slack", BACKUP_FAILED)?;
-        receiver.check_count(0, "slack", "warning:")?;
-        receiver.wait("ntfy", "priority: high")?;
-        receiver.check_count(0, "ntfy", "backup-failed")?;
-        receiver.wait("heartbeat", "GET").map(drop)
+        check_retry_after_crash_without_quorum(platform, &receiver, &silence)?;
+        check_all_received_messages(&receiver)
     })
+}
+
+/// Makes backups fail by hiding their repository.
+fn check_failed_backups(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
+    let repository = backup_target::directory(platform, "nas")?;
+    platform
+        .hearth("vm create web --image tiny --memory 96MiB --wait")
+        .ok()?;
+    platform
+        .hearth("backup schedule create nightly --all --schedule")
+        // 29 February, so that only the manual run below happens.
+        .arg("0 0 29 2 *")
+        .ok()?;
+    with_file_missing(&repository, || {
+        let started_at = Instant::now();
+        platform
+            .hearth("backup schedule run nightly --wait")
+            .expect_failure()?;
+        platform.hearth("backup create web --wait").expect_failure()?;
+        receiver.wait_for_both(BACKUP_FAILED, started_at)?;
+        receiver.wait_for_both("job-failed in project default", started_at)
+    })?;
+    Ok(())
+}
+
+fn check_retry_after_crash_without_quorum(
+    platform: &Platform,
+    receiver: &NotificationReceiver,
+    silence: &serde_json::Value,
+) -> Result<()> {
+    // Make the first delivery attempt fail, and kill the monitor before it retries.
+    receiver.check_count(0, "mail", "dns-zone-unserved")?;
+    fs::write(&receiver.outage_file, "")?;
+    platform
+        .hearth("notification silence delete")
+        .arg(silence["id"].as_str().context("no id")?)
+        .ok()?;
+    receiver.wait("refused", "copy.test. is not served")?;
+    // Suspending the only Chainfire member loses the quorum.
+    let member = platform.pid("chainfire-1")?;
+    let started_at = Instant::now();
+    send_signal(member, Signal::SIGSTOP);
+    send_signal(platform.pid("monitor")?, Signal::SIGKILL);
+    fs::remove_file(&receiver.outage_file)?;
+    let notify_result = receiver.wait_for_both(NO_QUORUM, started_at);
+    send_signal(member, Signal::SIGCONT);
+    notify_result?;
+    receiver.wait("webhook", "copy.test. is not served")?;
+    receiver.wait_for_both("resolved: chainfire-no-quorum", Instant::now())?;
+    receiver.wait("mail", "resolved: dns-notify-rejected")?;
+    Ok(())
+}
+
+/// Nothing was repeated or resolved by mistake, and each target's filter was applied.
+fn check_all_received_messages(receiver: &NotificationReceiver) -> Result<()> {
+    receiver.check_count(1, "mail", BACKUP_FAILED)?;
+    receiver.check_count(0, "mail", "resolved: backup-failed")?;
+    receiver.wait("slack", BACKUP_FAILED)?;
+    receiver.check_count(0, "slack", "warning:")?;
+    receiver.wait("ntfy", "priority: high")?;
+    receiver.check_count(0, "ntfy", "backup-failed")?;
+    receiver.wait("heartbeat", "GET").map(drop)
 }
 
 fn create_and_test_targets(platform: &Platform, receiver: &NotificationReceiver) -> Result<()> {
@@ -247,15 +264,7 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
                 .ok()?;
         }
 
-        first.hearth_ok("cluster rotate-keys --yes")?;
-        wait::until_ok("the settings have the new key", 60, || {
-            let sealer = Sealer::load(&third.data().join("pki/seal.key"))?;
-            let sealed = fs::read(third.data().join(LOCAL_SETTINGS_FILE))?;
-            sealer
-                .open_current(SETTINGS_KEY.as_bytes(), &sealed)
-                .context("the old key")
-                .map(drop)
-        })?;
+        check_rotation_reseals_settings(first, third)?;
 
         // Block the first node's webhook deliveries, so that another node has to send them.
         super::set_foreign_firewall(first.run("nft"), "output", "tcp dport 2580 reject")?;
@@ -283,6 +292,19 @@ fn cluster_notifies_once_and_last_surviving_machine_still_notifies() -> Result<(
         receiver.check_count(1, "webhook", unserved)?;
         receiver.check_count(0, "mail", "restore-drill")
     })
+}
+
+fn check_rotation_reseals_settings(first: &Machine, third: &Machine) -> Result<()> {
+    first.hearth_ok("cluster rotate-keys --yes")?;
+    wait::until_ok("the settings have the new key", 60, || {
+        let sealer = Sealer::load(&third.data().join("pki/seal.key"))?;
+        let sealed = fs::read(third.data().join(LOCAL_SETTINGS_FILE))?;
+        sealer
+            .open_current(SETTINGS_KEY.as_bytes(), &sealed)
+            .context("the old key")
+            .map(drop)
+    })?;
+    Ok(())
 }
 
 fn count_delivered(receipts: &serde_json::Value) -> usize {

@@ -66,21 +66,25 @@ fn faults_are_reported_and_logs_and_metrics_are_served() -> Result<()> {
             .ok()?
             .expect_text(&["stopped"])?;
 
-        let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
-        wait_for_findings(
-            status_at_offset("+40d"),
-            &["certificate-expired on node01", "services-stopped on node01"],
-        )?
-        .expect_text(&["10 days ago"])?;
-        wait_for_findings(
-            status_at_offset("-3d"),
-            &[
-                "certificate-not-yet-valid on node01",
-                "services-stopped on node01",
-            ],
-        )?;
-        Ok(())
+        check_certificate_findings(platform)
     })
+}
+
+fn check_certificate_findings(platform: &Platform) -> Result<()> {
+    let status_at_offset = |offset| move || with_clock(platform.hearth(STATUS_COMMAND), offset);
+    wait_for_findings(
+        status_at_offset("+40d"),
+        &["certificate-expired on node01", "services-stopped on node01"],
+    )?
+    .expect_text(&["10 days ago"])?;
+    wait_for_findings(
+        status_at_offset("-3d"),
+        &[
+            "certificate-not-yet-valid on node01",
+            "services-stopped on node01",
+        ],
+    )?;
+    Ok(())
 }
 
 /// Injects several faults at once, because each status check is slow.

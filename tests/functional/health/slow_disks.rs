@@ -34,7 +34,7 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
             .ok()?;
         let vm = platform.vm("web")?;
         let node = vm["node"].as_str().context("no node")?;
-        let guest = platform.guest_pid(vm["id"].as_str().context("no id")?)?;
+        let guest_pid = platform.guest_pid(vm["id"].as_str().context("no id")?)?;
         platform
             .hearth("config set guard.fence_timeout_s 5")
             .expect_failure()?
@@ -43,56 +43,68 @@ fn slow_disks_are_reported_and_an_ha_restart_is_notified() -> Result<()> {
         platform.restart(&format!("guard-{node}"), Signal::SIGKILL)?;
         super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
 
-        // Each slow disk is reported by the name of its process.
-        let strace = delay_syncs(platform, &["flaredb-2"], "700ms")?;
-        wait::until_ok("the store's disk is reported", 120, || {
-            platform
-                .hearth("status")
-                .run()?
-                .expect_text(&["disk-slow", "the disk of flaredb-2"])
-                .map(drop)
-        })?;
-        drop(strace);
-
-        // A slow Chainfire is not mistaken for a lost quorum, and the HA guest survives it.
-        let strace = delay_syncs(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
-        let started_at = Instant::now();
-        let mut reports = String::new();
-        while started_at.elapsed() < Duration::from_secs(30) {
-            // Write something, so that Chainfire has to sync.
-            platform
-                .hearth("notification silence create --duration 1s")
-                .run()?;
-            reports += &platform.hearth("status").run()?.stdout;
-        }
-        drop(strace);
-        println!("{reports}");
-        ensure!(reports.contains("the disk of chainfire-"));
-        ensure!(!reports.contains("lost-quorum.md"));
-        super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
-        ensure!(is_running(guest), "the HA guest was killed");
-
-        // When the node really fails, the restart waits for the longer fence timeout.
-        let receiver = NotificationReceiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
-        platform.hearth(&receiver.create_target_command("mail")).ok()?;
-        let suspended_pids = [
-            platform.pid(&format!("guard-{node}"))?,
-            platform.pid(&format!("agent-{node}"))?,
-        ];
-        for pid in suspended_pids {
-            send_signal(pid, Signal::SIGSTOP);
-        }
-        send_signal(guest, Signal::SIGKILL);
-        let started_at = Instant::now();
-        let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
-        for pid in suspended_pids {
-            send_signal(pid, Signal::SIGCONT);
-        }
-        println!("after {:.0?}: {}", started_at.elapsed(), mail?);
-        ensure!(
-            started_at.elapsed() > Duration::from_secs(74),
-            "the VM was restarted before its guard's fence timeout had passed"
-        );
-        Ok(())
+        check_slow_flaredb(platform)?;
+        check_slow_chainfire(platform, guest_pid)?;
+        check_delayed_restart(platform, node, guest_pid)
     })
+}
+
+/// Each slow disk is reported by the name of its process.
+fn check_slow_flaredb(platform: &Platform) -> Result<()> {
+    let strace = delay_syncs(platform, &["flaredb-2"], "700ms")?;
+    wait::until_ok("the store's disk is reported", 120, || {
+        platform
+            .hearth("status")
+            .run()?
+            .expect_text(&["disk-slow", "the disk of flaredb-2"])
+            .map(drop)
+    })?;
+    drop(strace);
+    Ok(())
+}
+
+/// A slow Chainfire is not mistaken for a lost quorum, and the HA guest survives it.
+fn check_slow_chainfire(platform: &Platform, guest_pid: u32) -> Result<()> {
+    let strace = delay_syncs(platform, &["chainfire-1", "chainfire-2", "chainfire-3"], "2s")?;
+    let started_at = Instant::now();
+    let mut reports = String::new();
+    while started_at.elapsed() < Duration::from_secs(30) {
+        // Write something, so that Chainfire has to sync.
+        platform
+            .hearth("notification silence create --duration 1s")
+            .run()?;
+        reports += &platform.hearth("status").run()?.stdout;
+    }
+    drop(strace);
+    println!("{reports}");
+    ensure!(reports.contains("the disk of chainfire-"));
+    ensure!(!reports.contains("lost-quorum.md"));
+    super::wait_for_findings(|| platform.hearth(super::STATUS_COMMAND), &[])?;
+    ensure!(is_running(guest_pid), "the HA guest was killed");
+    Ok(())
+}
+
+/// When the node really fails, the restart waits for the longer fence timeout.
+fn check_delayed_restart(platform: &Platform, node: &str, guest_pid: u32) -> Result<()> {
+    let receiver = NotificationReceiver::start(Cmd::new(PYTHON), "127.0.0.1", platform.sandbox().path())?;
+    platform.hearth(&receiver.create_target_command("mail")).ok()?;
+    let suspended_pids = [
+        platform.pid(&format!("guard-{node}"))?,
+        platform.pid(&format!("agent-{node}"))?,
+    ];
+    for pid in suspended_pids {
+        send_signal(pid, Signal::SIGSTOP);
+    }
+    send_signal(guest_pid, Signal::SIGKILL);
+    let started_at = Instant::now();
+    let mail = receiver.wait("mail", &format!("resolved: ha-restart on {node}"));
+    for pid in suspended_pids {
+        send_signal(pid, Signal::SIGCONT);
+    }
+    println!("after {:.0?}: {}", started_at.elapsed(), mail?);
+    ensure!(
+        started_at.elapsed() > Duration::from_secs(74),
+        "the VM was restarted before its guard's fence timeout had passed"
+    );
+    Ok(())
 }

@@ -52,16 +52,8 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     })?;
     guest::wait_for_echo(web.into(), 120)?;
 
-    // A TCP connection survives the migration to a node that has the bridge.
     let mut connection = TcpStream::connect((web, 7))?;
-    check_echo(&mut connection)?;
-    lan.control
-        .hearth("vm migrate web --to node03")
-        .expect_failure()?
-        .expect_text(&["bridge:lan"])?;
-    lan.control.hearth_ok("vm migrate web --to node02 --wait")?;
-    check_echo(&mut connection).context("after a live migration")?;
-
+    check_migration(lan, &mut connection)?;
     check_project_isolation(lan, web)?;
     lan.control
         .hearth("bridge delete lan")
@@ -69,7 +61,27 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
         .expect_text(&["still has 1 VMs"])?;
     lan.delete_vms(&["web"])?;
 
-    // With a range, Hearth assigns the addresses.
+    check_address_range(lan)?;
+    check_vlan(lan).context("a VLAN")?;
+    lan.control.hearth_ok("bridge delete lan")?;
+    lan.wait_for_network_cleanup(&before)?;
+    check_rollback_after_agent_is_killed(lan)?;
+    lan.wait_for_network_cleanup(&before)
+}
+
+/// A TCP connection survives the migration to a node that has the bridge.
+fn check_migration(lan: &Lan<'_>, connection: &mut TcpStream) -> Result<()> {
+    check_echo(connection)?;
+    lan.control
+        .hearth("vm migrate web --to node03")
+        .expect_failure()?
+        .expect_text(&["bridge:lan"])?;
+    lan.control.hearth_ok("vm migrate web --to node02 --wait")?;
+    check_echo(connection).context("after a live migration")
+}
+
+/// With a range, Hearth assigns the addresses.
+fn check_address_range(lan: &Lan<'_>) -> Result<()> {
     let range = format!("--subnet 10.90.0.0/24 --range 10.90.0.100-10.90.0.119 --gateway {ROUTER}");
     lan.control.hearth_ok(&format!("bridge update lan {range}"))?;
     lan.create_vm("fixed", 2, "--network lan")?;
@@ -77,12 +89,7 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     ensure!((100..120).contains(&fixed.octets()[3]), "{fixed}");
     guest::wait_for_echo(fixed.into(), 120)?;
     lan.delete_vms(&["fixed"])?;
-
-    check_vlan(lan).context("a VLAN")?;
-    lan.control.hearth_ok("bridge delete lan")?;
-    lan.wait_for_network_cleanup(&before)?;
-    check_rollback_after_agent_is_killed(lan)?;
-    lan.wait_for_network_cleanup(&before)
+    Ok(())
 }
 
 /// Checks that the default security group does not treat another project's VM, on another node, as part of

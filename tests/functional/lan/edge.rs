@@ -69,9 +69,9 @@ fn wait_for_backend_health(lan: &Lan<'_>, expected: [&str; 2]) -> Result<()> {
 
 pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     let before = lan.host_networks()?;
-    let cli = |words: &str| lan.control.hearth_ok(words).map(drop);
-    cli(CREATE_POOL)?;
-    cli("network create inner --subnet 10.40.0.0/24")?;
+    lan.control.hearth_ok(CREATE_POOL)?;
+    lan.control
+        .hearth_ok("network create inner --subnet 10.40.0.0/24")?;
     lan.create_vm("shared", 2, "--label app=web")?;
     lan.create_vm("private", 3, "--label app=web --network inner")?;
     lan.console("private", "private")?.run(SERVE_HOSTNAME)?;
@@ -79,35 +79,52 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
     console.run(SERVE_HOSTNAME)?;
 
     // A floating IP follows its VM through a migration, in either kind of network.
-    cli("floating-ip create site --vm shared")?;
+    lan.control.hearth_ok("floating-ip create site --vm shared")?;
     guest::wait_for_echo("10.90.0.200".parse()?, 60)?;
     let stream = connect("10.90.0.200:7")?;
     // The guest must see the client's real address.
     wait_for_output(&mut console, "netstat -tn", &format!("{ROUTER}:"))?;
     drop(console);
     migrate(lan, "shared", "node01", &stream)?;
-    cli("floating-ip attach site private")?;
+    lan.control.hearth_ok("floating-ip attach site private")?;
     wait_for_guest_at("10.90.0.200:80", "private")?;
     migrate(lan, "private", "node02", &connect("10.90.0.200:7")?)?;
-    cli("floating-ip detach site")?;
+    lan.control.hearth_ok("floating-ip detach site")?;
 
-    // Port forwards share one address between both VMs.
-    cli("floating-ip create ports")?;
+    check_port_forwards(lan)?;
+    check_load_balancer(lan)?;
+    lan.delete_vms(&["shared", "private"])?;
+    lan.control.hearth_ok("load-balancer delete front")?;
+    lan.control.hearth_ok("floating-ip delete site")?;
+    lan.control.hearth_ok("floating-ip delete ports")?;
+    lan.control.hearth_ok("ip-pool delete lan")?;
+    lan.control.hearth_ok("network delete inner")?;
+    lan.wait_for_network_cleanup(&before)
+}
+
+/// Port forwards share one address between both VMs.
+fn check_port_forwards(lan: &Lan<'_>) -> Result<()> {
+    lan.control.hearth_ok("floating-ip create ports")?;
     for forward in ["tcp:8001 shared:80", "tcp:8002 private:80", "tcp:7 private"] {
-        cli(&format!("port-forward create ports {forward}"))?;
+        lan.control
+            .hearth_ok(&format!("port-forward create ports {forward}"))?;
     }
     wait_for_guest_at("10.90.0.201:8001", "shared")?;
     wait_for_guest_at("10.90.0.201:8002", "private")?;
     guest::wait_for_echo("10.90.0.201".parse()?, 60)?;
     migrate(lan, "private", "node03", &connect("10.90.0.201:7")?)?;
+    Ok(())
+}
 
+fn check_load_balancer(lan: &Lan<'_>) -> Result<()> {
     // A load balancer uses only its healthy backends.
-    cli("load-balancer create front --selector app=web --listen tcp:80")?;
+    lan.control
+        .hearth_ok("load-balancer create front --selector app=web --listen tcp:80")?;
     wait_for_backend_health(lan, ["healthy", "healthy"])?;
     wait_for_guest_at(BALANCER_ADDRESS, "shared")?;
     wait_for_guest_at(BALANCER_ADDRESS, "private")?;
     // A paused guest does not respond at all, which is the slowest failure to detect.
-    cli("vm pause private --wait")?;
+    lan.control.hearth_ok("vm pause private --wait")?;
     let paused_at = Instant::now();
     wait_for_backend_health(lan, ["unhealthy", "healthy"])?;
     println!("the dead backend left after {:?}", paused_at.elapsed());
@@ -117,28 +134,21 @@ pub(super) fn step(lan: &Lan<'_>) -> Result<()> {
             "the dead backend still gets connections"
         );
     }
-    cli("vm resume private --wait")?;
+    lan.control.hearth_ok("vm resume private --wait")?;
     wait_for_guest_at(BALANCER_ADDRESS, "private")?;
-
-    lan.delete_vms(&["shared", "private"])?;
-    cli("load-balancer delete front")?;
-    cli("floating-ip delete site")?;
-    cli("floating-ip delete ports")?;
-    cli("ip-pool delete lan")?;
-    cli("network delete inner")?;
-    lan.wait_for_network_cleanup(&before)
+    Ok(())
 }
 
 /// Cuts the power of `node03`, which hosts a load balancer and an HA VM with a floating IP, and checks that
 /// both fail over.
 pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
-    let cli = |words: &str| lan.control.hearth_ok(words).map(drop);
-    cli(CREATE_POOL)?;
+    lan.control.hearth_ok(CREATE_POOL)?;
     // Drain the other nodes, so that the load balancer is placed on `node03`.
     for node in ["node01", "node02"] {
-        cli(&format!("node drain {node}"))?;
+        lan.control.hearth_ok(&format!("node drain {node}"))?;
     }
-    cli("load-balancer create front --address 10.90.0.202 --selector app=web --listen tcp:7")?;
+    lan.control
+        .hearth_ok("load-balancer create front --address 10.90.0.202 --selector app=web --listen tcp:7")?;
     wait::until_ok("node03 has the load balancer", 60, || {
         let balancer = lan.json("load-balancer show front")?;
         ensure!(balancer["node"] == "node03", "{balancer}");
@@ -146,7 +156,7 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
     })?;
     lan.create_vm("moving", 3, "--ha --label app=web")?;
     lan.create_vm("staying", 2, "--label app=web")?;
-    cli("floating-ip create site --vm moving")?;
+    lan.control.hearth_ok("floating-ip create site --vm moving")?;
     let floating_ip = "10.90.0.200".parse()?;
     let balancer_ip = "10.90.0.202".parse()?;
     for vm in ["moving", "staying"] {
@@ -169,7 +179,7 @@ pub(super) fn failover(lan: &Lan<'_>) -> Result<()> {
 
     lan.control.wait_for_failover()?;
     lan.delete_vms(&["moving", "staying"])?;
-    cli("load-balancer delete front")?;
-    cli("floating-ip delete site")?;
-    cli("ip-pool delete lan")
+    lan.control.hearth_ok("load-balancer delete front")?;
+    lan.control.hearth_ok("floating-ip delete site")?;
+    lan.control.hearth_ok("ip-pool delete lan").map(drop)
 }

@@ -61,6 +61,9 @@ const ADA: usize = 0;
 const BOB: usize = 1;
 const ROOT: usize = 2;
 const PUT_THING: &str = "PUT /v1/projects/shop/things/a";
+/// Bodies for [`PUT_THING`], which give the size of its response in bytes.
+const EMPTY_RESPONSE: &str = "0";
+const LARGE_RESPONSE: &str = "400000";
 
 impl Service {
     async fn start() -> Self {
@@ -117,7 +120,7 @@ impl Service {
 
     /// Sends the request `count` times as Ada, and returns the statuses.
     async fn flood(&self, request_line: &str, count: usize) -> Vec<u16> {
-        let requests = stream::iter(0..count).map(|_| self.send(ADA, request_line, None, "0"));
+        let requests = stream::iter(0..count).map(|_| self.send(ADA, request_line, None, EMPTY_RESPONSE));
         requests
             .buffered(100)
             .map(|response| response.status().as_u16())
@@ -149,7 +152,10 @@ async fn request_flood_fills_only_its_own_tenants_outbox() {
     let accepted = statuses.iter().filter(|status| **status == 200).count();
     assert_eq!(service.events().await.len(), 600 + accepted);
     for user in [BOB, ROOT] {
-        assert_eq!(service.send(user, PUT_THING, None, "0").await.status(), 200);
+        assert_eq!(
+            service.send(user, PUT_THING, None, EMPTY_RESPONSE).await.status(),
+            200
+        );
     }
 
     // Empty the outbox as Aegis would, and wait until the server measures it again.
@@ -168,19 +174,22 @@ async fn a_tenant_evicts_only_its_own_idempotency_records() {
     let service = Service::start().await;
     let is_replayed = async |user, key: usize| {
         let response = service
-            .send(user, PUT_THING, Some(&key.to_string()), "400000")
+            .send(user, PUT_THING, Some(&key.to_string()), LARGE_RESPONSE)
             .await;
         assert_eq!(response.status(), 200);
         response.headers().contains_key("idempotent-replayed")
     };
-    assert!(!is_replayed(BOB, 0).await);
+    let oldest_key = 0;
+    let recent_key = 7;
+    assert!(!is_replayed(BOB, oldest_key).await);
 
     // These responses exceed Ada's size limit, which evicts her oldest record.
     for key in 0..13 {
         assert!(!is_replayed(ADA, key).await);
     }
-    assert!(is_replayed(BOB, 0).await && is_replayed(ADA, 7).await);
-    assert!(!is_replayed(ADA, 0).await);
+    assert!(is_replayed(BOB, oldest_key).await);
+    assert!(is_replayed(ADA, recent_key).await);
+    assert!(!is_replayed(ADA, oldest_key).await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -214,7 +223,7 @@ async fn interrupted_requests_fail_and_are_recorded() {
     }
     // Records are written in order, so Ada's are stored once this request returns. They are those of the
     // disconnected upload, the download, and the revoked upload.
-    service.send(BOB, PUT_THING, None, "0").await;
+    service.send(BOB, PUT_THING, None, EMPTY_RESPONSE).await;
     let events = service
         .events()
         .await

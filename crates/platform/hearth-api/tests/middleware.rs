@@ -132,14 +132,26 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     // Refused requests leave no record.
     let reply = call(server_a, ADD_TO_COUNTER, &[("idempotency-key", "k")], "5").await;
     assert_eq!(reply.status, 401);
-    let reply = call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "not valid"), "5").await;
+    let reply = call(
+        server_a,
+        ADD_TO_COUNTER,
+        &headers_with_key("ada", "not valid"),
+        "5",
+    )
+    .await;
     assert_eq!(reply.status, 400);
-    let reply = call(server_a, ADD_TO_COUNTER, &headers_with_key("a", "k"), "not JSON").await;
+    let reply = call(
+        server_a,
+        ADD_TO_COUNTER,
+        &headers_with_key("ada", "k"),
+        "not JSON",
+    )
+    .await;
     assert_eq!(reply.status, 400);
     assert!(chainfire.client.list("/test/").await.unwrap().kvs.is_empty());
 
     // Of four concurrent copies, one runs and three are replayed.
-    let headers = headers_with_key("a", "k");
+    let headers = headers_with_key("ada", "k");
     let responses = futures::future::join_all(
         [server_a, server_b, server_a, server_b].map(|server| call(server, ADD_TO_COUNTER, &headers, "5")),
     )
@@ -159,18 +171,19 @@ async fn a_request_with_an_idempotency_key_runs_at_most_once() {
     );
 
     // A key is bound to its request, and is scoped to its user.
-    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("a", "k"), "6").await;
+    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("ada", "k"), "6").await;
     assert_eq!(reply.status, 409);
-    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("b", "k"), "5").await;
+    let reply = call(server_b, ADD_TO_COUNTER, &headers_with_key("bob", "k"), "5").await;
     assert_eq!(reply.body["total"], 10);
 
     // After a server error the outcome is unknown, so a retry does not run.
     let flaky = "PUT /v1/counters/flaky/add";
-    let reply = call(server_a, flaky, &headers_with_key("a", "f"), "1").await;
+    let reply = call(server_a, flaky, &headers_with_key("ada", "f"), "1").await;
     assert_eq!(reply.status, 503);
-    let reply = call(server_b, flaky, &headers_with_key("a", "f"), "1").await;
+    let reply = call(server_b, flaky, &headers_with_key("ada", "f"), "1").await;
     assert_eq!(reply.status, 409);
     assert_eq!(total.load(SeqCst), 11);
+    // Ada's keys `k` and `f` and Bob's key `k` each have a record that expires.
     let records = chainfire.client.list("/test/").await.unwrap().kvs;
     assert_eq!(records.iter().filter(|record| record.lease != 0).count(), 3);
 }

@@ -47,7 +47,28 @@ async fn routes_are_learned_from_services_that_start_later() {
         .start_proxy(&[("aegis", aegis), ("flashdns", dns)], json!({}))
         .await;
 
-    // While FlashDNS is down, Aegis's routes work and whatever needs FlashDNS is unavailable.
+    check_routes_without_flashdns(&fixture).await;
+    let router = echo_router("dns", "/v1/keys").merge(echo_router("dns", "/v1/zones/{zone}"));
+    fixture
+        .start_service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
+        .await;
+    wait::until_async("the proxy is ready", Duration::from_secs(60), async || {
+        fixture.get_status("/readyz").await == 200 && fixture.get_status("/openapi.json").await == 200
+    })
+    .await;
+    check_routes_with_flashdns(&fixture).await;
+    let metrics = fixture.get_body("/metrics").await;
+    assert!(
+        metrics.contains(r#"api_requests_total{service="aegis",code="200"} 2"#),
+        "{metrics}"
+    );
+
+    fixture.tasks.stop("the test is over");
+    assert!(fixture.tasks.finished(Duration::from_secs(20)).await);
+}
+
+/// While FlashDNS is down, Aegis's routes work and whatever needs FlashDNS is unavailable.
+async fn check_routes_without_flashdns(fixture: &Fixture) {
     assert_eq!(
         fixture.get("/v1/keys?a=%2F").await,
         (200, "aegis /v1/keys?a=%2F".into())
@@ -65,16 +86,10 @@ async fn routes_are_learned_from_services_that_start_later() {
             "{path}: {status} {body}"
         );
     }
+}
 
-    // Once FlashDNS runs, its routes work too. Aegis keeps the path that both have.
-    let router = echo_router("dns", "/v1/keys").merge(echo_router("dns", "/v1/zones/{zone}"));
-    fixture
-        .start_service("flashdns", dns, &["/v1/keys", "/v1/zones/{zone}"], router)
-        .await;
-    wait::until_async("the proxy is ready", Duration::from_secs(60), async || {
-        fixture.get_status("/readyz").await == 200 && fixture.get_status("/openapi.json").await == 200
-    })
-    .await;
+/// Once FlashDNS runs, its routes work too. Aegis keeps the path that both have.
+async fn check_routes_with_flashdns(fixture: &Fixture) {
     assert_eq!(fixture.get_body("/v1/zones/z").await, "dns /v1/zones/z");
     assert_eq!(fixture.get_body("/v1/keys").await, "aegis /v1/keys");
     assert_eq!(
@@ -98,15 +113,6 @@ async fn routes_are_learned_from_services_that_start_later() {
     ] {
         assert_eq!(fixture.get_status(path).await, 404, "{path}");
     }
-
-    let metrics = fixture.get_body("/metrics").await;
-    assert!(
-        metrics.contains(r#"api_requests_total{service="aegis",code="200"} 2"#),
-        "{metrics}"
-    );
-
-    fixture.tasks.stop("the test is over");
-    assert!(fixture.tasks.finished(Duration::from_secs(20)).await);
 }
 
 #[tokio::test]
@@ -189,6 +195,7 @@ async fn identities_are_checked_on_both_sides() {
 /// Each chunk is sent only after the previous one has come back, so buffering in either direction would hang.
 #[tokio::test]
 async fn bodies_are_streamed_in_both_directions() {
+    const CHUNK_BYTES: usize = 100_000;
     let fixture = Fixture::new();
     let service = free_address();
     let echo = Router::new().route("/echo", put(async |body: Body| body));
@@ -197,7 +204,7 @@ async fn bodies_are_streamed_in_both_directions() {
         .await;
     fixture.start_proxy(&[("plasmavmc", service)], json!({})).await;
     let (mut chunks, body) = futures::channel::mpsc::channel::<std::io::Result<Vec<u8>>>(1);
-    chunks.send(Ok(vec![0; 100_000])).await.unwrap();
+    chunks.send(Ok(vec![0; CHUNK_BYTES])).await.unwrap();
     let request = fixture.client("ca.crt").put(fixture.url("/echo"));
     let mut response = request
         .body(reqwest::Body::wrap_stream(body))
@@ -206,11 +213,11 @@ async fn bodies_are_streamed_in_both_directions() {
         .unwrap();
     for round in 0..40 {
         let mut echoed = vec![];
-        while echoed.len() < 100_000 {
+        while echoed.len() < CHUNK_BYTES {
             echoed.extend_from_slice(&response.chunk().await.unwrap().unwrap());
         }
-        assert!(echoed == vec![round; 100_000], "round {round}");
-        chunks.send(Ok(vec![round + 1; 100_000])).await.unwrap();
+        assert!(echoed == vec![round; CHUNK_BYTES], "round {round}");
+        chunks.send(Ok(vec![round + 1; CHUNK_BYTES])).await.unwrap();
     }
 }
 

@@ -3,12 +3,17 @@
 
 use std::collections::BTreeSet;
 
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::types::{NetworkCreate, VmCreate};
 
 use crate::agent::{NETWORKED, SMALL, SimAgent};
 use crate::harness::{Cluster, name, wait_until};
 use crate::lifecycle::wait_until_deleted;
 use crate::migration::wait_for_nodes;
+
+/// Five of the eight addresses in a /29 are available to VMs, so this many fill the network `back`.
+const VMS_PER_NETWORK: usize = 5;
 
 fn network_request(name: &str, subnet: &str) -> NetworkCreate {
     NetworkCreate {
@@ -27,7 +32,6 @@ async fn two_projects_can_use_the_same_subnet() {
     let new_agent = SimAgent::start(&cluster, "node02", hubs, NETWORKED).await;
     wait_for_nodes(&client, 2).await;
 
-    // Five of the eight addresses in a /29 are available to VMs.
     let mut addresses = Vec::new();
     for project in ["default", "other"] {
         let project = name(project);
@@ -35,7 +39,7 @@ async fn two_projects_can_use_the_same_subnet() {
             .create_network(&project, &network_request("back", "10.0.0.0/29"))
             .await
             .unwrap();
-        for vm in 0..5 {
+        for vm in 0..VMS_PER_NETWORK {
             let mut request = VmCreate::new(format!("vm{vm}"), "tiny");
             request.network = Some("back".to_owned());
             request.memory_bytes = 64 << 20;
@@ -49,15 +53,15 @@ async fn two_projects_can_use_the_same_subnet() {
             );
         }
     }
-    let (default_addresses, other_addresses) = addresses.split_at(5);
+    let (default_addresses, other_addresses) = addresses.split_at(VMS_PER_NETWORK);
     let to_set = |half: &[std::net::IpAddr]| half.iter().copied().collect::<BTreeSet<_>>();
-    assert_eq!(to_set(default_addresses).len(), 5);
+    assert_eq!(to_set(default_addresses).len(), VMS_PER_NETWORK);
     assert_eq!(to_set(default_addresses), to_set(other_addresses));
 
     // All VMs are placed on the node that can isolate networks, and each NIC carries its network's number.
     assert_eq!(old_agent.guests().len(), 0);
     wait_until("the node has all VMs", async || {
-        (new_agent.guests().len() == 10).then_some(())
+        (new_agent.guests().len() == 2 * VMS_PER_NETWORK).then_some(())
     })
     .await;
     let numbers = new_agent.guests().into_iter().map(|guest| {
@@ -68,29 +72,33 @@ async fn two_projects_can_use_the_same_subnet() {
     });
     assert_eq!(numbers.collect::<BTreeSet<_>>(), BTreeSet::from([1, 2]));
 
-    // Collect the errors of invalid requests.
+    check_invalid_requests(&client, &project).await;
+    delete_vms_and_networks(&client).await;
+    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
+}
+
+/// Checks the errors of invalid requests in a project whose network `back` is full.
+async fn check_invalid_requests(client: &PlasmaClient, project: &Name) {
     let mut errors = Vec::new();
-    let mut sixth = VmCreate::new("sixth", "tiny");
-    sixth.network = Some("back".to_owned());
-    let result = client.create_vm(&project, &sixth, None).await;
-    errors.push(result.unwrap_err().to_string());
-    sixth.network = Some("ghost".to_owned());
-    let result = client.create_vm(&project, &sixth, None).await;
-    errors.push(result.unwrap_err().to_string());
-    for (network_name, subnet) in [
-        ("X", "10.1.0.0/24"),
-        ("a", "10.1.0.0/30"),
-        ("a", "10.1.0.1/24"),
-        ("a", "10.77.3.0/24"),
-        ("a", "10.0.0.0/24"),
-        ("back", "10.1.0.0/24"),
-    ] {
-        let result = client
-            .create_network(&project, &network_request(network_name, subnet))
-            .await;
+    for network in ["back", "ghost"] {
+        let mut sixth = VmCreate::new("sixth", "tiny");
+        sixth.network = Some(network.to_owned());
+        let result = client.create_vm(project, &sixth, None).await;
         errors.push(result.unwrap_err().to_string());
     }
-    let result = client.delete_network(&project, &name("back")).await;
+    for (flaw, network_name, subnet) in [
+        ("upper-case name", "X", "10.1.0.0/24"),
+        ("subnet too small", "a", "10.1.0.0/30"),
+        ("host bits set", "a", "10.1.0.1/24"),
+        ("reserved range", "a", "10.77.3.0/24"),
+        ("overlaps `back`", "a", "10.0.0.0/24"),
+        ("name in use", "back", "10.1.0.0/24"),
+    ] {
+        let request = network_request(network_name, subnet);
+        let result = client.create_network(project, &request).await;
+        errors.push(result.expect_err(flaw).to_string());
+    }
+    let result = client.delete_network(project, &name("back")).await;
     errors.push(result.unwrap_err().to_string());
     expect_test::expect![[r#"
         no free address is left in 10.0.0.0/29; delete unused VMs or configure a larger network
@@ -103,20 +111,20 @@ async fn two_projects_can_use_the_same_subnet() {
         network `back` already exists with subnet 10.0.0.0/29; choose another name
         network `back` still has 5 VMs; delete them or their NICs first; `hearth network show back` lists them
     "#]].assert_eq(&(errors.join("\n") + "\n"));
+}
 
-    // Deleting the VMs and networks leaves no keys.
+async fn delete_vms_and_networks(client: &PlasmaClient) {
     for project in ["default", "other"] {
         let project = name(project);
-        for vm in 0..5 {
+        for vm in 0..VMS_PER_NETWORK {
             client
                 .delete_vm(&project, &name(&format!("vm{vm}")))
                 .await
                 .unwrap();
         }
-        for vm in 0..5 {
-            wait_until_deleted(&client, &project, &format!("vm{vm}")).await;
+        for vm in 0..VMS_PER_NETWORK {
+            wait_until_deleted(client, &project, &format!("vm{vm}")).await;
         }
         client.delete_network(&project, &name("back")).await.unwrap();
     }
-    assert_eq!(cluster.vm_keys().await, Vec::<String>::new());
 }

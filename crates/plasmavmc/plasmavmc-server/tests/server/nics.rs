@@ -16,6 +16,11 @@ const WITH_NICS: NodeProfile = NodeProfile {
     ..NETWORKED
 };
 
+/// Returns a NIC's `allowed_addresses` with one entry.
+fn allow(address: &str) -> Value {
+    json!([{"address": address}])
+}
+
 /// A cluster with one node, and the project `default` with the network `back`.
 struct Fixture {
     client: PlasmaClient,
@@ -75,14 +80,52 @@ impl Fixture {
 async fn conflicting_addresses_and_invalid_nics_are_refused() {
     let fixture = Fixture::start(WITH_NICS).await;
     fixture.cluster.iam.project("other").unwrap();
-    let allow = |address: &str| json!([{"address": address}]);
     let nics = json!([
         {"index": 0, "address": "10.77.0.5", "mac": "02:00:00:00:00:05", "allowed_addresses": allow("10.77.0.100")},
         {"network": "back", "allowed_addresses": allow("10.244.1.0/24")},
     ]);
     fixture.create_vm("default", "web", nics).await.unwrap();
 
-    // Collect the errors of requests that are invalid or conflict with the addresses of `web`.
+    let mut errors = refused_creations(&fixture).await;
+    errors.extend(refused_changes(&fixture).await);
+    let messages = errors.iter().map(|text| text.split("; ").next().unwrap());
+    expect_test::expect![[r"
+        10.77.0.5 is already in use in that network
+        10.77.0.100 is already in use in that network
+        02:00:00:00:00:05 is already in use in that network
+        52:54:0a:4d:00:05 is in the range of generated MAC addresses
+        10.77.0.100 is already in use in that network
+        the allowed address 10.77.0.0/24 does not fit the NIC's network
+        the allowed address 10.77.0.1 does not fit the NIC's network
+        the allowed address 192.0.2.1 does not fit the NIC's network
+        network `back` not found in project `other`
+        10.77.0.5 is already in use in that network
+        10.244.1.7 overlaps 10.244.1.0/24, which is allowed for VM `web`
+        the allowed address 0.0.0.0/0 does not fit the NIC's network
+        a NIC in 10.0.0.0/24 cannot have the address 10.0.0.255
+        `01:00:5e:00:00:12` is not a unicast MAC address
+        invalid MTU 576
+        invalid rate limit of 1 bits per second
+        invalid NIC index 8
+        the VM already has a NIC 0
+        NICs 0 and 1 would be in the same network
+        VM `web` has allowed addresses in a range that would be removed
+        10.77.0.0/24 overlaps the reserved range 10.77.0.0/16
+        NIC 0 cannot be removed
+        network `back` still has 1 VMs"]]
+    .assert_eq(&messages.collect::<Vec<_>>().join("\n"));
+
+    // A virtual IP is shared within the project, and stays claimed until its last holder is gone.
+    let peer = json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]);
+    fixture.create_vm("default", "peer", peer).await.unwrap();
+    fixture.delete_vm("web").await;
+    assert!(fixture.is_claimed("10.77.0.100").await && !fixture.is_claimed("10.77.0.5").await);
+    fixture.delete_vm("peer").await;
+    fixture.assert_no_keys_remain().await;
+}
+
+/// Returns the errors for new VMs whose NICs are invalid or conflict with the addresses of `web`.
+async fn refused_creations(fixture: &Fixture) -> Vec<String> {
     let mut errors = Vec::new();
     for (project, nics) in [
         // Another project requests the addresses of `web`, or a MAC address from the generated range.
@@ -141,6 +184,12 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
         let result = fixture.create_vm(project, "new", nics).await;
         errors.push(result.unwrap_err().to_string());
     }
+    errors
+}
+
+/// Returns the errors for invalid changes to the network `back` and the VM `web`.
+async fn refused_changes(fixture: &Fixture) -> Vec<String> {
+    let mut errors = Vec::new();
     let client = &fixture.client;
     let project = &fixture.project;
     let back = name("back");
@@ -154,40 +203,7 @@ async fn conflicting_addresses_and_invalid_nics_are_refused() {
     errors.push(result.unwrap_err().to_string());
     let result = client.delete_network(project, &back).await;
     errors.push(result.unwrap_err().to_string());
-    let messages = errors.iter().map(|text| text.split("; ").next().unwrap());
-    expect_test::expect![[r"
-        10.77.0.5 is already in use in that network
-        10.77.0.100 is already in use in that network
-        02:00:00:00:00:05 is already in use in that network
-        52:54:0a:4d:00:05 is in the range of generated MAC addresses
-        10.77.0.100 is already in use in that network
-        the allowed address 10.77.0.0/24 does not fit the NIC's network
-        the allowed address 10.77.0.1 does not fit the NIC's network
-        the allowed address 192.0.2.1 does not fit the NIC's network
-        network `back` not found in project `other`
-        10.77.0.5 is already in use in that network
-        10.244.1.7 overlaps 10.244.1.0/24, which is allowed for VM `web`
-        the allowed address 0.0.0.0/0 does not fit the NIC's network
-        a NIC in 10.0.0.0/24 cannot have the address 10.0.0.255
-        `01:00:5e:00:00:12` is not a unicast MAC address
-        invalid MTU 576
-        invalid rate limit of 1 bits per second
-        invalid NIC index 8
-        the VM already has a NIC 0
-        NICs 0 and 1 would be in the same network
-        VM `web` has allowed addresses in a range that would be removed
-        10.77.0.0/24 overlaps the reserved range 10.77.0.0/16
-        NIC 0 cannot be removed
-        network `back` still has 1 VMs"]]
-    .assert_eq(&messages.collect::<Vec<_>>().join("\n"));
-
-    // A virtual IP is shared within the project, and stays claimed until its last holder is gone.
-    let peer = json!([{"index": 0, "allowed_addresses": allow("10.77.0.100")}]);
-    fixture.create_vm("default", "peer", peer).await.unwrap();
-    fixture.delete_vm("web").await;
-    assert!(fixture.is_claimed("10.77.0.100").await && !fixture.is_claimed("10.77.0.5").await);
-    fixture.delete_vm("peer").await;
-    fixture.assert_no_keys_remain().await;
+    errors
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,31 +226,7 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
         .unwrap();
     wait_until_settled(client, project, "web").await;
 
-    // The node and the DNS record both have the new NIC.
-    let assigned = fixture
-        .agent
-        .guests()
-        .remove(0)
-        .assignment
-        .spec
-        .unwrap()
-        .secondary_nics;
-    let assigned: Vec<_> = assigned
-        .iter()
-        .map(|nic| (nic.index, nic.address.as_str(), nic.network_mtu))
-        .collect();
-    assert_eq!(assigned, [(1, "10.0.0.5", 9000)]);
-    let published = fixture
-        .cluster
-        .store
-        .list(plasmavmc_client::names::PREFIX)
-        .await
-        .unwrap();
-    let published = plasmavmc_client::names::secondary_nics(&published.kvs[0].value);
-    assert_eq!(
-        json!(published),
-        json!([{"network": 1, "addresses": ["10.0.0.5"]}])
-    );
+    check_added_nic_is_published(&fixture).await;
 
     // A clone's NIC is in the same network, with its own addresses.
     let clone = client
@@ -276,6 +268,34 @@ async fn a_removed_nic_keeps_its_address_until_the_node_has_removed_it() {
     assert!(fixture.is_claimed("10.0.0.5").await);
     fixture.delete_vm("heir").await;
     fixture.assert_no_keys_remain().await;
+}
+
+/// The node and the DNS record both have the new NIC.
+async fn check_added_nic_is_published(fixture: &Fixture) {
+    let assigned = fixture
+        .agent
+        .guests()
+        .remove(0)
+        .assignment
+        .spec
+        .unwrap()
+        .secondary_nics;
+    let assigned: Vec<_> = assigned
+        .iter()
+        .map(|nic| (nic.index, nic.address.as_str(), nic.network_mtu))
+        .collect();
+    assert_eq!(assigned, [(1, "10.0.0.5", 9000)]);
+    let published = fixture
+        .cluster
+        .store
+        .list(plasmavmc_client::names::PREFIX)
+        .await
+        .unwrap();
+    let published = plasmavmc_client::names::secondary_nics(&published.kvs[0].value);
+    assert_eq!(
+        json!(published),
+        json!([{"network": 1, "addresses": ["10.0.0.5"]}])
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -158,26 +158,7 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
         .await
         .unwrap();
 
-    // Store an operation whose VM no longer exists, as an older server can leave behind.
-    let id = pending.operation.clone().unwrap();
-    let key = format!("/plasmavmc/v1/operations/{}/{id}", pending.project_id);
-    let record = cluster.store.get(&key).await.unwrap().unwrap();
-    let mut orphan: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
-    let orphan_id = "0190d0c0-0000-7000-8000-000000000001";
-    orphan["id"] = orphan_id.into();
-    orphan["vm"] = orphan_id.into();
-    let orphan_key = key.replace(&id, orphan_id);
-    cluster.store.put(&orphan_key, &orphan.to_string()).await.unwrap();
-    let orphaned = wait_until("the orphan ends", async || {
-        let operation = client.get_operation(&project, orphan_id).await.unwrap();
-        (operation.state == OperationState::Failed).then_some(operation)
-    })
-    .await;
-    assert_eq!(orphaned.error.as_deref(), Some("the VM no longer exists"));
-    assert_eq!(
-        operation_of(&client, &project, &pending).await.state,
-        OperationState::Pending
-    );
+    check_only_an_orphan_fails(&cluster, &client, &project, &pending).await;
     server.stop().await;
 
     // An operation fails after its time limit.
@@ -208,6 +189,29 @@ async fn the_reconciler_fails_orphaned_and_overdue_operations_and_expires_ended_
     tokio::time::sleep(Duration::from_millis(2500)).await;
     assert_eq!(
         operation_of(&client, &project, &deleting).await.state,
+        OperationState::Pending
+    );
+}
+
+/// Stores a copy of `pending`'s operation whose VM no longer exists, as an older server can leave behind.
+async fn check_only_an_orphan_fails(cluster: &Cluster, client: &PlasmaClient, project: &Name, pending: &Vm) {
+    let id = pending.operation.clone().unwrap();
+    let key = format!("/plasmavmc/v1/operations/{}/{id}", pending.project_id);
+    let record = cluster.store.get(&key).await.unwrap().unwrap();
+    let mut orphan: serde_json::Value = serde_json::from_slice(&record.value).unwrap();
+    let orphan_id = "0190d0c0-0000-7000-8000-000000000001";
+    orphan["id"] = orphan_id.into();
+    orphan["vm"] = orphan_id.into();
+    let orphan_key = key.replace(&id, orphan_id);
+    cluster.store.put(&orphan_key, &orphan.to_string()).await.unwrap();
+    let orphaned = wait_until("the orphan ends", async || {
+        let operation = client.get_operation(project, orphan_id).await.unwrap();
+        (operation.state == OperationState::Failed).then_some(operation)
+    })
+    .await;
+    assert_eq!(orphaned.error.as_deref(), Some("the VM no longer exists"));
+    assert_eq!(
+        operation_of(client, project, pending).await.state,
         OperationState::Pending
     );
 }

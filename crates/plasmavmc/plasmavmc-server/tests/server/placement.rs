@@ -26,6 +26,13 @@ async fn start_nodes(
     agents
 }
 
+fn with_schedulable(schedulable: bool) -> NodeUpdate {
+    NodeUpdate {
+        schedulable: Some(schedulable),
+        ..NodeUpdate::default()
+    }
+}
+
 fn format_error(error: &ClientError) -> String {
     format!("{}: {error}", error.kind().unwrap())
 }
@@ -138,65 +145,17 @@ async fn groups_keep_vms_apart_and_together() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let _agents = start_nodes(&cluster, &server, &client, 3).await;
-    let group = |name: &str, rule, strict| GroupCreate {
-        name: name.to_owned(),
-        rule,
-        strict,
-    };
-    let create = async |vm: &str, group: &str| {
-        let mut request = VmCreate::new(vm, "tiny");
-        request.groups = vec![group.to_owned()];
-        client.create_vm(&project, &request, None).await
-    };
-    let missing = create("x", "db").await.unwrap_err();
+    let missing = create_in_group(&client, &project, "x".to_owned(), "db")
+        .await
+        .unwrap_err();
     assert!(
         missing
             .to_string()
             .starts_with("placement group `db` not found in project `default`;"),
         "{missing}"
     );
-    client
-        .create_group(&project, &group("db", GroupRule::Apart, true))
-        .await
-        .unwrap();
-    client
-        .create_group(&project, &group("db", GroupRule::Apart, true))
-        .await
-        .unwrap();
-    let conflict = client
-        .create_group(&project, &group("db", GroupRule::Apart, false))
-        .await
-        .unwrap_err();
-    assert_eq!(conflict.kind(), Some(ErrorKind::AlreadyExists));
-    client
-        .create_group(&project, &group("app", GroupRule::Together, true))
-        .await
-        .unwrap();
-
-    // Create all VMs concurrently, so that they race for nodes and for the group.
-    let (dbs, apps) = futures::future::join(
-        futures::future::join_all(
-            (0..5).map(|n| create_in_group(&client, &project, format!("db-{n}"), "db")),
-        ),
-        futures::future::join_all(
-            (0..5).map(|n| create_in_group(&client, &project, format!("app-{n}"), "app")),
-        ),
-    )
-    .await;
-    let placed: Vec<String> = dbs
-        .iter()
-        .filter_map(|vm| vm.as_ref().ok()?.node.clone())
-        .collect();
-    assert_eq!(placed.len(), 3, "one on each node");
-    assert_eq!(placed.iter().collect::<BTreeSet<_>>().len(), 3);
-    let message = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
-    assert!(
-        message.contains("node01: it already runs a VM of anti-affinity group db"),
-        "{message}"
-    );
-    let app_nodes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
-    assert_eq!(app_nodes.len(), 1, "all on one node");
-
+    create_strict_groups(&client, &project).await;
+    check_concurrent_placement(&client, &project).await;
     let db_group = client.get_group(&project, &name("db")).await.unwrap();
     assert_eq!(db_group.vms, 3);
     assert_eq!(db_group.members.len(), 3);
@@ -215,9 +174,52 @@ async fn groups_keep_vms_apart_and_together() {
     client.delete_vm(&project, &vm.name).await.unwrap();
     wait_until_deleted(&client, &project, vm.name.as_str()).await;
     assert_eq!(client.get_group(&project, &name("db")).await.unwrap().vms, 2);
-    let replacement = create("db-9", "db").await.unwrap();
+    let replacement = create_in_group(&client, &project, "db-9".to_owned(), "db")
+        .await
+        .unwrap();
     assert_eq!(replacement.node, Some(vm.node), "the new VM takes the freed node");
     assert_eq!(client.list_groups(&project).await.unwrap().items.len(), 2);
+}
+
+/// Creates the groups `db` and `app`. A repeated request succeeds only if its settings are the same.
+async fn create_strict_groups(client: &PlasmaClient, project: &Name) {
+    let strict_group = |name: &str, rule| GroupCreate {
+        name: name.to_owned(),
+        rule,
+        strict: true,
+    };
+    let db = strict_group("db", GroupRule::Apart);
+    client.create_group(project, &db).await.unwrap();
+    client.create_group(project, &db).await.unwrap();
+    let lenient_db = GroupCreate { strict: false, ..db };
+    let conflict = client.create_group(project, &lenient_db).await.unwrap_err();
+    assert_eq!(conflict.kind(), Some(ErrorKind::AlreadyExists));
+    let app = strict_group("app", GroupRule::Together);
+    client.create_group(project, &app).await.unwrap();
+}
+
+/// Creates all VMs concurrently, so that they race for nodes and for the group.
+async fn check_concurrent_placement(client: &PlasmaClient, project: &Name) {
+    let (dbs, apps) = futures::future::join(
+        futures::future::join_all((0..5).map(|n| create_in_group(client, project, format!("db-{n}"), "db"))),
+        futures::future::join_all(
+            (0..5).map(|n| create_in_group(client, project, format!("app-{n}"), "app")),
+        ),
+    )
+    .await;
+    let placed: Vec<String> = dbs
+        .iter()
+        .filter_map(|vm| vm.as_ref().ok()?.node.clone())
+        .collect();
+    assert_eq!(placed.len(), 3, "one on each node");
+    assert_eq!(placed.iter().collect::<BTreeSet<_>>().len(), 3);
+    let message = dbs.iter().find_map(|vm| vm.as_ref().err()).unwrap().to_string();
+    assert!(
+        message.contains("node01: it already runs a VM of anti-affinity group db"),
+        "{message}"
+    );
+    let app_nodes: BTreeSet<_> = apps.iter().map(|vm| vm.as_ref().unwrap().node.clone()).collect();
+    assert_eq!(app_nodes.len(), 1, "all on one node");
 }
 
 async fn create_in_group(
@@ -270,14 +272,12 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
     let update_node = async |node: &str, update: NodeUpdate| -> Node {
         client.update_node(&name(node), &update).await.unwrap()
     };
-    let with_schedulable = |schedulable| NodeUpdate {
-        schedulable: Some(schedulable),
-        ..NodeUpdate::default()
-    };
-    let label = |value: Option<&str>| NodeUpdate {
+    let tier_update = |value: Option<&str>| NodeUpdate {
         labels: BTreeMap::from([("tier".to_owned(), value.map(str::to_owned))]),
         ..NodeUpdate::default()
     };
+    let set_gold_tier = tier_update(Some("gold"));
+    let remove_tier = tier_update(None);
 
     // A cordoned node gets no new VMs.
     assert!(!update_node("node01", with_schedulable(false)).await.schedulable);
@@ -290,30 +290,13 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
     }
 
     // It does not even get a VM whose selector matches no other node.
-    let labelled = update_node("node01", label(Some("gold"))).await;
+    let labelled = update_node("node01", set_gold_tier).await;
     assert_eq!(labelled.labels.get("tier"), Some("gold"));
     assert_eq!(labelled.labels.get("rack"), Some("node01"));
     let mut request = VmCreate::new("golden", "tiny");
     request.node_selector =
         Labels::try_from(BTreeMap::from([("tier".to_owned(), "gold".to_owned())])).unwrap();
-    let message = client
-        .create_vm(&project, &request, None)
-        .await
-        .unwrap_err()
-        .to_string();
-    let expected = "no node can take the VM: node01: it is cordoned; node02: it lacks the label tier=gold;";
-    assert!(message.starts_with(expected), "{message}");
-    let explanation = client.explain_creation(&project, &request).await.unwrap();
-    let reasons: Vec<_> = explanation
-        .nodes
-        .iter()
-        .map(|node| (node.node.as_str(), node.reasons.join(", ")))
-        .collect();
-    let expected = [
-        ("node01", "it is cordoned"),
-        ("node02", "it lacks the label tier=gold"),
-    ];
-    assert_eq!(reasons, expected.map(|(node, reason)| (node, reason.to_owned())));
+    check_refusal_names_cordon_and_label(&client, &project, &request).await;
 
     // Cordons and labels that an administrator has set survive a restart of the agent.
     agents[0].kill().await;
@@ -328,9 +311,33 @@ async fn cordons_and_labels_restrict_placement_and_survive_an_agent_restart() {
     update_node("node01", with_schedulable(true)).await;
     let vm = client.create_vm(&project, &request, None).await.unwrap();
     assert_eq!(vm.node.as_deref(), Some("node01"));
-    assert_eq!(update_node("node01", label(None)).await.labels.get("tier"), None);
+    assert_eq!(update_node("node01", remove_tier).await.labels.get("tier"), None);
 
-    // Invalid updates are refused.
+    check_invalid_node_updates(&client).await;
+}
+
+async fn check_refusal_names_cordon_and_label(client: &PlasmaClient, project: &Name, request: &VmCreate) {
+    let message = client
+        .create_vm(project, request, None)
+        .await
+        .unwrap_err()
+        .to_string();
+    let expected = "no node can take the VM: node01: it is cordoned; node02: it lacks the label tier=gold;";
+    assert!(message.starts_with(expected), "{message}");
+    let explanation = client.explain_creation(project, request).await.unwrap();
+    let reasons: Vec<_> = explanation
+        .nodes
+        .iter()
+        .map(|node| (node.node.as_str(), node.reasons.join(", ")))
+        .collect();
+    let expected = [
+        ("node01", "it is cordoned"),
+        ("node02", "it lacks the label tier=gold"),
+    ];
+    assert_eq!(reasons, expected.map(|(node, reason)| (node, reason.to_owned())));
+}
+
+async fn check_invalid_node_updates(client: &PlasmaClient) {
     let unknown_node_error = client
         .update_node(&name("ghost"), &with_schedulable(false))
         .await

@@ -1,5 +1,7 @@
 //! Tests that CPU models, machine types and QEMU versions restrict where a VM may run.
 
+use hearth_types::Name;
+use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::agent::{HostFeature, HostInfo, RunningPlatform, VmSpec};
 use plasmavmc_client::settings::VmConfig;
 use plasmavmc_client::types::{OperationState, VmCreate, VmMigrate};
@@ -22,26 +24,40 @@ const NEW_HOST: NodeProfile = NodeProfile {
 
 /// Returns the host that an agent with `features` reports, or `None` if it has neither pseudo-feature.
 pub(crate) fn host_info(features: &[String]) -> Option<HostInfo> {
-    let (version, machine_types, models, flags) =
-        features.iter().find_map(|feature| match feature.as_str() {
-            "old_host" => Some(("7.2.0", "pc-q35-7.2", "host x86-64-v2", "sse4.2")),
-            "new_host" => Some((
-                "10.0.0",
-                "pc-q35-7.2 pc-q35-10.0",
-                "host x86-64-v2 x86-64-v3",
-                "sse4.2 avx2",
-            )),
-            _ => None,
-        })?;
+    struct SimulatedHost {
+        qemu_version: &'static str,
+        machine_types: &'static str,
+        cpu_models: &'static str,
+        cpu_flags: &'static str,
+        address_bits: u32,
+    }
+
+    let host = features.iter().find_map(|feature| match feature.as_str() {
+        "old_host" => Some(SimulatedHost {
+            qemu_version: "7.2.0",
+            machine_types: "pc-q35-7.2",
+            cpu_models: "host x86-64-v2",
+            cpu_flags: "sse4.2",
+            address_bits: 39,
+        }),
+        "new_host" => Some(SimulatedHost {
+            qemu_version: "10.0.0",
+            machine_types: "pc-q35-7.2 pc-q35-10.0",
+            cpu_models: "host x86-64-v2 x86-64-v3",
+            cpu_flags: "sse4.2 avx2",
+            address_bits: 46,
+        }),
+        _ => None,
+    })?;
     let words = |text: &str| text.split(' ').map(str::to_owned).collect();
     Some(HostInfo {
         devices: crate::devices::host_devices(),
-        qemu_version: version.to_owned(),
-        machine_types: words(machine_types),
-        cpu_models: words(models),
+        qemu_version: host.qemu_version.to_owned(),
+        machine_types: words(host.machine_types),
+        cpu_models: words(host.cpu_models),
         cpu_vendor: "GenuineIntel".to_owned(),
-        cpu_flags: words(flags),
-        address_bits: Some(if version == "7.2.0" { 39 } else { 46 }),
+        cpu_flags: words(host.cpu_flags),
+        address_bits: Some(host.address_bits),
         features: vec![HostFeature {
             name: "vhost-net".to_owned(),
             missing: Some("no such device".to_owned()),
@@ -109,9 +125,20 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
     .await;
     assert_eq!(platform.machine_type, "pc-q35-7.2");
 
-    // The guest now runs on the newer host, so it cannot migrate back.
+    check_migration_back_is_refused(&client, &project, &web, &any_node).await;
+    create_db_with_baseline_settings(&client, &project).await;
+    check_unsupported_settings(&client, &project).await;
+}
+
+/// The guest now runs on the newer host, so it cannot migrate back.
+async fn check_migration_back_is_refused(
+    client: &PlasmaClient,
+    project: &Name,
+    web: &Name,
+    any_node: &VmMigrate,
+) {
     let error = client
-        .migrate_vm(&project, &web, &any_node)
+        .migrate_vm(project, web, any_node)
         .await
         .unwrap_err()
         .to_string();
@@ -130,25 +157,29 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
             "{message}"
         );
     }
+}
 
-    // `baseline` and `latest` resolve to what all nodes support.
+/// `baseline` and `latest` resolve to what all nodes support.
+async fn create_db_with_baseline_settings(client: &PlasmaClient, project: &Name) {
     let baseline_config = vm_config(
         "db",
         "old",
         json!({ "cpu_model": "baseline", "machine_type": "latest" }),
     );
     let settings = client
-        .create_vm_from(&project, &baseline_config)
+        .create_vm_from(project, &baseline_config)
         .await
         .unwrap()
         .settings;
     assert_eq!(settings.cpu_model.as_deref(), Some("x86-64-v2"));
     assert_eq!(settings.machine_type.as_deref(), Some("pc-q35-7.2"));
+}
 
-    // Settings that the node cannot run are refused.
+/// Settings that the node cannot run are refused.
+async fn check_unsupported_settings(client: &PlasmaClient, project: &Name) {
     let change = serde_json::from_value(json!({ "settings": { "cpu_model": "x86-64-v3" } })).unwrap();
     let error = client
-        .update_vm(&project, &name("db"), &change, None)
+        .update_vm(project, &name("db"), &change, None)
         .await
         .unwrap_err()
         .to_string();
@@ -165,7 +196,7 @@ async fn a_vm_keeps_its_machine_type_and_migrates_only_to_compatible_nodes() {
         (json!({ "cpu_model": "host,+vmx" }), "invalid CPU model"),
     ] {
         let error = client
-            .create_vm_from(&project, &vm_config("bad", "old", settings))
+            .create_vm_from(project, &vm_config("bad", "old", settings))
             .await;
         let error = error.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");

@@ -33,10 +33,11 @@ async fn a_guest_is_paused_resumed_and_reset() {
     create_running_vm(&client, &project).await;
 
     // A repeated pause does not create a new generation.
-    for generation in [2, 2] {
+    let paused_generation = 2;
+    for _ in 0..2 {
         let accepted = client.pause_vm(&project, &web).await.unwrap();
         assert!(accepted.desired_paused);
-        assert_eq!(accepted.generation, generation);
+        assert_eq!(accepted.generation, paused_generation);
         let paused = wait_until_settled(&client, &project, "web").await;
         assert_eq!(paused.state, VmState::Running);
         assert!(paused.paused);
@@ -49,30 +50,39 @@ async fn a_guest_is_paused_resumed_and_reset() {
     client.resume_vm(&project, &web).await.unwrap();
     let resumed = wait_until_settled(&client, &project, "web").await;
     assert!(!resumed.paused);
-    assert_eq!(resumed.generation, 4);
-    assert_eq!(client.resume_vm(&project, &web).await.unwrap().generation, 4);
+    // The reset and the resume add one generation each. A repeated resume adds none.
+    let resumed_generation = paused_generation + 2;
+    assert_eq!(resumed.generation, resumed_generation);
+    assert_eq!(
+        client.resume_vm(&project, &web).await.unwrap().generation,
+        resumed_generation
+    );
     assert!(!agent.guests()[0].paused);
 
-    // Starting a paused guest resumes it. Stopping it clears the pause.
-    client.pause_vm(&project, &web).await.unwrap();
-    assert!(wait_until_settled(&client, &project, "web").await.paused);
-    client.start_vm(&project, &web).await.unwrap();
-    assert!(!wait_until_settled(&client, &project, "web").await.paused);
-    client.pause_vm(&project, &web).await.unwrap();
-    client.stop_vm(&project, &web, &VmStop::default()).await.unwrap();
-    let stopped = wait_until_settled(&client, &project, "web").await;
+    check_start_and_stop_while_paused(&client, &project, &web).await;
+    assert_eq!(agent.guests()[0].resets, 1);
+    assert_eq!(agent.guests()[0].starts, 1);
+}
+
+/// Starting a paused guest resumes it. Stopping it clears the pause.
+async fn check_start_and_stop_while_paused(client: &PlasmaClient, project: &Name, web: &Name) {
+    client.pause_vm(project, web).await.unwrap();
+    assert!(wait_until_settled(client, project, "web").await.paused);
+    client.start_vm(project, web).await.unwrap();
+    assert!(!wait_until_settled(client, project, "web").await.paused);
+    client.pause_vm(project, web).await.unwrap();
+    client.stop_vm(project, web, &VmStop::default()).await.unwrap();
+    let stopped = wait_until_settled(client, project, "web").await;
     assert_eq!(stopped.state, VmState::Stopped);
     assert!(!stopped.paused);
     assert!(!stopped.desired_paused);
     for outcome in [
-        client.pause_vm(&project, &web).await,
-        client.resume_vm(&project, &web).await,
-        client.reset_vm(&project, &web).await,
+        client.pause_vm(project, web).await,
+        client.resume_vm(project, web).await,
+        client.reset_vm(project, web).await,
     ] {
         assert!(precondition_error(outcome).contains("is not running"));
     }
-    assert_eq!(agent.guests()[0].resets, 1);
-    assert_eq!(agent.guests()[0].starts, 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -191,15 +191,17 @@ async fn a_burst_shares_transactions_and_is_still_spread_and_idempotent() {
     let names = cluster.store.list("/plasmavmc/v1/vmnames/").await.unwrap().kvs;
     let transactions: BTreeSet<i64> = names.iter().map(|name| name.create_revision).collect();
     assert_eq!(names.len(), VMS);
-    assert!(transactions.len() < VMS, "no two VMs were created together");
+    assert!(transactions.len() < VMS, "some VMs should share a transaction");
     assert_eq!(client.get_quota(&project).await.unwrap().vms_used as usize, VMS);
     wait_until("every guest runs", async || {
         (agents.iter().map(|agent| agent.guests().len()).sum::<usize>() == VMS).then_some(())
     })
     .await;
     let spread: Vec<usize> = agents.iter().map(|agent| agent.guests().len()).collect();
+    let even_share = VMS / NODES;
+    let tolerated = even_share - 3..=even_share + 3;
     assert!(
-        spread.iter().all(|guests| (7..=13).contains(guests)),
+        spread.iter().all(|guests| tolerated.contains(guests)),
         "{spread:?}"
     );
 }

@@ -126,18 +126,49 @@ fn registration(node: &str) -> Hello {
 /// Reports VMs that are not assigned to `node02`, and checks that the hub orders the deletion of only those
 /// that were evicted from it in the reported epoch or later.
 async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
+    struct Case {
+        /// The epoch in the VM's eviction record, if it has one.
+        evicted_epoch: Option<u64>,
+        reported_state: VmState,
+        is_deleted: bool,
+    }
+
     let mut reports = vec![agent_message::Kind::Hello(registration("node02"))];
     let mut expected = BTreeMap::new();
     let reported_epoch = 5;
-    for (evicted_epoch, state, is_deleted) in [
-        (Some(6), VmState::Stopped, true),
-        (Some(5), VmState::Stopped, true),
-        (Some(4), VmState::Stopped, false),
-        (Some(5), VmState::Gone, false),
-        (None, VmState::Stopped, false),
-    ] {
+    let cases = [
+        Case {
+            evicted_epoch: Some(reported_epoch + 1),
+            reported_state: VmState::Stopped,
+            is_deleted: true,
+        },
+        Case {
+            evicted_epoch: Some(reported_epoch),
+            reported_state: VmState::Stopped,
+            is_deleted: true,
+        },
+        // The node's copy is newer than the eviction.
+        Case {
+            evicted_epoch: Some(reported_epoch - 1),
+            reported_state: VmState::Stopped,
+            is_deleted: false,
+        },
+        // Nothing is left to delete.
+        Case {
+            evicted_epoch: Some(reported_epoch),
+            reported_state: VmState::Gone,
+            is_deleted: false,
+        },
+        // The VM was never evicted.
+        Case {
+            evicted_epoch: None,
+            reported_state: VmState::Stopped,
+            is_deleted: false,
+        },
+    ];
+    for case in cases {
         let vm = VmId::from_uuid(Uuid::now_v7());
-        if let Some(epoch) = evicted_epoch {
+        if let Some(epoch) = case.evicted_epoch {
             let record = json!({"version": 1, "epoch": epoch, "hypervisor": "kvm"});
             let key = keys::evicted(&name("node02"), vm);
             cluster.store.put(key, record.to_string()).await.unwrap();
@@ -145,11 +176,11 @@ async fn check_unassigned_vms(cluster: &Cluster, hub: Channel) {
         let report = Observed {
             vm_id: vm.to_string(),
             epoch: reported_epoch,
-            state: state.into(),
+            state: case.reported_state.into(),
             ..Observed::default()
         };
         reports.push(agent_message::Kind::Observed(report));
-        expected.insert(vm.to_string(), is_deleted);
+        expected.insert(vm.to_string(), case.is_deleted);
     }
     let messages: Vec<AgentMessage> = reports
         .into_iter()
@@ -282,7 +313,8 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         rollback_id: rollback.operation.to_string(),
         ..SnapshotReport::default()
     };
-    let replication = Replication::new(name("node03"), 60);
+    let interval_s = 60;
+    let replication = Replication::new(name("node03"), interval_s);
     let failure_report = StorageReport {
         id: replication.id.clone(),
         vm_id: vm.to_string(),
@@ -324,7 +356,11 @@ async fn only_a_vms_own_node_reports_on_its_snapshots_and_storage_and_gets_its_t
         assert_eq!(has_failed, is_accepted, "{node}");
     }
 
-    // An authorized token request fails with `Unavailable`, because Aegis's port is closed.
+    check_token_requests(&cluster, vm).await;
+}
+
+/// An authorized token request fails with `Unavailable`, because Aegis's port is closed.
+async fn check_token_requests(cluster: &Cluster, vm: VmId) {
     cluster.iam.project("other").unwrap();
     let mut config = Cluster::default_config();
     config.aegis_url = format!("https://127.0.0.1:{}", test_env::reserve_port().unwrap());

@@ -120,6 +120,35 @@ async fn the_reconciler_repairs_inconsistent_records() {
     let vm = wait_until_settled(&client, &project, "web").await;
     let consistent_keys = cluster.vm_keys().await;
 
+    make_records_inconsistent(&cluster, &vm).await;
+    wait_until(
+        "the stale records are deleted and the assignment is restored",
+        async || (cluster.vm_keys().await == consistent_keys).then_some(()),
+    )
+    .await;
+    wait_until("the dead VM's claim is released", async || {
+        (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())
+    })
+    .await;
+    client
+        .stop_vm(
+            &project,
+            &name("web"),
+            &plasmavmc_client::types::VmStop::default(),
+        )
+        .await
+        .unwrap();
+    assert_eq!(
+        wait_until_settled(&client, &project, "web").await.state,
+        VmState::Stopped
+    );
+    client.start_vm(&project, &name("web")).await.unwrap();
+    wait_until_settled(&client, &project, "web").await;
+    assert_eq!(cluster.vm_keys().await, consistent_keys);
+    assert_eq!(agent.guests().len(), 1);
+}
+
+async fn make_records_inconsistent(cluster: &Cluster, vm: &Vm) {
     // Write one stale record of each kind for a VM that no longer exists, and delete the live VM's
     // assignment.
     let dead_vm_id = "0190d0c0-0000-7000-8000-000000000001";
@@ -157,29 +186,4 @@ async fn the_reconciler_repairs_inconsistent_records() {
         .delete(format!("/plasmavmc/v1/assign/node01/{}", vm.id))
         .await
         .unwrap();
-    wait_until(
-        "the stale records are deleted and the assignment is restored",
-        async || (cluster.vm_keys().await == consistent_keys).then_some(()),
-    )
-    .await;
-    wait_until("the dead VM's claim is released", async || {
-        (client.list_nodes().await.unwrap().items[0].vms == 1).then_some(())
-    })
-    .await;
-    client
-        .stop_vm(
-            &project,
-            &name("web"),
-            &plasmavmc_client::types::VmStop::default(),
-        )
-        .await
-        .unwrap();
-    assert_eq!(
-        wait_until_settled(&client, &project, "web").await.state,
-        VmState::Stopped
-    );
-    client.start_vm(&project, &name("web")).await.unwrap();
-    wait_until_settled(&client, &project, "web").await;
-    assert_eq!(cluster.vm_keys().await, consistent_keys);
-    assert_eq!(agent.guests().len(), 1);
 }

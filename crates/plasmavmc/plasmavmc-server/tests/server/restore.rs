@@ -265,10 +265,18 @@ async fn power_off(agent: SimAgent) -> Vec<Assignment> {
     agent.guests().into_iter().map(|guest| guest.assignment).collect()
 }
 
-fn adopt_as(project: Option<&str>, name: Option<&str>) -> OrphanAdopt {
+/// Returns a request that adopts an orphan under its former project and name.
+fn adopt_unchanged() -> OrphanAdopt {
     OrphanAdopt {
-        project: project.map(str::to_owned),
-        name: name.map(str::to_owned),
+        project: None,
+        name: None,
+    }
+}
+
+fn adopt_into(project: &str) -> OrphanAdopt {
+    OrphanAdopt {
+        project: Some(project.to_owned()),
+        name: None,
     }
 }
 
@@ -307,7 +315,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     let agent = fixture.start_agent("n1").await;
     fixture.wait_for_sweep().await;
     let listed = client.list_orphans().await.unwrap();
-    assert_eq!(listed.items.len(), 5);
+    assert_eq!(listed.items.len(), 5, "expected two VMs and three volumes");
     assert_eq!(listed.awaited_nodes.len(), 0);
     assert_eq!(listed.items[0].address.map(Into::into), vm_to_adopt.address);
     assert!(listed.items[0].project_exists);
@@ -319,63 +327,17 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     let claim = format!("/plasmavmc/v1/addresses/{}", vm_to_adopt.address.unwrap());
     assert!(fixture.cluster.store.get(&claim).await.unwrap().is_some());
     assert_eq!(client.all_vms(&project, 10).await.unwrap(), []);
-    let id = fixture.cluster.iam.authorizer().project(&project).unwrap().id;
-    let tenant = fixture.cluster.client(
-        &fixture.server,
-        &fixture.cluster.user_token("ada", Role::Admin, Node::Project(id)),
-    );
-    assert_eq!(
-        tenant.list_orphans().await.unwrap_err().kind(),
-        Some(ErrorKind::PermissionDenied)
-    );
-
-    // Invalid adoptions are refused. The VM's old name is now taken.
-    fixture.create_vm(&project, "web", None).await;
-    let id = vm_to_adopt.id.to_string();
-    for (orphan, request, kind) in [
-        (&id, adopt_as(None, None), ErrorKind::AlreadyExists),
-        (&id, adopt_as(Some("ghost"), None), ErrorKind::NotFound),
-        // `data` is attached to an orphaned VM.
-        (
-            &volumes[0].volume_id,
-            adopt_as(Some("default"), None),
-            ErrorKind::FailedPrecondition,
-        ),
-        // A detached volume needs a project.
-        (
-            &volumes[1].volume_id,
-            adopt_as(None, None),
-            ErrorKind::InvalidArgument,
-        ),
-    ] {
-        let error = client.adopt_orphan(orphan, &request).await.unwrap_err();
-        assert_eq!(error.kind(), Some(kind), "{error}");
-    }
-
-    // The adopted VM keeps its id and address.
-    client
-        .adopt_orphan(&id, &adopt_as(None, Some("old-web")))
-        .await
-        .unwrap();
-    let adopted = wait_until_settled(client, &project, "old-web").await;
-    assert_eq!(adopted.id, vm_to_adopt.id);
-    assert_eq!(adopted.address, vm_to_adopt.address);
-    let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
-    let current: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
-    let original = find(&node_vms);
-    let mut current = find(&current);
-    let spec = current.spec.as_mut().unwrap();
-    spec.name = "web".to_owned();
-    spec.hostname = "web".to_owned();
-    current.generation -= 1;
-    assert_eq!(current, original, "only the name changes for the node");
+    check_tenant_cannot_list_orphans(&fixture, &project).await;
+    let [attached, loose, junk] = &volumes;
+    check_invalid_adoptions(&fixture, &vm_to_adopt, attached, loose).await;
+    check_vm_adoption(client, &project, &agent, &vm_to_adopt, &node_vms).await;
 
     // Adopt one volume and delete the remaining orphans, which frees their claims.
-    let adoption = adopt_as(Some("default"), Some("found"));
-    client
-        .adopt_orphan(&volumes[1].volume_id, &adoption)
-        .await
-        .unwrap();
+    let adoption = OrphanAdopt {
+        name: Some("found".to_owned()),
+        ..adopt_into("default")
+    };
+    client.adopt_orphan(&loose.volume_id, &adoption).await.unwrap();
     assert_eq!(
         wait_for_volume_state(client, &project, "found", VolumeState::Available)
             .await
@@ -383,7 +345,7 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
         8 << 20
     );
     client.delete_orphan(&vm_to_delete.id.to_string()).await.unwrap();
-    client.delete_orphan(&volumes[2].volume_id).await.unwrap();
+    client.delete_orphan(&junk.volume_id).await.unwrap();
     wait_until("the node has removed both", async || {
         let node = client.get_node(&name("n1")).await.unwrap();
         (node.vms == 2 && node.disk_bytes_claimed == node_before.disk_bytes_claimed - (8 << 20)).then_some(())
@@ -392,6 +354,80 @@ async fn newer_vms_and_volumes_hold_their_claims_until_they_are_adopted_or_delet
     assert_eq!(client.list_orphans().await.unwrap().items, []);
     let freed_claim = format!("/plasmavmc/v1/addresses/{}", vm_to_delete.address.unwrap());
     assert!(fixture.cluster.store.get(&freed_claim).await.unwrap().is_none());
+}
+
+async fn check_tenant_cannot_list_orphans(fixture: &Fixture, project: &Name) {
+    let project_id = fixture.cluster.iam.authorizer().project(project).unwrap().id;
+    let tenant = fixture.cluster.client(
+        &fixture.server,
+        &fixture
+            .cluster
+            .user_token("ada", Role::Admin, Node::Project(project_id)),
+    );
+    assert_eq!(
+        tenant.list_orphans().await.unwrap_err().kind(),
+        Some(ErrorKind::PermissionDenied)
+    );
+}
+
+/// Gives the orphaned VM's name to a new VM, and checks that invalid adoptions are refused.
+async fn check_invalid_adoptions(
+    fixture: &Fixture,
+    vm_to_adopt: &Vm,
+    attached: &HeldVolume,
+    loose: &HeldVolume,
+) {
+    let Fixture { client, project, .. } = fixture;
+    fixture.create_vm(project, "web", None).await;
+    let id = vm_to_adopt.id.to_string();
+    for (orphan, request, kind) in [
+        (&id, adopt_unchanged(), ErrorKind::AlreadyExists),
+        (&id, adopt_into("ghost"), ErrorKind::NotFound),
+        // `data` is attached to an orphaned VM.
+        (
+            &attached.volume_id,
+            adopt_into("default"),
+            ErrorKind::FailedPrecondition,
+        ),
+        // A detached volume needs a project.
+        (&loose.volume_id, adopt_unchanged(), ErrorKind::InvalidArgument),
+    ] {
+        let error = client.adopt_orphan(orphan, &request).await.unwrap_err();
+        assert_eq!(error.kind(), Some(kind), "{error}");
+    }
+}
+
+/// The adopted VM keeps its id and address.
+async fn check_vm_adoption(
+    client: &PlasmaClient,
+    project: &Name,
+    agent: &SimAgent,
+    vm_to_adopt: &Vm,
+    node_vms: &[Assignment],
+) {
+    let id = vm_to_adopt.id.to_string();
+    client
+        .adopt_orphan(
+            &id,
+            &OrphanAdopt {
+                name: Some("old-web".to_owned()),
+                ..adopt_unchanged()
+            },
+        )
+        .await
+        .unwrap();
+    let adopted = wait_until_settled(client, project, "old-web").await;
+    assert_eq!(adopted.id, vm_to_adopt.id);
+    assert_eq!(adopted.address, vm_to_adopt.address);
+    let find = |all: &[Assignment]| all.iter().find(|vm| vm.vm_id == id).unwrap().clone();
+    let assignments: Vec<_> = agent.guests().into_iter().map(|guest| guest.assignment).collect();
+    let original = find(node_vms);
+    let mut current = find(&assignments);
+    let spec = current.spec.as_mut().unwrap();
+    spec.name = "web".to_owned();
+    spec.hostname = "web".to_owned();
+    current.generation -= 1;
+    assert_eq!(current, original, "only the name changes for the node");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -422,7 +458,7 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
         fixture.create_network(&name("red"), "back").await;
         fixture.create_vm(&name("red"), "spy", Some("back")).await;
         let adopted = client
-            .adopt_orphan(&orphan.id.to_string(), &adopt_as(None, None))
+            .adopt_orphan(&orphan.id.to_string(), &adopt_unchanged())
             .await
             .unwrap();
         assert_eq!(adopted.notes, ["created the network `network-1` (10.0.0.0/29)"]);
@@ -435,7 +471,9 @@ async fn no_address_or_network_number_is_allocated_until_every_node_has_reported
             .into_iter()
             .map(|guest| guest.assignment.spec.unwrap().nic.unwrap());
         let numbers: BTreeSet<u32> = nics.map(|nic| nic.network).collect();
-        assert!(numbers.len() == 2 && numbers.contains(&1), "{numbers:?}");
+        let orphan_network_number = 1;
+        assert_eq!(numbers.len(), 2, "each network should have its own number");
+        assert!(numbers.contains(&orphan_network_number), "{numbers:?}");
     }
 }
 
@@ -469,13 +507,13 @@ async fn an_orphan_whose_address_was_reassigned_is_stopped_and_gets_a_new_one() 
     assert!(listed[0].conflict && !listed[0].project_exists, "{listed:?}");
     let error = fixture
         .client
-        .adopt_orphan(&orphan_id, &adopt_as(None, None))
+        .adopt_orphan(&orphan_id, &adopt_unchanged())
         .await
         .unwrap_err();
     assert!(error.to_string().contains("no longer exists"), "{error}");
     let adopted = fixture
         .client
-        .adopt_orphan(&orphan_id, &adopt_as(Some("default"), None))
+        .adopt_orphan(&orphan_id, &adopt_into("default"))
         .await
         .unwrap();
     assert!(
@@ -542,7 +580,7 @@ async fn records_catch_up_with_the_epochs_that_nodes_have_seen() {
         .flat_map(|spec| spec.volumes)
         .map(|v| (v.epoch, v.size_bytes))
         .collect();
-    assert_eq!(attached, [(8, 16 << 20)]);
+    assert_eq!(attached, [(volume.epoch + 1, volume.size_bytes)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

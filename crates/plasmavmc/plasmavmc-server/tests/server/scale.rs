@@ -105,7 +105,7 @@ async fn many_agents_converge_while_servers_are_killed() {
 
     // Create the VMs and wait until they run, while servers are killed.
     let load_started_at = Instant::now();
-    let running = async {
+    let create_vms = async {
         let requests = (0..scale.vms).map(|number| {
             let client = &clients[number % SERVERS];
             let project = &projects[number % PROJECTS];
@@ -143,8 +143,8 @@ async fn many_agents_converge_while_servers_are_killed() {
     };
     let mut kills = 0;
     let (done_tx, mut done_rx) = tokio::sync::oneshot::channel::<()>();
-    let running = async move {
-        running.await;
+    let load = async move {
+        create_vms.await;
         drop(done_tx);
     };
 
@@ -161,7 +161,7 @@ async fn many_agents_converge_while_servers_are_killed() {
             servers.push(cluster.replace_server(victim, &name, config.clone()).await);
         }
     };
-    tokio::join!(running, kill_servers);
+    tokio::join!(load, kill_servers);
 
     // Kill one more server, so that agents resend the reports that the previous ones missed.
     let last = servers.remove(0);
@@ -181,7 +181,11 @@ async fn many_agents_converge_while_servers_are_killed() {
         last_kill_at.elapsed()
     );
 
-    // Every VM was created once and started once.
+    check_no_duplicates(&cluster, &agents, &scale).await;
+}
+
+/// Every VM was created once and started once.
+async fn check_no_duplicates(cluster: &Cluster, agents: &[SimAgent], scale: &Scale) {
     let restarted_guests = agents
         .iter()
         .flat_map(SimAgent::guests)

@@ -32,9 +32,8 @@ fn group(name: &str, rules: &[&str]) -> SecurityGroupCreate {
     }
 }
 
-/// Formats the security groups that a node has received, one on each line, as `GROUP: INGRESS RULES;
-/// MEMBERS`. A rule is `PEER PROTOCOLPORT`, such as `web tcp5432`. The peer is empty for anyone and
-/// `not NETWORK` for the outside; a bare `0` means all traffic.
+/// Formats the security groups that a node has received, one on each line, with their ingress rules and
+/// those of `vms` that are members.
 fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
     let agent_state = agent.state.lock().unwrap();
     let mut text = String::new();
@@ -46,14 +45,20 @@ fn format_firewall(agent: &SimAgent, vms: &[&Vm]) -> String {
                 .split_once('/')
                 .map_or(rule.network.as_str(), |(_, name)| name);
             let outside = if rule.outside { "not " } else { "" };
-            format!("{outside}{peer} {}{}", rule.protocol, rule.first_port)
+            let peer = if peer.is_empty() { "anyone" } else { peer };
+            let traffic = match (rule.protocol.as_str(), rule.first_port) {
+                ("", 0) => "everything".to_owned(),
+                (protocol, 0) => protocol.to_owned(),
+                (protocol, port) => format!("{protocol}:{port}"),
+            };
+            format!("{traffic} from {outside}{peer}")
         });
         let members = vms
             .iter()
             .filter(|vm| group.members.contains(&vm.address.unwrap().to_string()));
         let members: Vec<_> = members.map(|vm| vm.name.to_string()).collect();
         text += &format!(
-            "{name}: {}; {}\n",
+            "{name} admits {}; members: {}\n",
             ingress.collect::<Vec<_>>().join(", "),
             members.join(" ")
         );
@@ -102,10 +107,15 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     let eve = create_vm_on(&client, "other", &agent2, "eve", &[]).await;
     assert_eq!(ann.security_groups, ["default"]);
     let vms = [&ann, &bob, &eve];
-    wait_for_firewall(&agent1, &vms, "default: not 10.77.0.0/16 0, default 0; ann bob\n").await;
+    wait_for_firewall(
+        &agent1,
+        &vms,
+        "default admits everything from not 10.77.0.0/16, everything from default; members: ann bob\n",
+    )
+    .await;
     let mut default_groups = [
-        "default: not 10.77.0.0/16 0, default 0; ann bob\n",
-        "default: not 10.77.0.0/16 0, default 0; eve\n",
+        "default admits everything from not 10.77.0.0/16, everything from default; members: ann bob\n",
+        "default admits everything from not 10.77.0.0/16, everything from default; members: eve\n",
     ];
     // The groups are ordered by id, which begins with the project's id.
     if ann.project_id > eve.project_id {
@@ -132,7 +142,12 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
         .unwrap();
     assert_eq!(ann.security_groups, ["db"]);
     let vms = [&ann, &web];
-    wait_for_firewall(&agent1, &vms, "db: web tcp5432; ann\nweb:  tcp80; web-1\n").await;
+    wait_for_firewall(
+        &agent1,
+        &vms,
+        "db admits tcp:5432 from web; members: ann\nweb admits tcp:80 from anyone; members: web-1\n",
+    )
+    .await;
 
     // An agent that reconnects receives the changes made while it was disconnected.
     agent1.disconnect().await;
@@ -150,7 +165,7 @@ async fn nodes_receive_only_the_groups_that_affect_their_vms() {
     );
     let agent_state = agent1.state.clone();
     let agent1 = SimAgent::start_with(&cluster, "node01", hubs, WITH_SECURITY_GROUPS, agent_state).await;
-    wait_for_firewall(&agent1, &vms, "db: 192.0.2.0/24 icmp0; ann\n").await;
+    wait_for_firewall(&agent1, &vms, "db admits icmp from 192.0.2.0/24; members: ann\n").await;
     client.delete_vm(&project, &ann.name).await.unwrap();
     wait_for_firewall(&agent1, &vms, "").await;
 }

@@ -220,6 +220,12 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
     fixture.wait_for_snapshots(&[]).await;
     assert_eq!(fixture.storage_used().await, 0);
 
+    check_lost_snapshot(&fixture).await;
+    check_unfinished_snapshot(&fixture).await;
+    check_snapshot_limit(&fixture).await;
+}
+
+async fn check_lost_snapshot(fixture: &Fixture) {
     fixture.take_snapshot("lost").await;
     fixture
         .wait_for_snapshots(&[("lost", VmSnapshotState::Lost)])
@@ -230,7 +236,9 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
         .await;
     assert_refused(rollback, ErrorKind::FailedPrecondition, "`lost`");
     fixture.delete_snapshot("lost").await;
+}
 
+async fn check_unfinished_snapshot(fixture: &Fixture) {
     let slow = fixture.request_snapshot("slow").await.unwrap();
     let result = fixture.request_snapshot("next").await;
     assert_refused(result, ErrorKind::FailedPrecondition, "taking a snapshot");
@@ -239,7 +247,9 @@ async fn failed_lost_and_unfinished_snapshots_are_reported() {
         fixture.wait_for_operation(slow.operation).await.state,
         OperationState::Failed
     );
+}
 
+async fn check_snapshot_limit(fixture: &Fixture) {
     for number in 0..32 {
         fixture.take_snapshot(&format!("s{number}")).await;
     }
@@ -289,6 +299,7 @@ async fn a_clone_has_its_own_identity_and_protects_its_source_until_it_exists() 
         wait_until_deleted(client, project, vm).await;
     }
     let quota = client.get_quota(project).await.unwrap();
+    // The VM `copy` remains, and so do the 8 MiB volumes `data` and `copy-data`.
     assert_eq!(quota.vms_used, 1);
     assert_eq!(quota.volumes_used, 2);
     assert_eq!(quota.volume_bytes_used, 16 << 20);

@@ -38,15 +38,21 @@ pub(crate) async fn register_guard(cluster: &Cluster, node: &str) -> i64 {
     lease
 }
 
-/// Creates a VM and waits until it runs. It is pinned to `node`, or is highly available if that is `None`.
-async fn create_running_vm(client: &PlasmaClient, vm: &str, node: Option<&str>) -> Vm {
+async fn create_ha_vm(client: &PlasmaClient, vm: &str) -> Vm {
     let mut request = VmCreate::new(vm, "tiny");
-    match node {
-        Some(node) => request.node_selector = rack_selector(node),
-        None => request.ha = true,
-    }
-    client.create_vm(&name("default"), &request, None).await.unwrap();
-    wait_until_settled(client, &name("default"), vm).await
+    request.ha = true;
+    create_running_vm(client, &request).await
+}
+
+async fn create_pinned_vm(client: &PlasmaClient, vm: &str, node: &str) -> Vm {
+    let mut request = VmCreate::new(vm, "tiny");
+    request.node_selector = rack_selector(node);
+    create_running_vm(client, &request).await
+}
+
+async fn create_running_vm(client: &PlasmaClient, request: &VmCreate) -> Vm {
+    client.create_vm(&name("default"), request, None).await.unwrap();
+    wait_until_settled(client, &name("default"), &request.name).await
 }
 
 fn rack_selector(node: &str) -> hearth_types::Labels {
@@ -97,9 +103,9 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     for node in ["node01", "node02"] {
         leases.insert(node.to_owned(), register_guard(&cluster, node).await);
     }
-    let web = create_running_vm(&client, "web", None).await;
+    let web = create_ha_vm(&client, "web").await;
     let lost_node = web.node.clone().unwrap();
-    let local_vm = create_running_vm(&client, "own", Some(lost_node.as_str())).await;
+    let local_vm = create_pinned_vm(&client, "own", &lost_node).await;
     assert!(
         failover_blocker(&client, "own")
             .await
@@ -132,6 +138,23 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
     assert_eq!(unmoved.node.as_ref(), Some(&lost_node));
     assert_eq!(unmoved.epoch, 1);
     assert_eq!(unmoved.state, VmState::Unknown);
+    check_each_node_claims_one_vcpu(&client, &lost_node, &failed_over).await;
+
+    // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
+    let hubs = vec![server.endpoint()];
+    let upgraded = NodeProfile {
+        features: &["trash"],
+        ..SMALL
+    };
+    let restarted = SimAgent::start_with(&cluster, &lost_node, hubs, upgraded, agent.state.clone()).await;
+    check_only_the_local_guest_remains(&cluster, &restarted, &local_vm).await;
+    let final_vm = client.get_vm(&project, &web.name).await.unwrap();
+    assert_eq!(final_vm.node, failed_over.node);
+    assert_eq!(final_vm.epoch, 2);
+    assert_eq!(final_vm.state, VmState::Running);
+}
+
+async fn check_each_node_claims_one_vcpu(client: &PlasmaClient, lost_node: &str, failed_over: &Vm) {
     let claims = client.list_nodes().await.unwrap();
     let claimed_vcpus = |node: &str| {
         claims
@@ -141,16 +164,11 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .unwrap()
             .vcpus_claimed
     };
-    assert_eq!(claimed_vcpus(&lost_node), 1);
+    assert_eq!(claimed_vcpus(lost_node), 1);
     assert_eq!(claimed_vcpus(failed_over.node.as_deref().unwrap()), 1);
+}
 
-    // When the node returns, its stale copy of the HA VM is removed, and the local guest is unaffected.
-    let hubs = vec![server.endpoint()];
-    let upgraded = NodeProfile {
-        features: &["trash"],
-        ..SMALL
-    };
-    let restarted = SimAgent::start_with(&cluster, &lost_node, hubs, upgraded, agent.state.clone()).await;
+async fn check_only_the_local_guest_remains(cluster: &Cluster, restarted: &SimAgent, local_vm: &Vm) {
     wait_until("the stale copy is removed", async || {
         let guests = restarted.guests();
         let ids: Vec<_> = guests
@@ -176,10 +194,6 @@ async fn ha_vms_of_a_lost_node_fail_over_and_its_local_vms_are_left_alone() {
             .then_some(())
     })
     .await;
-    let final_vm = client.get_vm(&project, &web.name).await.unwrap();
-    assert_eq!(final_vm.node, failed_over.node);
-    assert_eq!(final_vm.epoch, 2);
-    assert_eq!(final_vm.state, VmState::Running);
 }
 
 /// With a single node the leader does not poll the guards, so each step of this test must wake it.
@@ -193,7 +207,7 @@ async fn a_single_node_is_fenced_and_gets_its_guest_back_with_each_new_lease() {
     })
     .await;
     let lease = register_guard(&cluster, "node01").await;
-    create_running_vm(&client, "web", None).await;
+    create_ha_vm(&client, "web").await;
     agent.kill().await;
     cluster.store.lease_revoke(lease).await.unwrap();
     wait::until_async("the node is fenced", FAILOVER_TIMEOUT, async || {

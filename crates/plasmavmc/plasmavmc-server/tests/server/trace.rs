@@ -65,18 +65,7 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         created
     );
     let subnet: Subnet6 = created.ipv6_subnet.as_deref().unwrap().parse().unwrap();
-    for (ipv6, expected) in [
-        ("2001:db8::/64", "not a valid IPv6 subnet"),
-        ("fd00::/48", "not a valid IPv6 subnet"),
-        ("fd00:ec2::/64", "is reserved"),
-        (&subnet.to_string(), "network `back` already has"),
-    ] {
-        let result = client
-            .create_network_from(&project, &dual_stack_network("b", "10.1.0.0/24", ipv6))
-            .await;
-        let error = result.unwrap_err().to_string();
-        assert!(error.contains(expected), "{ipv6}: {error}");
-    }
+    check_invalid_ipv6_subnets(&client, &project, &subnet).await;
     let rule = SecurityRule {
         direction: "ingress".to_owned(),
         traffic: "gre".to_owned(),
@@ -113,25 +102,47 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
     })
     .await;
 
-    let trace = async |from: &str, to: &str, traffic: &str| {
-        client
-            .trace_packet(&project, &TraceRequest::new(from, to, traffic))
-            .await
-    };
-
-    // GRE is IP protocol 47.
-    let allowed = trace(&web6, "db", "47").await.unwrap();
+    let gre_protocol_number = "47";
+    let gre_packet = TraceRequest::new(web6.as_str(), "db", gre_protocol_number);
+    let allowed = client.trace_packet(&project, &gre_packet).await.unwrap();
     let last = allowed.steps.last().unwrap();
     assert_eq!(allowed.verdict.as_str(), "allowed");
     assert_eq!(last.security_group.as_deref(), Some("db"));
     assert_eq!(last.rule.as_ref(), Some(&rule));
-    assert_eq!(trace("web/0", "db", "tcp:443").await.unwrap().verdict, "dropped");
+    let https_packet = TraceRequest::new("web/0", "db", "tcp:443");
+    let dropped = client.trace_packet(&project, &https_packet).await.unwrap();
+    assert_eq!(dropped.verdict, "dropped");
 
-    // Tracing another project's address must give the same result as tracing an unused one.
-    create_running_vm(&client, &project, "front", None, &[]).await;
-    let foreign_address = create_running_vm(&client, &name("other"), "secret", None, &[])
+    check_other_projects_stay_hidden(&client, &project).await;
+    check_invalid_traces(&client, &project).await;
+}
+
+async fn check_invalid_ipv6_subnets(client: &PlasmaClient, project: &Name, subnet: &Subnet6) {
+    for (ipv6, expected) in [
+        ("2001:db8::/64", "not a valid IPv6 subnet"),
+        ("fd00::/48", "not a valid IPv6 subnet"),
+        ("fd00:ec2::/64", "is reserved"),
+        (&subnet.to_string(), "network `back` already has"),
+    ] {
+        let result = client
+            .create_network_from(project, &dual_stack_network("b", "10.1.0.0/24", ipv6))
+            .await;
+        let error = result.unwrap_err().to_string();
+        assert!(error.contains(expected), "{ipv6}: {error}");
+    }
+}
+
+/// Tracing another project's address must give the same result as tracing an unused one.
+async fn check_other_projects_stay_hidden(client: &PlasmaClient, project: &Name) {
+    create_running_vm(client, project, "front", None, &[]).await;
+    let foreign_address = create_running_vm(client, &name("other"), "secret", None, &[])
         .await
         .to_string();
+    let trace = async |from: &str, to: &str, traffic: &str| {
+        client
+            .trace_packet(project, &TraceRequest::new(from, to, traffic))
+            .await
+    };
     let mut results = Vec::new();
     for address in [foreign_address.as_str(), "10.77.255.0"] {
         let outbound = trace("front", address, "tcp:22").await.unwrap();
@@ -141,13 +152,21 @@ async fn dual_stack_vms_are_traced_without_revealing_other_projects() {
         results.push(format!("{outbound:?} {inbound:?}").replace(address, "ADDRESS"));
     }
     assert_eq!(results[0], results[1]);
+}
+
+async fn check_invalid_traces(client: &PlasmaClient, project: &Name) {
     for (to, traffic, expected) in [
         ("secret", "tcp:22", "VM `secret` not found"),
         ("db/3", "tcp:22", "NIC `db/3` not found"),
         ("db", "tcp", "not a single packet"),
         ("db", "443", "invalid traffic"),
     ] {
-        let error = trace("web", to, traffic).await.unwrap_err().to_string();
+        let request = TraceRequest::new("web", to, traffic);
+        let error = client
+            .trace_packet(project, &request)
+            .await
+            .unwrap_err()
+            .to_string();
         assert!(error.contains(expected), "{to} {traffic}: {error}");
     }
 }

@@ -38,6 +38,13 @@ struct Fixture {
     agent: SimAgent,
 }
 
+/// The resources that count against the project's quota and the node's capacity.
+#[derive(Debug, PartialEq)]
+struct Charge {
+    vcpus: u32,
+    memory_mib: u64,
+}
+
 fn update_request(fields: Value) -> VmUpdate {
     serde_json::from_value(fields).unwrap()
 }
@@ -102,13 +109,16 @@ impl Fixture {
 
     /// Returns the vCPUs and MiB of memory that are charged, and asserts that the project's quota usage
     /// equals the node's claims.
-    async fn charged_resources(&self) -> (u32, u64) {
+    async fn charged_resources(&self) -> Charge {
         let quota = self.client.get_quota(&self.project).await.unwrap();
         let node = self.client.get_node(&name("node1")).await.unwrap();
         assert_eq!(quota.vcpus_used, node.vcpus_claimed);
         assert_eq!(quota.memory_bytes_used, node.memory_bytes_claimed);
         assert_eq!(quota.disk_bytes_used, node.disk_bytes_claimed);
-        (quota.vcpus_used, quota.memory_bytes_used / MIB)
+        Charge {
+            vcpus: quota.vcpus_used,
+            memory_mib: quota.memory_bytes_used / MIB,
+        }
     }
 
     async fn record_version(&self) -> Value {
@@ -146,7 +156,13 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         )
         .await;
     assert_eq!(pending_changes(&grown), ["memory_bytes 268435456 536870912"]);
-    assert_eq!(fixture.charged_resources().await, (4, 512));
+    assert_eq!(
+        fixture.charged_resources().await,
+        Charge {
+            vcpus: 4,
+            memory_mib: 512
+        }
+    );
     assert_eq!(grown.disk_bytes, 64 * MIB);
     assert_eq!(fixture.record_version().await, 3);
 
@@ -161,7 +177,13 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
         pending_changes(&shrunk),
         ["vcpus 4 2", "settings.max_vcpus null 8"]
     );
-    assert_eq!(fixture.charged_resources().await, (4, 256));
+    assert_eq!(
+        fixture.charged_resources().await,
+        Charge {
+            vcpus: 4,
+            memory_mib: 256
+        }
+    );
     let accepted = fixture
         .client
         .reboot_vm(&fixture.project, &shrunk.name, &VmReboot::default())
@@ -174,10 +196,44 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
             .pending
             .is_empty()
     );
-    assert_eq!(fixture.charged_resources().await, (2, 256));
+    assert_eq!(
+        fixture.charged_resources().await,
+        Charge {
+            vcpus: 2,
+            memory_mib: 256
+        }
+    );
     assert_eq!(fixture.agent.guests()[0].starts, 2);
 
-    // Invalid updates change nothing.
+    check_invalid_updates(&fixture).await;
+
+    // Usage is recorded for each size that the VM was charged for.
+    let usage = fixture.client.vm_usage(&fixture.project).await.unwrap();
+    let sizes: Vec<_> = usage
+        .iter()
+        .map(|entry| (entry.vcpus, entry.memory_bytes / MIB))
+        .collect();
+    assert_eq!(sizes, [(1, 256), (4, 512), (4, 256), (2, 256)]);
+
+    // Delete the VM while it is still charged for more vCPUs than it requests.
+    fixture.update("web", json!({"vcpus": 1})).await;
+    fixture
+        .client
+        .delete_vm(&fixture.project, &shrunk.name)
+        .await
+        .unwrap();
+    wait_until_deleted(&fixture.client, &fixture.project, "web").await;
+    assert_eq!(
+        fixture.charged_resources().await,
+        Charge {
+            vcpus: 0,
+            memory_mib: 0
+        }
+    );
+}
+
+/// Invalid updates change nothing.
+async fn check_invalid_updates(fixture: &Fixture) {
     let limits = QuotaLimits {
         vcpus: Some(3),
         ..QuotaLimits::default()
@@ -228,24 +284,6 @@ async fn growth_is_charged_at_once_and_a_shrink_is_freed_by_the_reboot() {
             "no running guard",
         )
         .await;
-
-    // Usage is recorded for each size that the VM was charged for.
-    let usage = fixture.client.vm_usage(&fixture.project).await.unwrap();
-    let sizes: Vec<_> = usage
-        .iter()
-        .map(|entry| (entry.vcpus, entry.memory_bytes / MIB))
-        .collect();
-    assert_eq!(sizes, [(1, 256), (4, 512), (4, 256), (2, 256)]);
-
-    // Delete the VM while it is still charged for more vCPUs than it requests.
-    fixture.update("web", json!({"vcpus": 1})).await;
-    fixture
-        .client
-        .delete_vm(&fixture.project, &shrunk.name)
-        .await
-        .unwrap();
-    wait_until_deleted(&fixture.client, &fixture.project, "web").await;
-    assert_eq!(fixture.charged_resources().await, (0, 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -392,7 +430,7 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
     let token = fixture
         .cluster
         .user_token("other", iam_client::Role::Admin, iam_client::Node::Root);
-    for (vcpus, point) in (2..).zip(["change.decided", "change.written"]) {
+    for (vcpus, point) in [(2, "change.decided"), (3, "change.written")] {
         let victim = fixture.cluster.start_server(&format!("vmc-{vcpus}")).await;
         let web = name("web");
         let update = update_request(json!({"vcpus": vcpus}));
@@ -420,7 +458,13 @@ async fn a_server_that_dies_during_a_change_charges_it_once() {
             fixture.wait_until_done(&accepted, "update").await.generation,
             u64::from(vcpus)
         );
-        assert_eq!(fixture.charged_resources().await, (vcpus, 256));
+        assert_eq!(
+            fixture.charged_resources().await,
+            Charge {
+                vcpus,
+                memory_mib: 256
+            }
+        );
     }
 }
 

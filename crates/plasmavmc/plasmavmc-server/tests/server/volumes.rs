@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use hearth_types::{ErrorKind, Name};
-use plasmavmc_client::types::{OperationState, QuotaLimits, Vm, VmCreate, Volume, VolumeCreate, VolumeState};
+use plasmavmc_client::types::{OperationState, QuotaLimits, VmCreate, Volume, VolumeCreate, VolumeState};
 use plasmavmc_client::{ClientError, PlasmaClient};
 
 use crate::agent::{SMALL, SimAgent, WITH_VOLUMES};
@@ -82,6 +82,12 @@ fn assigned_volumes(agent: &SimAgent) -> BTreeMap<String, u64> {
         .collect()
 }
 
+/// Formats the error of a request that must have been refused.
+fn refusal_line(case: &str, result: Result<Volume, ClientError>) -> String {
+    let error = result.expect_err(case);
+    format!("{case}: {:?}: {error}\n", error.kind().unwrap())
+}
+
 async fn delete_vm_and_wait(client: &PlasmaClient, project: &Name, vm: &str) {
     client.delete_vm(project, &name(vm)).await.unwrap();
     wait_until_deleted(client, project, vm).await;
@@ -115,62 +121,12 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
         "the volume claims disk space on its node"
     );
 
-    // Attach the volume to each VM in turn, and grow it while it is attached.
-    for vm in ["a", "b"] {
-        client
-            .create_vm(&project, &VmCreate::new(vm, "tiny"), None)
-            .await
-            .unwrap();
-        wait_until_settled(&client, &project, vm).await;
-        let attached = client.attach_volume(&project, &name("data"), vm).await.unwrap();
-        let volume = wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
-        assert_eq!(volume.vm.as_deref(), Some(vm));
-        assert_eq!(
-            client.get_vm(&project, &name(vm)).await.unwrap().volumes,
-            ["data"]
-        );
-        wait_for_success(&client, &project, &attached).await;
-        let new_size = volume.size_bytes + MIB;
-        let resized = client
-            .resize_volume(&project, &name("data"), new_size)
-            .await
-            .unwrap();
-        wait_for_success(&client, &project, &resized).await;
-        assert_eq!(
-            assigned_volumes(&agent).get(&volume.id.to_string()),
-            Some(&new_size)
-        );
-        if vm == "a" {
-            let detached = client.detach_volume(&project, &name("data")).await.unwrap();
-            wait_for_success(&client, &project, &detached).await;
-            let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
-            assert!(unattached.vm.is_none() && assigned_volumes(&agent).is_empty());
-        }
-    }
+    attach_and_grow_on_two_vms(&client, &project, &agent).await;
     let quota = client.get_quota(&project).await.unwrap();
     assert_eq!(quota.volumes_used, 1);
     assert_eq!(quota.volume_bytes_used, 10 * MIB);
 
-    // Deleting a VM detaches its volumes but keeps them.
-    delete_vm_and_wait(&client, &project, "b").await;
-    let unattached = wait_for_volume_state(&client, &project, "data", VolumeState::Available).await;
-    assert_eq!(unattached.size_bytes, 10 * MIB);
-    let grown = client
-        .resize_volume(&project, &name("data"), 12 * MIB)
-        .await
-        .unwrap();
-    wait_for_success(&client, &project, &grown).await;
-    assert_eq!(
-        agent
-            .state
-            .lock()
-            .unwrap()
-            .volume_files
-            .values()
-            .copied()
-            .collect::<Vec<_>>(),
-        [12 * MIB]
-    );
+    check_volume_outlives_its_vm(&client, &project, &agent).await;
 
     // Deleting everything leaves no files and no keys.
     delete_vm_and_wait(&client, &project, "a").await;
@@ -184,23 +140,71 @@ async fn a_volume_moves_between_vms_and_is_deleted_without_leftovers() {
     .await;
 }
 
+/// Attaches `data` to the new VMs `a` and `b` in turn, and grows it by 1 MiB on each. It stays on `b`.
+async fn attach_and_grow_on_two_vms(client: &PlasmaClient, project: &Name, agent: &SimAgent) {
+    for vm in ["a", "b"] {
+        client
+            .create_vm(project, &VmCreate::new(vm, "tiny"), None)
+            .await
+            .unwrap();
+        wait_until_settled(client, project, vm).await;
+        let attached = client.attach_volume(project, &name("data"), vm).await.unwrap();
+        let volume = wait_for_volume_state(client, project, "data", VolumeState::Attached).await;
+        assert_eq!(volume.vm.as_deref(), Some(vm));
+        assert_eq!(client.get_vm(project, &name(vm)).await.unwrap().volumes, ["data"]);
+        wait_for_success(client, project, &attached).await;
+        let new_size = volume.size_bytes + MIB;
+        let resized = client
+            .resize_volume(project, &name("data"), new_size)
+            .await
+            .unwrap();
+        wait_for_success(client, project, &resized).await;
+        assert_eq!(
+            assigned_volumes(agent).get(&volume.id.to_string()),
+            Some(&new_size)
+        );
+        if vm == "a" {
+            let detached = client.detach_volume(project, &name("data")).await.unwrap();
+            wait_for_success(client, project, &detached).await;
+            let unattached = wait_for_volume_state(client, project, "data", VolumeState::Available).await;
+            assert!(unattached.vm.is_none() && assigned_volumes(agent).is_empty());
+        }
+    }
+}
+
+/// Deleting a VM detaches its volumes but keeps them.
+async fn check_volume_outlives_its_vm(client: &PlasmaClient, project: &Name, agent: &SimAgent) {
+    delete_vm_and_wait(client, project, "b").await;
+    let unattached = wait_for_volume_state(client, project, "data", VolumeState::Available).await;
+    assert_eq!(unattached.size_bytes, 10 * MIB);
+    let grown = client
+        .resize_volume(project, &name("data"), 12 * MIB)
+        .await
+        .unwrap();
+    wait_for_success(client, project, &grown).await;
+    assert_eq!(
+        agent
+            .state
+            .lock()
+            .unwrap()
+            .volume_files
+            .values()
+            .copied()
+            .collect::<Vec<_>>(),
+        [12 * MIB]
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_volume_requests_are_refused_with_a_reason() {
     let cluster = Cluster::start().await;
     let (server, client, project) = cluster.start_default_server().await;
     let hub = vec![server.endpoint()];
-    let format_error = |result: Result<Volume, ClientError>| match result {
-        Ok(volume) => panic!("the request was not refused: {volume:?}"),
-        Err(error) => format!("{:?}: {error}", error.kind().unwrap()),
-    };
     let mut errors = String::new();
-    let mut record_error = |case: &str, result| errors += &format!("{case}: {}\n", format_error(result));
-    record_error(
-        "no node",
-        client
-            .create_volume(&project, &volume_request("x", "local", 1))
-            .await,
-    );
+    let result = client
+        .create_volume(&project, &volume_request("x", "local", 1))
+        .await;
+    errors += &refusal_line("no node", result);
 
     // Start three nodes with a VM each. The third has no volume support.
     let _agent1 = SimAgent::start(&cluster, "node1", hub.clone(), WITH_VOLUMES).await;
@@ -223,132 +227,16 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
     wait_for_volume_state(&client, &project, "local", VolumeState::Available).await;
     wait_for_volume_state(&client, &project, "shared", VolumeState::Available).await;
 
-    // Invalid creations.
-    record_error(
-        "size 0",
-        client
-            .create_volume(&project, &volume_request("x", "local", 0))
-            .await,
-    );
-    let odd = VolumeCreate {
-        size_bytes: MIB + 1,
-        ..volume_request("x", "local", 0)
-    };
-    record_error("odd size", client.create_volume(&project, &odd).await);
-    record_error(
-        "3 TiB",
-        client
-            .create_volume(&project, &volume_request("x", "local", 3 << 20))
-            .await,
-    );
-    record_error(
-        "1 TiB of 100 GiB",
-        client
-            .create_volume(&project, &volume_request("x", "local", 1 << 20))
-            .await,
-    );
-    record_error(
-        "class",
-        client
-            .create_volume(&project, &volume_request("x", "fast", 1))
-            .await,
-    );
-    record_error(
-        "name",
-        client
-            .create_volume(&project, &volume_request("../x", "local", 1))
-            .await,
-    );
-    record_error(
-        "taken",
-        client
-            .create_volume(&project, &volume_request("local", "local", 1))
-            .await,
-    );
-    let image = VolumeCreate {
-        image: Some("none".to_owned()),
-        ..volume_request("x", "local", 1)
-    };
-    record_error("image", client.create_volume(&project, &image).await);
-    let node = VolumeCreate {
-        node: Some("node9".to_owned()),
-        ..volume_request("x", "local", 1)
-    };
-    record_error("node", client.create_volume(&project, &node).await);
-    let shared_on_node = VolumeCreate {
-        node: Some("node1".to_owned()),
-        ..volume_request("x", "shared", 1)
-    };
-    record_error(
-        "shared on a node",
-        client.create_volume(&project, &shared_on_node).await,
-    );
-
-    // Invalid attachments and changes.
-    record_error(
-        "no VM",
-        client.attach_volume(&project, &name("local"), "ghost").await,
-    );
-    record_error(
-        "no such storage",
-        client.attach_volume(&project, &name("shared"), "old").await,
-    );
-    record_error(
-        "not attached",
-        client.detach_volume(&project, &name("local")).await,
-    );
-    client.attach_volume(&project, &name("local"), "a").await.unwrap();
-    wait_for_volume_state(&client, &project, "local", VolumeState::Attached).await;
-    record_error("twice", client.attach_volume(&project, &name("local"), "a").await);
-    record_error(
-        "delete attached",
-        client.delete_volume(&project, &name("local")).await,
-    );
-    record_error(
-        "smaller",
-        client.resize_volume(&project, &name("local"), MIB).await,
-    );
-
-    // Requests beyond the quota.
-    let limits = QuotaLimits {
-        volumes: Some(2),
-        volume_bytes: Some(9 * MIB),
-        ..QuotaLimits::default()
-    };
-    client.set_quota(&project, &limits).await.unwrap();
-    record_error(
-        "too many",
-        client
-            .create_volume(&project, &volume_request("x", "local", 1))
-            .await,
-    );
-    record_error(
-        "too large",
-        client.resize_volume(&project, &name("local"), 6 * MIB).await,
-    );
-    client
-        .resize_volume(&project, &name("local"), 5 * MIB)
-        .await
-        .unwrap();
+    errors += &refused_creations(&client, &project).await;
+    errors += &refused_changes(&client, &project).await;
+    errors += &refused_by_quota(&client, &project).await;
 
     // Replace the random ids by names.
-    let placeholders: Vec<(String, String)> = client
-        .all_vms(&project, 10)
-        .await
-        .unwrap()
-        .into_iter()
-        .map(|vm: Vm| (vm.id.to_string(), format!("<{}>", vm.name)))
-        .chain(
-            client
-                .all_volumes(&project, 10)
-                .await
-                .unwrap()
-                .into_iter()
-                .map(|v| (v.id.to_string(), format!("<{}>", v.name))),
-        )
-        .collect();
-    for (id, placeholder) in placeholders {
-        errors = errors.replace(&id, &placeholder);
+    for vm in client.all_vms(&project, 10).await.unwrap() {
+        errors = errors.replace(&vm.id.to_string(), &format!("<{}>", vm.name));
+    }
+    for volume in client.all_volumes(&project, 10).await.unwrap() {
+        errors = errors.replace(&volume.id.to_string(), &format!("<{}>", volume.name));
     }
     expect_test::expect![[r#"
         no node: FailedPrecondition: no reachable node has `local` storage; check `hearth node list`
@@ -371,6 +259,85 @@ async fn invalid_volume_requests_are_refused_with_a_reason() {
         too many: ResourceExhausted: the project has 2 volumes, and its quota is 2; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
         too large: ResourceExhausted: the project's volumes use 8 MiB, its quota is 9 MiB, and 2 MiB more were requested; request less, delete unused resources or ask for a higher quota; see `hearth quota show`
     "#]].assert_eq(&errors);
+}
+
+async fn refused_creations(client: &PlasmaClient, project: &Name) -> String {
+    let mib_per_tib = 1 << 20;
+    let valid = || volume_request("x", "local", 1);
+    let odd_size = VolumeCreate {
+        size_bytes: MIB + 1,
+        ..valid()
+    };
+    let unknown_image = VolumeCreate {
+        image: Some("none".to_owned()),
+        ..valid()
+    };
+    let unknown_node = VolumeCreate {
+        node: Some("node9".to_owned()),
+        ..valid()
+    };
+    let shared_on_node = VolumeCreate {
+        node: Some("node1".to_owned()),
+        ..volume_request("x", "shared", 1)
+    };
+    let mut errors = String::new();
+    for (case, request) in [
+        ("size 0", volume_request("x", "local", 0)),
+        ("odd size", odd_size),
+        ("3 TiB", volume_request("x", "local", 3 * mib_per_tib)),
+        ("1 TiB of 100 GiB", volume_request("x", "local", mib_per_tib)),
+        ("class", volume_request("x", "fast", 1)),
+        ("name", volume_request("../x", "local", 1)),
+        ("taken", volume_request("local", "local", 1)),
+        ("image", unknown_image),
+        ("node", unknown_node),
+        ("shared on a node", shared_on_node),
+    ] {
+        errors += &refusal_line(case, client.create_volume(project, &request).await);
+    }
+    errors
+}
+
+/// Leaves the volume `local` attached to the VM `a`.
+async fn refused_changes(client: &PlasmaClient, project: &Name) -> String {
+    let mut errors = String::new();
+    let result = client.attach_volume(project, &name("local"), "ghost").await;
+    errors += &refusal_line("no VM", result);
+    let result = client.attach_volume(project, &name("shared"), "old").await;
+    errors += &refusal_line("no such storage", result);
+    let result = client.detach_volume(project, &name("local")).await;
+    errors += &refusal_line("not attached", result);
+    client.attach_volume(project, &name("local"), "a").await.unwrap();
+    wait_for_volume_state(client, project, "local", VolumeState::Attached).await;
+    let result = client.attach_volume(project, &name("local"), "a").await;
+    errors += &refusal_line("twice", result);
+    let result = client.delete_volume(project, &name("local")).await;
+    errors += &refusal_line("delete attached", result);
+    let result = client.resize_volume(project, &name("local"), MIB).await;
+    errors += &refusal_line("smaller", result);
+    errors
+}
+
+/// The project must have two volumes of 4 MiB each.
+async fn refused_by_quota(client: &PlasmaClient, project: &Name) -> String {
+    let mut errors = String::new();
+    let limits = QuotaLimits {
+        volumes: Some(2),
+        volume_bytes: Some(9 * MIB),
+        ..QuotaLimits::default()
+    };
+    client.set_quota(project, &limits).await.unwrap();
+    let result = client
+        .create_volume(project, &volume_request("x", "local", 1))
+        .await;
+    errors += &refusal_line("too many", result);
+    let result = client.resize_volume(project, &name("local"), 6 * MIB).await;
+    errors += &refusal_line("too large", result);
+    client
+        .resize_volume(project, &name("local"), 5 * MIB)
+        .await
+        .unwrap();
+    errors
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -487,30 +454,54 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
     client.attach_volume(&project, &name("data"), "a").await.unwrap();
     wait_for_volume_state(&client, &project, "data", VolumeState::Attached).await;
 
-    // Deleting the VM waits until its node has copied the attached volume.
+    snapshot_while_deleting_the_vm(&client, &project, &agent2, &data).await;
+    check_snapshot_is_read_only(&client, &project).await;
+    restore_from_snapshot(&client, &project, &agent1, &agent2).await;
+    check_snapshot_needs_a_source(&client, &project).await;
+
+    // Deleting everything leaves no keys.
+    client.delete_volume(&project, &name("monday")).await.unwrap();
+    wait_until_volume_deleted(&client, &project, "monday").await;
+    delete_vm_and_wait(&client, &project, "b").await;
+    wait_for_volume_state(&client, &project, "back", VolumeState::Available).await;
+    client.delete_volume(&project, &name("back")).await.unwrap();
+    wait_until_volume_deleted(&client, &project, "back").await;
+    wait_until("all keys are deleted", async || {
+        cluster.vm_keys().await.is_empty().then_some(())
+    })
+    .await;
+}
+
+/// Deleting the VM waits until its node has copied the attached volume.
+async fn snapshot_while_deleting_the_vm(
+    client: &PlasmaClient,
+    project: &Name,
+    agent2: &SimAgent,
+    data: &Volume,
+) {
     let snapshot = VolumeCreate {
         source: Some("data".to_owned()),
         snapshot: true,
         ..volume_request("monday", "", 0)
     };
     agent2.state.lock().unwrap().defers_volume_tasks = true;
-    client.create_volume(&project, &snapshot).await.unwrap();
+    client.create_volume(project, &snapshot).await.unwrap();
     let queued = client
-        .delete_vm(&project, &name("a"))
+        .delete_vm(project, &name("a"))
         .await
         .unwrap()
         .operation
         .unwrap();
     let detail = client
-        .get_operation(&project, &queued)
+        .get_operation(project, &queued)
         .await
         .unwrap()
         .detail
         .unwrap();
     assert!(detail.contains("`monday` is still being copied"), "{detail}");
     agent2.run_deferred_tasks().await;
-    wait_until_deleted(&client, &project, "a").await;
-    let monday = wait_for_volume_state(&client, &project, "monday", VolumeState::Available).await;
+    wait_until_deleted(client, project, "a").await;
+    let monday = wait_for_volume_state(client, project, "monday", VolumeState::Available).await;
     assert!(monday.snapshot);
     assert_eq!(monday.source.as_deref(), Some("data"));
     assert_eq!(monday.size_bytes, 4 * MIB);
@@ -523,66 +514,59 @@ async fn a_copy_runs_on_the_volumes_node_and_blocks_deletion_of_its_source() {
             .get(&monday.id.to_string()),
         Some(&data.id.to_string())
     );
+}
 
-    // The snapshot is read-only.
+/// Creates the VM `b`, and checks that the snapshot can be neither attached to it nor resized.
+async fn check_snapshot_is_read_only(client: &PlasmaClient, project: &Name) {
     client
-        .create_vm(&project, &vm_on("b", "node1"), None)
+        .create_vm(project, &vm_on("b", "node1"), None)
         .await
         .unwrap();
-    wait_until_settled(&client, &project, "b").await;
+    wait_until_settled(client, project, "b").await;
     for result in [
-        client.attach_volume(&project, &name("monday"), "b").await,
-        client.resize_volume(&project, &name("monday"), 8 * MIB).await,
+        client.attach_volume(project, &name("monday"), "b").await,
+        client.resize_volume(project, &name("monday"), 8 * MIB).await,
     ] {
         let error = result.unwrap_err();
         assert!(error.to_string().contains("snapshots are read-only"), "{error}");
     }
+}
 
-    // It outlives its source, and cannot be deleted while a new volume is copied from it.
-    client.delete_volume(&project, &name("data")).await.unwrap();
-    wait_until_volume_deleted(&client, &project, "data").await;
+/// The snapshot outlives its source, and cannot be deleted while a new volume is copied from it.
+async fn restore_from_snapshot(client: &PlasmaClient, project: &Name, agent1: &SimAgent, agent2: &SimAgent) {
+    client.delete_volume(project, &name("data")).await.unwrap();
+    wait_until_volume_deleted(client, project, "data").await;
     let restored = VolumeCreate {
         source: Some("monday".to_owned()),
         ..volume_request("back", "", 6)
     };
-    for agent in [&agent1, &agent2] {
+    for agent in [agent1, agent2] {
         agent.state.lock().unwrap().defers_volume_tasks = true;
     }
-    client.create_volume(&project, &restored).await.unwrap();
-    let rejection = client.delete_volume(&project, &name("monday")).await.unwrap_err();
+    client.create_volume(project, &restored).await.unwrap();
+    let rejection = client.delete_volume(project, &name("monday")).await.unwrap_err();
     assert!(
         rejection.to_string().contains("still being copied from it"),
         "{rejection}"
     );
     agent1.run_deferred_tasks().await;
     agent2.run_deferred_tasks().await;
-    let restored = wait_for_volume_state(&client, &project, "back", VolumeState::Available).await;
+    let restored = wait_for_volume_state(client, project, "back", VolumeState::Available).await;
     assert!(!restored.snapshot);
     assert_eq!(restored.size_bytes, 6 * MIB);
     assert_eq!(restored.class.as_str(), "shared");
-    client.attach_volume(&project, &name("back"), "b").await.unwrap();
-    wait_for_volume_state(&client, &project, "back", VolumeState::Attached).await;
+    client.attach_volume(project, &name("back"), "b").await.unwrap();
+    wait_for_volume_state(client, project, "back", VolumeState::Attached).await;
+}
+
+async fn check_snapshot_needs_a_source(client: &PlasmaClient, project: &Name) {
     let without_source = VolumeCreate {
         snapshot: true,
         ..volume_request("x", "", 0)
     };
-    let rejection = client.create_volume(&project, &without_source).await.unwrap_err();
+    let rejection = client.create_volume(project, &without_source).await.unwrap_err();
     assert!(
         rejection.to_string().contains("a snapshot needs a source volume"),
         "{rejection}"
     );
-
-    // Deleting everything leaves no keys.
-    for (volume, vm) in [("monday", None), ("back", Some("b"))] {
-        if let Some(vm) = vm {
-            delete_vm_and_wait(&client, &project, vm).await;
-            wait_for_volume_state(&client, &project, volume, VolumeState::Available).await;
-        }
-        client.delete_volume(&project, &name(volume)).await.unwrap();
-        wait_until_volume_deleted(&client, &project, volume).await;
-    }
-    wait_until("all keys are deleted", async || {
-        cluster.vm_keys().await.is_empty().then_some(())
-    })
-    .await;
 }

@@ -47,16 +47,18 @@ async fn deletions_and_administrators_have_higher_limits() {
         outbox.admit(access, is_deletion).await.is_ok()
     };
 
+    let deletion = true;
+    let other_request = false;
     for (access, is_deletion, limit) in [
-        (&user, false, MAX_TENANT_BYTES),
-        (&user, true, 2 * MAX_TENANT_BYTES),
-        (&administrator, false, MAX_ADMINISTRATOR_BYTES),
+        (&user, other_request, MAX_TENANT_BYTES),
+        (&user, deletion, 2 * MAX_TENANT_BYTES),
+        (&administrator, other_request, MAX_ADMINISTRATOR_BYTES),
     ] {
         assert!(is_admitted(access, is_deletion, limit - 1).await, "{limit}");
         assert!(!is_admitted(access, is_deletion, limit).await, "{limit}");
     }
     // An administrator's deletions have no limit.
-    assert!(is_admitted(&administrator, true, 2 * MAX_ADMINISTRATOR_BYTES).await);
+    assert!(is_admitted(&administrator, deletion, 2 * MAX_ADMINISTRATOR_BYTES).await);
 }
 
 #[tokio::test]
