@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::common::browser::{Browser, form};
 use crate::common::relying_party::{RelyingParty, call, claims, jwt_header};
-use crate::common::{URL, bootstrapped};
+use crate::common::{Server, URL, bootstrapped};
 
 const CLIENT_CREDENTIALS_GRANT: (&str, &str) = ("grant_type", "client_credentials");
 
@@ -41,34 +41,7 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
         .await
         .str("/access_token");
 
-    // An API verifies both with the published keys. Introspection shows the roles only to their own client.
-    let keys: jsonwebtoken::jwk::JwkSet = serde_json::from_value(server.aegis.jwks().await).unwrap();
-    let mut validation = Validation::new(Algorithm::RS256);
-    validation.set_audience(&["api"]);
-    validation.set_issuer(&[URL]);
-    let introspect = async |client: &RelyingParty, token: &str| {
-        client
-            .post(&server, "/oauth2/introspect", &[("token", token)])
-            .await
-            .json()
-    };
-    for (token, audiences, role, sites) in [
-        (&user_token, json!(["api", "search"]), "Admin", json!(["a", "b"])),
-        (&client_token, json!(["api"]), "Batch", Value::Null),
-    ] {
-        let header = jwt_header(token);
-        let jwk = keys.find(header["kid"].as_str().unwrap()).unwrap();
-        let key = DecodingKey::from_jwk(jwk).unwrap();
-        let decoded = jsonwebtoken::decode::<Value>(token, &key, &validation)
-            .unwrap()
-            .claims;
-        assert_eq!(decoded["aud"], audiences);
-        assert_eq!(decoded["roles"], json!([role]));
-        assert_eq!(decoded["https://x.example/sites"], sites);
-        assert_eq!(decoded["plan"]["seats"], 5);
-        assert_eq!(introspect(&wiki, token).await["roles"], json!([role]));
-        assert_eq!(introspect(&other, token).await["roles"], Value::Null);
-    }
+    check_claims_and_introspection(&server, &wiki, &other, &user_token, &client_token).await;
 
     let response = wiki
         .token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
@@ -82,31 +55,72 @@ async fn an_api_verifies_tokens_with_its_audience_and_roles() {
     wiki.configure(&server, &root, json!({"client_credentials": false}))
         .await;
     for token in [&user_token, &client_token] {
-        assert_eq!(introspect(&wiki, token).await, json!({"active": false}));
+        assert_eq!(introspect(&server, &wiki, token).await, json!({"active": false}));
     }
+}
+
+async fn introspect(server: &Server, client: &RelyingParty, token: &str) -> Value {
+    client
+        .post(server, "/oauth2/introspect", &[("token", token)])
+        .await
+        .json()
+}
+
+/// An API verifies both tokens with the published keys. Introspection shows the roles only to `wiki`, the
+/// client that the tokens were issued to.
+async fn check_claims_and_introspection(
+    server: &Server,
+    wiki: &RelyingParty,
+    other: &RelyingParty,
+    user_token: &str,
+    client_token: &str,
+) {
+    let keys: jsonwebtoken::jwk::JwkSet = serde_json::from_value(server.aegis.jwks().await).unwrap();
+    let mut validation = Validation::new(Algorithm::RS256);
+    validation.set_audience(&["api"]);
+    validation.set_issuer(&[URL]);
+    for (token, audiences, role, sites) in [
+        (user_token, json!(["api", "search"]), "Admin", json!(["a", "b"])),
+        (client_token, json!(["api"]), "Batch", Value::Null),
+    ] {
+        let header = jwt_header(token);
+        let jwk = keys.find(header["kid"].as_str().unwrap()).unwrap();
+        let key = DecodingKey::from_jwk(jwk).unwrap();
+        let decoded = jsonwebtoken::decode::<Value>(token, &key, &validation)
+            .unwrap()
+            .claims;
+        assert_eq!(decoded["aud"], audiences);
+        assert_eq!(decoded["roles"], json!([role]));
+        assert_eq!(decoded["https://x.example/sites"], sites);
+        assert_eq!(decoded["plan"]["seats"], 5);
+        assert_eq!(introspect(server, wiki, token).await["roles"], json!([role]));
+        assert_eq!(introspect(server, other, token).await["roles"], Value::Null);
+    }
+}
+
+fn settings_with_claim(name: &str) -> Value {
+    json!({"claims": [{"name": name, "source": "json:1"}]})
+}
+
+/// Changes the settings of the client named `hearth`. Returns the HTTP status.
+async fn patch_settings(server: &Server, token: &str, settings: &Value) -> u16 {
+    let body = json!({"settings": settings});
+    let response = call(server, token, "PATCH", "/v1/clients/hearth", body).await;
+    response.status.as_u16()
 }
 
 #[tokio::test]
 async fn no_client_setting_yields_a_token_that_hearth_accepts() {
     let (server, root) = bootstrapped().await;
     let app = RelyingParty::confidential(&server, &root, "hearth").await;
-    let claim = |name: &str| json!({"claims": [{"name": name, "source": "json:1"}]});
-    for settings in [
+    for reserved in [
         json!({"audiences": ["hearth"]}),
-        claim("sub"),
-        claim("epoch"),
-        claim("aud.x"),
-        claim("email_verified"),
+        settings_with_claim("sub"),
+        settings_with_claim("epoch"),
+        settings_with_claim("aud.x"),
+        settings_with_claim("email_verified"),
     ] {
-        let refused = call(
-            &server,
-            &root,
-            "PATCH",
-            "/v1/clients/hearth",
-            json!({"settings": settings}),
-        )
-        .await;
-        assert_eq!(refused.status, 400, "{settings}");
+        assert_eq!(patch_settings(&server, &root, &reserved).await, 400, "{reserved}");
     }
 
     // Imitate a cluster token as closely as the settings allow: sign with the cluster's own key, and get its
@@ -115,45 +129,41 @@ async fn no_client_setting_yields_a_token_that_hearth_accepts() {
         "claims": [{"name": "resource_access.hearth", "source": "json:1"}]});
     app.configure(&server, &root, settings).await;
 
-    // Neither Eve, who only manages clients, nor an ordinary token of root can change claims or get a secret.
-    let eve = server.create_user(&root, "eve").await;
+    check_claims_and_secrets_are_privileged(&server, &root).await;
+    check_api_and_token_exchange_reject_tokens_of(&server, &app).await;
+}
+
+/// Neither Eve, who only manages clients, nor an ordinary token of root can change claims or get a secret.
+async fn check_claims_and_secrets_are_privileged(server: &Server, root: &str) {
+    let eve = server.create_user(root, "eve").await;
     let ordinary = server.session_tokens("root").await.str("/access_token");
     server
         .post(
             "/v1/roles",
-            Some(&root),
+            Some(root),
             &json!({"name": "apps", "actions": ["iam.client.update"]}),
         )
         .await;
-    server.bind(&root, "user/eve", "apps", "root").await;
-    for (token, status) in [(&eve, 403), (&ordinary, 401)] {
-        let change = async |settings| {
-            call(
-                &server,
-                token,
-                "PATCH",
-                "/v1/clients/hearth",
-                json!({"settings": settings}),
-            )
-            .await
-            .status
-        };
-        assert_eq!(change(claim("groups")).await, status);
-        assert_eq!(change(json!({"require_pkce": true})).await, 200);
-        assert_eq!(
-            change(json!({"forward_auth_url": "https://aegis.test:1"})).await,
-            400
-        );
+    server.bind(root, "user/eve", "apps", "root").await;
+
+    let privileged = settings_with_claim("groups");
+    let harmless = json!({"require_pkce": true});
+    let invalid = json!({"forward_auth_url": "https://aegis.test:1"});
+    for (token, refusal_status) in [(&eve, 403), (&ordinary, 401)] {
+        assert_eq!(patch_settings(server, token, &privileged).await, refusal_status);
+        assert_eq!(patch_settings(server, token, &harmless).await, 200);
+        assert_eq!(patch_settings(server, token, &invalid).await, 400);
         let response = server
             .post("/v1/clients/hearth/secrets", Some(token), &json!({}))
             .await;
-        assert_eq!(response.status, status);
+        assert_eq!(response.status, refusal_status);
     }
+}
 
-    // Hearth's API and the token exchange reject all of the client's tokens.
-    let user_tokens = app.sign_in(&server, &mut Browser::default()).await;
+async fn check_api_and_token_exchange_reject_tokens_of(server: &Server, app: &RelyingParty) {
+    let user_tokens = app.sign_in(server, &mut Browser::default()).await;
     let client_token = app
-        .token(&server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
+        .token(server, &[CLIENT_CREDENTIALS_GRANT, ("audience", "hearth")])
         .await
         .str("/access_token");
     assert_eq!(claims(&client_token)["aud"], json!(["hearth"]));

@@ -58,34 +58,40 @@ async fn published_key_count(server: &Server) -> usize {
     keys.json()["keys"].as_array().unwrap().len()
 }
 
+/// Alternates an API call with a refresh of the session; both must succeed. Returns the number of requests.
+async fn call_and_refresh_until_stopped(
+    server: Arc<Server>,
+    mut tokens: common::TestResponse,
+    stop: Arc<AtomicBool>,
+) -> u32 {
+    let mut calls = 0;
+    while !stop.load(Ordering::Relaxed) {
+        let whoami = server.get("/v1/whoami", &tokens.str("/access_token")).await;
+        assert_eq!(whoami.status, 200, "{}", whoami.text);
+        let form = format!(
+            "grant_type=refresh_token&refresh_token={}",
+            tokens.str("/refresh_token")
+        );
+        tokens = server.post_form("/oauth2/token", &form).await;
+        assert_eq!(tokens.status, 200, "{}", tokens.text);
+        calls += 2;
+    }
+    calls
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     let (server, root) = bootstrapped().await;
     let server = Arc::new(server);
 
-    // A background client keeps sending requests and refreshing its session.
-    let client_server = Arc::clone(&server);
-    let finished = Arc::new(AtomicBool::new(false));
-    let stop = Arc::clone(&finished);
-    let mut tokens = server.session_tokens("root").await;
+    let stop = Arc::new(AtomicBool::new(false));
+    let tokens = server.session_tokens("root").await;
     let mut background = tokio::task::JoinSet::new();
-    background.spawn(async move {
-        let mut calls = 0;
-        while !stop.load(Ordering::Relaxed) {
-            let whoami = client_server
-                .get("/v1/whoami", &tokens.str("/access_token"))
-                .await;
-            assert_eq!(whoami.status, 200, "{}", whoami.text);
-            let form = format!(
-                "grant_type=refresh_token&refresh_token={}",
-                tokens.str("/refresh_token")
-            );
-            tokens = client_server.post_form("/oauth2/token", &form).await;
-            assert_eq!(tokens.status, 200, "{}", tokens.text);
-            calls += 2;
-        }
-        calls
-    });
+    background.spawn(call_and_refresh_until_stopped(
+        Arc::clone(&server),
+        tokens,
+        Arc::clone(&stop),
+    ));
 
     // The next key is published first.
     let old_key_id = signing_key_id(&root);
@@ -96,24 +102,24 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
         "only one rotation may run at a time"
     );
     assert_eq!(published_key_count(&server).await, 2);
-    let before = server.sign_in("root").await;
+    let old_key_token = server.sign_in("root").await;
     assert_eq!(
-        signing_key_id(&before),
+        signing_key_id(&old_key_token),
         old_key_id,
         "the next key must not sign before verifiers know it"
     );
 
     // Once it signs, tokens of both keys are valid.
     backdate_next_key(&server, 1).await;
-    let after = server.sign_in("root").await;
-    assert_ne!(signing_key_id(&after), old_key_id);
-    for token in [&root, &before, &after] {
+    let new_key_token = server.sign_in("root").await;
+    assert_ne!(signing_key_id(&new_key_token), old_key_id);
+    for token in [&root, &old_key_token, &new_key_token] {
         assert_eq!(server.get("/v1/whoami", token).await.status, 200);
     }
 
     // Give the background client time to refresh several times with the new key.
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
-    finished.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     println!(
         "{} calls while the key was replaced",
         background.join_next().await.unwrap().unwrap()
@@ -122,18 +128,22 @@ async fn no_valid_token_is_refused_and_no_retired_key_accepted() {
     // Sixteen minutes later, the old key is retired.
     backdate_next_key(&server, 16 * 60 * 1000).await;
     assert_eq!(published_key_count(&server).await, 1);
-    for (token, status) in [(&root, 401), (&before, 401), (&after, 200)] {
+    for (token, status) in [(&root, 401), (&old_key_token, 401), (&new_key_token, 200)] {
         assert_eq!(server.get("/v1/whoami", token).await.status, status);
     }
 
-    // An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
+    check_immediate_rotation(&server, &new_key_token).await;
+}
+
+/// An immediate rotation, as for a stolen key, invalidates access tokens but keeps sessions.
+async fn check_immediate_rotation(server: &Server, access_token: &str) {
     let refresh = server.session_tokens("root").await.str("/refresh_token");
-    assert_eq!(rotate(&server, &after, Rotation::Immediate).await, 204);
-    assert_eq!(server.get("/v1/whoami", &after).await.status, 401);
+    assert_eq!(rotate(server, access_token, Rotation::Immediate).await, 204);
+    assert_eq!(server.get("/v1/whoami", access_token).await.status, 401);
     let refreshed = server.token_for_credentials(&refresh).await;
     let response = server.get("/v1/whoami", &refreshed.str("/access_token")).await;
     assert_eq!(response.status, 200);
-    assert_eq!(published_key_count(&server).await, 1);
+    assert_eq!(published_key_count(server).await, 1);
 }
 
 /// Simulates a server that has not yet read the new key after another server did an immediate rotation.
@@ -274,9 +284,12 @@ async fn a_restored_backup_does_not_revive_revoked_credentials() {
         let is_accepted = async |token: &str| server.get("/v1/users", token).await.status == 200;
         assert!(
             !is_accepted(&revoked.str("/secret")).await,
-            "the revoked key works"
+            "the revoked key must be refused"
         );
-        assert!(!is_accepted(&root).await, "the retired signing key is accepted");
+        assert!(
+            !is_accepted(&root).await,
+            "the retired signing key must be refused"
+        );
         assert_eq!(server.token_for_credentials(&refresh).await.status, 400);
         assert_eq!(is_accepted(&retained.str("/secret")).await, has_snapshot);
 

@@ -283,8 +283,8 @@ struct LogoutInbox {
     tokens: Vec<String>,
 }
 
-#[tokio::test]
-async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
+/// Starts a back-channel logout endpoint that responds with 503 at first. Returns its URI and its state.
+async fn start_failing_logout_endpoint() -> (String, Arc<Mutex<LogoutInbox>>) {
     let inbox = Arc::new(Mutex::new(LogoutInbox {
         response_status: StatusCode::SERVICE_UNAVAILABLE,
         tokens: Vec::new(),
@@ -298,41 +298,69 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
         inbox.response_status
     };
     let uri = crate::common::tls::serve_plain(axum::Router::new().fallback(receive)).await;
+    (uri, inbox)
+}
+
+/// Delivers the logout tokens that are due, and returns those that the client has received.
+async fn deliver_logout_tokens(server: &Server, inbox: &Mutex<LogoutInbox>) -> Vec<String> {
+    server.aegis.send_logout_tokens().await.unwrap();
+    std::mem::take(&mut inbox.lock().unwrap().tokens)
+}
+
+/// Signs Ada in to `client` in a new browser. Returns her ID token.
+async fn sign_in_ada(server: &Server, client: &RelyingParty) -> String {
+    let mut browser = Browser::default();
+    let page = browser.get(server, "/device").await;
+    browser.sign_in(server, &page, "ada").await;
+    client.sign_in(server, &mut browser).await.str("/id_token")
+}
+
+#[tokio::test]
+async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
+    let (uri, inbox) = start_failing_logout_endpoint().await;
 
     let (server, root) = bootstrapped().await;
     server.create_user(&root, "ada").await;
     let wiki = RelyingParty::confidential(&server, &root, "wiki").await;
     wiki.configure(&server, &root, json!({"backchannel_logout_uri": uri}))
         .await;
-    let sign_in = async || {
-        let mut browser = Browser::default();
-        let page = browser.get(&server, "/device").await;
-        browser.sign_in(&server, &page, "ada").await;
-        wiki.sign_in(&server, &mut browser).await.str("/id_token")
-    };
 
-    // Delivers the logout tokens that are due, and returns those that the client has received.
-    let send = async |server: &Server| {
-        server.aegis.send_logout_tokens().await.unwrap();
-        std::mem::take(&mut inbox.lock().unwrap().tokens)
-    };
+    check_logout_is_delivered_with_retries(&server, &wiki, &inbox).await;
+    check_session_deletion_is_reported(&server, &root, &wiki, &inbox).await;
+    check_expiry_is_not_reported(&server, &wiki, &inbox).await;
+    check_disabling_the_user_is_reported(&server, &root, &wiki, &inbox).await;
 
-    let id_token = sign_in().await;
-    assert_eq!(send(&server).await.len(), 0);
+    let records = server.store.dump();
+    let has_pending_delivery = records.iter().any(|entry| entry.key.contains("/logouts/"));
+    assert!(!has_pending_delivery);
+}
+
+async fn check_logout_is_delivered_with_retries(
+    server: &Server,
+    wiki: &RelyingParty,
+    inbox: &Mutex<LogoutInbox>,
+) {
+    let id_token = sign_in_ada(server, wiki).await;
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 0);
     Browser::default()
-        .get(&server, &format!("/oauth2/logout?id_token_hint={id_token}"))
+        .get(server, &format!("/oauth2/logout?id_token_hint={id_token}"))
         .await;
-    assert_eq!(send(&server).await.len(), 1);
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 1);
 
-    // The failed delivery is repeated when it is due, by any server, until it succeeds.
-    edit_records(&server, "logouts/", |record| record["retry_ms"] = json!(u64::MAX)).await;
-    assert_eq!(send(&server).await.len(), 0);
-    edit_records(&server, "logouts/", |record| record["retry_ms"] = json!(0)).await;
+    // That delivery has failed. It is not repeated before it is due.
+    edit_records(server, "logouts/", |record| record["retry_ms"] = json!(u64::MAX)).await;
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 0);
+
+    // Once it is due, any server repeats it.
+    edit_records(server, "logouts/", |record| record["retry_ms"] = json!(0)).await;
     inbox.lock().unwrap().response_status = StatusCode::OK;
-    let token = send(&server.replica("https://other.test").await).await.remove(0);
+    let delivered = deliver_logout_tokens(&server.replica("https://other.test").await, inbox).await;
+    check_logout_token(server, &delivered[0], &id_token).await;
+}
 
-    let logout_claims = claims(&token);
-    let id_claims = claims(&id_token);
+async fn check_logout_token(server: &Server, logout_token: &str, id_token: &str) {
+    let logout_claims = claims(logout_token);
+    let id_claims = claims(id_token);
     for name in ["sid", "sub", "aud"] {
         assert_eq!(logout_claims[name], id_claims[name], "{name}");
     }
@@ -342,44 +370,44 @@ async fn clients_get_a_logout_token_whenever_a_session_is_ended() {
         json!({"http://schemas.openid.net/event/backchannel-logout": {}})
     );
     assert!(logout_claims.get("nonce").is_none());
-    assert!(jwt_header(&token)["typ"] == "logout+jwt");
+    assert!(jwt_header(logout_token)["typ"] == "logout+jwt");
     let as_hint = Browser::default()
-        .get(&server, &format!("/oauth2/logout?id_token_hint={token}"))
+        .get(server, &format!("/oauth2/logout?id_token_hint={logout_token}"))
         .await;
     assert_eq!(
         as_hint.status, 400,
         "a logout token must not be accepted as an ID token"
     );
+}
 
-    // An administrator ends the client's session.
-    sign_in().await;
-    let sessions = server.get("/v1/users/ada/sessions", &root).await.json();
+async fn check_session_deletion_is_reported(
+    server: &Server,
+    root: &str,
+    wiki: &RelyingParty,
+    inbox: &Mutex<LogoutInbox>,
+) {
+    sign_in_ada(server, wiki).await;
+    let sessions = server.get("/v1/users/ada/sessions", root).await.json();
     let newest = sessions["items"].as_array().unwrap().last().unwrap();
     assert_eq!(newest["program"], "wiki");
     let path = format!("/v1/users/ada/sessions/{}", newest["id"].as_str().unwrap());
-    call(&server, &root, "DELETE", &path, Value::Null).await;
-    assert_eq!(send(&server).await.len(), 1);
+    call(server, root, "DELETE", &path, Value::Null).await;
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 1);
+}
 
-    sign_in().await;
-    edit_records(&server, "browsers/", |session| session["end_ms"] = json!(0)).await;
-    assert_eq!(send(&server).await.len(), 0, "an expiry is not reported");
+async fn check_expiry_is_not_reported(server: &Server, wiki: &RelyingParty, inbox: &Mutex<LogoutInbox>) {
+    sign_in_ada(server, wiki).await;
+    edit_records(server, "browsers/", |session| session["end_ms"] = json!(0)).await;
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 0);
+}
 
-    // Disabling the user is reported too. Afterwards no delivery is pending.
-    sign_in().await;
-    call(
-        &server,
-        &root,
-        "PATCH",
-        "/v1/users/ada",
-        json!({"disabled": true}),
-    )
-    .await;
-    assert_eq!(send(&server).await.len(), 1);
-    assert!(
-        !server
-            .store
-            .dump()
-            .iter()
-            .any(|entry| entry.key.contains("/logouts/"))
-    );
+async fn check_disabling_the_user_is_reported(
+    server: &Server,
+    root: &str,
+    wiki: &RelyingParty,
+    inbox: &Mutex<LogoutInbox>,
+) {
+    sign_in_ada(server, wiki).await;
+    call(server, root, "PATCH", "/v1/users/ada", json!({"disabled": true})).await;
+    assert_eq!(deliver_logout_tokens(server, inbox).await.len(), 1);
 }

@@ -108,6 +108,13 @@ fn command_line_breaks_are_found() {
     }
 }
 
+/// A change to one key of a JSON object.
+enum Edit {
+    Remove,
+    Append(Value),
+    Set(Value),
+}
+
 #[test]
 fn rest_breaks_are_found() {
     let old = openapi::load(&api_baseline::directory("9542c81").join("openapi"), "plasmavmc").unwrap();
@@ -115,77 +122,80 @@ fn rest_breaks_are_found() {
     let vms = "/paths/~1v1~1projects~1{project}~1vms";
     let schemas = "/components/schemas";
     let parameter = |required: bool| json!({"name": "zone", "in": "query", "required": required});
-    // Each case edits one key: `null` removes it, and any other value is appended to an array or replaces the
-    // old value.
-    for (pointer, key, value, expected) in [
-        (format!("{vms}/get"), "parameters", parameter(false), NO_BREAKS),
+    for (pointer, key, edit, expected) in [
+        (
+            format!("{vms}/get"),
+            "parameters",
+            Edit::Append(parameter(false)),
+            NO_BREAKS,
+        ),
         (
             format!("{schemas}/Vm/properties"),
             "zone",
-            json!({"type": "string"}),
+            Edit::Set(json!({"type": "string"})),
             NO_BREAKS,
         ),
         (
             vms.to_owned(),
             "post",
-            Value::Null,
+            Edit::Remove,
             "POST /v1/projects/{project}/vms is gone",
         ),
         (
             format!("{vms}/get"),
             "parameters",
-            Value::Null,
+            Edit::Remove,
             "parameter \"project\" is gone",
         ),
         (
             format!("{vms}/get"),
             "parameters",
-            parameter(true),
+            Edit::Append(parameter(true)),
             "\"zone\" is now required",
         ),
         (
             format!("{schemas}/Vm/properties"),
             "address",
-            Value::Null,
+            Edit::Remove,
             ".address is gone",
         ),
         (
             format!("{schemas}/Vm"),
             "required",
-            Value::Null,
+            Edit::Remove,
             ".name may now be missing",
         ),
         (
             format!("{schemas}/Vm/properties"),
             "name",
-            json!({"type": "integer"}),
+            Edit::Set(json!({"type": "integer"})),
             ".name changed its type",
         ),
         (
             format!("{schemas}/VmCreate/properties"),
             "user_data",
-            Value::Null,
+            Edit::Remove,
             "request .user_data is gone",
         ),
         (
             format!("{schemas}/VmCreate"),
             "required",
-            json!("user_data"),
+            Edit::Append(json!("user_data")),
             ".user_data is now required",
         ),
         (
             schemas.to_owned(),
             "VmState",
-            json!({"type": "string", "enum": ["running"]}),
+            Edit::Set(json!({"type": "string", "enum": ["running"]})),
             "value \"stopped\" is gone",
         ),
     ] {
         let mut new = old.clone();
         let object = new.pointer_mut(&pointer).unwrap().as_object_mut().unwrap();
-        match (object.get_mut(key), value) {
-            (_, Value::Null) => assert!(object.remove(key).is_some()),
-            (Some(Value::Array(items)), value) => items.push(value),
-            (_, value) => drop(object.insert(key.to_owned(), value)),
+        match edit {
+            Edit::Remove => assert!(object.remove(key).is_some()),
+            Edit::Append(item) => object[key].as_array_mut().unwrap().push(item),
+            Edit::Set(value) => drop(object.insert(key.to_owned(), value)),
         }
         assert_breaks(&openapi::breaks(&old, &new), expected);
     }

@@ -56,7 +56,8 @@ fn added_fields_are_reported_and_renamed_ones_are_not() {
         fs::write(package.join("src/lib.rs"), source).unwrap();
         stored::describe(root.path()).unwrap()
     };
-    // Columns: a text in `RECORDS`, its replacement, and the addition that is reported (empty for none).
+    let no_addition = "";
+    // Columns: a text in `RECORDS`, its replacement, and the addition that is reported.
     let cases = [
         ("name: String,", "name: String, size: u64,", "a::Record.size"),
         ("bus: Bus", "bus: Bus, cache: bool", "a::Settings.cache"),
@@ -65,17 +66,21 @@ fn added_fields_are_reported_and_renamed_ones_are_not() {
         ("name: String,", "name: Response,", "a::Response"),
         ("tag = \"1\"", "tag = \"2\"", "a::Entry.tag_2"),
         // No stored type refers to `Response`.
-        ("text: String", "text: String, more: bool", ""),
+        ("text: String", "text: String, more: bool", no_addition),
         // Neither a type's name nor a protobuf field's name is stored.
-        ("struct Record", "struct VmRecord", ""),
-        ("index: u64", "position: u64", ""),
+        ("struct Record", "struct VmRecord", no_addition),
+        ("index: u64", "position: u64", no_addition),
         // `Record` still reaches the renamed type through its alias.
         (
             "struct Settings { bus: Bus }",
             "struct Options { bus: Bus, cache: bool } #[deprecated] pub type Settings = Options;",
             "a::Settings.cache",
         ),
-        ("VirtioBlock,", "#[serde(rename = \"virtio_block\")] Virtio,", ""),
+        (
+            "VirtioBlock,",
+            "#[serde(rename = \"virtio_block\")] Virtio,",
+            no_addition,
+        ),
     ];
     for (old, new, expected) in cases {
         let added = describe(RECORDS).additions(&describe(&RECORDS.replace(old, new)));

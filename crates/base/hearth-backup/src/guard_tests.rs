@@ -50,7 +50,20 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
     let (directory, repository) = new_repository().await;
     let first = back_up(&repository, "first", b"one").await;
     let second = back_up(&repository, "second", b"two").await;
-    let id = chunk_id(&repository, b"one");
+    check_corrupt_chunk_is_quarantined(&directory, &repository, &first, &second).await;
+    check_newer_manifest_stops_collection(&repository, &second).await;
+    check_damaged_index_stops_collection(&directory, &repository, &second).await;
+    assert_eq!(repository.verify(&second).await.unwrap().damaged_chunks, 0);
+}
+
+/// Corrupts the data chunk of `first`, which `second` does not share.
+async fn check_corrupt_chunk_is_quarantined(
+    directory: &tempfile::TempDir,
+    repository: &Repository,
+    first: &Manifest,
+    second: &Manifest,
+) {
+    let id = chunk_id(repository, b"one");
     let chunk = object_name(PROJECT, &id);
     assert!(
         repository
@@ -61,7 +74,7 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
     );
 
     // Simulate a chunk that was corrupted in memory before it was encrypted.
-    put_sealed(&repository, &chunk, zstd::bulk::compress(b"ono", 1).unwrap()).await;
+    put_sealed(repository, &chunk, zstd::bulk::compress(b"ono", 1).unwrap()).await;
     let error = repository.read_chunk(PROJECT, id).await.unwrap_err();
     assert!(
         error.to_string().contains("does not match its checksum"),
@@ -71,14 +84,14 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
     // Verifying a replacement skips a chunk only if every replaced backup contains that chunk.
     let count_damaged = async |replaced: &[&Manifest]| {
         repository
-            .verify_replacement(&first, replaced)
+            .verify_replacement(first, replaced)
             .await
             .unwrap()
             .damaged_chunks
     };
-    assert_eq!(count_damaged(&[&first]).await, 0);
-    assert_eq!(count_damaged(&[&first, &second]).await, 1);
-    assert_eq!(count_damaged(&[&second, &first]).await, 1);
+    assert_eq!(count_damaged(&[first]).await, 0);
+    assert_eq!(count_damaged(&[first, second]).await, 1);
+    assert_eq!(count_damaged(&[second, first]).await, 1);
     assert_eq!(count_damaged(&[]).await, 1);
     assert_eq!(
         repository.collect_garbage(PROJECT).await.unwrap().objects,
@@ -93,12 +106,13 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
             .join(hex::encode(id))
             .exists()
     );
+}
 
-    // A manifest of a newer format stops garbage collection.
+async fn check_newer_manifest_stops_collection(repository: &Repository, second: &Manifest) {
     let mut newer = second.clone();
     newer.version += 1;
     put_sealed(
-        &repository,
+        repository,
         &second.object_name(),
         serde_json::to_vec(&newer).unwrap(),
     )
@@ -111,14 +125,15 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
         repository.collect_garbage(PROJECT).await,
         Err(BackupError::Version(_))
     ));
-    put_sealed(
-        &repository,
-        &second.object_name(),
-        serde_json::to_vec(&second).unwrap(),
-    )
-    .await;
+    let intact = serde_json::to_vec(second).unwrap();
+    put_sealed(repository, &second.object_name(), intact).await;
+}
 
-    // So does a damaged index.
+async fn check_damaged_index_stops_collection(
+    directory: &tempfile::TempDir,
+    repository: &Repository,
+    second: &Manifest,
+) {
     let index = directory
         .path()
         .join(object_name(PROJECT, &second.files[0].index[0].id));
@@ -129,7 +144,22 @@ async fn damage_is_detected_and_never_causes_other_backups_to_lose_chunks() {
         Err(BackupError::Damaged { .. })
     ));
     fs::write(&index, intact).unwrap();
-    assert_eq!(repository.verify(&second).await.unwrap().damaged_chunks, 0);
+}
+
+/// Tries every operation that takes a lock in `mode`, and returns their outcomes.
+async fn try_operations_that_lock(repository: &Repository, mode: LockMode) -> Vec<Result<(), BackupError>> {
+    if mode == LockMode::Exclusive {
+        return vec![repository.collect_garbage(PROJECT).await.map(drop)];
+    }
+    let begin_result = match repository.begin(PROJECT, "second").await {
+        Ok(writer) => {
+            writer.abort().await;
+            Ok(())
+        }
+        Err(error) => Err(error),
+    };
+    let metadata_result = repository.set_metadata(PROJECT, "first", Value::Null).await;
+    vec![begin_result, metadata_result.map(drop)]
 }
 
 #[tokio::test]
@@ -154,25 +184,7 @@ async fn a_lock_excludes_others_until_it_has_expired() {
             "refreshed_at_ms": refreshed_at_ms,
         });
         put_sealed(&repository, &object, record.to_string().into_bytes()).await;
-        // Try every operation that takes a lock in the requested mode.
-        let outcomes = if requested == LockMode::Exclusive {
-            vec![repository.collect_garbage(PROJECT).await.map(drop)]
-        } else {
-            let begin_result = match repository.begin(PROJECT, "second").await {
-                Ok(writer) => {
-                    writer.abort().await;
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            };
-            vec![
-                begin_result,
-                repository
-                    .set_metadata(PROJECT, "first", Value::Null)
-                    .await
-                    .map(drop),
-            ]
-        };
+        let outcomes = try_operations_that_lock(&repository, requested).await;
         assert!(
             outcomes.iter().all(|outcome| outcome.is_ok() == is_granted),
             "{record}: {outcomes:?}"

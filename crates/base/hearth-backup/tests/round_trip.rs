@@ -33,6 +33,26 @@ async fn write_random_ranges(rng: &mut StdRng, file: &mut FileWriter<'_>, disk: 
     }
 }
 
+async fn check_range_reads(repository: &Repository, backup: &Manifest, disk: &[u8], context: &str) {
+    for (case, start, length) in [
+        ("empty", 0, 0),
+        ("unaligned", 70_001, CHUNK_BYTES),
+        ("across a chunk boundary", CHUNK_BYTES - 1, 2),
+        ("past the end", disk.len() - 9, MIB),
+    ] {
+        let end = start + length;
+        let stream = repository
+            .read_range(backup, "disk", start as u64..end as u64)
+            .await
+            .unwrap();
+        let parts: Vec<_> = futures::TryStreamExt::try_collect(stream).await.unwrap();
+        assert!(
+            parts.concat() == disk[start..end.min(disk.len())],
+            "{context}: {case}"
+        );
+    }
+}
+
 /// Takes incremental backups of a growing disk, deletes them in random order, and compares each restore with
 /// an in-memory copy.
 pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rounds: u64) {
@@ -48,28 +68,15 @@ pub(crate) async fn check_random_history(repository: &Repository, seed: u64, rou
         let mut file = backup.file("disk", disk.len() as u64, base_file).await.unwrap();
         write_random_ranges(&mut rng, &mut file, &mut disk).await;
         file.finish().await.unwrap();
-        base = Some(backup.commit(json!(round)).await.unwrap());
-
-        // Read ranges that are empty, unaligned, across a chunk boundary, and past the end.
-        for (start, length) in [
-            (0, 0),
-            (70_001, CHUNK_BYTES),
-            (CHUNK_BYTES - 1, 2),
-            (disk.len() - 9, MIB),
-        ] {
-            let range = repository.read_range(
-                base.as_ref().unwrap(),
-                "disk",
-                start as u64..(start + length) as u64,
-            );
-            let parts: Vec<_> = futures::TryStreamExt::try_collect(range.await.unwrap())
-                .await
-                .unwrap();
-            assert!(
-                parts.concat() == disk[start..disk.len().min(start + length)],
-                "seed {seed}, round {round}: at {start}"
-            );
-        }
+        let manifest = backup.commit(json!(round)).await.unwrap();
+        check_range_reads(
+            repository,
+            &manifest,
+            &disk,
+            &format!("seed {seed}, round {round}"),
+        )
+        .await;
+        base = Some(manifest);
 
         // Deleting a random older backup must leave the others intact.
         if retained.len() > 1 {
@@ -198,17 +205,13 @@ async fn garbage_collection_is_blocked_by_writers_and_removes_uncommitted_chunks
 
 #[test]
 fn a_sealed_secret_opens_only_with_its_key_and_name() {
-    let sealed = Sealer::new(Keyring::new([7; 32]))
-        .seal("target", b"secret")
-        .unwrap();
-    assert_eq!(
-        Sealer::new(Keyring::new([7; 32]))
-            .open("target", &sealed)
-            .unwrap(),
-        b"secret"
-    );
-    assert_eq!(Sealer::new(Keyring::new([7; 32])).open("other", &sealed), None);
-    assert_eq!(Sealer::new(Keyring::new([8; 32])).open("target", &sealed), None);
+    let key = [7; 32];
+    let other_key = [8; 32];
+    let sealer = |key: [u8; 32]| Sealer::new(Keyring::new(key));
+    let sealed = sealer(key).seal("target", b"secret").unwrap();
+    assert_eq!(sealer(key).open("target", &sealed).unwrap(), b"secret");
+    assert_eq!(sealer(key).open("other", &sealed), None);
+    assert_eq!(sealer(other_key).open("target", &sealed), None);
 }
 
 /// Only lower bounds on the duration are asserted, so a slow machine cannot fail this test.
@@ -217,7 +220,9 @@ async fn parallel_chunks_share_the_bandwidth_limits() {
     let (_directory, repository) = temp_repository().await;
     // Each chunk compresses to just over 64 KiB.
     let disk = [1, 2, 3].map(|seed| noise(seed, CHUNK_BYTES)).concat();
-    repository.limit_bandwidth(96 << 10, 96 << 10);
+    // At this rate, the three chunks take two seconds in each direction.
+    let bytes_per_second = 96 << 10;
+    repository.limit_bandwidth(bytes_per_second, bytes_per_second);
     let start = tokio::time::Instant::now();
     back_up(&repository, "one", &disk).await;
     assert!(start.elapsed().as_secs() >= 2);

@@ -158,12 +158,8 @@ fn unedited_files_of_the_first_release_have_no_edits_and_stay_readable_for_it() 
     }
 }
 
-#[test]
-fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
-    let data = unpack(FIRST);
-    let layout = load(&data);
-
-    // Before the upgrade, the operator changes a value, removes a table and adds a process.
+/// Edits `conf/` as an operator would: changes a value, removes a table and adds the process `dhcp`.
+fn edit_first_release_files(data: &TempDir, layout: &Layout) {
     replace(
         &layout.conf("agent-node01"),
         "vcpus = 0",
@@ -178,12 +174,20 @@ fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
         "\n[[process]]\nname = 'dhcp'\nprogram = '/bin/dnsmasq'\nargs = []\nstage = 5\nready = 'unix:/x'\n";
     fs::write(
         layout.conf("processes"),
-        conf_files(&data)["processes.toml"].clone() + dhcp,
+        conf_files(data)["processes.toml"].clone() + dhcp,
     )
     .unwrap();
+}
+
+#[test]
+fn edits_survive_the_upgrade_and_later_changes_of_the_spec() {
+    let data = unpack(FIRST);
+    let layout = load(&data);
+    edit_first_release_files(&data, &layout);
+    // The first sync is the upgrade.
     layout.sync().unwrap();
 
-    // After it, the operator edits another file and changes the spec.
+    // After the upgrade, the operator edits another file and changes the spec.
     replace(
         &layout.conf("aegis"),
         "[aegis]\n",
@@ -319,6 +323,10 @@ fn role_sets_include_their_dependencies_for_any_node_name() {
         assert_eq!(first_release_process_names(&layout), expected);
         assert_eq!(layout.spec.runs("relay"), text.contains("compute"), "{text}");
     }
+}
+
+#[test]
+fn local_nodes_and_processes_are_named_after_the_node() {
     assert_eq!(
         layout("name = 'lab'\nlocal_nodes = 2").spec.node_names(),
         ["lab", "lab2"]
@@ -357,6 +365,10 @@ fn the_role_table_is_consistent() {
     );
     assert_eq!(three_nodes.process("chainfire-3").unwrap().ports, [2383, 2384]);
     assert_eq!(three_nodes.process("flaredb-3").unwrap().ports, [20162]);
+}
+
+#[test]
+fn no_role_starts_before_a_role_that_it_needs() {
     for role in ROLES {
         assert!(
             role.needs
@@ -398,6 +410,10 @@ fn errors_for_invalid_specs_name_the_invalid_key() {
         let error = spec(&format!("name = 'a'\n{text}")).unwrap_err().to_string();
         assert!(error.contains(expected), "{text}: {error}");
     }
+}
+
+#[test]
+fn a_spec_may_have_a_byte_order_mark_and_windows_line_endings() {
     assert_eq!(
         spec("\u{feff}version = 1\r\nname = 'a'\r\n").unwrap(),
         spec("name = 'a'").unwrap()

@@ -32,7 +32,8 @@ fn write_identity(dir: &Path, authority: &Authority, path: &str) -> Identity {
 /// Issues and loads a certificate for the identity `path`. `restore` is the id of the restore that created the
 /// cluster (its incarnation), or `None` for the original cluster.
 fn write_restored_identity(dir: &Path, authority: &Authority, path: &str, restore: Option<u64>) -> Identity {
-    let incarnation = restore.map(|id| Incarnation::new(id, false).dns_name(DOMAIN));
+    let is_drill = false;
+    let incarnation = restore.map(|id| Incarnation::new(id, is_drill).dns_name(DOMAIN));
     let request = LeafRequest {
         trust_domain: DOMAIN.to_owned(),
         path: path.to_owned(),
@@ -123,6 +124,10 @@ async fn send_get(
     })
 }
 
+async fn get_in_plain_text(address: SocketAddr, path: &str) -> Result<Reply, String> {
+    send_get(address, path, None, None).await
+}
+
 #[tokio::test]
 async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
     let dir = tempfile::tempdir().unwrap();
@@ -139,7 +144,7 @@ async fn one_port_serves_tls_and_plain_text_and_identifies_peers() {
         "node/node01"
     );
     assert_eq!(
-        send_get(address, "/who", None, None).await.unwrap().body,
+        get_in_plain_text(address, "/who").await.unwrap().body,
         "plaintext"
     );
 
@@ -210,7 +215,7 @@ async fn errors_carry_the_request_id() {
         status,
         headers,
         body,
-    } = send_get(address, "/fail", None, None).await.unwrap();
+    } = get_in_plain_text(address, "/fail").await.unwrap();
     assert_eq!(status, http::StatusCode::NOT_FOUND);
     let body: ErrorBody = serde_json::from_str(&body).unwrap();
     assert_eq!(body.error.message, "no such `thing`");
@@ -394,27 +399,7 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
         tasks.spawn("server", Kind::Critical, async move {
             Ok(serve(listener, router, options, group).await?)
         });
-        for path in [
-            "/",
-            "/healthz",
-            "/v2/keys/a",
-            "/no.Such/Method",
-            "/grpc.health.v1.Health/Check",
-            "/grpc.health.v1.Health/x",
-        ] {
-            let Reply {
-                status,
-                headers,
-                body,
-            } = send_get(address, path, None, None).await.unwrap();
-            assert_eq!(status, http::StatusCode::NOT_FOUND, "{path}");
-            assert!(!headers.contains_key("grpc-status"), "{path}");
-            let error = serde_json::from_str::<ErrorBody>(&body).unwrap().error;
-            assert!(
-                error.message.contains(path) || error.message == "no such page",
-                "{body}"
-            );
-        }
+        check_http_client_gets_not_found(address).await;
         let channel = channel(&address.to_string(), None, &ChannelOptions::default()).unwrap();
         for path in ["/no.Such/Method", "/grpc.health.v1.Health/Nothing"] {
             let request = http::Request::post(format!("http://{address}{path}"))
@@ -422,12 +407,36 @@ async fn an_unknown_path_is_an_error_in_the_clients_protocol() {
                 .body(tonic::body::Body::empty());
             let response = channel.clone().oneshot(request.unwrap()).await.unwrap();
             assert_eq!(response.status(), http::StatusCode::OK, "{path}");
-            // 12 is UNIMPLEMENTED.
-            assert_eq!(response.headers()["grpc-status"], "12", "{path}");
+            let unimplemented = "12";
+            assert_eq!(response.headers()["grpc-status"], unimplemented, "{path}");
         }
     }
     tasks.stop("test over");
     assert!(tasks.finished(Duration::from_secs(10)).await);
+}
+
+async fn check_http_client_gets_not_found(address: SocketAddr) {
+    for path in [
+        "/",
+        "/healthz",
+        "/v2/keys/a",
+        "/no.Such/Method",
+        "/grpc.health.v1.Health/Check",
+        "/grpc.health.v1.Health/x",
+    ] {
+        let Reply {
+            status,
+            headers,
+            body,
+        } = get_in_plain_text(address, path).await.unwrap();
+        assert_eq!(status, http::StatusCode::NOT_FOUND, "{path}");
+        assert!(!headers.contains_key("grpc-status"), "{path}");
+        let error = serde_json::from_str::<ErrorBody>(&body).unwrap().error;
+        assert!(
+            error.message.contains(path) || error.message == "no such page",
+            "{body}"
+        );
+    }
 }
 
 #[tokio::test]

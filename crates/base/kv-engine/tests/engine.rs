@@ -155,18 +155,7 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         put(&engine, &other, &[("kept", "1")]);
         let before = engine.snapshot().unwrap();
 
-        // An import that is dropped, truncated or damaged changes nothing.
-        let mut dropped = engine.import(&[a.clone(), b.clone()]).unwrap();
-        dropped.feed(&bytes[..bytes.len() / 2]).unwrap();
-        drop(dropped);
-        let mut short = engine.import(&[a.clone(), b.clone()]).unwrap();
-        short.feed(&bytes[..bytes.len() - 1]).unwrap();
-        assert!(matches!(short.finish(), Err(EngineError::Import(_))));
-        let mut flipped = bytes.clone();
-        flipped[20] ^= 1;
-        let mut damaged = engine.import(&[a.clone(), b.clone()]).unwrap();
-        assert!(matches!(damaged.feed(&flipped), Err(EngineError::Import(_))));
-        drop(damaged);
+        attempt_failing_imports(&engine, &a, &b, &bytes);
         assert_eq!(
             read_all(&engine.snapshot().unwrap(), &a),
             pairs(&[("stale", "1")])
@@ -193,6 +182,21 @@ fn an_import_replaces_everything_in_one_step_or_not_at_all() {
         put(&engine, &a, &[("4", "four")]);
         assert_eq!(read_all(&engine.snapshot().unwrap(), &a).len(), 4);
     });
+}
+
+/// Imports the export `bytes` three times: dropped halfway, truncated, and with a flipped bit.
+fn attempt_failing_imports(engine: &Engine, a: &Keyspace, b: &Keyspace, bytes: &[u8]) {
+    let mut dropped = engine.import(&[a.clone(), b.clone()]).unwrap();
+    dropped.feed(&bytes[..bytes.len() / 2]).unwrap();
+    drop(dropped);
+    let mut short = engine.import(&[a.clone(), b.clone()]).unwrap();
+    short.feed(&bytes[..bytes.len() - 1]).unwrap();
+    assert!(matches!(short.finish(), Err(EngineError::Import(_))));
+    let mut flipped = bytes.to_vec();
+    flipped[20] ^= 1;
+    let mut damaged = engine.import(&[a.clone(), b.clone()]).unwrap();
+    assert!(matches!(damaged.feed(&flipped), Err(EngineError::Import(_))));
+    drop(damaged);
 }
 
 #[test]
@@ -291,11 +295,10 @@ fn a_database_without_its_marker_is_refused_and_not_modified() {
     drop(engine);
     let marker = dir.path().join("version");
     let content = std::fs::read(&marker).unwrap();
-    // The marker is missing, then empty.
-    for damage in [None, Some("")] {
+    for leaves_empty_file in [false, true] {
         std::fs::remove_file(&marker).unwrap();
-        if let Some(text) = damage {
-            std::fs::write(&marker, text).unwrap();
+        if leaves_empty_file {
+            std::fs::write(&marker, "").unwrap();
         }
         let error = Engine::open(dir.path(), &config).unwrap_err();
         assert!(matches!(error, EngineError::Damaged { .. }), "{error}");
@@ -317,7 +320,8 @@ fn a_crash_of_the_memory_disk_keeps_a_prefix() {
         put(&engine, &a, &[(&n.to_string(), "unsynced")]);
     }
     assert_eq!(disk.unsynced(), 5);
-    disk.crash(2);
+    let surviving_unsynced_writes = 2;
+    disk.crash(surviving_unsynced_writes);
     assert!(matches!(engine.get(&a, b"0"), Err(EngineError::Crashed)));
     let engine = Engine::memory(&disk);
     let keys: Vec<String> = read_all(&engine.snapshot().unwrap(), &a)
@@ -423,16 +427,7 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
         let surviving_pairs = [("#flush", "1"), ("z", "2")];
         put(&engine, &small, &surviving_pairs);
         put(&engine, &large, &surviving_pairs);
-        // The value is smaller than the size at which the journal compresses.
-        let value = Bytes::from(vec![7; 4000]);
-        for first in (0..20_000).step_by(100) {
-            let mut batch = Batch::new();
-            (first..first + 100).for_each(|n| batch.put(&large, format!("k{n:05}"), value.clone()));
-            engine.write(batch).unwrap();
-        }
-        let mut batch = Batch::new();
-        batch.delete_range(&large, (Bound::Included(b"k"), Bound::Excluded(b"l")));
-        engine.write(batch).unwrap();
+        write_and_delete_80_mb(&engine, &large);
         // Restart, to check that the deleted data is found without the in-memory deletion counts.
         drop(engine);
         let (engine, _) = open();
@@ -453,6 +448,19 @@ fn deleted_data_frees_its_space_and_the_rest_survives() {
             );
         }
     }
+}
+
+/// Each value is smaller than the size at which the journal compresses.
+fn write_and_delete_80_mb(engine: &Engine, large: &Keyspace) {
+    let value = Bytes::from(vec![7; 4000]);
+    for first in (0..20_000).step_by(100) {
+        let mut batch = Batch::new();
+        (first..first + 100).for_each(|n| batch.put(large, format!("k{n:05}"), value.clone()));
+        engine.write(batch).unwrap();
+    }
+    let mut batch = Batch::new();
+    batch.delete_range(large, (Bound::Included(b"k"), Bound::Excluded(b"l")));
+    engine.write(batch).unwrap();
 }
 
 #[test]

@@ -22,6 +22,8 @@ use raft_host::{
 use test_env::wait;
 
 const GROUP: u64 = 1;
+const UNKNOWN_GROUP: u64 = 9;
+const UNKNOWN_NODE: NodeId = 77;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A state machine that records every command as a line of text. Clones share the state, so a test can
@@ -282,8 +284,8 @@ async fn every_member_accepts_proposals_and_reads() {
         .unwrap_err();
     assert!(matches!(error, ProposeError::TooBig { .. }));
     assert_eq!(
-        cluster.hosts[&1].propose(9, Bytes::new()).await,
-        Err(ProposeError::NoGroup(9))
+        cluster.hosts[&1].propose(UNKNOWN_GROUP, Bytes::new()).await,
+        Err(ProposeError::NoGroup(UNKNOWN_GROUP))
     );
 }
 
@@ -409,25 +411,7 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
     let first_leader = wait_for_leader(&cluster.hosts[&1]).await;
     let new_leader = if first_leader == 1 { 2 } else { 1 };
 
-    // Only the leader can transfer leadership, and only to a voter.
-    assert!(matches!(
-        cluster.hosts[&new_leader]
-            .transfer_leader(GROUP, new_leader)
-            .await,
-        Err(TransferError::NotLeader { .. })
-    ));
-    assert_eq!(
-        cluster.hosts[&first_leader].transfer_leader(GROUP, 9).await,
-        Err(TransferError::NotVoter(9))
-    );
-    cluster.hosts[&first_leader]
-        .transfer_leader(GROUP, new_leader)
-        .await
-        .unwrap();
-    wait_until("the new leader has taken over", async || {
-        cluster.hosts[&new_leader].leader(GROUP).unwrap().borrow().leader == Some(new_leader)
-    })
-    .await;
+    check_leadership_transfer(&cluster, first_leader, new_leader).await;
 
     // Compact the log, so that a new member needs a snapshot.
     let host = cluster.hosts[&new_leader].clone();
@@ -464,16 +448,47 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
     assert_eq!(members.get(removed_id), None);
     assert_eq!(members.get(4).unwrap().address, "node-4");
 
-    // A change of address leaves the voters as they are.
+    check_address_change(&host, &joined, members.voters().count()).await;
+
+    // The group works without the removed node.
+    let removed = cluster.hosts.remove(&removed_id).unwrap();
+    stop(removed, &cluster.routes, removed_id).await;
+    propose(&joined, "from the new one".to_owned()).await;
+    assert_eq!(lines.lines().last().unwrap(), "from the new one");
+}
+
+/// Only the leader can transfer leadership, and only to a voter.
+async fn check_leadership_transfer(cluster: &TestCluster, first_leader: NodeId, new_leader: NodeId) {
+    assert!(matches!(
+        cluster.hosts[&new_leader]
+            .transfer_leader(GROUP, new_leader)
+            .await,
+        Err(TransferError::NotLeader { .. })
+    ));
+    assert_eq!(
+        cluster.hosts[&first_leader].transfer_leader(GROUP, 9).await,
+        Err(TransferError::NotVoter(9))
+    );
+    cluster.hosts[&first_leader]
+        .transfer_leader(GROUP, new_leader)
+        .await
+        .unwrap();
+    wait_until("the new leader has taken over", async || {
+        cluster.hosts[&new_leader].leader(GROUP).unwrap().borrow().leader == Some(new_leader)
+    })
+    .await;
+}
+
+/// The leader `host` changes the address of node 4, `joined`. That leaves the voters as they are.
+async fn check_address_change(host: &HostHandle, joined: &HostHandle, voters_before: usize) {
     let moved = Peer {
         id: 4,
         address: "elsewhere".to_owned(),
     };
-    let voters_before = members.voters().count();
     let members = host.conf_change(GROUP, ConfChange::Update(moved)).await.unwrap();
     assert_eq!(members.get(4).unwrap().address.as_str(), "elsewhere");
     assert_eq!(members.voters().count(), voters_before);
-    let update_of_non_member = ConfChange::Update(peer(77));
+    let update_of_non_member = ConfChange::Update(peer(UNKNOWN_NODE));
     assert!(matches!(
         host.conf_change(GROUP, update_of_non_member).await,
         Err(ConfChangeError::Invalid(_))
@@ -487,12 +502,6 @@ async fn leadership_transfer_and_membership_changes_work_with_snapshots() {
             .is_some_and(|m| m.address == "elsewhere")
     })
     .await;
-
-    // The group works without the removed node.
-    let removed = cluster.hosts.remove(&removed_id).unwrap();
-    stop(removed, &cluster.routes, removed_id).await;
-    propose(&joined, "from the new one".to_owned()).await;
-    assert_eq!(lines.lines().last().unwrap(), "from the new one");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -736,6 +745,34 @@ async fn malformed_messages_of_a_peer_change_nothing() {
     let victim = if leader == 1 { 2 } else { 1 };
     let host = &cluster.hosts[&victim];
     let term = host.status(GROUP).await.unwrap().leader.term;
+    let bodies = malformed_bodies(term);
+
+    // Send each one to the member, to an unknown node, and to an unknown group.
+    for body in bodies {
+        host.step(PeerMessage {
+            group: GROUP,
+            from: leader,
+            to: victim,
+            body: body.clone(),
+        });
+        host.step(PeerMessage {
+            group: GROUP,
+            from: leader,
+            to: UNKNOWN_NODE,
+            body: body.clone(),
+        });
+        host.step(PeerMessage {
+            group: UNKNOWN_GROUP,
+            from: 55,
+            to: victim,
+            body,
+        });
+    }
+    propose(host, "still here".to_owned()).await;
+    assert!(host.failed().borrow().is_none());
+}
+
+fn malformed_bodies(term: u64) -> Vec<Option<Body>> {
     let raft = |kind, index, entries| {
         Body::Raft(RaftMessage {
             kind,
@@ -751,42 +788,23 @@ async fn malformed_messages_of_a_peer_change_nothing() {
         ..Entry::default()
     };
 
-    // Kinds that peers may not send, appends with a gap or a future term, and reads without a context.
-    let malformed_bodies = [
+    let unknown_kind = 99;
+    vec![
+        // A message without a body.
         None,
+        // Kinds that peers may not send.
         Some(raft(MessageType::MsgHup as i32, 0, vec![])),
         Some(raft(MessageType::MsgPropose as i32, 0, vec![entry(1, 1)])),
         Some(raft(MessageType::MsgSnapshot as i32, 0, vec![])),
-        Some(raft(99, 0, vec![])),
+        Some(raft(unknown_kind, 0, vec![])),
+        // An append that skips from index 1 to 5.
         Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(5, term)])),
+        // An entry from a future term.
         Some(raft(MessageType::MsgAppend as i32, 1, vec![entry(2, term + 9)])),
+        // Reads without a context.
         Some(raft(MessageType::MsgReadIndex as i32, 0, vec![])),
         Some(raft(MessageType::MsgReadIndexResp as i32, 0, vec![])),
-    ];
-
-    // Send each one to the member, to an unknown node, and to an unknown group.
-    for body in malformed_bodies {
-        host.step(PeerMessage {
-            group: GROUP,
-            from: leader,
-            to: victim,
-            body: body.clone(),
-        });
-        host.step(PeerMessage {
-            group: GROUP,
-            from: leader,
-            to: 77,
-            body: body.clone(),
-        });
-        host.step(PeerMessage {
-            group: 9,
-            from: 55,
-            to: victim,
-            body,
-        });
-    }
-    propose(host, "still here".to_owned()).await;
-    assert!(host.failed().borrow().is_none());
+    ]
 }
 
 /// Drops snapshot acknowledgements until its flag is set.

@@ -110,7 +110,13 @@ async fn keys_lists_and_transactions() {
     assert_eq!(kv.mod_revision, put.revision);
     assert_eq!(kv.version, 1);
 
-    // A list spans several pages.
+    check_list_of_several_pages(&client).await;
+
+    check_transactions(&client).await;
+}
+
+/// The keys do not fit in one page of a range request.
+async fn check_list_of_several_pages(client: &Client) {
     for n in 0..1203 {
         client.put(format!("many/{n:05}"), "x").await.unwrap();
     }
@@ -118,7 +124,9 @@ async fn keys_lists_and_transactions() {
     assert_eq!(listing.kvs.len(), 1203);
     assert!(listing.kvs.is_sorted_by(|a, b| a.key < b.key));
     assert_eq!(client.delete_prefix("many/").await.unwrap().deleted, 1203);
+}
 
+async fn check_transactions(client: &Client) {
     let claim = |value: &'static str| {
         Txn::new()
             .when([Compare::absent("claim")])
@@ -205,7 +213,7 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
         timeout(Duration::from_millis(300), &mut second_campaign)
             .await
             .is_err(),
-        "two leaders at once"
+        "the second candidate must wait"
     );
     let guarded = Txn::new().when([leader.guard()]).then([Op::put("act", "1")]);
     assert!(client.txn(guarded.clone()).await.unwrap().succeeded);
@@ -238,7 +246,8 @@ async fn revoking_a_lease_deletes_its_keys_and_elects_the_next_candidate() {
     );
 
     // Resigning deletes the key. The delay lets the watch start first.
-    let mut watcher = client.watch("leader", 0);
+    let from_now = 0;
+    let mut watcher = client.watch("leader", from_now);
     let (update, ()) = tokio::join!(next_update(&mut watcher), async {
         tokio::time::sleep(Duration::from_millis(300)).await;
         successor.resign().await.unwrap();
@@ -322,7 +331,7 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
     }
 
     // Runs a fixed series of transactions, and records each outcome with the resulting keys.
-    let run = async |client: &Client| {
+    let run_transactions = async |client: &Client| {
         let nested = Txn::new()
             .when([Compare::absent("/k/new")])
             .then([Op::put("/k/nested", "1")]);
@@ -359,8 +368,8 @@ async fn a_dry_run_sees_what_etcd_would_and_writes_nothing() {
     };
     let before = client.list("/k/").await.unwrap().kvs;
     let dry_run = client.for_dry_run();
-    let dry_run_results = run(&dry_run).await;
+    let dry_run_results = run_transactions(&dry_run).await;
     assert!(dry_run.compact(5).await.is_err());
     assert!(client.list("/k/").await.unwrap().kvs == before);
-    assert!(dry_run_results == run(&client).await);
+    assert!(dry_run_results == run_transactions(&client).await);
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use chainfire_core::{
     Command, DeleteRange, KeyRange, OpError, Put, Reply, Store,
-    auth::{Access, AuthCommand as C, Permission, Principal, RangeSet},
+    auth::{Access, AuthCommand, Permission, Principal, RangeSet},
     storage::MemoryStore,
 };
 use proptest::prelude::*;
@@ -18,30 +18,30 @@ fn keys(key: &str, end: &str) -> KeyRange {
     KeyRange::new(bytes(key), bytes(end))
 }
 
-fn add_user(name: &str) -> C {
-    C::UserAdd {
+fn add_user(name: &str) -> AuthCommand {
+    AuthCommand::UserAdd {
         name: name.into(),
         password: bytes("hash"),
         no_password: false,
     }
 }
 
-fn grant_role(user: &str, role: &str) -> C {
-    C::UserGrantRole {
+fn grant_role(user: &str, role: &str) -> AuthCommand {
+    AuthCommand::UserGrantRole {
         user: user.into(),
         role: role.into(),
     }
 }
 
-fn revoke_role(user: &str, role: &str) -> C {
-    C::UserRevokeRole {
+fn revoke_role(user: &str, role: &str) -> AuthCommand {
+    AuthCommand::UserRevokeRole {
         user: user.into(),
         role: role.into(),
     }
 }
 
-fn grant_permission(role: &str, access: Access, key: &str, end: &str) -> C {
-    C::RoleGrantPermission {
+fn grant_permission(role: &str, access: Access, key: &str, end: &str) -> AuthCommand {
+    AuthCommand::RoleGrantPermission {
         role: role.into(),
         permission: Some(Permission {
             access,
@@ -51,23 +51,23 @@ fn grant_permission(role: &str, access: Access, key: &str, end: &str) -> C {
     }
 }
 
-fn revoke_permission(role: &str, key: &str, end: &str) -> C {
-    C::RoleRevokePermission {
+fn revoke_permission(role: &str, key: &str, end: &str) -> AuthCommand {
+    AuthCommand::RoleRevokePermission {
         role: role.into(),
         key: bytes(key),
         range_end: bytes(end),
     }
 }
 
-fn delete_user(name: &str) -> C {
-    C::UserDelete { name: name.into() }
+fn delete_user(name: &str) -> AuthCommand {
+    AuthCommand::UserDelete { name: name.into() }
 }
 
-fn delete_role(name: &str) -> C {
-    C::RoleDelete { name: name.into() }
+fn delete_role(name: &str) -> AuthCommand {
+    AuthCommand::RoleDelete { name: name.into() }
 }
 
-fn apply(store: &mut TestStore, command: C) -> Result<(), OpError> {
+fn apply(store: &mut TestStore, command: AuthCommand) -> Result<(), OpError> {
     match store.apply(&Command::Auth(command)).unwrap().reply {
         Reply::Auth => Ok(()),
         Reply::Refused(error) => Err(error),
@@ -75,7 +75,7 @@ fn apply(store: &mut TestStore, command: C) -> Result<(), OpError> {
     }
 }
 
-fn store_after(commands: impl IntoIterator<Item = C>) -> TestStore {
+fn store_after(commands: impl IntoIterator<Item = AuthCommand>) -> TestStore {
     let mut store = Store::new(MemoryStore::default());
     for command in commands {
         apply(&mut store, command).unwrap();
@@ -93,88 +93,107 @@ fn as_user(store: &TestStore, name: &str) -> Principal {
 /// Applies the commands in sequence. Each row has the expected error and the auth revision afterwards.
 #[test]
 fn admin_commands_match_etcd_errors_and_revisions() {
-    use OpError as E;
-    let add_role = |name: &str| C::RoleAdd { name: name.into() };
-    let change_password = |name: &str| C::UserChangePassword {
+    let add_role = |name: &str| AuthCommand::RoleAdd { name: name.into() };
+    let change_password = |name: &str| AuthCommand::UserChangePassword {
         name: name.into(),
         password: bytes("other"),
     };
-    let authenticate = |name: &str, revision| C::Authenticate {
+    let authenticate = |name: &str, revision| AuthCommand::Authenticate {
         name: name.into(),
         token: "t".into(),
         revision,
     };
-    let grant_without_permission = C::RoleGrantPermission {
+    let grant_without_permission = AuthCommand::RoleGrantPermission {
         role: "r".into(),
         permission: None,
     };
-    let table: Vec<(C, Option<E>, u64)> = vec![
-        (C::Enable, Some(E::RootUserNotExist), 1),
-        (C::Disable, None, 1),
-        (authenticate("root", 1), Some(E::AuthNotEnabled), 1),
-        (add_user(""), Some(E::UserEmpty), 1),
+    let table: Vec<(AuthCommand, Option<OpError>, u64)> = vec![
+        // Enabling auth needs a root user with the root role.
+        (AuthCommand::Enable, Some(OpError::RootUserNotExist), 1),
+        (AuthCommand::Disable, None, 1),
+        (authenticate("root", 1), Some(OpError::AuthNotEnabled), 1),
+        (add_user(""), Some(OpError::UserEmpty), 1),
         (add_user("root"), None, 2),
-        (add_user("root"), Some(E::UserAlreadyExists), 2),
-        (C::Enable, Some(E::RootRoleNotExist), 2),
+        (add_user("root"), Some(OpError::UserAlreadyExists), 2),
+        (AuthCommand::Enable, Some(OpError::RootRoleNotExist), 2),
         (grant_role("root", "root"), None, 3),
         (grant_role("root", "root"), None, 3),
-        (grant_role("nobody", "root"), Some(E::UserNotFound), 3),
-        (grant_role("root", "r"), Some(E::RoleNotFound), 3),
-        (add_role(""), Some(E::RoleEmpty), 3),
+        (grant_role("nobody", "root"), Some(OpError::UserNotFound), 3),
+        (grant_role("root", "r"), Some(OpError::RoleNotFound), 3),
+        // A role needs a new, non-empty name.
+        (add_role(""), Some(OpError::RoleEmpty), 3),
         (add_role("r"), None, 4),
-        (add_role("r"), Some(E::RoleAlreadyExists), 4),
-        (grant_without_permission, Some(E::PermissionNotGiven), 4),
+        (add_role("r"), Some(OpError::RoleAlreadyExists), 4),
+        (grant_without_permission, Some(OpError::PermissionNotGiven), 4),
+        // A reversed, keyless or empty range is refused before the role is looked up.
         (
             grant_permission("none", Access::Read, "b", "a"),
-            Some(E::InvalidAuthMgmt),
+            Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
             grant_permission("none", Access::Read, "", ""),
-            Some(E::InvalidAuthMgmt),
+            Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
             grant_permission("none", Access::Read, "a", "a"),
-            Some(E::InvalidAuthMgmt),
+            Some(OpError::InvalidAuthMgmt),
             4,
         ),
         (
             grant_permission("none", Access::Read, "a", "b"),
-            Some(E::RoleNotFound),
+            Some(OpError::RoleNotFound),
             4,
         ),
+        // Even a repeated grant advances the revision.
         (grant_permission("r", Access::Read, "a", "b"), None, 5),
         (grant_permission("r", Access::Read, "a", "b"), None, 6),
         (grant_permission("r", Access::ReadWrite, "a", "\0"), None, 7),
         (grant_permission("r", Access::Write, "\0", "\0"), None, 8),
-        (revoke_permission("none", "a", "b"), Some(E::RoleNotFound), 8),
-        (revoke_permission("r", "a", "c"), Some(E::PermissionNotGranted), 8),
+        // Only exactly the granted range can be revoked.
+        (
+            revoke_permission("none", "a", "b"),
+            Some(OpError::RoleNotFound),
+            8,
+        ),
+        (
+            revoke_permission("r", "a", "c"),
+            Some(OpError::PermissionNotGranted),
+            8,
+        ),
         (revoke_permission("r", "a", "b"), None, 9),
-        (revoke_permission("r", "a", "b"), Some(E::PermissionNotGranted), 9),
+        (
+            revoke_permission("r", "a", "b"),
+            Some(OpError::PermissionNotGranted),
+            9,
+        ),
         (add_user("alice"), None, 10),
         (grant_role("alice", "r"), None, 11),
-        (change_password("nobody"), Some(E::UserNotFound), 11),
+        (change_password("nobody"), Some(OpError::UserNotFound), 11),
         (change_password("alice"), None, 12),
-        (C::Enable, None, 12),
-        (C::Enable, None, 12),
-        (authenticate("nobody", 12), Some(E::AuthFailed), 12),
-        (authenticate("alice", 11), Some(E::AuthOldRevision), 12),
+        (AuthCommand::Enable, None, 12),
+        (AuthCommand::Enable, None, 12),
+        // Signing in needs an existing user and the current revision.
+        (authenticate("nobody", 12), Some(OpError::AuthFailed), 12),
+        (authenticate("alice", 11), Some(OpError::AuthOldRevision), 12),
         (authenticate("alice", 12), None, 12),
-        (delete_user("root"), Some(E::InvalidAuthMgmt), 12),
-        (delete_role("root"), Some(E::InvalidAuthMgmt), 12),
-        (revoke_role("root", "root"), Some(E::InvalidAuthMgmt), 12),
-        (revoke_role("nobody", "r"), Some(E::UserNotFound), 12),
-        (revoke_role("alice", "x"), Some(E::RoleNotGranted), 12),
-        (delete_role("x"), Some(E::RoleNotFound), 12),
+        // Root is protected while auth is enabled.
+        (delete_user("root"), Some(OpError::InvalidAuthMgmt), 12),
+        (delete_role("root"), Some(OpError::InvalidAuthMgmt), 12),
+        (revoke_role("root", "root"), Some(OpError::InvalidAuthMgmt), 12),
+        (revoke_role("nobody", "r"), Some(OpError::UserNotFound), 12),
+        (revoke_role("alice", "x"), Some(OpError::RoleNotGranted), 12),
+        (delete_role("x"), Some(OpError::RoleNotFound), 12),
+        // Deleting a role takes it from its users.
         (delete_role("r"), None, 13),
-        (revoke_role("alice", "r"), Some(E::RoleNotGranted), 13),
+        (revoke_role("alice", "r"), Some(OpError::RoleNotGranted), 13),
         (delete_user("alice"), None, 14),
-        (delete_user("alice"), Some(E::UserNotFound), 14),
-        (C::Disable, None, 15),
-        (C::Disable, None, 15),
+        (delete_user("alice"), Some(OpError::UserNotFound), 14),
+        (AuthCommand::Disable, None, 15),
+        (AuthCommand::Disable, None, 15),
         (delete_user("root"), None, 16),
-        (C::Enable, Some(E::RootUserNotExist), 16),
+        (AuthCommand::Enable, Some(OpError::RootUserNotExist), 16),
     ];
     let mut store = store_after([]);
     for (n, (command, error, revision)) in table.into_iter().enumerate() {
@@ -187,7 +206,7 @@ fn admin_commands_match_etcd_errors_and_revisions() {
 #[test]
 fn granting_again_replaces_the_access_when_several_ranges_share_a_key() {
     let mut store = store_after([
-        C::RoleAdd { name: "r".into() },
+        AuthCommand::RoleAdd { name: "r".into() },
         grant_permission("r", Access::ReadWrite, "a", ""),
         grant_permission("r", Access::ReadWrite, "a", "c"),
         grant_permission("r", Access::Read, "a", "c"),
@@ -224,13 +243,13 @@ fn store_with_alice(permissions: &[(Access, &str, &str)]) -> TestStore {
         add_user("root"),
         grant_role("root", "root"),
         add_user("alice"),
-        C::RoleAdd { name: "r".into() },
+        AuthCommand::RoleAdd { name: "r".into() },
         grant_role("alice", "r"),
     ]);
     for (access, key, end) in permissions {
         apply(&mut store, grant_permission("r", *access, key, end)).unwrap();
     }
-    apply(&mut store, C::Enable).unwrap();
+    apply(&mut store, AuthCommand::Enable).unwrap();
     store
 }
 
@@ -273,48 +292,61 @@ fn refusal(store: &mut TestStore, principal: &Principal, command: &Command) -> O
 
 #[test]
 fn permissions_are_checked_again_when_a_command_is_applied() {
-    use OpError as E;
     let mut store = store_with_alice(&[(Access::Write, "a", "c"), (Access::Read, "a", "")]);
     let alice = as_user(&store, "alice");
     assert_eq!(refusal(&mut store, &alice, &put("a")), None);
     assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("a")), None);
-    let denied = Some(E::PermissionDenied);
+    let denied = Some(OpError::PermissionDenied);
     assert_eq!(refusal(&mut store, &alice, &put_with_prev_kv("b")), denied);
     assert_eq!(refusal(&mut store, &alice, &put("c")), denied);
-    let delete = |key: &str, end: &str, prev_kv| {
+
+    let delete = |key: &str, end: &str| {
         Command::Delete(DeleteRange {
             keys: keys(key, end),
-            prev_kv,
+            prev_kv: false,
         })
     };
-    assert_eq!(refusal(&mut store, &alice, &delete("a", "c", false)), None);
-    assert_eq!(refusal(&mut store, &alice, &delete("a", "c", true)), denied);
-    assert_eq!(refusal(&mut store, &alice, &delete("a", "d", false)), denied);
+    let delete_with_prev_kv = Command::Delete(DeleteRange {
+        keys: keys("a", "c"),
+        prev_kv: true,
+    });
+    assert_eq!(refusal(&mut store, &alice, &delete("a", "c")), None);
+    assert_eq!(refusal(&mut store, &alice, &delete_with_prev_kv), denied);
+    assert_eq!(refusal(&mut store, &alice, &delete("a", "d")), denied);
+
     assert_eq!(
         refusal(&mut store, &Principal::ANONYMOUS, &put("a")),
-        Some(E::UserEmpty)
+        Some(OpError::UserEmpty)
     );
-    let mallory = as_user(&store, "mallory");
-    assert_eq!(refusal(&mut store, &mallory, &put("a")), denied);
+    let unknown_user = as_user(&store, "mallory");
+    assert_eq!(refusal(&mut store, &unknown_user, &put("a")), denied);
     let administration = Command::Auth(add_user("x"));
     assert_eq!(refusal(&mut store, &alice, &administration), denied);
     assert_eq!(
-        refusal(&mut store, &mallory, &administration),
-        Some(E::UserNotFound)
+        refusal(&mut store, &unknown_user, &administration),
+        Some(OpError::UserNotFound)
     );
-    // Any auth change invalidates the proposals that were in flight.
-    let root = as_user(&store, "root");
-    let old_root = as_user(&store, "root");
-    assert_eq!(refusal(&mut store, &root, &administration), None);
-    let old_revision = Some(E::AuthOldRevision);
-    assert_eq!(refusal(&mut store, &alice, &put("a")), old_revision);
+    check_auth_change_invalidates_proposals(&mut store, &alice, &administration);
+    assert_eq!(refusal(&mut store, &Principal::System, &put("zzz")), None);
+    apply(&mut store, AuthCommand::Disable).unwrap();
+    assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz")), None);
+}
+
+/// Any auth change invalidates the proposals that were in flight.
+fn check_auth_change_invalidates_proposals(
+    store: &mut TestStore,
+    alice: &Principal,
+    administration: &Command,
+) {
+    let root = as_user(store, "root");
+    let old_root = as_user(store, "root");
+    assert_eq!(refusal(store, &root, administration), None);
+    let old_revision = Some(OpError::AuthOldRevision);
+    assert_eq!(refusal(store, alice, &put("a")), old_revision);
     assert_eq!(
-        refusal(&mut store, &old_root, &Command::Auth(add_user("y"))),
+        refusal(store, &old_root, &Command::Auth(add_user("y"))),
         old_revision
     );
-    assert_eq!(refusal(&mut store, &Principal::System, &put("zzz")), None);
-    apply(&mut store, C::Disable).unwrap();
-    assert_eq!(refusal(&mut store, &Principal::ANONYMOUS, &put("zzz")), None);
 }
 
 #[test]
@@ -369,7 +401,7 @@ fn restore_rebuilds_the_same_state() {
 
 #[test]
 fn every_way_of_revoking_access_takes_effect_immediately() {
-    let add_role = C::RoleAdd { name: "r".into() };
+    let add_role = AuthCommand::RoleAdd { name: "r".into() };
     for (commands, keeps_access) in [
         (vec![], true),
         (vec![revoke_permission("r", "b", "")], true),
@@ -419,7 +451,7 @@ fn changing_the_password_or_recreating_the_user_invalidates_tokens() {
     let second = credential_revision(&store);
     assert!(second > first);
 
-    let change = C::UserChangePassword {
+    let change = AuthCommand::UserChangePassword {
         name: "alice".into(),
         password: bytes("other"),
     };
@@ -431,12 +463,12 @@ fn changing_the_password_or_recreating_the_user_invalidates_tokens() {
 fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
     for no_password in [false, true] {
         let mut store = store_with_alice(&[]);
-        let add = C::UserAdd {
+        let add = AuthCommand::UserAdd {
             name: "bob".into(),
             password: bytes("hash"),
             no_password,
         };
-        let change = C::UserChangePassword {
+        let change = AuthCommand::UserChangePassword {
             name: "bob".into(),
             password: bytes("other"),
         };
@@ -444,7 +476,7 @@ fn a_user_without_a_password_gets_neither_a_password_nor_a_token() {
             apply(&mut store, command).unwrap();
             assert_eq!(store.auth().user("bob").unwrap().password.is_empty(), no_password);
         }
-        let authenticate = C::Authenticate {
+        let authenticate = AuthCommand::Authenticate {
             name: "bob".into(),
             token: "t".into(),
             revision: store.auth().revision(),

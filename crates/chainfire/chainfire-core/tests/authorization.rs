@@ -84,14 +84,16 @@ fn each_part_of_a_transaction_is_authorized_in_both_branches() {
             ..Txn::default()
         })
     };
-    // The flag is `prev_kv`. It returns the old value, and so needs read access too.
+    // `prev_kv` returns the old value, and so needs read access too.
+    let with_prev_kv = true;
+    let without_prev_kv = false;
     for (refused, allowed) in [
         (get("w"), get("r")),
         (compare("w"), compare("r")),
-        (put("r", false), put("w", false)),
-        (put("w", true), put("rw", true)),
-        (delete("r", false), delete("w", false)),
-        (delete("w", true), delete("rw", true)),
+        (put("r", without_prev_kv), put("w", without_prev_kv)),
+        (put("w", with_prev_kv), put("rw", with_prev_kv)),
+        (delete("r", without_prev_kv), delete("w", without_prev_kv)),
+        (delete("w", with_prev_kv), delete("rw", with_prev_kv)),
     ] {
         for (op, expected) in [(refused, Some(OpError::PermissionDenied)), (allowed, None)] {
             let on_success = Txn {

@@ -38,8 +38,14 @@ fn grant(id: i64, generation: u64) -> Command {
     }
 }
 
-/// A `lease` of 0 means no lease.
-fn put(key: &'static str, lease: i64) -> Put {
+fn put(key: &'static str) -> Put {
+    Put {
+        key: key.into(),
+        ..Put::default()
+    }
+}
+
+fn put_with_lease(key: &'static str, lease: i64) -> Put {
     Put {
         key: key.into(),
         lease,
@@ -87,8 +93,8 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
         let mut store = store_after([
             grant(1, granted_generation),
             grant(2, 5),
-            Command::Put(put("first", 1)),
-            Command::Put(put("second", 2)),
+            Command::Put(put_with_lease("first", 1)),
+            Command::Put(put_with_lease("second", 2)),
         ]);
         let lease_ref = |id, generation| LeaseRef {
             id,
@@ -117,7 +123,7 @@ fn an_expiry_applies_only_to_the_matching_lease_generation() {
 
 #[test]
 fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
-    let mut store = store_after([grant(1, 7), Command::Put(put("key", 1))]);
+    let mut store = store_after([grant(1, 7), Command::Put(put_with_lease("key", 1))]);
     let before = store.leases().get(1).cloned();
     assert_eq!(refusal(&mut store, grant(1, 8)), Some(OpError::LeaseExists));
     assert_eq!(store.leases().get(1).cloned(), before);
@@ -140,12 +146,12 @@ fn a_grant_needs_a_free_id_and_a_ttl_within_the_limit() {
 fn a_key_detached_from_a_lease_survives_its_revocation() {
     let mut store = store_after([grant(1, 1), grant(2, 2)]);
     for key in ["stays", "detached", "moved", "recreated"] {
-        apply(&mut store, Command::Put(put(key, 1)));
+        apply(&mut store, Command::Put(put_with_lease(key, 1)));
     }
-    apply(&mut store, Command::Put(put("detached", 0)));
-    apply(&mut store, Command::Put(put("moved", 2)));
+    apply(&mut store, Command::Put(put("detached")));
+    apply(&mut store, Command::Put(put_with_lease("moved", 2)));
     apply(&mut store, Command::Delete(delete("recreated")));
-    apply(&mut store, Command::Put(put("recreated", 0)));
+    apply(&mut store, Command::Put(put("recreated")));
     apply(&mut store, Command::LeaseRevoke { id: 1 });
     assert!(!has_key(&store, "stays"));
     for key in ["detached", "moved", "recreated"] {
@@ -173,7 +179,7 @@ fn a_reopened_store_keeps_lease_generations_and_alarms() {
     let keys = std::iter::empty::<Result<_, Infallible>>();
     let mut store = Store::open(MemoryStore::default(), saved, keys).unwrap();
     assert_eq!(store.leases().get(1).unwrap().generation, 9);
-    let write = Command::Put(put("key", 0));
+    let write = Command::Put(put("key"));
     assert_eq!(refusal(&mut store, write.clone()), Some(OpError::Corrupt));
     apply(&mut store, Command::Alarm(AlarmChange::Clear(alarm)));
     assert_eq!(refusal(&mut store, write), None);
@@ -183,11 +189,11 @@ fn a_reopened_store_keeps_lease_generations_and_alarms() {
 fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
     let keep_value = |key| Put {
         ignore_value: true,
-        ..put(key, 0)
+        ..put(key)
     };
     let keep_lease = |key| Put {
         ignore_lease: true,
-        ..put(key, 0)
+        ..put(key)
     };
     let long_key = |bytes: usize| Put {
         key: vec![b'k'; bytes].into(),
@@ -201,8 +207,8 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
     };
     // Each case starts with lease 1 and the key `old`. Revision 2 is the only readable one.
     for (op, expected) in [
-        (Op::Put(put("new", 1)), None),
-        (Op::Put(put("new", 2)), Some(OpError::LeaseNotFound)),
+        (Op::Put(put_with_lease("new", 1)), None),
+        (Op::Put(put_with_lease("new", 2)), Some(OpError::LeaseNotFound)),
         (Op::Put(keep_value("old")), None),
         (Op::Put(keep_value("new")), Some(OpError::KeyNotFound)),
         (Op::Put(keep_lease("old")), None),
@@ -223,12 +229,12 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
             commands.push(Command::Put(standalone_put.clone()));
         }
         for last in [Op::Txn(on_success(vec![op.clone()])), op] {
-            commands.push(Command::Txn(on_success(vec![Op::Put(put("first", 0)), last])));
+            commands.push(Command::Txn(on_success(vec![Op::Put(put("first")), last])));
         }
         for command in commands {
             let mut store = store_after([
                 grant(1, 1),
-                Command::Put(put("old", 0)),
+                Command::Put(put("old")),
                 Command::Compact { revision: 2 },
             ]);
             assert_eq!(refusal(&mut store, command), expected);
@@ -240,7 +246,8 @@ fn a_refused_operation_leaves_no_earlier_write_of_its_transaction() {
 
 #[test]
 fn compaction_only_advances_and_stops_at_the_current_revision() {
-    let mut store = store_after([Command::Put(put("a", 0)), Command::Put(put("b", 0))]);
+    let mut store = store_after([Command::Put(put("a")), Command::Put(put("b"))]);
+    // The two puts have brought the store to revision 3.
     for (revision, expected) in [
         (4, Some(OpError::FutureRevision)),
         (3, None),
@@ -256,7 +263,7 @@ fn compaction_only_advances_and_stops_at_the_current_revision() {
 fn a_transaction_with_a_write_anywhere_is_not_read_only() {
     for (op, is_read_only) in [
         (Op::Range(Range::for_keys(KeyRange::single("key".into()))), true),
-        (Op::Put(put("key", 0)), false),
+        (Op::Put(put("key")), false),
         (Op::Delete(delete("key")), false),
     ] {
         for txn in [on_success(vec![op.clone()]), on_failure(vec![op])] {
@@ -268,7 +275,7 @@ fn a_transaction_with_a_write_anywhere_is_not_read_only() {
 
 #[test]
 fn the_failure_branch_is_checked_like_the_success_branch() {
-    let write = |key| Op::Put(put(key, 0));
+    let write = |key| Op::Put(put(key));
     let nested_delete = Op::Txn(on_failure(vec![Op::Delete(delete("a"))]));
     for (ops, expected) in [
         (vec![write("a"), write("b")], Ok(())),
@@ -296,16 +303,22 @@ fn zero_bytes_count_twice_against_the_key_limit() {
 #[test]
 fn a_lease_whose_expiry_may_be_in_the_log_is_not_renewed() {
     let mut timers = LeaseTimers::default();
-    // Lease 1 expires after 60 s. The proposal of its expiry fails, but may still be committed.
-    timers.set(1, 60, 0);
-    assert_eq!(timers.expire(60_000, 1, 1, |_| 1), [1]);
-    timers.retry_expiry(&[1], 60_000);
-    assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
-    timers.checkpoint_cleared(1);
-    assert_eq!(timers.renew(1, 60_000), Renewal::Unknown);
+    let lease = 1;
+    let ttl_s = 60;
+    let deadline_ms = 60_000;
+    let expire_one_at = |timers: &mut LeaseTimers, now_ms| timers.expire(now_ms, 1, 1, |_| 1);
+
+    // The lease expires. The proposal of its expiry fails, but may still be committed.
+    timers.set(lease, ttl_s, 0);
+    assert_eq!(expire_one_at(&mut timers, deadline_ms), [lease]);
+    timers.retry_expiry(&[lease], deadline_ms);
+    assert_eq!(timers.renew(lease, deadline_ms), Renewal::Unknown);
+    timers.checkpoint_cleared(lease);
+    assert_eq!(timers.renew(lease, deadline_ms), Renewal::Unknown);
 
     // The next lease with this ID does not inherit the old deadline.
-    timers.set(1, 60, 60_000);
-    assert!(timers.expire(119_999, 1, 1, |_| 1).is_empty());
-    assert_eq!(timers.renew(1, 119_999), Renewal::Renewed);
+    timers.set(lease, ttl_s, deadline_ms);
+    let next_deadline_ms = 120_000;
+    assert!(expire_one_at(&mut timers, next_deadline_ms - 1).is_empty());
+    assert_eq!(timers.renew(lease, next_deadline_ms - 1), Renewal::Renewed);
 }

@@ -24,6 +24,10 @@ impl Model {
         self.history.len() as i64
     }
 
+    fn pairs_at(&self, revision: i64) -> &Pairs {
+        &self.history[revision as usize - 1]
+    }
+
     fn current_pairs(&self) -> &Pairs {
         self.history.last().unwrap()
     }
@@ -73,19 +77,31 @@ fn keys() -> impl Strategy<Value = KeyRange> {
     (key(), end).prop_map(|(key, end)| KeyRange::new(key, Bytes::from_static(end.as_bytes())))
 }
 
-/// Generates puts. One in six keeps the old value (`ignore` is 0), and one in six the old lease (1).
+/// What a put takes over from the key's previous version.
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Keep {
+    Nothing,
+    Value,
+    Lease,
+}
+
 fn put() -> impl Strategy<Value = Put> {
-    (key(), 0u8..5, 0i64..4, any::<bool>(), 0u8..6).prop_map(|(key, value, lease, prev_kv, ignore)| Put {
+    let keep = (0u8..6).prop_map(|roll| match roll {
+        0 => Keep::Value,
+        1 => Keep::Lease,
+        _ => Keep::Nothing,
+    });
+    (key(), 0u8..5, 0i64..4, any::<bool>(), keep).prop_map(|(key, value, lease, prev_kv, keep)| Put {
         key,
-        value: if ignore == 0 {
+        value: if keep == Keep::Value {
             Bytes::new()
         } else {
             Bytes::from(vec![b'0' + value])
         },
-        lease: if ignore == 1 { 0 } else { lease % 3 },
+        lease: if keep == Keep::Lease { 0 } else { lease % 3 },
         prev_kv,
-        ignore_value: ignore == 0,
-        ignore_lease: ignore == 1,
+        ignore_value: keep == Keep::Value,
+        ignore_lease: keep == Keep::Lease,
     })
 }
 
@@ -287,7 +303,7 @@ fn compare_history(store: &Store<MemoryStore>, model: &Model, keys: &KeyRange, l
             assert!(read.is_err(), "a compacted revision must not be readable");
             continue;
         }
-        let pairs = &model.history[revision as usize - 1];
+        let pairs = model.pairs_at(revision);
         let expected: Vec<KeyValue> = pairs
             .values()
             .filter(|kv| keys.contains(&kv.key))
@@ -334,8 +350,7 @@ proptest! {
                 for event in events {
                     prop_assert_eq!(event.kv.mod_revision, *revision);
                     prop_assert_eq!(event.kind == EventKind::Delete, event.kv.version == 0);
-                    // The previous revision. Revision N is at index N - 1.
-                    let old_pairs = &model.history[*revision as usize - 2];
+                    let old_pairs = model.pairs_at(*revision - 1);
                     prop_assert_eq!(event.prev.map(|at| at.main), old_pairs.get(&event.kv.key).map(|kv| kv.mod_revision));
                 }
             }
@@ -422,7 +437,8 @@ fn reclaim(store: &mut Store<MemoryStore>, progress: &mut ReclaimProgress, limit
 /// Counts the events that a read or a watcher can still see at some readable revision.
 fn count_visible_events(store: &Store<MemoryStore>, model: &Model) -> usize {
     let compacted = store.compacted().max(1);
-    let current = model.history[compacted as usize - 1]
+    let current = model
+        .pairs_at(compacted)
         .values()
         .filter(|kv| kv.mod_revision < compacted)
         .count();
@@ -551,27 +567,48 @@ fn stale_expiry_and_checkpoint_skip_a_new_lease_with_the_same_id() {
         generation,
     };
     let lease_ref = |generation| LeaseRef { id: 1, generation };
-    store.apply(&grant(7)).unwrap();
+    let stale_generation = 7;
+    let current_generation = 9;
+    store.apply(&grant(stale_generation)).unwrap();
     store.apply(&Command::LeaseRevoke { id: 1 }).unwrap();
-    store.apply(&grant(9)).unwrap();
+    store.apply(&grant(current_generation)).unwrap();
 
     let checkpoint = |generation| Command::LeaseCheckpoint {
         leases: vec![(lease_ref(generation), 30)],
     };
-    assert_eq!(store.apply(&checkpoint(Some(7))).unwrap().checkpoints, []);
+    assert_eq!(
+        store
+            .apply(&checkpoint(Some(stale_generation)))
+            .unwrap()
+            .checkpoints,
+        []
+    );
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 0);
-    assert_eq!(store.apply(&checkpoint(Some(9))).unwrap().checkpoints.len(), 1);
+    assert_eq!(
+        store
+            .apply(&checkpoint(Some(current_generation)))
+            .unwrap()
+            .checkpoints
+            .len(),
+        1
+    );
     assert_eq!(store.leases().get(1).unwrap().remaining_s, 30);
 
     let expire = |generation| Command::LeaseExpire {
         leases: vec![lease_ref(generation)],
     };
     assert_eq!(
-        store.apply(&expire(Some(7))).unwrap().reply,
+        store.apply(&expire(Some(stale_generation))).unwrap().reply,
         Reply::Expired { ended: 0 }
     );
     assert!(store.leases().get(1).is_some(), "the new lease must survive");
-    assert_eq!(store.apply(&expire(Some(9))).unwrap().ended_leases, [1]);
+    assert_eq!(
+        store
+            .apply(&expire(Some(current_generation)))
+            .unwrap()
+            .ended_leases,
+        [1]
+    );
     store.apply(&grant(11)).unwrap();
     assert_eq!(
         store.apply(&expire(None)).unwrap().ended_leases,

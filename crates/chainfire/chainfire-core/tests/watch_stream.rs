@@ -460,8 +460,10 @@ fn compacted_history_ends_a_watcher() {
             --
         "#]],
     );
-    // A watcher that has started and lags slightly is served from the ring, even after compaction. One that
-    // lags beyond the ring is canceled.
+}
+
+#[test]
+fn a_started_watcher_survives_compaction_until_it_lags_beyond_the_ring() {
     check(
         "watch 1 a
          put a=1
@@ -627,7 +629,10 @@ fn progress_reports_the_delivered_revision_despite_newer_events() {
             --
         "#]],
     );
-    // A stream without watchers ignores a progress request.
+}
+
+#[test]
+fn a_stream_without_watchers_ignores_a_progress_request() {
     check(
         "progress\npull\nwatch 1 a\npull",
         expect![[r#"
@@ -748,8 +753,13 @@ enum Action {
     Hub,
     /// Evicts from memory what is more than this many revisions old.
     Ring(i64),
-    /// An index into `RANGES`, the start relative to the current revision, and whether to allow fragments.
-    Watch(usize, i64, bool),
+    Watch {
+        /// An index into `RANGES`.
+        range: usize,
+        /// The start revision, relative to the current one.
+        offset: i64,
+        fragment: bool,
+    },
     /// Cancels the registered watcher at this position.
     Cancel(usize),
     Progress,
@@ -766,7 +776,8 @@ fn arb_actions() -> impl Strategy<Value = Vec<Action>> {
         4 => changes.prop_map(|changes| Action::Write(changes.into_iter().collect())),
         3 => Just(Action::Hub),
         1 => (0..6_i64).prop_map(Action::Ring),
-        2 => (0..5_usize, -3..3_i64, any::<bool>()).prop_map(|(range, from, fragment)| Action::Watch(range, from, fragment)),
+        2 => (0..5_usize, -3..3_i64, any::<bool>())
+            .prop_map(|(range, offset, fragment)| Action::Watch { range, offset, fragment }),
         1 => (0..3_usize).prop_map(Action::Cancel),
         1 => Just(Action::Progress),
         4 => Just(Action::Pull),
@@ -874,12 +885,15 @@ fn check_actions(actions: Vec<Action>) {
                 fixture.history.ring_from = fixture.history.ring_from.max(now - back);
                 Vec::new()
             }
-            Action::Watch(range, from, fragment) => {
-                let from = (now + from).max(1);
-                let flag = if fragment { "fragment" } else { "" };
-                let line = format!("watch {next_id} {} from={from} {flag}", RANGES[range]);
-                let words: Vec<&str> = line.split_whitespace().collect();
-                let create = parse_create_request(&words);
+            Action::Watch {
+                range,
+                offset,
+                fragment,
+            } => {
+                let from = (now + offset).max(1);
+                let mut create = parse_create_request(&["watch", &next_id.to_string(), RANGES[range]]);
+                create.start_revision = from;
+                create.fragment = fragment;
                 client.watchers.insert(
                     next_id,
                     WatcherLog {
@@ -910,7 +924,11 @@ fn check_actions(actions: Vec<Action>) {
             .iter()
             .for_each(|response| client.check_response(response, &fixture.history));
     }
-    // Once the stream is drained, every watcher must have received all of its events.
+    drain_and_check_completeness(&mut fixture, &mut client);
+}
+
+/// Once the stream is drained, every watcher must have received all of its events.
+fn drain_and_check_completeness(fixture: &mut Fixture, client: &mut Client) {
     loop {
         let mut responses = fixture.pull();
         let needs_storage = fixture.stream.needs_storage();

@@ -195,18 +195,18 @@ fn check_permissions_are_enforced(ctl: &Etcdctl<'_>) {
     assert_eq!(alice.ok(&["get", "k"]), "k\n1\n");
     assert_eq!(alice.ok(&["get", "p", "--prefix"]), "p1\n1\n");
     for forbidden in [
-        ["get", "k", "--prefix"],
-        ["get", "k", "l"],
-        ["get", "k", "--from-key"],
-        ["get", "p", "--from-key"],
-        ["get", "o", "q"],
-        ["put", "k", "2"],
-        ["del", "k", "--prev-kv"],
-        ["user", "list", ""],
-        ["role", "list", ""],
-        ["compact", "3", ""],
+        "get k --prefix",
+        "get k l",
+        "get k --from-key",
+        "get p --from-key",
+        "get o q",
+        "put k 2",
+        "del k --prev-kv",
+        "user list",
+        "role list",
+        "compact 3",
     ] {
-        let args: Vec<&str> = forbidden.into_iter().filter(|arg| !arg.is_empty()).collect();
+        let args: Vec<&str> = forbidden.split(' ').collect();
         alice.fails(&args, denied);
     }
 
@@ -489,6 +489,13 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     let root = client.with_token(&client.authenticate("root").await.unwrap());
     let alice = client.with_token(&client.authenticate("alice").await.unwrap());
 
+    check_unauthorized_watches_are_refused(&client, &alice).await;
+
+    check_open_watches_end_with_their_permission(&root, &alice).await;
+}
+
+/// `client` has no token.
+async fn check_unauthorized_watches_are_refused(client: &RawClient, alice: &RawClient) {
     // Each range reaches beyond alice's `a..c`. The end `\0` is unbounded.
     for (key, end) in [("a", "d"), ("a", "\0"), ("c", ""), ("\0", "\0")] {
         let refused = next_response(&mut alice.watch(key, end).await).await;
@@ -500,7 +507,9 @@ async fn a_watch_is_canceled_when_its_permission_is_revoked() {
     assert_eq!(anonymous.cancel_reason, "etcdserver: user name is empty");
     let bad_token = next_response(&mut client.with_token("rubbish.1").watch("a", "").await).await;
     assert_eq!(bad_token.cancel_reason, INVALID_TOKEN);
+}
 
+async fn check_open_watches_end_with_their_permission(root: &RawClient, alice: &RawClient) {
     root.grant_permission("r", "x", "").await;
     let mut range_watch = alice.watch("a", "c").await;
     let mut key_watch = alice.watch("x", "").await;
@@ -544,12 +553,18 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
         assert_eq!(bad_token, refused(Code::Unauthenticated, INVALID_TOKEN));
     }
 
-    // The token outlives the member that issued it.
+    check_token_outlives_its_issuer(&mut cluster, &clients, &token).await;
+
+    check_full_restart(&mut cluster).await;
+}
+
+/// Kills member 0, which has issued `token`, and leaves it down.
+async fn check_token_outlives_its_issuer(cluster: &mut Cluster, clients: &[RawClient], token: &str) {
     cluster.members[0].kill();
     for client in &clients[1..] {
         // As in etcd, a write that was forwarded to the dead leader times out.
         common::eventually("a new leader is elected", async || {
-            let put = client.with_token(&token).put("b").await;
+            let put = client.with_token(token).put("b").await;
             assert!(
                 matches!(
                     put,
@@ -565,8 +580,10 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
         })
         .await;
     }
+}
 
-    // Users and roles outlive a restart of all members.
+/// Users and roles outlive a restart of all members.
+async fn check_full_restart(cluster: &mut Cluster) {
     for member in &mut cluster.members[1..] {
         member.kill();
     }
@@ -575,7 +592,7 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
     }
     common::eventually("the members serve", async || {
         for member in 0..3 {
-            if RawClient::connect(&cluster, member)
+            if RawClient::connect(cluster, member)
                 .authenticate("alice")
                 .await
                 .is_err()
@@ -586,7 +603,7 @@ async fn simple_tokens_survive_their_issuer_and_users_survive_a_full_restart() {
         true
     })
     .await;
-    let restarted = RawClient::connect(&cluster, 1);
+    let restarted = RawClient::connect(cluster, 1);
     let alice = restarted.with_token(&restarted.authenticate("alice").await.unwrap());
     assert_eq!(alice.get("a", "c").await, Ok(2));
     assert_eq!(alice.get("c", "").await, Err(DENIED.into()));
@@ -615,7 +632,7 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
     })
     .await;
     cluster.members[2].kill();
-    let before = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
+    let snapshots_before = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
     // Wait until the two remaining members agree on a leader.
     common::eventually("the remaining members accept writes", async || {
         client.put("a").await.is_ok()
@@ -637,8 +654,16 @@ async fn a_member_that_missed_the_log_gets_users_and_roles_with_the_snapshot() {
         lagging.authenticate("alice").await.is_ok()
     })
     .await;
-    let after = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
-    assert!(after > before, "no snapshot\n{}", cluster.members[2].log());
+    let snapshots_after = cluster.members[2].log().matches(SNAPSHOT_INSTALLED_LOG).count();
+    assert!(
+        snapshots_after > snapshots_before,
+        "the member must have installed a snapshot\n{}",
+        cluster.members[2].log()
+    );
+    check_only_alice_has_access(&lagging).await;
+}
+
+async fn check_only_alice_has_access(lagging: &RawClient) {
     let alice = lagging.with_token(&lagging.authenticate("alice").await.unwrap());
     assert_eq!(alice.get("a", "c").await, Ok(1));
     assert_eq!(alice.get("filler", "").await, Err(DENIED.into()));

@@ -18,6 +18,7 @@ const LIBFAKETIME_PATH: &str = "/usr/lib/x86_64-linux-gnu/faketime/libfaketimeMT
 const CLOCK_OFFSETS_S: [[i64; 3]; 4] = [[1800, 0, 0], [1800, 1800, 3000], [0, 3000, 60], [0, 0, 0]];
 /// Time to live of the lease that is left to expire.
 const SHORT_TTL_S: i64 = 4;
+const RENEWED_TTL_S: i64 = 6;
 
 /// Returns the environment that makes a process offset its wall clock by the value in `file`. The monotonic
 /// clock is unaffected.
@@ -79,29 +80,11 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         return;
     }
 
-    // Restart each member under libfaketime, with its own offset file.
     let mut cluster = Cluster::start(3).await;
-    let mut files: Vec<PathBuf> = Vec::new();
-    for member in &mut cluster.members {
-        let file = member.dir.join("clock");
-        set_offset(&file, 0);
-        member.kill();
-        member.environment = faketime_env(&file);
-        member.start();
-        files.push(file);
-    }
-    cluster.ready().await;
-    for member in &cluster.members {
-        let maps = std::fs::read_to_string(format!("/proc/{}/maps", member.pid())).unwrap();
-        assert!(
-            maps.contains("libfaketime"),
-            "{} has not loaded libfaketime",
-            member.name
-        );
-    }
+    let offset_files = restart_under_faketime(&mut cluster).await;
 
     let client = cluster.plain();
-    let renewed = client.lease_grant(6).await.unwrap();
+    let renewed = client.lease_grant(RENEWED_TTL_S).await.unwrap();
     client.put_with_lease("kept", "x", renewed.id()).await.unwrap();
     // This lease is never renewed, but is far from expiring during the test.
     let long_lease = client.lease_grant(600).await.unwrap();
@@ -112,7 +95,7 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
 
     // After each jump, renewals and writes succeed, and an unrenewed lease expires on time.
     for jump in CLOCK_OFFSETS_S {
-        for (file, offset_s) in files.iter().zip(jump) {
+        for (file, offset_s) in offset_files.iter().zip(jump) {
             set_offset(file, offset_s);
             assert!(
                 (measure_offset(file) - offset_s).abs() < 60,
@@ -120,13 +103,19 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
             );
         }
         for _ in 0..20 {
-            assert_eq!(client.lease_keep_alive_once(renewed.id()).await, Ok(6));
+            assert_eq!(
+                client.lease_keep_alive_once(renewed.id()).await,
+                Ok(RENEWED_TTL_S)
+            );
             client.put("k", "x").await.unwrap();
             puts += 1;
         }
         let renewing = async {
             loop {
-                assert_eq!(client.lease_keep_alive_once(renewed.id()).await, Ok(6));
+                assert_eq!(
+                    client.lease_keep_alive_once(renewed.id()).await,
+                    Ok(RENEWED_TTL_S)
+                );
                 sleep(Duration::from_millis(500)).await;
             }
         };
@@ -142,7 +131,35 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         );
     }
 
-    // The watch has received every put exactly once.
+    assert_each_put_is_seen_once(&mut watcher, puts).await;
+    restart_leader_with_a_wrong_clock(&mut cluster, &offset_files, &client).await;
+}
+
+/// Returns the clock offset file of each member.
+async fn restart_under_faketime(cluster: &mut Cluster) -> Vec<PathBuf> {
+    let mut offset_files: Vec<PathBuf> = Vec::new();
+    for member in &mut cluster.members {
+        let file = member.dir.join("clock");
+        set_offset(&file, 0);
+        member.kill();
+        member.environment = faketime_env(&file);
+        member.start();
+        offset_files.push(file);
+    }
+    cluster.ready().await;
+    for member in &cluster.members {
+        let maps = std::fs::read_to_string(format!("/proc/{}/maps", member.pid())).unwrap();
+        assert!(
+            maps.contains("libfaketime"),
+            "{} has not loaded libfaketime",
+            member.name
+        );
+    }
+    offset_files
+}
+
+/// Reads events until `puts` of them have arrived.
+async fn assert_each_put_is_seen_once(watcher: &mut chainfire_client::Watcher, puts: usize) {
     let mut seen = 0;
     while seen < puts {
         let update = timeout(WAIT_TIMEOUT, watcher.next())
@@ -154,9 +171,12 @@ async fn wall_clock_jumps_do_not_affect_leases_or_writes() {
         }
     }
     assert_eq!(seen, puts);
-    // Restart the leader with a wrong clock.
+}
+
+/// Returns once writes succeed again.
+async fn restart_leader_with_a_wrong_clock(cluster: &mut Cluster, offset_files: &[PathBuf], client: &Client) {
     let leader = cluster.leader().await;
-    set_offset(&files[leader], 2400);
+    set_offset(&offset_files[leader], 2400);
     cluster.members[leader].kill();
     cluster.members[leader].start();
     cluster.ready().await;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::common;
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
-use chainfire_client::{Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
+use chainfire_client::{Client, Compare, Error, Op, Txn, WatchEvent, WatchUpdate};
 use hearth_service::tasks::Tasks;
 use tokio::time::{sleep, timeout};
 
@@ -13,6 +13,21 @@ use tokio::time::{sleep, timeout};
 async fn every_member_serves_requests_and_a_killed_member_catches_up() {
     let mut cluster = Cluster::start(3).await;
     let root = cluster.client("operator/root");
+    check_writes_are_visible_through_every_member(&cluster).await;
+    assert_eq!(root.member_list().await.unwrap().len(), 3);
+
+    let mut watcher = root.watch("load/", 0);
+    // Poll the watcher so that its stream is open before the writes start.
+    assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
+
+    let acknowledged = write_while_killing_members(&mut cluster, &root).await;
+
+    check_stored_pairs(&cluster, &acknowledged).await;
+    check_watched_pairs(&mut watcher, &acknowledged).await;
+    wait_for_equal_state_hashes(&cluster).await;
+}
+
+async fn check_writes_are_visible_through_every_member(cluster: &Cluster) {
     for n in 0..3 {
         let member_client = cluster.client_of(n, "operator/root");
         let put = member_client.put(format!("via/{n}"), "x").await.unwrap();
@@ -29,13 +44,10 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
             );
         }
     }
-    assert_eq!(root.member_list().await.unwrap().len(), 3);
+}
 
-    let mut watcher = root.watch("load/", 0);
-    // Poll the watcher so that its stream is open before the writes start.
-    assert!(timeout(Duration::from_millis(500), watcher.next()).await.is_err());
-
-    // Write while one member is down. Every other round kills the leader.
+/// Writes while one member is down, the leader in every other round. Returns the acknowledged pairs.
+async fn write_while_killing_members(cluster: &mut Cluster, root: &Client) -> BTreeMap<String, String> {
     let mut acknowledged = BTreeMap::new();
     for round in 0..6 {
         let victim = if round % 2 == 0 {
@@ -60,8 +72,11 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
         cluster.members[victim].start();
         cluster.ready().await;
     }
+    acknowledged
+}
 
-    // Every member must return all acknowledged writes.
+/// Every member must return all acknowledged writes.
+async fn check_stored_pairs(cluster: &Cluster, acknowledged: &BTreeMap<String, String>) {
     for n in 0..3 {
         let member_client = cluster.client_of(n, "operator/root");
         let listing = member_client.list("load/").await.unwrap();
@@ -75,9 +90,15 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
                 )
             })
             .collect();
-        assert_eq!(stored, acknowledged, "member {n}");
+        assert_eq!(&stored, acknowledged, "member {n}");
     }
-    // The watcher failed over between members and must have seen every key once, in order.
+}
+
+/// The watcher failed over between members and must have seen every key once, in order.
+async fn check_watched_pairs(
+    watcher: &mut chainfire_client::Watcher,
+    acknowledged: &BTreeMap<String, String>,
+) {
     let mut last_revision = 0;
     let mut seen = BTreeMap::new();
     while seen.len() < acknowledged.len() {
@@ -103,8 +124,7 @@ async fn every_member_serves_requests_and_a_killed_member_catches_up() {
             );
         }
     }
-    assert_eq!(seen, acknowledged);
-    wait_for_equal_state_hashes(&cluster).await;
+    assert_eq!(&seen, acknowledged);
 }
 
 /// Waits until all members report the same checksum of the whole history.

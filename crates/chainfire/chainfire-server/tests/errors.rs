@@ -48,11 +48,14 @@ fn op(put: pb::PutRequest) -> pb::RequestOp {
     }
 }
 
-fn range(revision: i64, sort_order: i32) -> pb::RangeRequest {
+const LATEST_REVISION: i64 = 0;
+const UNKNOWN_SORT_ORDER: i32 = 9;
+const UNKNOWN_MEMBER_ID: u64 = 12345;
+
+fn range_at(revision: i64) -> pb::RangeRequest {
     pb::RangeRequest {
         key: "a".into(),
         revision,
-        sort_order,
         ..Default::default()
     }
 }
@@ -95,7 +98,7 @@ impl MemberClients {
             .compact(pb::CompactionRequest { revision, physical })
             .await
             .unwrap();
-        expect_error(self.kv.range(range(1, 0)).await)
+        expect_error(self.kv.range(range_at(1)).await)
     }
 
     async fn downgrade(&mut self, action: Downgrade, version: &str) -> Coverage {
@@ -107,7 +110,9 @@ impl MemberClients {
     }
 
     async fn promote_unknown_member(&mut self) -> Coverage {
-        let promote = pb::MemberPromoteRequest { id: 12345 };
+        let promote = pb::MemberPromoteRequest {
+            id: UNKNOWN_MEMBER_ID,
+        };
         expect_error(self.cluster.member_promote(promote).await)
     }
 
@@ -146,10 +151,15 @@ impl MemberClients {
             // The limit is 128 operations.
             E::TooManyOps => self.txn(vec![op(put("a")); 129]).await,
             E::DuplicateKey => self.txn(vec![op(put("a")); 2]).await,
-            // There is no sort order 9.
-            E::InvalidSortOption => expect_error(self.kv.range(range(0, 9)).await),
+            E::InvalidSortOption => {
+                let request = pb::RangeRequest {
+                    sort_order: UNKNOWN_SORT_ORDER,
+                    ..range_at(LATEST_REVISION)
+                };
+                expect_error(self.kv.range(request).await)
+            }
             E::Compacted => self.read_compacted_revision().await,
-            E::FutureRevision => expect_error(self.kv.range(range(i64::MAX, 0)).await),
+            E::FutureRevision => expect_error(self.kv.range(range_at(i64::MAX)).await),
             E::LeaseNotFound => {
                 self.put(pb::PutRequest {
                     lease: 404,
@@ -174,7 +184,9 @@ impl MemberClients {
             }
             E::PermissionDenied => self.put(put("/aegis/v1/secret")).await,
             E::BadLeaderTransferee => {
-                let target = pb::MoveLeaderRequest { target_id: 12345 };
+                let target = pb::MoveLeaderRequest {
+                    target_id: UNKNOWN_MEMBER_ID,
+                };
                 expect_error(self.maintenance.move_leader(target).await)
             }
             E::MemberNotFound => self.promote_unknown_member().await,
@@ -303,7 +315,7 @@ async fn a_member_without_a_majority_returns_no_leader() {
     common::eventually(
         "a request that requires a leader fails with `no leader`",
         async || {
-            let mut request = Request::new(range(0, 0));
+            let mut request = Request::new(range_at(LATEST_REVISION));
             request.get_mut().serializable = true;
             request
                 .metadata_mut()

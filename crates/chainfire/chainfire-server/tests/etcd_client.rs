@@ -88,7 +88,7 @@ async fn etcd_client_upstream_tests_pass() {
     auth.user_grant_role(grant).await.unwrap();
 
     // Runs tests through a tunnel to `member`, whose certificate has the common name `name`.
-    let run = async |member: usize, name: &str, test_args: &[&str]| {
+    let assert_tests_pass_via = async |member: usize, name: &str, test_args: &[&str]| {
         let member = &cluster.members[member].client;
         let files = cluster.issue_certificate(name);
         let tests = run_upstream_tests(dir.path(), test_args);
@@ -101,13 +101,13 @@ async fn etcd_client_upstream_tests_pass() {
         println!("{stdout}");
         assert!(out.status.success(), "{stderr}\n{}", cluster.logs());
     };
-    run(0, "nobody", &["test_auth"]).await;
+    assert_tests_pass_via(0, "nobody", &["test_auth"]).await;
     // One of the remaining tests transfers leadership, and only the leader accepts that request.
     let leader = cluster.leader().await;
     auth.auth_enable(pb::AuthEnableRequest {}).await.unwrap();
     // The crate marks the tests that need etcd 3.7 as ignored, and one test that needs a host named `node4`.
     let remaining_tests = ["--include-ignored", "--skip=test_auth", "--skip=test_cluster"];
-    run(leader, "root", &remaining_tests).await;
+    assert_tests_pass_via(leader, "root", &remaining_tests).await;
 }
 
 /// Creates a package in `dir` with a copy of the crate's tests that connects to `address`.

@@ -154,9 +154,9 @@ async fn etcdctl_commands_work_with_tls_and_auth() {
     assert!(denied.contains("etcdserver: permission denied"), "{denied}");
     tour(&root).await;
     // A client without a certificate gets no response.
+    let cacert_flag = ctl.auth_flags[0].clone();
     let without_certificate = Etcdctl {
-        // Keep only `--cacert`.
-        auth_flags: ctl.auth_flags[..1].to_vec(),
+        auth_flags: vec![cacert_flag],
         ..Etcdctl::with_certificate(&cluster)
     };
     without_certificate.fails(&["get", "a", "--command-timeout=2s", "--dial-timeout=1s"]);
@@ -169,6 +169,7 @@ async fn tour(ctl: &Etcdctl<'_>) {
     leases(ctl);
     locks(ctl);
     interactive(ctl);
+    continuous_keep_alive(ctl);
     elections(ctl);
     mirrors(ctl).await;
     snapshots(ctl);
@@ -225,7 +226,13 @@ fn keys(ctl: &Etcdctl<'_>) {
     assert_eq!(ctl.ok(&["del", "ab", "--prev-kv"]), "1\nab\n3\n");
     assert_eq!(ctl.ok(&["del", "--prefix", "nothing"]), "0\n");
 
-    // etcdctl prints etcd's message for each invalid request.
+    invalid_requests(ctl, revision);
+
+    oversized_value(ctl);
+}
+
+/// etcdctl prints etcd's message for each invalid request. Compacts the history just past `revision`.
+fn invalid_requests(ctl: &Etcdctl<'_>, revision: i64) {
     ctl.ok(&["put", "later", "1"]);
     ctl.ok(&["compact", &format!("{}", revision + 1)]);
     assert!(
@@ -248,8 +255,10 @@ fn keys(ctl: &Etcdctl<'_>) {
         ctl.fails(&["put", "/aegis/x", "1"])
             .contains("etcdserver: permission denied")
     );
+}
 
-    // An oversized value is passed on standard input, because it is too long for an argument.
+/// An oversized value is passed on standard input, because it is too long for an argument.
+fn oversized_value(ctl: &Etcdctl<'_>) {
     let big = ctl
         .command(&["put", "big"])
         .stdin(Stdio::piped())
@@ -293,24 +302,18 @@ fn watches(ctl: &Etcdctl<'_>) {
         .lines()
         .map_while(Result::ok);
     // Each event is its type, the previous key and value if any, then the new key and value.
-    let expected = [
-        "PUT", "w1", "x", "PUT", "w1", "x", "w1", "y", "DELETE", "w1", "y", "w1", "",
-    ];
+    let created = ["PUT", "w1", "x"].as_slice();
+    let replaced = ["PUT", "w1", "x", "w1", "y"].as_slice();
+    let deleted = ["DELETE", "w1", "y", "w1"].as_slice();
+    let expected = [created, replaced, deleted].concat();
     // etcdctl prints a blank line for an absent value. Only non-empty lines are compared.
     let seen: Vec<String> = lines
         .filter(|line| !line.is_empty())
-        .take(expected.len() - 1)
+        .take(expected.len())
         .collect();
     child.kill().unwrap();
     child.wait().unwrap();
-    assert_eq!(
-        seen,
-        expected
-            .iter()
-            .filter(|line| !line.is_empty())
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-    );
+    assert_eq!(seen, expected);
 
     let compacted_watch = ctl
         .command(&["watch", "w", "--rev=2"])
@@ -412,8 +415,10 @@ fn interactive(ctl: &Etcdctl<'_>) {
     child.wait().unwrap();
     seen.sort();
     assert_eq!(seen, ["PUT", "PUT", "i1", "i22", "x", "y"]);
+}
 
-    // Without `--once`, the keep-alive renews until it is killed.
+/// Without `--once`, the keep-alive renews until it is killed.
+fn continuous_keep_alive(ctl: &Etcdctl<'_>) {
     let granted = ctl.ok(&["lease", "grant", "2"]);
     let id = granted.split_whitespace().nth(1).unwrap();
     let mut keep_alive = ctl
@@ -526,10 +531,11 @@ fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
         "{list}"
     );
     // The columns are endpoint, id, version, size, is leader, is learner, and more.
+    let is_leader = |line: &str| line.contains(", true, ");
     let status = ctl.ok(&["endpoint", "status"]);
     assert_eq!(status.lines().count(), 3, "{status}");
     assert_eq!(
-        status.lines().filter(|line| line.contains(", true, ")).count(),
+        status.lines().filter(|line| is_leader(line)).count(),
         1,
         "one leader: {status}"
     );
@@ -538,7 +544,7 @@ fn cluster_and_maintenance(ctl: &Etcdctl<'_>) {
     ctl.ok(&["endpoint", "hashkv"]);
     ctl.ok(&["alarm", "list"]);
     ctl.ok(&["defrag"]);
-    let follower = status.lines().find(|line| !line.contains(", true, ")).unwrap();
+    let follower = status.lines().find(|line| !is_leader(line)).unwrap();
     let id = follower.split(", ").nth(1).unwrap();
     assert!(ctl.ok(&["move-leader", id]).contains("Leadership transferred"));
     members(ctl);

@@ -12,7 +12,7 @@ use std::{
 
 use crate::common;
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
-use chainfire_client::{Compare, Error, Op, Txn, WatchUpdate};
+use chainfire_client::{Client, Compare, Error, Op, Txn, WatchUpdate};
 use hearth_service::tasks::{Kind, Tasks};
 use nix::sys::signal::Signal;
 use testkit::isolation::IsolatedNamespace;
@@ -34,25 +34,7 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
     let survivor = (lagging + 1) % 3;
     let survivor_client = cluster.client_of(survivor, "operator/root");
     let total = 1_000;
-    let next = Arc::new(AtomicU64::new(0));
-    let workers = (0..CONCURRENT_PUTS).map(|_| {
-        let root = survivor_client.clone();
-        let next = next.clone();
-        async move {
-            loop {
-                let n = next.fetch_add(1, Ordering::Relaxed);
-                if n >= total {
-                    return;
-                }
-                root.put(format!("k/{:04}", n % 300), n.to_string())
-                    .await
-                    .unwrap();
-            }
-        }
-    });
-    timeout(WAIT_TIMEOUT * 4, futures::future::join_all(workers))
-        .await
-        .expect("too slow");
+    put_concurrently(&survivor_client, total).await;
 
     let expected = survivor_client.list("k/").await.unwrap();
     cluster.members[lagging].start();
@@ -82,6 +64,29 @@ async fn lagging_member_catches_up_from_a_snapshot_with_watch_history() {
         root.put("after", "x").await.is_ok()
     })
     .await;
+}
+
+/// Makes `total` puts, spread over 300 keys under `k/`.
+async fn put_concurrently(survivor_client: &Client, total: u64) {
+    let next = Arc::new(AtomicU64::new(0));
+    let workers = (0..CONCURRENT_PUTS).map(|_| {
+        let root = survivor_client.clone();
+        let next = next.clone();
+        async move {
+            loop {
+                let n = next.fetch_add(1, Ordering::Relaxed);
+                if n >= total {
+                    return;
+                }
+                root.put(format!("k/{:04}", n % 300), n.to_string())
+                    .await
+                    .unwrap();
+            }
+        }
+    });
+    timeout(WAIT_TIMEOUT * 4, futures::future::join_all(workers))
+        .await
+        .expect("too slow");
 }
 
 #[test]
@@ -126,7 +131,7 @@ async fn pause_until_deposed(cluster: &mut Cluster, leader: usize) {
     let (read, ()) = tokio::join!(paused.get("paused"), resume);
     // The read may fail, but must not return the old value.
     if let Ok(entry) = read {
-        assert_eq!(&entry.unwrap().value[..], b"new", "a stale read");
+        assert_eq!(&entry.unwrap().value[..], b"new", "no read may be stale");
     }
 }
 
@@ -185,57 +190,9 @@ async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
         .with_deadline(Duration::from_secs(4));
     root.put("counter", "0").await.unwrap();
 
-    // One writer increments the counter, and publishes each acknowledged value.
-    let stop = tasks.clone();
-    let last_acknowledged = acknowledged.clone();
-    let write_count = writes.clone();
-    tasks.spawn("writer", Kind::Background, async move {
-        while !stop.is_stopping() {
-            common::pace().await;
-            let Ok(Some(kv)) = root.get("counter").await else {
-                continue;
-            };
-            let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
-            let swap = Txn::new()
-                .when([Compare::mod_revision("counter").equal(kv.mod_revision)])
-                .then([Op::put("counter", (value + 1).to_string())]);
-            match root.txn(swap).await {
-                Ok(outcome) if outcome.succeeded => {
-                    last_acknowledged.fetch_max(value + 1, Ordering::SeqCst);
-                    write_count.fetch_add(1, Ordering::Relaxed);
-                }
-                Ok(_) | Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
-                Err(error) => return Err(error.into()),
-            }
-        }
-        Ok(())
-    });
+    spawn_writer(&tasks, root, &acknowledged, &writes);
 
-    // One reader for each member checks its reads against that value.
-    for member in 0..3 {
-        let member_client = cluster
-            .client_of(member, "operator/root")
-            .with_deadline(Duration::from_secs(2));
-        let stop = tasks.clone();
-        let last_acknowledged = acknowledged.clone();
-        let saw_stale_read = saw_stale_read.clone();
-        let reads = reads.clone();
-        tasks.spawn("reader", Kind::Background, async move {
-            while !stop.is_stopping() {
-                common::pace().await;
-                let minimum = last_acknowledged.load(Ordering::SeqCst);
-                if let Ok(Some(kv)) = member_client.get("counter").await {
-                    let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
-                    reads.fetch_add(1, Ordering::Relaxed);
-                    if value < minimum {
-                        println!("member {member} read {value} after {minimum} was acknowledged");
-                        saw_stale_read.store(true, Ordering::SeqCst);
-                    }
-                }
-            }
-            Ok(())
-        });
-    }
+    spawn_readers(&tasks, &cluster, &acknowledged, &reads, &saw_stale_read);
 
     for fault in [
         Fault::Paused,
@@ -260,7 +217,7 @@ async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
     let reads = reads.load(Ordering::Relaxed);
     let writes = writes.load(Ordering::Relaxed);
     println!("{writes} swaps, {reads} reads");
-    assert!(!saw_stale_read.load(Ordering::SeqCst), "a stale read");
+    assert!(!saw_stale_read.load(Ordering::SeqCst), "no read may be stale");
     assert!(
         writes > 50 && reads > 50,
         "{writes} swaps and {reads} reads are too few for a meaningful test"
@@ -276,4 +233,66 @@ async fn increment_counter_under_faults(namespace: Option<&IsolatedNamespace>) {
         value >= acknowledged.load(Ordering::SeqCst),
         "an acknowledged write was lost"
     );
+}
+
+/// One writer increments the counter, and publishes each acknowledged value.
+fn spawn_writer(tasks: &Tasks, root: Client, acknowledged: &Arc<AtomicI64>, writes: &Arc<AtomicU64>) {
+    let stop = tasks.clone();
+    let last_acknowledged = acknowledged.clone();
+    let write_count = writes.clone();
+    tasks.spawn("writer", Kind::Background, async move {
+        while !stop.is_stopping() {
+            common::pace().await;
+            let Ok(Some(kv)) = root.get("counter").await else {
+                continue;
+            };
+            let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
+            let swap = Txn::new()
+                .when([Compare::mod_revision("counter").equal(kv.mod_revision)])
+                .then([Op::put("counter", (value + 1).to_string())]);
+            match root.txn(swap).await {
+                Ok(outcome) if outcome.succeeded => {
+                    last_acknowledged.fetch_max(value + 1, Ordering::SeqCst);
+                    write_count.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(_) | Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    });
+}
+
+/// One reader for each member checks its reads against the last acknowledged value.
+fn spawn_readers(
+    tasks: &Tasks,
+    cluster: &Cluster,
+    acknowledged: &Arc<AtomicI64>,
+    reads: &Arc<AtomicU64>,
+    saw_stale_read: &Arc<AtomicBool>,
+) {
+    for member in 0..3 {
+        let member_client = cluster
+            .client_of(member, "operator/root")
+            .with_deadline(Duration::from_secs(2));
+        let stop = tasks.clone();
+        let last_acknowledged = acknowledged.clone();
+        let saw_stale_read = saw_stale_read.clone();
+        let reads = reads.clone();
+        tasks.spawn("reader", Kind::Background, async move {
+            while !stop.is_stopping() {
+                common::pace().await;
+                let minimum = last_acknowledged.load(Ordering::SeqCst);
+                if let Ok(Some(kv)) = member_client.get("counter").await {
+                    let value: i64 = String::from_utf8_lossy(&kv.value).parse()?;
+                    reads.fetch_add(1, Ordering::Relaxed);
+                    if value < minimum {
+                        println!("member {member} read {value} after {minimum} was acknowledged");
+                        saw_stale_read.store(true, Ordering::SeqCst);
+                    }
+                }
+            }
+            Ok(())
+        });
+    }
 }

@@ -17,6 +17,7 @@ use crate::common::{Cluster, run_with_stdin};
 
 const ROOT_UID: u32 = 0;
 const OTHER_UID: u32 = 54_321;
+const ALLOWED: Option<OpError> = None;
 const SECRET: &str = "/aegis/v1/secret/key";
 
 /// A local user, and the member that its programs connect to.
@@ -153,51 +154,13 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     let root = User::new(ROOT_UID, &cluster);
     let other = User::new(OTHER_UID, &cluster);
 
-    // Another user may use its own keys, but can neither administer nor reach the services' keys.
-    other.ok("put /app/a 1");
-    assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
-    other.ok("endpoint health");
-    other.assert_refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
-    other.assert_refused("user add root:secret", OwnerRequired);
-    other.assert_refused("compact 2", OwnerRequired);
-    for line in [
-        &format!("get {SECRET}"),
-        "get --prefix /",
-        "get --from-key /a",
-        "del --prefix /",
-        "watch --rev 1 --prefix /",
-    ] {
-        other.assert_refused(line, KeyReserved);
-    }
-    let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
-    assert!(
-        combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text())
-    );
+    check_key_access(&other);
     let files = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(files.path(), Some(OTHER_UID), None).unwrap();
     let save = format!("snapshot save {}/backup", files.path().display());
     other.assert_refused(&save, OwnerRequired);
 
-    // The other user can list and use its own leases, but not a service's, even one that has no key yet.
-    let unused_lease = cluster
-        .client("service/aegis")
-        .lease_grant(3_600)
-        .await
-        .unwrap()
-        .id();
-    let own_lease = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
-    assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own_lease}\n"));
-    other.ok(&format!("put --lease {own_lease} /app/b 1"));
-    other.ok(&format!("lease keep-alive --once {own_lease}"));
-    other.ok(&format!("lease revoke {own_lease}"));
-    other.ok("lock /app/lock true");
-    other.assert_refused(&format!("lease revoke {service_lease:x}"), LeaseReserved);
-    let all_leases = root.ok("lease list");
-    assert!(
-        all_leases.contains(&format!("{service_lease:x}"))
-            && all_leases.contains(&format!("{unused_lease:x}")),
-        "{all_leases}"
-    );
+    check_lease_access(&cluster, &root, &other, service_lease).await;
 
     // Root and the owner of the data directory have full access.
     let owner = User::new(OTHER_UID + 1, &cluster);
@@ -223,6 +186,52 @@ async fn etcdctl_as_the_owner_and_as_another_user() {
     other.assert_refused("--user root:secret auth disable", OwnerRequired);
 }
 
+/// Another user may use its own keys, but can neither administer nor reach the services' keys.
+fn check_key_access(other: &User) {
+    other.ok("put /app/a 1");
+    assert_eq!(other.ok("get --prefix /app/"), "/app/a\n1\n");
+    other.ok("endpoint health");
+    other.assert_refused("member add x --peer-urls https://127.0.0.1:1", OwnerRequired);
+    other.assert_refused("user add root:secret", OwnerRequired);
+    other.assert_refused("compact 2", OwnerRequired);
+    for line in [
+        &format!("get {SECRET}"),
+        "get --prefix /",
+        "get --from-key /a",
+        "del --prefix /",
+        "watch --rev 1 --prefix /",
+    ] {
+        other.assert_refused(line, KeyReserved);
+    }
+    let compare = format!("value(\"{SECRET}\") > \"a\"\n\n\n\n");
+    assert!(
+        combined_output(&run_with_stdin(other.etcdctl_command("txn"), &compare)).contains(KeyReserved.text())
+    );
+}
+
+/// The other user can list and use its own leases, but not a service's, even one that has no key yet.
+async fn check_lease_access(cluster: &Cluster, root: &User, other: &User, service_lease: i64) {
+    let unused_lease = cluster
+        .client("service/aegis")
+        .lease_grant(3_600)
+        .await
+        .unwrap()
+        .id();
+    let own_lease = other.ok("lease grant 3600").split(' ').nth(1).unwrap().to_owned();
+    assert_eq!(other.ok("lease list"), format!("found 1 leases\n{own_lease}\n"));
+    other.ok(&format!("put --lease {own_lease} /app/b 1"));
+    other.ok(&format!("lease keep-alive --once {own_lease}"));
+    other.ok(&format!("lease revoke {own_lease}"));
+    other.ok("lock /app/lock true");
+    other.assert_refused(&format!("lease revoke {service_lease:x}"), LeaseReserved);
+    let all_leases = root.ok("lease list");
+    assert!(
+        all_leases.contains(&format!("{service_lease:x}"))
+            && all_leases.contains(&format!("{unused_lease:x}")),
+        "{all_leases}"
+    );
+}
+
 /// A request for each method, with the error that another user should get. Watch is tested with etcdctl
 /// instead.
 fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
@@ -234,7 +243,7 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
     let leader = json!({"leader": {"name": name, "key": secret, "rev": 2}});
     let url = json!({"peerURLs": ["https://127.0.0.1:1"]});
     let mut table = vec![
-        ("Range", json!({"key": own_key}), None),
+        ("Range", json!({"key": own_key}), ALLOWED),
         (
             "Range",
             json!({"key": secret, "count_only": true, "serializable": true}),
@@ -258,9 +267,9 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
             nested(json!({"request_put": {"key": own_key, "lease": service_lease}})),
             Some(LeaseReserved),
         ),
-        ("Txn", nested(json!({"request_put": {"key": own_key}})), None),
-        ("LeaseGrant", json!({"TTL": 60}), None),
-        ("LeaseLeases", json!({}), None),
+        ("Txn", nested(json!({"request_put": {"key": own_key}})), ALLOWED),
+        ("LeaseGrant", json!({"TTL": 60}), ALLOWED),
+        ("LeaseLeases", json!({}), ALLOWED),
         ("LeaseRevoke", json!({"ID": service_lease}), Some(LeaseReserved)),
         (
             "LeaseKeepAlive",
@@ -284,17 +293,17 @@ fn requests(service_lease: i64) -> Vec<(&'static str, Value, Option<OpError>)> {
         ("Observe", json!({"name": name}), Some(KeyReserved)),
         ("Proclaim", leader.clone(), Some(KeyReserved)),
         ("Resign", leader, Some(KeyReserved)),
-        ("MemberList", json!({}), None),
+        ("MemberList", json!({}), ALLOWED),
         ("MemberAdd", url.clone(), Some(OwnerRequired)),
         ("MemberUpdate", url, Some(OwnerRequired)),
-        ("Status", json!({}), None),
-        ("Alarm", json!({"action": "GET"}), None),
+        ("Status", json!({}), ALLOWED),
+        ("Alarm", json!({"action": "GET"}), ALLOWED),
         (
             "Alarm",
             json!({"action": "ACTIVATE", "alarm": "NOSPACE"}),
             Some(OwnerRequired),
         ),
-        ("AuthStatus", json!({}), None),
+        ("AuthStatus", json!({}), ALLOWED),
         ("Authenticate", json!({}), Some(OpError::AuthNotEnabled)),
     ];
     let administration = "Compact MemberRemove MemberPromote Defragment Hash HashKV Snapshot MoveLeader Downgrade \

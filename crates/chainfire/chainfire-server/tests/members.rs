@@ -234,37 +234,13 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
     appender.wait_for_progress().await;
     let mut admin = Admin::connect(&cluster, 0).await;
 
-    // Add the first member step by step, and check the requests that must be refused at each step.
-    let (id, members) = admin.add_learner(&peer_url(&cluster, 1)).await.unwrap();
-    let added = members.iter().find(|member| member.id == id).unwrap();
-    assert!(added.is_learner);
-    assert!(added.name.is_empty());
-    assert!(added.client_ur_ls.is_empty());
-    assert_eq!(added.peer_ur_ls, [peer_url(&cluster, 1)]);
-    let second_learner = admin.add_learner(&peer_url(&cluster, 2)).await;
-    assert_eq!(
-        error_message(second_learner),
-        "etcdserver: too many learner members in cluster"
-    );
-    let not_ready = "etcdserver: can only promote a learner member which is in sync with leader";
-    assert_eq!(error_message(admin.promote(id).await), not_ready);
+    let id = add_unstarted_learner(&cluster, &mut admin).await;
 
-    // A running learner serves neither writes nor linearizable reads.
     cluster.configure_joining(1, "");
     cluster.members[1].start();
     let root = cluster.client("operator/root");
     let member_client = cluster.client_of(1, "operator/root");
-    eventually("the learner responds", async || {
-        let (_, status) = &member_client.status().await[0];
-        status.as_ref().is_ok_and(|status| status.raft_applied_index > 1)
-    })
-    .await;
-    let is_learner_error =
-        |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
-    let error = member_client.put("x", "y").await.unwrap_err();
-    assert!(is_learner_error(&error), "{error:?}");
-    let error = member_client.get("x").await.unwrap_err();
-    assert!(is_learner_error(&error), "a linearizable read: {error:?}");
+    check_learner_refuses_requests(&member_client).await;
     promote(&cluster, 0, id).await;
     assert_eq!(
         error_message(admin.promote(id).await),
@@ -290,6 +266,39 @@ async fn a_cluster_grows_from_one_to_five_under_load() {
         survivor_client.put("after", "x").await.is_ok()
     })
     .await;
+}
+
+/// Adds member 1 as a learner, and checks the requests that must be refused before it starts. Returns its id.
+async fn add_unstarted_learner(cluster: &Cluster, admin: &mut Admin) -> u64 {
+    let (id, members) = admin.add_learner(&peer_url(cluster, 1)).await.unwrap();
+    let added = members.iter().find(|member| member.id == id).unwrap();
+    assert!(added.is_learner);
+    assert!(added.name.is_empty());
+    assert!(added.client_ur_ls.is_empty());
+    assert_eq!(added.peer_ur_ls, [peer_url(cluster, 1)]);
+    let second_learner = admin.add_learner(&peer_url(cluster, 2)).await;
+    assert_eq!(
+        error_message(second_learner),
+        "etcdserver: too many learner members in cluster"
+    );
+    let not_ready = "etcdserver: can only promote a learner member which is in sync with leader";
+    assert_eq!(error_message(admin.promote(id).await), not_ready);
+    id
+}
+
+/// A running learner serves neither writes nor linearizable reads.
+async fn check_learner_refuses_requests(member_client: &Client) {
+    eventually("the learner responds", async || {
+        let (_, status) = &member_client.status().await[0];
+        status.as_ref().is_ok_and(|status| status.raft_applied_index > 1)
+    })
+    .await;
+    let is_learner_error =
+        |error: &Error| format!("{error:?}").contains("etcdserver: rpc not supported for learner");
+    let error = member_client.put("x", "y").await.unwrap_err();
+    assert!(is_learner_error(&error), "{error:?}");
+    let error = member_client.get("x").await.unwrap_err();
+    assert!(is_learner_error(&error), "a linearizable read: {error:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -341,14 +350,14 @@ async fn member_that_lost_its_disk_exits_and_rejoins_with_a_new_id() {
 
     // Once it is removed, the member can join again with a new id.
     let mut admin = Admin::connect(&cluster, via).await;
-    let old = ids[&cluster.members[lost].name];
+    let old_id = ids[&cluster.members[lost].name];
     eventually("the dead member is removed", async || {
-        admin.remove(old).await.is_ok()
+        admin.remove(old_id).await.is_ok()
     })
     .await;
     std::fs::remove_dir_all(cluster.members[lost].dir.join("data")).unwrap();
-    let new = join_and_promote(&mut cluster, lost, via).await;
-    assert_ne!(new, old);
+    let new_id = join_and_promote(&mut cluster, lost, via).await;
+    assert_ne!(new_id, old_id);
     cluster.ready().await;
     let member_client = cluster.client_of(lost, "operator/root");
     assert_eq!(member_client.get("k").await.unwrap().unwrap().value, "2");
@@ -369,7 +378,20 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     let ids = wait_until_published(&cluster, 0).await;
     let mut admin = Admin::connect(&cluster, 0).await;
 
-    // Invalid requests get etcd's errors.
+    check_invalid_changes(&cluster, &mut admin, &ids).await;
+
+    let token_file = cluster.members[spare].dir.join("token");
+    join_with_token_and_leave(&mut cluster, &mut admin, spare, token, &token_file).await;
+
+    let root = cluster.client("operator/root");
+    move_m1_to_another_port(&mut cluster, &mut admin, &ids).await;
+
+    kill_and_remove_m1(&mut cluster, &mut admin, &root, &ids).await;
+    add_m1_again(&mut cluster, &mut admin, &ids, &token_file).await;
+}
+
+/// Invalid requests get etcd's errors.
+async fn check_invalid_changes(cluster: &Cluster, admin: &mut Admin, ids: &BTreeMap<String, u64>) {
     let invalid_url = "etcdserver: given member URLs are invalid";
     assert_eq!(error_message(admin.add_voter("nonsense").await), invalid_url);
     assert_eq!(
@@ -378,43 +400,54 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     );
     let duplicate_url = "etcdserver: Peer URLs already exists";
     assert_eq!(
-        error_message(admin.add_voter(&peer_url(&cluster, 1)).await),
+        error_message(admin.add_voter(&peer_url(cluster, 1)).await),
         duplicate_url
     );
     assert_eq!(
-        error_message(admin.update(ids["m1"], &peer_url(&cluster, 2)).await),
+        error_message(admin.update(ids["m1"], &peer_url(cluster, 2)).await),
         duplicate_url
     );
+    let unknown_id = 1;
     let not_found = "etcdserver: member not found";
-    assert_eq!(error_message(admin.remove(1).await), not_found);
-    assert_eq!(error_message(admin.promote(1).await), not_found);
-    assert_eq!(error_message(admin.update(1, "https://a:1").await), not_found);
+    assert_eq!(error_message(admin.remove(unknown_id).await), not_found);
+    assert_eq!(error_message(admin.promote(unknown_id).await), not_found);
+    assert_eq!(
+        error_message(admin.update(unknown_id, "https://a:1").await),
+        not_found
+    );
     let not_learner = "etcdserver: can only promote a learner member";
     assert_eq!(error_message(admin.promote(ids["m2"]).await), not_learner);
+}
 
-    // Joining fails without the token, fails with it until the member has been added, and then succeeds.
+/// Joining fails without the token, fails with it until the member has been added, and then succeeds.
+async fn join_with_token_and_leave(
+    cluster: &mut Cluster,
+    admin: &mut Admin,
+    spare: usize,
+    token: &str,
+    token_file: &std::path::Path,
+) {
     cluster.configure_joining(spare, "");
     assert_start_fails(&cluster.members[spare], "join token");
-    let file = cluster.members[spare].dir.join("token");
-    std::fs::write(&file, format!("{token}\n")).unwrap();
-    cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", file.display()));
+    std::fs::write(token_file, format!("{token}\n")).unwrap();
+    cluster.configure_joining(spare, &format!("join_token_file = \"{}\"", token_file.display()));
     assert_start_fails(&cluster.members[spare], "member add m3");
-    let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
+    let (id, _) = admin.add_learner(&peer_url(cluster, spare)).await.unwrap();
     cluster.members[spare].start();
-    promote(&cluster, 0, id).await;
+    promote(cluster, 0, id).await;
     cluster.ready().await;
     admin.remove(id).await.unwrap();
     cluster.members[spare].wait_for_exit().await;
+}
 
-    // A member moves to another port.
-    let root = cluster.client("operator/root");
+async fn move_m1_to_another_port(cluster: &mut Cluster, admin: &mut Admin, ids: &BTreeMap<String, u64>) {
     let old_peer = cluster.members[1].peer.clone();
     cluster.members[1].peer = format!("127.0.0.1:{}", common::free_ports(1)[0]);
-    let members = admin.update(ids["m1"], &peer_url(&cluster, 1)).await.unwrap();
+    let members = admin.update(ids["m1"], &peer_url(cluster, 1)).await.unwrap();
     assert!(
         members
             .iter()
-            .any(|member| member.peer_ur_ls == [peer_url(&cluster, 1)])
+            .any(|member| member.peer_ur_ls == [peer_url(cluster, 1)])
     );
     cluster.members[1].kill();
     let conf = cluster.members[1].dir.join("conf.toml");
@@ -422,8 +455,15 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     std::fs::write(&conf, text.replace(&old_peer, &cluster.members[1].peer)).unwrap();
     cluster.members[1].start();
     cluster.ready().await;
+}
 
-    // While a member is down, changes that would need it for a quorum are refused, but it can be removed.
+/// While a member is down, changes that would need it for a quorum are refused, but it can be removed.
+async fn kill_and_remove_m1(
+    cluster: &mut Cluster,
+    admin: &mut Admin,
+    root: &Client,
+    ids: &BTreeMap<String, u64>,
+) {
     cluster.members[1].kill();
     // Wait until the failure is detected, because an addition would succeed before that.
     sleep(Duration::from_secs(4)).await;
@@ -441,14 +481,22 @@ async fn unsafe_membership_changes_are_refused_and_peer_url_can_change() {
     root.put("k", "2").await.unwrap();
     // The member was down when it was removed, so it learns of its removal from the others.
     assert_start_fails(&cluster.members[1], "was removed from the cluster");
-    // A member can be removed and added again within one term. It gets a new id.
+}
+
+/// A member can be removed and added again within one term. It gets a new id.
+async fn add_m1_again(
+    cluster: &mut Cluster,
+    admin: &mut Admin,
+    ids: &BTreeMap<String, u64>,
+    token_file: &std::path::Path,
+) {
     std::fs::remove_dir_all(cluster.members[1].dir.join("data")).unwrap();
-    cluster.configure_joining(1, &format!("join_token_file = \"{}\"", file.display()));
-    let (id, _) = admin.add_voter(&peer_url(&cluster, 1)).await.unwrap();
+    cluster.configure_joining(1, &format!("join_token_file = \"{}\"", token_file.display()));
+    let (id, _) = admin.add_voter(&peer_url(cluster, 1)).await.unwrap();
     cluster.members[1].start();
     cluster.ready().await;
     assert_ne!(id, ids["m1"]);
-    assert_eq!(wait_until_published(&cluster, 0).await["m1"], id);
+    assert_eq!(wait_until_published(cluster, 0).await["m1"], id);
 }
 
 /// A member that was down during a membership change must follow a leader that is missing from its own
@@ -576,19 +624,7 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     let spare = cluster.add_spare();
     wait_until_published(&cluster, 0).await;
     let root = cluster.client_of(0, "operator/root").with_deadline(WAIT_TIMEOUT);
-    // Use pseudo-random data, because the storage engine compresses values.
-    let mut random = 1_u64;
-    let value: String = (0..16 << 10)
-        .map(|_| {
-            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            char::from(b'!' + u8::try_from(random >> 58).unwrap())
-        })
-        .collect();
-    // Each transaction writes 64 values of 16 KiB, which is 1 MiB.
-    for n in 0..mib {
-        let puts = (0..64).map(|m| Op::put(format!("big/{n:05}/{m:02}"), format!("{n} {value}")));
-        root.txn(Txn::new().then(puts)).await.unwrap();
-    }
+    write_large_values(&root, mib).await;
     let mut admin = Admin::connect(&cluster, 0).await;
     let (id, _) = admin.add_learner(&peer_url(&cluster, spare)).await.unwrap();
     cluster.configure_joining(spare, "");
@@ -625,6 +661,22 @@ async fn large_snapshot_transfer_survives_restarts_with_bounded_memory() {
     // The limit allows for caches, memtables and the transfer window, but not for buffering the whole
     // snapshot.
     assert!(peak < 125, "{peak} MiB");
+}
+
+/// Writes `mib` MiB under `big/`. The data is pseudo-random, because the storage engine compresses values.
+async fn write_large_values(root: &Client, mib: u64) {
+    let mut random = 1_u64;
+    let value: String = (0..16 << 10)
+        .map(|_| {
+            random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            char::from(b'!' + u8::try_from(random >> 58).unwrap())
+        })
+        .collect();
+    // Each transaction writes 64 values of 16 KiB, which is 1 MiB.
+    for n in 0..mib {
+        let puts = (0..64).map(|m| Op::put(format!("big/{n:05}/{m:02}"), format!("{n} {value}")));
+        root.txn(Txn::new().then(puts)).await.unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -186,6 +186,14 @@ async fn cluster_id(cluster: &Cluster) -> u64 {
     reply.header.unwrap().cluster_id
 }
 
+/// What clients know of the cluster from before the restore.
+struct OldCluster {
+    id: u64,
+    lease_id: i64,
+    /// The revision of the key `after`. It is later than every backup, so the restore loses this write.
+    newest_revision: i64,
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
     let mut cluster = Cluster::start(3).await;
@@ -204,75 +212,86 @@ async fn backups_under_load_are_consistent_and_restore_one_or_three_members() {
         });
     }
 
-    // Take two backups from each member while the transfers run.
     let dir = tempfile::tempdir().unwrap();
+    let backups = back_up_each_member_twice(&cluster, dir.path()).await;
+    stop.store(true, Ordering::Relaxed);
+    let (first_file, first_info) = &backups[0];
+    let (last_file, last_info) = backups.last().unwrap();
+    assert!(
+        last_info.revision > first_info.revision,
+        "writes were committed between the backups"
+    );
+    let old = OldCluster {
+        id: cluster_id(&cluster).await,
+        lease_id: lease.id(),
+        newest_revision: root.put("after", "x").await.unwrap().revision,
+    };
+    kill_all(&mut cluster);
+
+    for (file, info) in [(first_file, first_info), (last_file, last_info)] {
+        restore_and_check(&mut cluster, file, info, &old).await;
+    }
+    assert_restore_is_idempotent(&cluster, last_file).await;
+    assert_restores_a_single_member(last_file).await;
+}
+
+/// Pauses before each backup, so that transfers are committed in between.
+async fn back_up_each_member_twice(cluster: &Cluster, dir: &Path) -> Vec<(PathBuf, BackupInfo)> {
     let mut backups = Vec::new();
     for n in 0..6 {
         sleep(Duration::from_millis(150)).await;
-        let file = dir.path().join(format!("{n}.backup"));
+        let file = dir.join(format!("{n}.backup"));
         let info = backup(&cluster.client_of(n % 3, "operator/root"), &file).await;
         // The accounts and the leased key.
         assert_eq!(info.keys, ACCOUNTS as u64 + 1);
         assert_eq!(info.leases, 1);
         backups.push((file, info));
     }
-    stop.store(true, Ordering::Relaxed);
-    let (_, first_info) = &backups[0];
-    let (last_file, last_info) = backups.last().unwrap();
-    assert!(
-        last_info.revision > first_info.revision,
-        "writes were committed between the backups"
-    );
-    let id_before = cluster_id(&cluster).await;
-    // The newest revision that a client has seen. It is later than every backup, so the restore loses this
-    // write.
-    let newest = root.put("after", "x").await.unwrap().revision;
-    kill_all(&mut cluster);
+    backups
+}
 
-    // Restore the first and the last backup.
-    for (round, (file, info)) in backups.iter().enumerate().step_by(5) {
-        for n in 0..3 {
-            let _ = std::fs::remove_dir_all(data_dir(&cluster, n));
-        }
-        let all_configs = configs(&cluster);
-        let backup_file = file.clone();
-        let restored = run_blocking(move || {
-            // Restore each member separately, as an operator would on three hosts.
-            let mut last = None;
-            for member_config in all_configs {
-                last = Some(offline::restore(&backup_file, &[member_config], &RESTORE_OPTIONS).unwrap());
-            }
-            last.unwrap()
-        })
-        .await;
-        assert_eq!(restored.revision, info.revision + i64::from(DEFAULT_BUMP));
-        start_all(&mut cluster);
-        cluster.ready().await;
-        let root = cluster.client("operator/root");
-        assert_eq!(
-            total_balance(&root).await,
-            INITIAL_BALANCE * ACCOUNTS as i64,
-            "backup {round}"
-        );
-        assert!(root.get("after").await.unwrap().is_none());
-
-        let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
-        assert!(
-            (500..=600).contains(&lease_status.ttl) && lease_status.granted_ttl == 600,
-            "{lease_status:?}"
-        );
-        for old_revision in [2, info.revision, newest, newest + 1000] {
-            assert_compacted_for_old_watchers(&cluster, old_revision).await;
-        }
-        assert!(root.put("new", "x").await.unwrap().revision > info.revision + i64::from(DEFAULT_BUMP));
-        wait_for_equal_state_hashes(&cluster).await;
-        let id = cluster_id(&cluster).await;
-        assert!(id != id_before);
-        assert!(id == restored.cluster_id);
-        kill_all(&mut cluster);
+/// Wipes the stopped members, restores them from `file`, checks the new cluster and stops it again.
+async fn restore_and_check(cluster: &mut Cluster, file: &Path, info: &BackupInfo, old: &OldCluster) {
+    for n in 0..3 {
+        let _ = std::fs::remove_dir_all(data_dir(cluster, n));
     }
-    assert_restore_is_idempotent(&cluster, last_file).await;
-    assert_restores_a_single_member(last_file).await;
+    let all_configs = configs(cluster);
+    let backup_file = file.to_owned();
+    let restored = run_blocking(move || {
+        // Restore each member separately, as an operator would on three hosts.
+        let mut last = None;
+        for member_config in all_configs {
+            last = Some(offline::restore(&backup_file, &[member_config], &RESTORE_OPTIONS).unwrap());
+        }
+        last.unwrap()
+    })
+    .await;
+    assert_eq!(restored.revision, info.revision + i64::from(DEFAULT_BUMP));
+    start_all(cluster);
+    cluster.ready().await;
+    let root = cluster.client("operator/root");
+    assert_eq!(
+        total_balance(&root).await,
+        INITIAL_BALANCE * ACCOUNTS as i64,
+        "{}",
+        file.display()
+    );
+    assert!(root.get("after").await.unwrap().is_none());
+
+    let lease_status = root.lease_time_to_live(old.lease_id).await.unwrap();
+    assert!(
+        (500..=600).contains(&lease_status.ttl) && lease_status.granted_ttl == 600,
+        "{lease_status:?}"
+    );
+    for old_revision in [2, info.revision, old.newest_revision, old.newest_revision + 1000] {
+        assert_compacted_for_old_watchers(cluster, old_revision).await;
+    }
+    assert!(root.put("new", "x").await.unwrap().revision > info.revision + i64::from(DEFAULT_BUMP));
+    wait_for_equal_state_hashes(cluster).await;
+    let id = cluster_id(cluster).await;
+    assert!(id != old.id);
+    assert!(id == restored.cluster_id);
+    kill_all(cluster);
 }
 
 async fn assert_restores_a_single_member(file: &Path) {
@@ -419,17 +438,21 @@ async fn recovery_after_losing_two_of_three_disks_keeps_acknowledged_writes() {
     wait_for_equal_state_hashes(&cluster).await;
     assert_ne!(cluster_id(&cluster).await, id_before);
 
-    // A recovered cluster can be recovered again. This time a single member continues alone.
-    kill_all(&mut cluster);
-    let single_config = vec![config(&cluster, wiped)];
+    check_second_recovery(&mut cluster, wiped, stored.len()).await;
+}
+
+/// A recovered cluster can be recovered again. This time a single member continues alone.
+async fn check_second_recovery(cluster: &mut Cluster, survivor: usize, key_count: usize) {
+    kill_all(cluster);
+    let single_config = vec![config(cluster, survivor)];
     let recovered =
         run_blocking(move || offline::recover(&single_config, &recover_options("life3")).unwrap()).await;
     assert_eq!(recovered.members.len(), 1);
     assert_eq!(recovered.missing.len(), 2);
-    cluster.members[wiped].start();
+    cluster.members[survivor].start();
     cluster.ready().await;
-    let single = cluster.client_of(wiped, "operator/root");
-    assert_eq!(single.list("load/").await.unwrap().kvs.len(), stored.len());
+    let single = cluster.client_of(survivor, "operator/root");
+    assert_eq!(single.list("load/").await.unwrap().kvs.len(), key_count);
     assert_eq!(single.member_list().await.unwrap().len(), 1);
 }
 
@@ -594,17 +617,7 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
         let mut child = start();
         let deadline = std::time::Instant::now() + kill_after;
         kill_after = kill_after * 5 / 4;
-        let status = loop {
-            if let Some(status) = child.try_wait().unwrap() {
-                break Some(status);
-            }
-            if std::time::Instant::now() >= deadline {
-                child.kill().unwrap();
-                child.wait().unwrap();
-                break None;
-            }
-            sleep(Duration::from_millis(1)).await;
-        };
+        let status = wait_or_kill(&mut child, deadline).await;
         if let Some(status) = status {
             assert!(status.success(), "attempt {attempt}: {status}");
             break;
@@ -624,6 +637,24 @@ async fn a_recovery_killed_at_any_moment_is_completed_by_the_next() {
     cluster.ready().await;
     assert_eq!(cluster.plain().list("k/").await.unwrap().kvs.len(), 200);
     wait_for_equal_state_hashes(&cluster).await;
+}
+
+/// Returns the exit status, or `None` if the child had to be killed at `deadline`.
+async fn wait_or_kill(
+    child: &mut std::process::Child,
+    deadline: std::time::Instant,
+) -> Option<std::process::ExitStatus> {
+    loop {
+        if let Some(status) = child.try_wait().unwrap() {
+            break Some(status);
+        }
+        if std::time::Instant::now() >= deadline {
+            child.kill().unwrap();
+            child.wait().unwrap();
+            break None;
+        }
+        sleep(Duration::from_millis(1)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

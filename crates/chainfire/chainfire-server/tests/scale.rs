@@ -97,7 +97,11 @@ async fn put(kv: &mut KvClient<Channel>, key: String, value: Bytes) -> i64 {
     kv.put(put).await.unwrap().into_inner().header.unwrap().revision
 }
 
-/// An empty `range_end` watches one key, and a `start_revision` of 0 starts now.
+// Start revisions of a watch.
+const FROM_NOW: i64 = 0;
+const FIRST_WRITE_REVISION: i64 = 2;
+
+/// An empty `range_end` watches one key.
 fn create_watch_request(id: i64, key: &str, range_end: &str, start_revision: i64) -> WatchRequest {
     WatchRequest {
         request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest {
@@ -221,68 +225,11 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     let (mut idle_latencies, _) = timed_puts(&mut kv, puts, start, |n| format!("quiet/{n}")).await;
     let baseline_kib = resident_kib(pid);
 
-    // Create the healthy watchers: one for each key, and one for the whole prefix.
-    let received = Arc::new(ReceivedEvents::default());
-    let mut channels = Vec::new();
-    for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
-        let stream = first / WATCHERS_PER_STREAM;
-        if stream.is_multiple_of(STREAMS_PER_CONNECTION) {
-            channels.push(connect(&address));
-        }
-        let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
-        // Watcher N + 1 watches the key `w/N`, because id 0 would let the server choose.
-        let creates =
-            ids.map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", 0));
-        let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
-        let received = received.clone();
-        tasks.spawn("watcher", Kind::Background, async move {
-            record_events(watching, received, start).await;
-            Ok(())
-        });
-    }
-    let prefix_stream = open_watch_stream(
-        &connect(&address),
-        vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", 0)],
-    )
-    .await;
-    let received_clone = received.clone();
-    tasks.spawn("watcher of everything", Kind::Background, async move {
-        record_events(prefix_stream, received_clone, start).await;
-        Ok(())
-    });
-    // Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
-    let mut stuck_streams = Vec::new();
-    for _ in 0..stuck {
-        let creates = (1..=10)
-            .map(|id| create_watch_request(id, "w/", "w0", 0))
-            .collect();
-        stuck_streams.push(open_watch_stream(&connect(&address), creates).await);
-    }
+    let (received, _channels) = start_healthy_watchers(&tasks, &address, watchers, start).await;
+    let mut stuck_streams = open_stuck_streams(&address, stuck).await;
     let with_watchers_kib = resident_kib(pid);
 
-    // The lagging watcher starts at the first revision.
-    let (_requests, mut lagging) = open_watch_stream(
-        &connect(&address),
-        vec![create_watch_request(1, "load/", "load0", 2)],
-    )
-    .await;
-    let lag_started = Instant::now();
-    let caught_up = Arc::new(AtomicUsize::new(0));
-    let seen = caught_up.clone();
-    tasks.spawn("lagging watcher", Kind::Background, async move {
-        let mut next = 2;
-        while let Ok(Some(reply)) = lagging.message().await {
-            for event in reply.events {
-                assert_eq!(event.kv.unwrap().mod_revision, next, "a gap, or out of order");
-                next += 1;
-                seen.fetch_add(1, Ordering::SeqCst);
-            }
-            if seen.load(Ordering::SeqCst) == backlog {
-                println!("caught up {backlog} revisions in {:.1?}", lag_started.elapsed());
-            }
-        }
-        Ok(())
-    });
+    let (_requests, caught_up) = start_lagging_watcher(&tasks, &address, backlog).await;
 
     // Write to the watched keys while the lagging watcher catches up.
     let puts_during_catch_up = AtomicUsize::new(0);
@@ -302,13 +249,7 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     .await;
     let final_kib = resident_kib(pid);
 
-    // Each watcher must receive every matching event exactly once, in order.
-    let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
-    for (key, revision) in &written {
-        let id: i64 = key["w/".len()..].parse::<i64>().unwrap() + 1;
-        expected.entry(id).or_default().push(*revision);
-        expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
-    }
+    let expected = expected_revisions_by_watcher(&written);
     assert_eq!(*received.revisions.lock().unwrap(), expected);
     wait::until_async("all watchers catch up", WAIT_TIMEOUT * 10, async || {
         let received_count = caught_up.load(Ordering::SeqCst);
@@ -318,24 +259,12 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
     })
     .await;
 
-    // Print the measurements, and check the memory budget.
-    println!(
-        "put without watchers: {}",
-        format_percentiles(&mut idle_latencies)
-    );
-    let puts_during_catch_up = puts_during_catch_up.into_inner();
-    println!(
-        "put beside {watchers} watchers while one catches up: {}, after it: {}",
-        format_percentiles(&mut loaded_latencies[..puts_during_catch_up].to_vec()),
-        format_percentiles(&mut loaded_latencies[puts_during_catch_up..].to_vec())
-    );
-    println!(
-        "put beside {watchers} watchers: {}",
-        format_percentiles(&mut loaded_latencies)
-    );
-    println!(
-        "event: {}",
-        format_percentiles(&mut received.latencies.lock().unwrap())
+    print_watch_latencies(
+        watchers,
+        &mut idle_latencies,
+        &mut loaded_latencies,
+        puts_during_catch_up.into_inner(),
+        &received,
     );
     // The two extra streams are those of the prefix watcher and the lagging watcher.
     let streams = watchers.div_ceil(WATCHERS_PER_STREAM) + 2;
@@ -350,7 +279,135 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
         "{final_kib} KiB, {baseline_kib} before"
     );
 
-    // When a stuck client finally reads, it must receive every event.
+    check_stuck_client_catches_up(&mut stuck_streams, puts, &expected).await;
+    drop(stuck_streams);
+    drop(cluster);
+    tasks.stop("end of test");
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
+}
+
+/// Starts one watcher for each key, and one for the whole prefix. Returns their events and connections.
+async fn start_healthy_watchers(
+    tasks: &Tasks,
+    address: &str,
+    watchers: usize,
+    start: Instant,
+) -> (Arc<ReceivedEvents>, Vec<Channel>) {
+    let received = Arc::new(ReceivedEvents::default());
+    let mut channels = Vec::new();
+    for first in (0..watchers).step_by(WATCHERS_PER_STREAM) {
+        let stream = first / WATCHERS_PER_STREAM;
+        if stream.is_multiple_of(STREAMS_PER_CONNECTION) {
+            channels.push(connect(address));
+        }
+        let ids = first..watchers.min(first + WATCHERS_PER_STREAM);
+        // Watcher N + 1 watches the key `w/N`, because id 0 would let the server choose.
+        let creates = ids
+            .map(|id| create_watch_request(i64::try_from(id + 1).unwrap(), &format!("w/{id}"), "", FROM_NOW));
+        let watching = open_watch_stream(channels.last().unwrap(), creates.collect()).await;
+        let received = received.clone();
+        tasks.spawn("watcher", Kind::Background, async move {
+            record_events(watching, received, start).await;
+            Ok(())
+        });
+    }
+    let prefix_stream = open_watch_stream(
+        &connect(address),
+        vec![create_watch_request(PREFIX_WATCH_ID, "w/", "w0", FROM_NOW)],
+    )
+    .await;
+    let received_clone = received.clone();
+    tasks.spawn("watcher of everything", Kind::Background, async move {
+        record_events(prefix_stream, received_clone, start).await;
+        Ok(())
+    });
+    (received, channels)
+}
+
+/// Stuck clients never read. Each has its own connection, and each of its watchers matches every event.
+async fn open_stuck_streams(address: &str, stuck: usize) -> Vec<WatchStream> {
+    let mut stuck_streams = Vec::new();
+    for _ in 0..stuck {
+        let creates = (1..=10)
+            .map(|id| create_watch_request(id, "w/", "w0", FROM_NOW))
+            .collect();
+        stuck_streams.push(open_watch_stream(&connect(address), creates).await);
+    }
+    stuck_streams
+}
+
+/// Watches the whole history. Returns the sender that keeps the stream open, and the count of received events.
+async fn start_lagging_watcher(
+    tasks: &Tasks,
+    address: &str,
+    backlog: usize,
+) -> (mpsc::Sender<WatchRequest>, Arc<AtomicUsize>) {
+    let (requests, mut lagging) = open_watch_stream(
+        &connect(address),
+        vec![create_watch_request(1, "load/", "load0", FIRST_WRITE_REVISION)],
+    )
+    .await;
+    let lag_started = Instant::now();
+    let caught_up = Arc::new(AtomicUsize::new(0));
+    let seen = caught_up.clone();
+    tasks.spawn("lagging watcher", Kind::Background, async move {
+        let mut next = FIRST_WRITE_REVISION;
+        while let Ok(Some(reply)) = lagging.message().await {
+            for event in reply.events {
+                assert_eq!(event.kv.unwrap().mod_revision, next, "a gap, or out of order");
+                next += 1;
+                seen.fetch_add(1, Ordering::SeqCst);
+            }
+            if seen.load(Ordering::SeqCst) == backlog {
+                println!("caught up {backlog} revisions in {:.1?}", lag_started.elapsed());
+            }
+        }
+        Ok(())
+    });
+    (requests, caught_up)
+}
+
+/// Each watcher must receive every matching event exactly once, in order.
+fn expected_revisions_by_watcher(written: &[(String, i64)]) -> BTreeMap<i64, Vec<i64>> {
+    let mut expected: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
+    for (key, revision) in written {
+        let id: i64 = key["w/".len()..].parse::<i64>().unwrap() + 1;
+        expected.entry(id).or_default().push(*revision);
+        expected.entry(PREFIX_WATCH_ID).or_default().push(*revision);
+    }
+    expected
+}
+
+/// The first `puts_during_catch_up` of the loaded latencies were measured while a watcher lagged.
+fn print_watch_latencies(
+    watchers: usize,
+    idle_latencies: &mut [Duration],
+    loaded_latencies: &mut [Duration],
+    puts_during_catch_up: usize,
+    received: &ReceivedEvents,
+) {
+    println!("put without watchers: {}", format_percentiles(idle_latencies));
+    println!(
+        "put beside {watchers} watchers while one catches up: {}, after it: {}",
+        format_percentiles(&mut loaded_latencies[..puts_during_catch_up].to_vec()),
+        format_percentiles(&mut loaded_latencies[puts_during_catch_up..].to_vec())
+    );
+    println!(
+        "put beside {watchers} watchers: {}",
+        format_percentiles(loaded_latencies)
+    );
+    println!(
+        "event: {}",
+        format_percentiles(&mut received.latencies.lock().unwrap())
+    );
+}
+
+/// When a stuck client finally reads, it must receive every event.
+async fn check_stuck_client_catches_up(
+    stuck_streams: &mut [WatchStream],
+    puts: usize,
+    expected: &BTreeMap<i64, Vec<i64>>,
+) {
     let (_requests, replies) = stuck_streams.first_mut().unwrap();
     let mut delivered: BTreeMap<i64, Vec<i64>> = BTreeMap::new();
     // Each of the stream's ten watchers gets every put.
@@ -371,10 +428,6 @@ async fn stuck_and_lagging_watchers_do_not_block_others_and_use_bounded_memory()
             .values()
             .all(|revisions| *revisions == expected[&PREFIX_WATCH_ID])
     );
-    drop(stuck_streams);
-    drop(cluster);
-    tasks.stop("end of test");
-    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }
 
 /// Shared bookkeeping for the leases that the test keeps alive.
@@ -530,19 +583,25 @@ async fn live_lease_ids(address: &str) -> Option<BTreeSet<i64>> {
     Some(listing.leases.into_iter().map(|lease| lease.id).collect())
 }
 
+struct ExpiryMeasurements {
+    put_latencies: Vec<Duration>,
+    failed_puts: usize,
+    /// The time from the last grant until no abandoned lease was left.
+    all_expired_after: Duration,
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn leases_survive_leader_changes_and_expire_without_renewal() {
     let renewed_count = size_for_level(120, 50_000);
     let abandoned = size_for_level(500, 50_000);
-    let ttl_s = size_for_level(6, 60);
-    let ttl = Duration::from_secs(ttl_s as u64);
+    let ttl_s = i64::try_from(size_for_level(6, 60)).unwrap();
+    let ttl = Duration::from_secs(ttl_s.unsigned_abs());
     let mut cluster = Cluster::start(3).await;
     let endpoints = cluster.endpoints();
     let tasks = Tasks::new();
     let mut idle_latencies = paced_puts(&cluster).await;
 
     let granting = Instant::now();
-    let ttl_i64 = i64::try_from(ttl_s).unwrap();
     let tracker = Arc::new(RenewalTracker {
         ttl,
         renewed: Mutex::new(vec![granting; renewed_count]),
@@ -550,31 +609,7 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
         missed: Mutex::default(),
         renewals: AtomicUsize::new(0),
     });
-    // Grant the leases in batches, and start renewing each batch as soon as it is granted.
-    let renewer_count = 12;
-    for renewer in 0..renewer_count {
-        let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
-        let before = Instant::now();
-        grant(
-            &endpoints[0],
-            indices.iter().map(|index| renewed_lease_id(*index)),
-            ttl_i64,
-        )
-        .await;
-        indices
-            .iter()
-            .for_each(|index| tracker.renewed.lock().unwrap()[*index] = before);
-        let stop = tasks.clone();
-        let endpoints = endpoints.clone();
-        let tracker = tracker.clone();
-        tasks.spawn("lease renewer", Kind::Background, async move {
-            tokio::select! {
-                () = stop.stopping() => {}
-                () = renew_leases(endpoints, renewer, indices, tracker) => {}
-            }
-            Ok(())
-        });
-    }
+    grant_and_keep_renewing(&tasks, &endpoints, &tracker, renewed_count, ttl_s).await;
     println!("{renewed_count} leases granted in {:.1?}", granting.elapsed());
 
     print_renewal_cpu_cost(&cluster, &tracker).await;
@@ -584,7 +619,7 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     grant(
         &endpoints[0],
         (1..=abandoned).map(|id| i64::try_from(id).unwrap()),
-        ttl_i64,
+        ttl_s,
     )
     .await;
     let all_granted = Instant::now();
@@ -597,37 +632,9 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     println!("leader {leader} is paused for {:?}", ttl * 2);
     cluster.members[leader].signal(Signal::SIGSTOP);
 
-    // Measure puts through another member, until the pause is over and the abandoned leases are gone.
     let other = endpoints[(leader + 1) % 3].clone();
-    let paused = Instant::now();
-    let mut all_expired_after = None;
-    let mut last_listed = paused;
-    let mut latencies_during_expiry = Vec::new();
-    let mut failed = 0;
     let mut other_kv = KvClient::new(connect(&other));
-    while paused.elapsed() < ttl * 2 || all_expired_after.is_none() {
-        if all_expired_after.is_none() && last_listed.elapsed() > ttl / 60 {
-            // List the leases only after the last abandoned one has expired, because listing is itself
-            // expensive.
-            if has_expired(&other, i64::try_from(abandoned).unwrap()).await
-                && live_lease_ids(&other)
-                    .await
-                    .is_some_and(|live_ids| live_ids.iter().all(|id| *id >= renewed_lease_id(0)))
-            {
-                all_expired_after = Some(all_granted.elapsed());
-            }
-            last_listed = Instant::now();
-        }
-        match paced_put(&mut other_kv).await {
-            Some(latency) => latencies_during_expiry.push(latency),
-            None => failed += 1,
-        }
-        // With two leader changes, allow twice the TTL, plus time for the elections and for a busy host.
-        assert!(
-            all_granted.elapsed() < ttl * 2 + WAIT_TIMEOUT * 2,
-            "abandoned leases did not expire"
-        );
-    }
+    let mut expiry = measure_expiry(&other, &mut other_kv, abandoned, ttl, all_granted).await;
     cluster.members[leader].signal(Signal::SIGCONT);
     sleep(ttl / 2).await;
     cluster.ready().await;
@@ -638,15 +645,100 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
         format_percentiles(&mut loaded_latencies)
     );
     println!(
-        "put from the pause of the leader on, elections and expiry included: {}; {failed} failed",
-        format_percentiles(&mut latencies_during_expiry)
+        "put from the pause of the leader on, elections and expiry included: {}; {} failed",
+        format_percentiles(&mut expiry.put_latencies),
+        expiry.failed_puts
     );
     println!(
         "{abandoned} abandoned leases of {ttl:?} gone {:.1?} after the last grant, with two changes of leader; load \
          average {}",
-        all_expired_after.unwrap(),
+        expiry.all_expired_after,
         load_average()
     );
+    check_renewed_leases_survived(&cluster, &endpoints, &tracker).await;
+    tasks.stop("end of test");
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
+}
+
+/// Grants the leases in batches, and starts renewing each batch as soon as it is granted.
+async fn grant_and_keep_renewing(
+    tasks: &Tasks,
+    endpoints: &[String],
+    tracker: &Arc<RenewalTracker>,
+    renewed_count: usize,
+    ttl_s: i64,
+) {
+    let renewer_count = 12;
+    for renewer in 0..renewer_count {
+        let indices: Vec<usize> = (renewer..renewed_count).step_by(renewer_count).collect();
+        let before = Instant::now();
+        grant(
+            &endpoints[0],
+            indices.iter().map(|index| renewed_lease_id(*index)),
+            ttl_s,
+        )
+        .await;
+        indices
+            .iter()
+            .for_each(|index| tracker.renewed.lock().unwrap()[*index] = before);
+        let stop = tasks.clone();
+        let endpoints = endpoints.to_vec();
+        let tracker = tracker.clone();
+        tasks.spawn("lease renewer", Kind::Background, async move {
+            tokio::select! {
+                () = stop.stopping() => {}
+                () = renew_leases(endpoints, renewer, indices, tracker) => {}
+            }
+            Ok(())
+        });
+    }
+}
+
+/// Measures puts through the running member `other`, until twice the TTL has passed and the abandoned leases
+/// are gone.
+async fn measure_expiry(
+    other: &str,
+    other_kv: &mut KvClient<Channel>,
+    abandoned: usize,
+    ttl: Duration,
+    all_granted: Instant,
+) -> ExpiryMeasurements {
+    let paused = Instant::now();
+    let mut all_expired_after = None;
+    let mut last_listed = paused;
+    let mut latencies_during_expiry = Vec::new();
+    let mut failed = 0;
+    while paused.elapsed() < ttl * 2 || all_expired_after.is_none() {
+        if all_expired_after.is_none() && last_listed.elapsed() > ttl / 60 {
+            // List the leases only after the last abandoned one has expired, because listing is itself
+            // expensive.
+            if has_expired(other, i64::try_from(abandoned).unwrap()).await
+                && live_lease_ids(other)
+                    .await
+                    .is_some_and(|live_ids| live_ids.iter().all(|id| *id >= renewed_lease_id(0)))
+            {
+                all_expired_after = Some(all_granted.elapsed());
+            }
+            last_listed = Instant::now();
+        }
+        match paced_put(other_kv).await {
+            Some(latency) => latencies_during_expiry.push(latency),
+            None => failed += 1,
+        }
+        // With two leader changes, allow twice the TTL, plus time for the elections and for a busy host.
+        assert!(
+            all_granted.elapsed() < ttl * 2 + WAIT_TIMEOUT * 2,
+            "abandoned leases did not expire"
+        );
+    }
+    ExpiryMeasurements {
+        put_latencies: latencies_during_expiry,
+        failed_puts: failed,
+        all_expired_after: all_expired_after.unwrap(),
+    }
+}
+
+async fn check_renewed_leases_survived(cluster: &Cluster, endpoints: &[String], tracker: &RenewalTracker) {
     assert!(
         tracker.renewals.load(Ordering::Relaxed) > 0,
         "no lease was renewed"
@@ -656,18 +748,16 @@ async fn leases_survive_leader_changes_and_expire_without_renewal() {
     // Every lease that was renewed in time must still exist, on every member.
     let missed = tracker.missed.lock().unwrap().clone();
     println!("{} leases were renewed too late by this test", missed.len());
-    for address in &endpoints {
+    for address in endpoints {
         let live_ids = live_lease_ids(address).await.unwrap();
         assert!(!live_ids.is_empty(), "no lease was kept alive");
         let renewed = tracker.renewed.lock().unwrap().clone();
         for (index, renewed) in renewed.iter().enumerate() {
             let alive = live_ids.contains(&renewed_lease_id(index));
             assert!(
-                alive || renewed.elapsed() > ttl || missed.contains(&index),
+                alive || renewed.elapsed() > tracker.ttl || missed.contains(&index),
                 "{index} is gone"
             );
         }
     }
-    tasks.stop("end of test");
-    assert!(tasks.finished(WAIT_TIMEOUT).await);
 }

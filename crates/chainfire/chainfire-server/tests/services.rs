@@ -85,7 +85,7 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
 
     // A waiter that cancels its call must not leave its key behind.
     let waiting = timeout(Duration::from_millis(500), locks.lock(request(second))).await;
-    assert!(waiting.is_err(), "two leases hold the lock");
+    assert!(waiting.is_err(), "the second lease must wait for the lock");
     eventually("the candidate is withdrawn", async || {
         count_keys(&channel, "mutex/").await == 1
     })
@@ -113,10 +113,15 @@ async fn locks_are_granted_in_order_and_cancelled_waiters_are_removed() {
     assert!(token > before, "the fencing token grows: {before}, {token}");
     assert!(token >= revision(released.into_inner().header));
 
-    let unknown_lease = locks.lock(request(12345)).await.unwrap_err();
+    let unknown_lease_id = 12345;
+    let unknown_lease = locks.lock(request(unknown_lease_id)).await.unwrap_err();
     assert_eq!(unknown_lease.code(), Code::Unknown);
     assert_eq!(unknown_lease.message(), "etcdserver: requested lease not found");
-    // With lease 0, the server creates a lease.
+    check_lock_without_a_lease(&mut locks).await;
+}
+
+/// With lease 0, the server creates a lease.
+async fn check_lock_without_a_lease(locks: &mut LockClient<Channel>) {
     let session = LockRequest {
         name: "session".into(),
         lease: 0,
@@ -157,7 +162,22 @@ async fn locks_and_gateway_use_the_callers_permissions() {
     assert_eq!(status, 403, "{body}");
 }
 
-async fn leader(elections: &mut ElectionClient<Channel>) -> Result<Bytes, Status> {
+fn campaign(lease: i64, value: &'static str) -> epb::CampaignRequest {
+    epb::CampaignRequest {
+        name: "e".into(),
+        lease,
+        value: value.into(),
+    }
+}
+
+fn proclaim(leader: &epb::LeaderKey, value: &'static str) -> epb::ProclaimRequest {
+    epb::ProclaimRequest {
+        leader: Some(leader.clone()),
+        value: value.into(),
+    }
+}
+
+async fn leader_value(elections: &mut ElectionClient<Channel>) -> Result<Bytes, Status> {
     let request = epb::LeaderRequest { name: "e".into() };
     let reply = elections.leader(request).await?.into_inner();
     Ok(reply.kv.unwrap().value)
@@ -168,14 +188,10 @@ async fn an_election_has_one_leader_after_another() {
     let cluster = Cluster::start(3).await;
     let channel = channel(&cluster.members[1].client);
     let mut elections = ElectionClient::new(channel.clone());
-    let no_leader = leader(&mut elections).await.unwrap_err();
+    let no_leader = leader_value(&mut elections).await.unwrap_err();
     assert_eq!(no_leader.code(), Code::Unknown);
     assert_eq!(no_leader.message(), "election: no leader");
-    let campaign = |lease, value: &'static str| epb::CampaignRequest {
-        name: "e".into(),
-        lease,
-        value: value.into(),
-    };
+
     let first_lease = grant_lease(&channel).await;
     let second_lease = grant_lease(&channel).await;
     let observe = epb::LeaderRequest { name: "e".into() };
@@ -193,27 +209,39 @@ async fn an_election_has_one_leader_after_another() {
     let (mut observed, won) = timeout(WAIT_TIMEOUT, async { tokio::join!(observed, won) })
         .await
         .unwrap();
-    let mut next = async || {
+    let mut next_observed_value = async || {
         let reply = timeout(WAIT_TIMEOUT, observed.message())
             .await
             .expect("a leader")
             .unwrap();
         reply.unwrap().kv.unwrap().value
     };
-    assert_eq!(next().await, "1");
+    assert_eq!(next_observed_value().await, "1");
     let leader_key = won.leader.unwrap();
     assert_eq!(leader_key.rev, won.header.unwrap().revision);
     // A second campaign by the current leader proclaims the new value.
     elections.campaign(campaign(first_lease, "1b")).await.unwrap();
-    assert_eq!(next().await, "1b");
-    let proclaim = |leader: &epb::LeaderKey, value: &'static str| epb::ProclaimRequest {
-        leader: Some(leader.clone()),
-        value: value.into(),
-    };
+    assert_eq!(next_observed_value().await, "1b");
     elections.proclaim(proclaim(&leader_key, "1c")).await.unwrap();
-    assert_eq!(next().await, "1c");
+    assert_eq!(next_observed_value().await, "1c");
 
-    // When the leader resigns, the waiting candidate takes over.
+    let successor = resign_while_a_candidate_waits(&elections, &channel, &leader_key, second_lease).await;
+    assert_eq!(next_observed_value().await, "2");
+    assert!(
+        successor.leader.unwrap().rev > leader_key.rev,
+        "the fencing token grows"
+    );
+    assert_eq!(leader_value(&mut elections).await.unwrap(), "2");
+    check_stale_and_missing_leader_keys(&mut elections, &leader_key).await;
+}
+
+/// Returns the response to the candidate, which campaigns with `second_lease` and the value `2`.
+async fn resign_while_a_candidate_waits(
+    elections: &ElectionClient<Channel>,
+    channel: &Channel,
+    leader_key: &epb::LeaderKey,
+    second_lease: i64,
+) -> epb::CampaignResponse {
     let mut second = elections.clone();
     let waiting = async {
         second
@@ -224,7 +252,7 @@ async fn an_election_has_one_leader_after_another() {
     };
     let resign = async {
         eventually("the second candidate is waiting", async || {
-            count_keys(&channel, "e/").await == 2
+            count_keys(channel, "e/").await == 2
         })
         .await;
         let resign = epb::ResignRequest {
@@ -232,17 +260,18 @@ async fn an_election_has_one_leader_after_another() {
         };
         elections.clone().resign(resign).await.unwrap();
     };
-    let (second, ()) = timeout(WAIT_TIMEOUT, async { tokio::join!(waiting, resign) })
+    let (won, ()) = timeout(WAIT_TIMEOUT, async { tokio::join!(waiting, resign) })
         .await
         .unwrap();
-    assert_eq!(next().await, "2");
-    assert!(
-        second.leader.unwrap().rev > leader_key.rev,
-        "the fencing token grows"
-    );
-    assert_eq!(leader(&mut elections).await.unwrap(), "2");
+    won
+}
+
+async fn check_stale_and_missing_leader_keys(
+    elections: &mut ElectionClient<Channel>,
+    leader_key: &epb::LeaderKey,
+) {
     let stale_proclaim = elections
-        .proclaim(proclaim(&leader_key, "late"))
+        .proclaim(proclaim(leader_key, "late"))
         .await
         .unwrap_err();
     assert_eq!(stale_proclaim.code(), Code::Unknown);
@@ -305,23 +334,31 @@ async fn streamed_range_equals_unary_range() {
         },
     ];
     for request in requests {
-        let unary = kv.range(request.clone()).await.unwrap().into_inner();
-        let mut stream = kv.range_stream(request.clone()).await.unwrap().into_inner();
-        let mut kvs = Vec::new();
-        let last = loop {
-            let chunk = stream.message().await.unwrap().unwrap().range_response.unwrap();
-            let bytes: usize = chunk.kvs.iter().map(|kv| kv.value.len()).sum();
-            assert!(bytes < 1_700_000, "a chunk of {bytes} bytes");
-            kvs.extend(chunk.kvs.clone());
-            if chunk.header.is_some() {
-                break chunk;
-            }
-        };
-        assert!(stream.message().await.unwrap().is_none());
-        let merged = pb::RangeResponse { kvs, ..last };
-        assert!(merged == unary, "{request:?}");
+        assert_stream_equals_unary(&mut kv, &request).await;
     }
 
+    check_invalid_streamed_ranges(&mut kv, all).await;
+}
+
+async fn assert_stream_equals_unary(kv: &mut KvClient<Channel>, request: &pb::RangeRequest) {
+    let unary = kv.range(request.clone()).await.unwrap().into_inner();
+    let mut stream = kv.range_stream(request.clone()).await.unwrap().into_inner();
+    let mut kvs = Vec::new();
+    let last = loop {
+        let chunk = stream.message().await.unwrap().unwrap().range_response.unwrap();
+        let bytes: usize = chunk.kvs.iter().map(|kv| kv.value.len()).sum();
+        assert!(bytes < 1_700_000, "a chunk of {bytes} bytes");
+        kvs.extend(chunk.kvs.clone());
+        if chunk.header.is_some() {
+            break chunk;
+        }
+    };
+    assert!(stream.message().await.unwrap().is_none());
+    let merged = pb::RangeResponse { kvs, ..last };
+    assert!(merged == unary, "{request:?}");
+}
+
+async fn check_invalid_streamed_ranges(kv: &mut KvClient<Channel>, all: pb::RangeRequest) {
     let invalid_requests = [
         (
             pb::RangeRequest {
@@ -588,28 +625,7 @@ async fn gateway_responses_match_etcd() {
     match &etcd {
         None => println!("SKIPPED: the comparison, etcd is not installed (apt install etcd-server)"),
         Some((_, etcd_address)) => {
-            eventually("etcd serves", async || {
-                curl(etcd_address, "/v3/kv/range", r#"{"key":"YQ=="}"#).status == 200
-            })
-            .await;
-            let mut differences = Vec::new();
-            for (path, body) in GATEWAY_REQUESTS {
-                let path = format!("/v3/{path}");
-                let actual = curl(chainfire_address, &path, body);
-                let mut expected = curl(etcd_address, &path, body);
-                if expected.status == 412 {
-                    // etcd 3.4 maps "failed precondition" to 412, and 3.6 maps it to 400.
-                    expected.status = 400;
-                }
-                if actual.status != expected.status
-                    || strip_server_ids(&actual.body) != strip_server_ids(&expected.body)
-                {
-                    differences.push(format!(
-                        "{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"
-                    ));
-                }
-            }
-            assert!(differences.is_empty(), "{}", differences.join("\n"));
+            compare_gateways(chainfire_address, etcd_address).await;
         }
     }
     let HttpResponse { status, body } = curl(chainfire_address, "/v3/kv/range", r#"{"key":5}"#);
@@ -624,6 +640,31 @@ async fn gateway_responses_match_etcd() {
     );
     let status = curl(chainfire_address, "/v3/maintenance/status", "{}").body;
     assert!(status.contains("\"version\":\"3.6."), "{status}");
+}
+
+async fn compare_gateways(chainfire_address: &str, etcd_address: &str) {
+    eventually("etcd serves", async || {
+        curl(etcd_address, "/v3/kv/range", r#"{"key":"YQ=="}"#).status == 200
+    })
+    .await;
+    let mut differences = Vec::new();
+    for (path, body) in GATEWAY_REQUESTS {
+        let path = format!("/v3/{path}");
+        let actual = curl(chainfire_address, &path, body);
+        let mut expected = curl(etcd_address, &path, body);
+        if expected.status == 412 {
+            // etcd 3.4 maps "failed precondition" to 412, and 3.6 maps it to 400.
+            expected.status = 400;
+        }
+        if actual.status != expected.status
+            || strip_server_ids(&actual.body) != strip_server_ids(&expected.body)
+        {
+            differences.push(format!(
+                "{path} {body}\n  ours   {actual:?}\n  etcd's {expected:?}"
+            ));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -204,10 +204,19 @@ async fn copy_refuses_an_occupied_destination_and_resumes_after_an_interruption(
         assert_eq!(fs::read_dir(occupied.path()).unwrap().count(), 1, "{object}");
     }
 
-    // An interrupted copy leaves no manifest whose chunks are missing, and can be resumed.
+    check_interrupted_copy(&directory, &repository, &source, &backup).await;
+}
+
+/// An interrupted copy leaves no manifest whose chunks are missing, and can be resumed.
+async fn check_interrupted_copy(
+    directory: &tempfile::TempDir,
+    repository: &Repository,
+    source: &Location,
+    backup: &Manifest,
+) {
     let empty = tempfile::tempdir().unwrap();
     let destination = Location::Directory(empty.path().to_owned());
-    let object = object_name(PROJECT, &chunk_id(&repository, b"one"));
+    let object = object_name(PROJECT, &chunk_id(repository, b"one"));
     let chunk = directory.path().join(object);
     let intact = fs::read(&chunk).unwrap();
     fail_reads(&chunk);
@@ -217,7 +226,7 @@ async fn copy_refuses_an_occupied_destination_and_resumes_after_an_interruption(
     source.copy_to(&destination).await.unwrap();
     let copy = Repository::open(&destination, PASSPHRASE, "test").await.unwrap();
     assert_eq!(copy.ids(PROJECT).await.unwrap(), ["first"]);
-    assert_eq!(copy.verify(&backup).await.unwrap().damaged_chunks, 0);
+    assert_eq!(copy.verify(backup).await.unwrap().damaged_chunks, 0);
 }
 
 #[tokio::test]
@@ -254,9 +263,10 @@ async fn every_entry_point_rejects_invalid_names_passphrases_and_sizes() {
     );
 
     // An object that is too large to be read again must not replace a readable one.
+    let max_object_bytes = 16 << 20;
     let oversized = repository
         .store()
-        .put("backups/project/first", vec![0; (16 << 20) + 1])
+        .put("backups/project/first", vec![0; max_object_bytes + 1])
         .await;
     assert!(matches!(oversized, Err(BackupError::Invalid(_))));
     repository.manifest(PROJECT, "first").await.unwrap();

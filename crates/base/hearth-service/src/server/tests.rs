@@ -10,6 +10,11 @@ use super::*;
 
 const DIRECT_PATH: &str = "/test.Echo/Direct";
 
+/// Returns a reply that exceeds the socket's buffers.
+fn large_reply() -> Vec<u8> {
+    vec![7; 6 << 20]
+}
+
 /// Responds with `direct:` followed by the message. The message `decline` is passed on to the router.
 struct Echo;
 
@@ -24,7 +29,7 @@ impl UnaryService for Echo {
             b"decline" => return None,
             b"fail" => return Some(Box::pin(async { Err(tonic::Status::not_found("no")) })),
             b"hang" => return Some(Box::pin(std::future::pending())),
-            b"large" => vec![7; 6 << 20],
+            b"large" => large_reply(),
             _ => [b"direct:", &message[..]].concat(),
         };
         Some(Box::pin(async move {
@@ -103,18 +108,18 @@ async fn only_one_whole_message_takes_the_direct_path() {
     let declined = framed(b"decline");
     let compressed = [&[1], &message[1..]].concat();
 
-    // A split, repeated, truncated, compressed, declined or missing message goes to the router.
-    let routed: [&[&[u8]]; 6] = [
-        &[&message[..3], &message[3..]],
-        &[&message, &message],
-        &[&message[..5]],
-        &[&compressed],
-        &[&declined],
-        &[b""],
+    let prefix_bytes = 5;
+    let routed: [(&str, &[&[u8]]); 6] = [
+        ("split", &[&message[..3], &message[3..]]),
+        ("repeated", &[&message, &message]),
+        ("truncated", &[&message[..prefix_bytes]]),
+        ("compressed", &[&compressed]),
+        ("declined", &[&declined]),
+        ("missing", &[b""]),
     ];
-    for pieces in routed {
+    for (case, pieces) in routed {
         let expected = [&b"routed:"[..], &pieces.concat()].concat();
-        assert_eq!(response_body(&client, pieces).await, expected);
+        assert_eq!(response_body(&client, pieces).await, expected, "{case}");
     }
     tasks.stop("done");
 }
@@ -129,7 +134,7 @@ async fn calls_on_one_connection_do_not_block_each_other() {
         assert_eq!(response_body(&client, &[&framed(&message)]).await, expected);
     });
     let large =
-        async { assert!(response_body(&client, &[&framed(b"large")]).await == framed(&vec![7; 6 << 20])) };
+        async { assert!(response_body(&client, &[&framed(b"large")]).await == framed(&large_reply())) };
     let others = async { tokio::join!(futures::future::join_all(small), large) };
     tokio::select! {
         biased;

@@ -220,13 +220,17 @@ fn only_one_valid_membership_change_at_a_time_is_proposed() {
     // A new leader assumes that its log may hold an unapplied change. Rule that out.
     group.node.raft.pending_conf_index = 0;
     for change in [
-        // Id 0 is not allowed, node 2 already is a voter, and nodes 4 and 5 are not members.
+        // Id 0 is not allowed.
         ConfChange::AddVoter(peer(0)),
+        // Node 2 already is a voter.
         ConfChange::AddVoter(peer(2)),
         ConfChange::AddLearner(peer(2)),
+        // Node 4 is not a member.
         ConfChange::Update(peer(4)),
+        // Neither node is a learner.
         ConfChange::Promote(2),
         ConfChange::Promote(4),
+        // Node 4 is not a member.
         ConfChange::Remove(4),
         // A joint change must not be empty, nested or partly invalid.
         ConfChange::Joint(Vec::new()),

@@ -14,8 +14,12 @@ use crate::{LineMachine, config, peer};
 struct Cluster {
     hosts: BTreeMap<NodeId, Host<DefaultFileSystem>>,
     replies: Vec<Reply>,
-    /// Messages that `run` withheld from delivery.
+    /// Messages that `deliver` withheld from delivery.
     withheld: Vec<PeerMessage>,
+}
+
+fn withhold_nothing(_: &PeerMessage) -> bool {
+    false
 }
 
 impl Cluster {
@@ -31,7 +35,7 @@ impl Cluster {
 
     /// Gives `input` to `node` and delivers messages until none is in flight. Messages that match `should_withhold` are
     /// withheld.
-    fn run(&mut self, node: NodeId, input: Input, should_withhold: impl Fn(&PeerMessage) -> bool) {
+    fn deliver(&mut self, node: NodeId, input: Input, should_withhold: impl Fn(&PeerMessage) -> bool) {
         let mut inputs = VecDeque::from([(node, input)]);
         while let Some((node, input)) = inputs.pop_front() {
             let Some(host) = self.hosts.get_mut(&node) else {
@@ -58,14 +62,14 @@ impl Cluster {
     fn during_removal(dir: &Path) -> Cluster {
         let mut cluster = Cluster::default();
         (1..=4).for_each(|node| cluster.start(node, dir));
-        cluster.run(1, Input::Campaign { group: GROUP }, |_| false);
+        cluster.deliver(1, Input::Campaign { group: GROUP }, withhold_nothing);
         let index = cluster.hosts[&1].status(GROUP).unwrap().last_index + 1;
         let removal = Input::ConfChange {
             group: GROUP,
             id: 1,
             change: ConfChange::Remove(4),
         };
-        cluster.run(1, removal, |message| {
+        cluster.deliver(1, removal, |message| {
             let announces_commit = matches!(&message.body, Some(Body::Raft(raft)) if raft.commit >= index);
             announces_commit && [2, 3].contains(&message.to)
         });
@@ -87,7 +91,7 @@ fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter
         .into_iter()
         .filter(|m| m.to == 2)
     {
-        cluster.run(2, Input::Peer(Box::new(message)), |message| message.to == 3);
+        cluster.deliver(2, Input::Peer(Box::new(message)), |message| message.to == 3);
     }
     assert!(matches!(cluster.replies[..], [Reply::ConfChanged(1, Ok(_))]));
     assert_eq!(cluster.voters(3), [1, 2, 3, 4]);
@@ -95,7 +99,7 @@ fn an_acknowledged_removal_survives_the_loss_of_the_leader_and_the_removed_voter
     // Nodes 1 and 4 fail. The other two must still be able to elect a leader.
     cluster.hosts.retain(|node, _| [2, 3].contains(node));
     for node in [2, 3].repeat(100) {
-        cluster.run(node, Input::Tick, |_| false);
+        cluster.deliver(node, Input::Tick, withhold_nothing);
     }
     let leader = cluster.hosts[&3].leader(GROUP).unwrap().leader;
     assert!(matches!(leader, Some(2 | 3)), "{leader:?}");
@@ -109,6 +113,6 @@ fn a_leader_that_restarts_remembers_a_removal_that_only_the_removed_voter_knows(
     assert_eq!(cluster.voters(4), [1, 2, 3]);
     cluster.hosts.clear();
     cluster.start(1, dir.path());
-    cluster.run(1, Input::Tick, |_| false);
+    cluster.deliver(1, Input::Tick, withhold_nothing);
     assert_eq!(cluster.voters(1), [1, 2, 3]);
 }

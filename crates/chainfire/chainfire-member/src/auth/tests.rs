@@ -41,7 +41,7 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
             range_end: Bytes::from_static(end.as_bytes()),
         }),
     };
-    let commands = [
+    let mut commands = vec![
         user("root"),
         user("alice"),
         AuthCommand::RoleAdd { name: "r".into() },
@@ -50,21 +50,30 @@ fn auth_state(enabled: bool) -> Arc<AuthState> {
         permit(Access::Read, "a", "c"),
         permit(Access::Write, "a", ""),
         permit(Access::Read, "/aegis/", "/aegis0"),
-        AuthCommand::Enable,
     ];
-    // The last command enables auth.
-    let command_count = if enabled {
-        commands.len()
-    } else {
-        commands.len() - 1
-    };
-    for command in &commands[..command_count] {
+    if enabled {
+        commands.push(AuthCommand::Enable);
+    }
+    for command in &commands {
         let applied = store
             .apply(&chainfire_core::Command::Auth(command.clone()))
             .unwrap();
         assert_eq!(applied.reply, chainfire_core::Reply::Auth, "{command:?}");
     }
     Arc::new(AuthState::new(store.auth().clone(), 0))
+}
+
+fn auth_enabled() -> Arc<AuthState> {
+    auth_state(true)
+}
+
+fn auth_disabled() -> Arc<AuthState> {
+    auth_state(false)
+}
+
+/// Makes `caller` prove its user with a certificate. Only a token has a credential revision.
+fn switch_to_certificate(caller: &mut Caller) {
+    caller.credential_revision = None;
 }
 
 /// Builds a caller that connected as `access` and, if `user` is given, signed in as that user.
@@ -93,18 +102,6 @@ fn caller(access: &AccessClass, user: Option<&str>, state: &Arc<AuthState>) -> C
     }
 }
 
-/// Encodes a result as one character: `y` allowed, `-` denied, `?` no user given, `n` user not found.
-fn result_char(result: Result<(), OpError>) -> char {
-    match result {
-        Ok(()) => 'y',
-        Err(OpError::PermissionDenied) => '-',
-        Err(OpError::UserEmpty) => '?',
-        // etcd returns this when a user who does not exist attempts an administrative call.
-        Err(OpError::UserNotFound) => 'n',
-        Err(error) => panic!("{error}"),
-    }
-}
-
 /// Authorizes a write in both stages: the access table before the proposal, then users and roles as at apply
 /// time.
 fn authorize_write(caller: &Caller, keys: &KeyRange) -> Result<(), OpError> {
@@ -112,102 +109,132 @@ fn authorize_write(caller: &Caller, keys: &KeyRange) -> Result<(), OpError> {
     caller.auth.may_write(&caller.principal, keys)
 }
 
+/// Attempts a fixed set of operations, and returns the name and result of each.
+fn attempt_operations(caller: &Caller) -> Vec<(&'static str, Result<(), OpError>)> {
+    vec![
+        ("read a", caller.check_read(&key("a"))),
+        ("read b", caller.check_read(&key("b"))),
+        ("read a..c", caller.check_read(&range("a", "c"))),
+        ("read a..d", caller.check_read(&range("a", "d"))),
+        ("read /aegis/x", caller.check_read(&key("/aegis/x"))),
+        ("write a", authorize_write(caller, &key("a"))),
+        ("write b", authorize_write(caller, &key("b"))),
+        ("write a..c", authorize_write(caller, &range("a", "c"))),
+        ("write /aegis/x", authorize_write(caller, &key("/aegis/x"))),
+        ("write /flashdns/x", authorize_write(caller, &key("/flashdns/x"))),
+        ("keyless request", caller.check_authenticated()),
+        ("administer", caller.check_admin()),
+        ("view user", caller.check_view_user("alice")),
+        ("view role", caller.check_view_role("r")),
+    ]
+}
+
+/// What a caller is expected to be allowed.
+#[derive(Clone, Copy)]
+enum Rights {
+    All,
+    AllButServiceWrites,
+    Alice,
+    FlashDns,
+    KeylessOnly,
+    MustSignIn,
+    UnknownUser,
+    Nothing,
+}
+
+impl Rights {
+    /// `operation` is a name from [`attempt_operations`].
+    fn expected_result(self, operation: &str) -> Result<(), OpError> {
+        let denied = Err(OpError::PermissionDenied);
+        match self {
+            Rights::All => Ok(()),
+            Rights::AllButServiceWrites => match operation {
+                "write /aegis/x" | "write /flashdns/x" => denied,
+                _ => Ok(()),
+            },
+            Rights::Alice => match operation {
+                "read a" | "read b" | "read a..c" | "read /aegis/x" | "write a" | "keyless request"
+                | "view user" | "view role" => Ok(()),
+                _ => denied,
+            },
+            Rights::FlashDns => match operation {
+                "write /flashdns/x" | "keyless request" => Ok(()),
+                _ => denied,
+            },
+            Rights::KeylessOnly => match operation {
+                "keyless request" => Ok(()),
+                _ => denied,
+            },
+            Rights::MustSignIn => match operation {
+                "write /aegis/x" | "write /flashdns/x" => denied,
+                _ => Err(OpError::UserEmpty),
+            },
+            Rights::UnknownUser => match operation {
+                "keyless request" => Ok(()),
+                // etcd returns this when a user who does not exist attempts an administrative call.
+                "administer" | "view user" | "view role" => Err(OpError::UserNotFound),
+                _ => denied,
+            },
+            Rights::Nothing => denied,
+        }
+    }
+}
+
 #[test]
 fn authorization_matrix() {
+    let operator = AccessClass::from_identity("operator/root");
     let flashdns = AccessClass::from_identity("service/flashdns");
     let node = AccessClass::from_identity("node/n1");
-    let root = AccessClass::from_identity("operator/root");
-    let callers: [(&str, &AccessClass, Option<&str>); 14] = [
-        ("operator/root", &root, None),
-        ("operator/root + alice", &root, Some("alice")),
-        ("operator/root + root", &root, Some("root")),
-        ("service/flashdns", &flashdns, None),
-        ("service/flashdns + alice", &flashdns, Some("alice")),
-        ("node/n1", &node, None),
-        ("tool", &AccessClass::Tool, None),
-        ("tool + alice", &AccessClass::Tool, Some("alice")),
-        ("tool + root", &AccessClass::Tool, Some("root")),
-        ("tool + unknown user", &AccessClass::Tool, Some("mallory")),
-        ("no certificate", &AccessClass::Anonymous, None),
-        ("no certificate + alice", &AccessClass::Anonymous, Some("alice")),
-        ("unknown identity", &AccessClass::Denied, None),
-        ("unknown identity + root", &AccessClass::Denied, Some("root")),
-    ];
-    // One row per caller, with auth disabled and enabled. The three groups of characters are:
-    // - read: a, b, a..c, a..d, /aegis/x
-    // - write: a, b, a..c, /aegis/x, /flashdns/x
-    // - keyless requests, administration, view user alice, view role r
-    let expected_rows = [
-        // operator/root: alone, as alice, as root
-        ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
-        ("yyyyy yyyyy yyyy", "yyy-y y---- y-yy"),
-        ("yyyyy yyyyy yyyy", "yyyyy yyyyy yyyy"),
-        // service/flashdns: alone, as alice
-        ("----- ----y y---", "----- ----y y---"),
-        ("----- ----y y---", "----- ----- y---"),
-        // node/n1
-        ("----- ----- y---", "----- ----- y---"),
-        // tool: alone, as alice, as root, as an unknown user
-        ("yyyyy yyy-- yyyy", "????? ???-- ????"),
-        ("yyyyy yyy-- yyyy", "yyy-y y---- y-yy"),
-        ("yyyyy yyy-- yyyy", "yyyyy yyy-- yyyy"),
-        ("yyyyy yyy-- yyyy", "----- ----- ynnn"),
-        // no certificate: alone, as alice
-        ("----- ----- ----", "????? ???-- ????"),
-        ("----- ----- ----", "yyy-y y---- y-yy"),
-        // unknown identity: alone, as root
-        ("----- ----- ----", "----- ----- ----"),
-        ("----- ----- ----", "----- ----- ----"),
-    ];
-    let states = [auth_state(false), auth_state(true)];
-    for ((name, access, user), (off, on)) in callers.into_iter().zip(expected_rows) {
-        for (state, expected) in states.iter().zip([off, on]) {
-            let caller = caller(access, user, state);
-            let reads = [
-                key("a"),
-                key("b"),
-                range("a", "c"),
-                range("a", "d"),
-                key("/aegis/x"),
-            ];
-            let writes = [
-                key("a"),
-                key("b"),
-                range("a", "c"),
-                key("/aegis/x"),
-                key("/flashdns/x"),
-            ];
-            let read: String = reads
-                .iter()
-                .map(|keys| result_char(caller.check_read(keys)))
-                .collect();
-            let write: String = writes
-                .iter()
-                .map(|keys| result_char(authorize_write(&caller, keys)))
-                .collect();
-            let rest: String = [
-                caller.check_authenticated(),
-                caller.check_admin(),
-                caller.check_view_user("alice"),
-                caller.check_view_role("r"),
-            ]
-            .into_iter()
-            .map(result_char)
-            .collect();
-            let enabled = state.current().enabled();
-            assert_eq!(
-                format!("{read} {write} {rest}"),
-                expected,
-                "{name}, auth {enabled}"
-            );
+    let tool = AccessClass::Tool;
+    let no_certificate = AccessClass::Anonymous;
+    let unknown_identity = AccessClass::Denied;
+    let disabled = auth_disabled();
+    let enabled = auth_enabled();
+
+    for (access, user, while_disabled, while_enabled) in [
+        (&operator, None, Rights::All, Rights::All),
+        (&operator, Some("alice"), Rights::All, Rights::Alice),
+        (&operator, Some("root"), Rights::All, Rights::All),
+        (&flashdns, None, Rights::FlashDns, Rights::FlashDns),
+        (&flashdns, Some("alice"), Rights::FlashDns, Rights::KeylessOnly),
+        (&node, None, Rights::KeylessOnly, Rights::KeylessOnly),
+        (&tool, None, Rights::AllButServiceWrites, Rights::MustSignIn),
+        (&tool, Some("alice"), Rights::AllButServiceWrites, Rights::Alice),
+        (
+            &tool,
+            Some("root"),
+            Rights::AllButServiceWrites,
+            Rights::AllButServiceWrites,
+        ),
+        (
+            &tool,
+            Some("mallory"),
+            Rights::AllButServiceWrites,
+            Rights::UnknownUser,
+        ),
+        (&no_certificate, None, Rights::Nothing, Rights::MustSignIn),
+        (&no_certificate, Some("alice"), Rights::Nothing, Rights::Alice),
+        (&unknown_identity, None, Rights::Nothing, Rights::Nothing),
+        (&unknown_identity, Some("root"), Rights::Nothing, Rights::Nothing),
+    ] {
+        for (state, rights) in [(&disabled, while_disabled), (&enabled, while_enabled)] {
+            let is_enabled = state.current().enabled();
+            for (operation, result) in attempt_operations(&caller(access, user, state)) {
+                assert_eq!(
+                    result,
+                    rights.expected_result(operation),
+                    "{operation} by {access:?} as {user:?}, auth enabled: {is_enabled}"
+                );
+            }
         }
     }
 }
 
 #[test]
 fn watcher_is_rejected_when_it_loses_permission() {
-    let state = auth_state(true);
+    let state = auth_enabled();
     let mut watcher = caller(&AccessClass::Tool, Some("alice"), &state);
+    // The watcher holds a token that was issued for alice's current password.
     watcher.credential_revision = state.current().user("alice").map(|user| user.credential_revision);
     let allowed_range = range("a", "c");
     let denied_range = range("a", "d");
@@ -234,7 +261,8 @@ fn watcher_is_rejected_when_it_loses_permission() {
         watcher.recheck_read(&allowed_range),
         Err(OpError::InvalidAuthToken)
     );
-    watcher.credential_revision = None;
+
+    switch_to_certificate(&mut watcher);
     assert_eq!(
         watcher.recheck_read(&allowed_range),
         Ok(()),
@@ -254,35 +282,35 @@ fn watcher_is_rejected_when_it_loses_permission() {
 
 #[test]
 fn token_is_read_from_either_metadata_key() {
-    let credential = |name: &'static str, value: &'static str| {
+    let token_from = |name: &'static str, value: &'static str| {
         let mut request = Request::new(());
         request.metadata_mut().insert(name, value.parse().unwrap());
         Credential::from_request(&request).token
     };
-    assert_eq!(credential("token", "abc.1"), Some("abc.1".into()));
-    assert_eq!(credential("authorization", "Bearer abc.1"), Some("abc.1".into()));
-    assert_eq!(credential("authorization", "abc.1"), Some("abc.1".into()));
-    assert_eq!(credential("other", "abc.1"), None);
+    assert_eq!(token_from("token", "abc.1"), Some("abc.1".into()));
+    assert_eq!(token_from("authorization", "Bearer abc.1"), Some("abc.1".into()));
+    assert_eq!(token_from("authorization", "abc.1"), Some("abc.1".into()));
+    assert_eq!(token_from("other", "abc.1"), None);
 }
 
 #[test]
 fn enabling_auth_rejects_readers_and_watchers_without_a_user() {
-    let state = auth_state(false);
+    let state = auth_disabled();
     let tool = caller(&AccessClass::Tool, None, &state);
     assert!(tool.is_auth_unchanged());
     assert_eq!(tool.recheck_read(&key("a")), Ok(()));
     // Enabling auth does not increment the auth revision.
-    state.publish(&auth_state(true).current(), 1);
+    state.publish(&auth_enabled().current(), 1);
     assert!(!tool.is_auth_unchanged());
     assert_eq!(tool.recheck_read(&key("a")), Err(OpError::UserEmpty));
 }
 
 #[test]
 fn disabling_auth_invalidates_tokens_and_rejects_anonymous_watchers() {
-    let state = auth_state(true);
+    let state = auth_enabled();
     let watcher = caller(&AccessClass::Anonymous, Some("alice"), &state);
     assert_eq!(watcher.recheck_read(&key("a")), Ok(()));
-    state.publish(&auth_state(false).current(), 1);
+    state.publish(&auth_disabled().current(), 1);
     assert_eq!(watcher.recheck_read(&key("a")), Err(OpError::PermissionDenied));
 
     let now = std::time::Instant::now();
@@ -294,7 +322,7 @@ fn disabling_auth_invalidates_tokens_and_rejects_anonymous_watchers() {
 
 #[test]
 fn transactions_and_member_changes_check_both_access_class_and_user() {
-    let state = auth_state(true);
+    let state = auth_enabled();
     let leases = chainfire_core::Leases::default();
     let read = Txn {
         success: vec![chainfire_core::Op::Range(chainfire_core::Range::for_keys(key(

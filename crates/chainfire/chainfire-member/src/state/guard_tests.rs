@@ -169,16 +169,17 @@ fn leases_record_their_grant_index_once_the_feature_level_allows() {
         grant(2),
         grant(3),
     ]);
-    assert_eq!(
-        [1, 2, 3].map(|id| member.grant_index(id)),
-        [Some(0), Some(4), Some(5)]
-    );
+    let not_recorded = 0;
+    assert_eq!(member.grant_index(1), Some(not_recorded));
+    // The other grants are the fourth and fifth log entries.
+    assert_eq!(member.grant_index(2), Some(4));
+    assert_eq!(member.grant_index(3), Some(5));
 
     // The grant index of lease 2 is wrong, so only that lease survives.
     let expire = ExpireLeases {
         ids: vec![1, 2, 3],
         term: 1,
-        grant_indexes: vec![0, 5, 5],
+        grant_indexes: vec![not_recorded, 5, 5],
     };
     member.apply(LogBody::Expire(expire));
     let reopened = Member::open(member.disk.clone()).unwrap();
@@ -217,8 +218,10 @@ fn rebase_resets_members_and_grant_indexes() {
     assert!(member.shared.members().get(1).is_some());
     assert_eq!(member.grant_index(1), Some(2));
 
-    // As a restore does: restart the log at index 1, and skip 1000 revisions.
-    member.machine.rebase(1, 1000).unwrap();
+    // A restore rebases the state like this.
+    let new_log_index = 1;
+    let skipped_revisions = 1000;
+    member.machine.rebase(new_log_index, skipped_revisions).unwrap();
     let reopened = Member::open(member.disk.clone()).unwrap();
     assert!(reopened.shared.members().get(1).is_none());
     assert_eq!(reopened.grant_index(1), Some(0));

@@ -381,8 +381,10 @@ fn historical_reads_seek_past_keys_with_many_versions() {
 fn rebase_invalidates_tokens_of_the_old_cluster() {
     let mut member = Member::new();
     let before = member.shared.store().auth().revision();
-    // As a restore does: restart the log at index 1, and skip 1000 revisions.
-    member.machine.rebase(1, 1000).unwrap();
+    // A restore rebases the state like this.
+    let new_log_index = 1;
+    let skipped_revisions = 1000;
+    member.machine.rebase(new_log_index, skipped_revisions).unwrap();
     assert_eq!(member.shared.store().auth().revision(), before + 1000);
     let (_, reopened) = open(&member.disk);
     assert_eq!(reopened.store().auth().revision(), before + 1000);

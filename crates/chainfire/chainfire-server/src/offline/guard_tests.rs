@@ -15,8 +15,15 @@ use super::{
 };
 use crate::Config;
 
-/// Builds a backup with a valid checksum. Without a record, it is consistent only for revision 1 and applied
-/// index 0. A record is a keyspace, a key and a value.
+// The header fields that are consistent with an empty store.
+const EMPTY_REVISION: i64 = 1;
+const EMPTY_APPLIED_INDEX: u64 = 0;
+
+fn valid_backup() -> Vec<u8> {
+    backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX, None)
+}
+
+/// Builds a backup with a valid checksum. A record is a keyspace, a key and a value.
 fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'static [u8])>) -> Vec<u8> {
     let engine = Engine::memory(&MemoryDisk::new());
     let mut keyspaces = Vec::new();
@@ -47,7 +54,7 @@ fn backup(revision: i64, applied: u64, record: Option<(&str, &'static [u8], &'st
 
 /// Applies `edit` to a valid backup and recomputes the checksum.
 fn edited_backup(edit: impl FnOnce(&mut [u8])) -> Vec<u8> {
-    let mut bytes = backup(1, 0, None);
+    let mut bytes = valid_backup();
     bytes.truncate(bytes.len() - DIGEST_BYTES as usize);
     edit(&mut bytes);
     let digest = Sha256::digest(&bytes);
@@ -95,13 +102,23 @@ fn a_backup_with_a_valid_checksum_is_still_checked() {
             "data after its end",
             edited_backup(|bytes| *bytes.last_mut().unwrap() = 1),
         ),
-        ("another revision", backup(2, 0, None)),
-        ("another entry", backup(1, 1, None)),
+        (
+            "another revision",
+            backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX, None),
+        ),
+        (
+            "another entry",
+            backup(EMPTY_REVISION, EMPTY_APPLIED_INDEX + 1, None),
+        ),
     ] {
         assert!(matches!(check(bytes), Err(BackupError::Damaged { .. })), "{case}");
     }
     for keyspace in ["revisions", "history", "keys", "leases", "members", "unknown"] {
-        let bytes = backup(1, 0, Some((keyspace, b"\xff", b"\xff")));
+        let bytes = backup(
+            EMPTY_REVISION,
+            EMPTY_APPLIED_INDEX,
+            Some((keyspace, b"\xff", b"\xff")),
+        );
         assert!(
             matches!(check(bytes), Err(BackupError::Content { .. })),
             "{keyspace}"
@@ -114,19 +131,19 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     let configs = [config(dir.path())];
     let data_dir = &configs[0].service.data_dir;
-    let run = |bytes: Vec<u8>| {
+    let restore_from = |bytes: Vec<u8>| {
         let path = dir.path().join("backup");
         fs::write(&path, bytes).unwrap();
         restore(&path, &configs, &RestoreOptions { bump: 1, token: None })
     };
     // The header's revision does not match the content.
-    run(backup(2, 0, None)).unwrap_err();
+    restore_from(backup(EMPTY_REVISION + 1, EMPTY_APPLIED_INDEX, None)).unwrap_err();
     assert!(!data_dir.exists());
 
     fs::create_dir(data_dir).unwrap();
     fs::write(data_dir.join("data"), "kept").unwrap();
     assert!(matches!(
-        run(backup(1, 0, None)),
+        restore_from(valid_backup()),
         Err(OfflineError::NotEmpty { .. })
     ));
     fs::remove_file(data_dir.join("data")).unwrap();
@@ -135,15 +152,15 @@ fn a_restore_requires_a_valid_backup_and_an_empty_directory() {
     let foreign_staging = data_dir::create_staging(data_dir).unwrap();
     data_dir::mark_complete(&foreign_staging, "another-restore").unwrap();
     assert!(matches!(
-        run(backup(1, 0, None)),
+        restore_from(valid_backup()),
         Err(OfflineError::Interrupted { .. })
     ));
     fs::remove_dir_all(foreign_staging).unwrap();
 
     // Repeating a successful restore changes nothing.
-    assert_eq!(run(backup(1, 0, None)).unwrap().members, ["m1"]);
+    assert_eq!(restore_from(valid_backup()).unwrap().members, ["m1"]);
     fs::write(data_dir.join("written-since"), "kept").unwrap();
-    assert_eq!(run(backup(1, 0, None)).unwrap().already_restored, ["m1"]);
+    assert_eq!(restore_from(valid_backup()).unwrap().already_restored, ["m1"]);
     assert!(data_dir.join("written-since").exists());
 }
 
@@ -181,7 +198,7 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
         };
         (0..3).map(inspection).collect()
     };
-    let choose_name = |inspected: &[Inspection], survivor: Option<&str>, force: bool| {
+    let describe_choice = |inspected: &[Inspection], survivor: Option<&str>, force: bool| {
         let options = RecoverOptions {
             bump: 1,
             survivor: survivor.map(str::to_owned),
@@ -197,17 +214,20 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
             Err(error) => panic!("{error}"),
         }
     };
+
+    let forced = true;
+    let unforced = false;
     for (conditions, survivor, force, expected) in [
-        ([Sound, Damaged, Empty], None, false, "m1"),
-        ([Sound, Sound, Empty], None, false, "majority left"),
-        ([Sound, Sound, Sound], None, true, "m2"),
-        ([Sound, Sound, Sound], Some("m3"), true, "m3"),
-        ([Sound, Damaged, Empty], Some("m2"), true, "no survivor"),
-        ([Empty, Damaged, Empty], None, true, "no survivor"),
-        ([Sound, Empty, Running], None, true, "running"),
+        ([Sound, Damaged, Empty], None, unforced, "m1"),
+        ([Sound, Sound, Empty], None, unforced, "majority left"),
+        ([Sound, Sound, Sound], None, forced, "m2"),
+        ([Sound, Sound, Sound], Some("m3"), forced, "m3"),
+        ([Sound, Damaged, Empty], Some("m2"), forced, "no survivor"),
+        ([Empty, Damaged, Empty], None, forced, "no survivor"),
+        ([Sound, Empty, Running], None, forced, "running"),
     ] {
         assert_eq!(
-            choose_name(&inspections(conditions), survivor, force),
+            describe_choice(&inspections(conditions), survivor, force),
             expected,
             "{conditions:?}"
         );
@@ -216,7 +236,7 @@ fn a_recovery_chooses_the_most_up_to_date_intact_member() {
     // Two of four members are not a majority, although the configuration lists only three.
     let mut grown = inspections([Sound, Sound, Empty]);
     grown[1].members = vec![String::new(); 4];
-    assert_eq!(choose_name(&grown, None, false), "m2");
+    assert_eq!(describe_choice(&grown, None, unforced), "m2");
 }
 
 #[test]
@@ -246,16 +266,22 @@ fn a_restore_with_other_options_does_not_adopt_the_directory_of_an_earlier_one()
     let dir = tempfile::tempdir().unwrap();
     let configs = [config(dir.path())];
     let path = dir.path().join("backup");
-    fs::write(&path, backup(1, 0, None)).unwrap();
-    let run = |bump: u32, token: Option<&str>| {
+    fs::write(&path, valid_backup()).unwrap();
+    let restore_with_bump = |bump: u32, token: Option<&str>| {
         let token = token.map(str::to_owned);
         restore(&path, &configs, &RestoreOptions { bump, token })
     };
-    run(1, None).unwrap();
-    assert!(matches!(run(2, None), Err(OfflineError::NotEmpty { .. })));
+    restore_with_bump(1, None).unwrap();
     assert!(matches!(
-        run(1, Some("again")),
+        restore_with_bump(2, None),
         Err(OfflineError::NotEmpty { .. })
     ));
-    assert!(matches!(run(1, Some("a#b")), Err(OfflineError::Incarnation(_))));
+    assert!(matches!(
+        restore_with_bump(1, Some("again")),
+        Err(OfflineError::NotEmpty { .. })
+    ));
+    assert!(matches!(
+        restore_with_bump(1, Some("a#b")),
+        Err(OfflineError::Incarnation(_))
+    ));
 }

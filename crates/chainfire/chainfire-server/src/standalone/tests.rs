@@ -24,12 +24,11 @@ fn read_yaml(text: impl AsRef<[u8]>, extra_args: &str) -> Result<Settings, Strin
     read(&format!("--config-file {} {extra_args}", file.path().display()))
 }
 
-fn tcp(address: &str, plaintext: bool, tls: bool) -> Port {
-    let address = Address::Tcp(address.parse().unwrap());
+fn plaintext_port(address: &str) -> Port {
     Port {
-        address,
-        plaintext,
-        tls,
+        address: Address::Tcp(address.parse().unwrap()),
+        plaintext: true,
+        tls: false,
     }
 }
 
@@ -38,12 +37,37 @@ fn the_defaults_match_etcd() {
     let settings = read("").unwrap();
     let config = &settings.config.chainfire;
     assert_eq!(settings.data_dir.to_str(), Some("default.etcd"));
-    assert_eq!(settings.client_ports, [tcp("127.0.0.1:2379", true, false)]);
+    assert_eq!(settings.client_ports, [plaintext_port("127.0.0.1:2379")]);
     assert_eq!(config.members[0].client, "http://localhost:2379");
     assert_eq!(config.members[0].peer, "http://localhost:2380");
     assert_eq!(config.auto_compaction_retention, "0");
     assert!(settings.warnings.is_empty());
 }
+
+const YAML: &str = "\
+# a comment
+name: no
+data-dir:
+proxy: off
+listen-client-urls: [ 'https://0.0.0.0:2379', 'http://:2379' ]
+advertise-client-urls: https://db:2379
+listen-peer-urls: 'https://[::1]:2380'
+initial-cluster: >
+  z=https://z:1,
+  no=https://db:2380
+client-transport-security:
+  cert-file: c
+  key-file: k
+  trusted-ca-file: ca
+  client-cert-auth: yes
+peer-transport-security:
+  auto-tls: true
+  allowed-cn:
+watch-progress-notify-interval: 5000000000
+auto-compaction-mode: revision
+auto-compaction-retention: 10
+quota-backend-bytes: 8589934593
+";
 
 #[test]
 fn flags_variables_and_yaml_give_the_same_settings() {
@@ -58,7 +82,11 @@ fn flags_variables_and_yaml_give_the_same_settings() {
     .unwrap();
     let config = &flags.config.chainfire;
     // The two listen URLs become one port that accepts both plain text and TLS.
-    assert_eq!(flags.client_ports, [tcp("0.0.0.0:2379", true, true)]);
+    let shared_port = Port {
+        tls: true,
+        ..plaintext_port("0.0.0.0:2379")
+    };
+    assert_eq!(flags.client_ports, [shared_port]);
     assert_eq!(config.watch_progress_notify_interval_ms, 5000);
     assert_eq!(config.quota_bytes, 8_589_934_593);
     assert_eq!(config.auto_compaction_mode, CompactionMode::Revision);
@@ -70,15 +98,10 @@ fn flags_variables_and_yaml_give_the_same_settings() {
          ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL=5000ms ETCD_AUTO_COMPACTION_MODE=revision ETCD_AUTO_COMPACTION_RETENTION=10 \
          ETCD_QUOTA_BACKEND_BYTES=8589934593",
     );
-    let yaml = "# a comment\nname: no\ndata-dir:\nproxy: off\nlisten-client-urls: [ 'https://0.0.0.0:2379', 'http://:2379' ]\n\
-        advertise-client-urls: https://db:2379\nlisten-peer-urls: 'https://[::1]:2380'\n\
-        initial-cluster: >\n  z=https://z:1,\n  no=https://db:2380\n\
-        client-transport-security:\n  cert-file: c\n  key-file: k\n  trusted-ca-file: ca\n  client-cert-auth: yes\n\
-        peer-transport-security:\n  auto-tls: true\n  allowed-cn:\nwatch-progress-notify-interval: 5000000000\n\
-        auto-compaction-mode: revision\nauto-compaction-retention: 10\nquota-backend-bytes: 8589934593\n";
-    // The same file with a byte order mark and CRLF line ends.
-    let windows = format!("\u{feff}---\n{yaml}").replace('\n', "\r\n");
-    for other in [variables, read_yaml(yaml, ""), read_yaml(windows, "")] {
+
+    // The YAML file with a byte order mark and CRLF line ends.
+    let windows = format!("\u{feff}---\n{YAML}").replace('\n', "\r\n");
+    for other in [variables, read_yaml(YAML, ""), read_yaml(windows, "")] {
         let other = other.unwrap();
         assert_eq!(&other.config, &flags.config);
         assert_eq!(&other.tls, &flags.tls);
@@ -174,6 +197,10 @@ fn invalid_settings_are_named_in_errors() {
         let error = read(line).unwrap_err();
         assert!(error.contains(expected), "{line}: {error}");
     }
+}
+
+#[test]
+fn errors_say_what_is_wrong_with_a_yaml_file() {
     for (text, expected) in [
         (&b"nmae: a"[..], "unknown key `nmae`"),
         (

@@ -194,8 +194,12 @@ async fn every_call_checks_the_certificate_and_the_user() {
     );
     assert_eq!(allowed_key_calls(&node, "/plasmavmc/v1/sessions/n2").await, NONE);
 
-    // With auth enabled, `alice` may use the keys `a..c`, and `root` has the root role.
-    let tool = RawClient::connect(&cluster, 0);
+    enable_auth_and_check_users(&cluster, &operator, &flashdns).await;
+}
+
+/// With auth enabled, `alice` may use the keys `a..c`, and `root` has the root role.
+async fn enable_auth_and_check_users(cluster: &Cluster, operator: &RawClient, flashdns: &RawClient) {
+    let tool = RawClient::connect(cluster, 0);
     tool.set_up().await;
     let alice = tool.with_token(&tool.authenticate("alice").await.unwrap());
     let root = tool.with_token(&tool.authenticate("root").await.unwrap());
@@ -208,7 +212,7 @@ async fn every_call_checks_the_certificate_and_the_user() {
         ["keys", "list", "keep_alive", "revoke"]
     );
     assert_eq!(allowed_lease_calls(&alice, &root, "z").await, NONE);
-    let allowed_for_service = allowed_lease_calls(&flashdns, &operator, "/aegis/v1/secret/x").await;
+    let allowed_for_service = allowed_lease_calls(flashdns, operator, "/aegis/v1/secret/x").await;
     assert!(
         !allowed_for_service.contains(&"keys") && !allowed_for_service.contains(&"revoke"),
         "{allowed_for_service:?}"
@@ -231,8 +235,8 @@ async fn every_call_checks_the_certificate_and_the_user() {
 async fn the_peer_port_serves_only_members_of_this_cluster() {
     let cluster = Cluster::start(1).await;
     let connect = |identity| PeerClient::new(cluster.channel_as(identity, &cluster.members[0].peer));
-    // The number is how many of the eight calls below are allowed.
-    for (identity, expected) in [("operator/root", 0), ("service/chainfire", 8)] {
+    let call_count = 8;
+    for (identity, allowed_count) in [("operator/root", 0), ("service/chainfire", call_count)] {
         let mut client = connect(identity);
         let names = admitted! {
             "deliver" => client.deliver(tokio_stream::empty()),
@@ -244,7 +248,7 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
             "change_members" => client.change_members(peer::ChangeMembersRequest::default()),
             "state_hash" => client.state_hash(peer::StateHashRequest::default()),
         };
-        assert_eq!(names.len(), expected, "{identity}: {names:?}");
+        assert_eq!(names.len(), allowed_count, "{identity}: {names:?}");
     }
 
     let mut member = connect("service/chainfire");
@@ -255,8 +259,16 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         .into_inner()
         .sender
         .unwrap();
-    // The cluster records a member's disk id only shortly after the member starts, so the check below
-    // retries.
+    wait_until_another_disk_is_refused(&mut member, &sender_info).await;
+
+    check_frames_need_a_matching_sender(&mut member, &sender_info).await;
+}
+
+/// Retries, because the cluster records a member's disk id only shortly after the member starts.
+async fn wait_until_another_disk_is_refused(
+    member: &mut PeerClient<tonic::transport::Channel>,
+    sender_info: &peer::Sender,
+) {
     let valid_message = PeerMessage {
         from: sender_info.member,
         ..Default::default()
@@ -273,7 +285,12 @@ async fn the_peer_port_serves_only_members_of_this_cluster() {
         member.deliver(frames).await.is_err()
     })
     .await;
+}
 
+async fn check_frames_need_a_matching_sender(
+    member: &mut PeerClient<tonic::transport::Channel>,
+    sender_info: &peer::Sender,
+) {
     let other = sender_info.member ^ 1;
     for (case, sender, from, is_accepted) in [
         ("itself", sender_info.clone(), sender_info.member, true),

@@ -112,6 +112,23 @@ impl ServerPair {
         })
     }
 
+    /// Sends `step` to both servers, and returns etcd's response. An unexplained difference is an error.
+    async fn compare_responses(&mut self, step: &Step) -> Result<StepResponse, String> {
+        let requests = async {
+            tokio::join!(
+                known::reference_step(step).run(&mut self.etcd),
+                step.clone().run(&mut self.chainfire)
+            )
+        };
+        let Ok((etcd, chainfire)) = tokio::time::timeout(WAIT_TIMEOUT, requests).await else {
+            return Err("no response".into());
+        };
+        if chainfire != etcd && known::explain_difference(self.version, step, &chainfire, &etcd).is_none() {
+            return Err(describe_difference(&chainfire, &etcd));
+        }
+        Ok(etcd)
+    }
+
     /// Runs `steps` requests generated from `seed`. The error describes the first difference.
     async fn compare_requests(&mut self, seed: u64, steps: usize) -> Result<RunStats, String> {
         let mut random = Random::new(seed);
@@ -172,20 +189,7 @@ impl ServerPair {
                 _ => {}
             }
 
-            // Every other step goes to both servers.
-            let responses = async {
-                tokio::join!(
-                    known::reference_step(&step).run(&mut self.etcd),
-                    step.clone().run(&mut self.chainfire)
-                )
-            };
-            let responses = tokio::time::timeout(WAIT_TIMEOUT, responses).await;
-            let (etcd, chainfire) = responses.map_err(|_| with_context("no response".into()))?;
-            if chainfire != etcd
-                && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none()
-            {
-                return Err(with_context(describe_difference(&chainfire, &etcd)));
-            }
+            let etcd = self.compare_responses(&step).await.map_err(with_context)?;
             if let Step::Compact(compaction) = &step
                 && !etcd.is_refusal()
             {

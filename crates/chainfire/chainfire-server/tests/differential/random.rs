@@ -173,19 +173,23 @@ impl Random {
         }
     }
 
+    /// Returns either `revision` or 0, which is the revision of a missing key.
+    fn revision_or_missing(&mut self, revision: i64) -> i64 {
+        if self.one_in(2) { 0 } else { revision }
+    }
+
     fn compare(&mut self, newest: i64) -> pb::Compare {
         use pb::compare::CompareTarget as Target;
         let recent_revision = (newest - self.number(10)).max(0);
-        // Half of the revisions are multiplied by 0, which is the revision of a missing key.
         let (target, value) = match self.below(5) {
             0 => (Target::Version, TargetUnion::Version(self.number(4))),
             1 => (
                 Target::Create,
-                TargetUnion::CreateRevision(recent_revision * self.number(2)),
+                TargetUnion::CreateRevision(self.revision_or_missing(recent_revision)),
             ),
             2 => (
                 Target::Mod,
-                TargetUnion::ModRevision(recent_revision * self.number(2)),
+                TargetUnion::ModRevision(self.revision_or_missing(recent_revision)),
             ),
             3 => (Target::Value, TargetUnion::Value(self.pick(&[b"", b"x", b"y"]))),
             _ => (Target::Lease, TargetUnion::Lease(self.lease())),
@@ -232,8 +236,9 @@ impl Random {
     /// the previous one to provoke an error.
     pub fn watcher(&mut self, newest: i64, id: i64) -> pb::WatchCreateRequest {
         let mut filters = Vec::new();
-        // 0 is NOPUT and 1 is NODELETE.
-        for filter in 0..2 {
+        let no_put = 0;
+        let no_delete = 1;
+        for filter in [no_put, no_delete] {
             if self.one_in(5) {
                 filters.push(filter);
             }

@@ -11,7 +11,7 @@ use chainfire_client::wire::{
 use super::{
     ServerPair, chosen_seed, known,
     random::Random,
-    server::{Server, Step, Token},
+    server::{Server, Step, StepResponse, Token},
 };
 
 /// Requests for each seed.
@@ -198,12 +198,22 @@ impl AuthRequest {
     }
 }
 
-/// One user's tokens for the two servers. The default value is the anonymous caller.
+/// One user's tokens for the two servers.
 #[derive(Debug, Clone, Default)]
 struct Login {
     name: String,
     chainfire: Token,
     etcd: Token,
+}
+
+impl Login {
+    fn anonymous() -> Login {
+        Login::default()
+    }
+
+    fn is_user(&self) -> bool {
+        !self.name.is_empty()
+    }
 }
 
 /// Counts of allowed and denied data requests, and of successful auth requests.
@@ -233,7 +243,7 @@ impl ServerPair {
 
     /// Authenticates with both servers. Returns `None` unless both issue a token.
     async fn sign_in(&mut self, name: &str, password: &str) -> Option<Login> {
-        self.act_as(&Login::default());
+        self.act_as(&Login::anonymous());
         let auth_request = AuthRequest::Authenticate(pb::AuthenticateRequest {
             name: name.to_owned(),
             password: password.to_owned(),
@@ -257,7 +267,7 @@ impl ServerPair {
     /// Restores root's password and role, enables authentication, and signs in as root. The requests are
     /// anonymous, because etcd 3.4 rejects stale tokens even while authentication is disabled.
     async fn restore_root(&mut self) -> Login {
-        self.act_as(&Login::default());
+        self.act_as(&Login::anonymous());
         let setup_requests = [
             AuthRequest::UserAdd(pb::AuthUserAddRequest {
                 name: ROOT.into(),
@@ -283,13 +293,39 @@ impl ServerPair {
         self.sign_in(ROOT, "p").await.expect("root signs in")
     }
 
+    /// Sends a key or lease request to both servers. Returns etcd's response, or the unexplained difference.
+    async fn compare_data_request(&mut self, step: &Step) -> Result<StepResponse, String> {
+        let (chainfire, etcd) = tokio::join!(
+            step.clone().run(&mut self.chainfire),
+            step.clone().run(&mut self.etcd)
+        );
+        if chainfire != etcd && known::explain_difference(self.version, step, &chainfire, &etcd).is_none() {
+            return Err(super::describe_difference(&chainfire, &etcd));
+        }
+        Ok(etcd)
+    }
+
+    /// Like [`Self::send_to_both`], but an unexplained difference is an error.
+    async fn compare_admin_request(&mut self, request: &AuthRequest) -> Result<(Outcome, Outcome), String> {
+        if matches!(request, AuthRequest::Authenticate(_)) {
+            self.act_as(&Login::anonymous());
+        }
+        let (chainfire, etcd) = self.send_to_both(request).await;
+        if chainfire.without_token() != etcd.without_token()
+            && known::explain_auth_difference(&chainfire, &etcd).is_none()
+        {
+            return Err(format!("Chainfire {chainfire:?}\netcd      {etcd:?}"));
+        }
+        Ok((chainfire, etcd))
+    }
+
     async fn compare_auth_requests(&mut self, seed: u64, steps: usize) -> Result<RequestCounts, String> {
         let mut random = Random::new(seed);
         // An inverted range is empty, so Chainfire allows it for every user. Whether etcd allows it is an
         // artefact of its interval tree.
         random.avoid_inverted_ranges = true;
         let mut root = self.restore_root().await;
-        let mut logins = vec![Login::default()];
+        let mut logins = vec![Login::anonymous()];
         let mut revision = 1;
         let mut counts = RequestCounts::default();
         // Allow up to four times as many steps, because some seeds take longer to grant any permission.
@@ -313,19 +349,9 @@ impl ServerPair {
             };
 
             if !is_admin_request {
-                let step = Step::random_for_auth(&mut random, revision, !login.name.is_empty());
-                let (chainfire, etcd) = tokio::join!(
-                    step.clone().run(&mut self.chainfire),
-                    step.clone().run(&mut self.etcd)
-                );
-                if chainfire != etcd
-                    && known::explain_difference(self.version, &step, &chainfire, &etcd).is_none()
-                {
-                    return Err(with_context(
-                        format!("{step:#?}"),
-                        super::describe_difference(&chainfire, &etcd),
-                    ));
-                }
+                let step = Step::random_for_auth(&mut random, revision, login.is_user());
+                let compared = self.compare_data_request(&step).await;
+                let etcd = compared.map_err(|detail| with_context(format!("{step:#?}"), detail))?;
                 if !by_root {
                     if etcd.is_refusal() {
                         counts.denied += 1;
@@ -341,18 +367,9 @@ impl ServerPair {
             if self.version < known::STRICT_ROLES {
                 auth_request.adapt_to_old_etcd();
             }
-            if matches!(auth_request, AuthRequest::Authenticate(_)) {
-                self.act_as(&Login::default());
-            }
-            let (chainfire, etcd) = self.send_to_both(&auth_request).await;
-            if chainfire.without_token() != etcd.without_token()
-                && known::explain_auth_difference(&chainfire, &etcd).is_none()
-            {
-                return Err(with_context(
-                    format!("{auth_request:#?}"),
-                    format!("Chainfire {chainfire:?}\netcd      {etcd:?}"),
-                ));
-            }
+            let compared = self.compare_admin_request(&auth_request).await;
+            let (chainfire, etcd) =
+                compared.map_err(|detail| with_context(format!("{auth_request:#?}"), detail))?;
             if matches!(etcd, Outcome::Done(_)) {
                 counts.administered += 1;
             }

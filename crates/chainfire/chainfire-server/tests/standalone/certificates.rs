@@ -52,19 +52,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
          --client-crl-file crl.pem",
         member.flags()
     );
-    work_dir.assert_fails_with(
-        &format!("{CHAINFIRE_COMMAND} check {flags} --key-file root.key"),
-        "is not the key of the first certificate",
-    );
-    work_dir.assert_fails_with(
-        &format!("{CHAINFIRE_COMMAND} check {flags} --trusted-ca-file ca.key"),
-        "has no PEM certificate",
-    );
-    assert!(
-        work_dir
-            .run(&format!("{CHAINFIRE_COMMAND} check {flags}"))
-            .contains("is valid")
-    );
+    check_validation_of_tls_files(&work_dir, &flags);
 
     // Every valid certificate works with both TLS versions.
     let mut server = work_dir.start(&format!("{CHAINFIRE_COMMAND} {flags}"));
@@ -103,24 +91,7 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
     server.wait_for_log("sent no certificate");
     server.wait_for_log("plain text to a TLS port");
 
-    // Standalone mode reserves no keys. With authentication enabled, only the certificate's common name
-    // identifies the user.
-    let etcdctl = |name: &str| {
-        format!(
-            "{} --cacert ca.crt --cert {name}.crt --key {name}.key",
-            member.etcdctl()
-        )
-    };
-    let root = etcdctl("v1");
-    assert_eq!(
-        work_dir.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
-        "2"
-    );
-    work_dir.run(&format!(
-        "{root} user add root --no-password; {root} auth enable; {root} put a 1"
-    ));
-    work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
-    work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
+    enable_auth_and_check_common_names(&work_dir, &member);
     assert!(put("root", "").is_ok());
     // A browser sends its certificate for any page, so with an `Origin` it identifies no user.
     assert!(put("root", "-H 'Origin: https://example.org'").is_err());
@@ -131,6 +102,45 @@ fn certificates_accepted_by_etcd_work_and_refusals_are_logged() {
     ));
     wait_until("the new certificate is served", || put("root", "").is_ok());
     assert!(put("v1", "").is_err());
+}
+
+fn check_validation_of_tls_files(work_dir: &WorkDir, flags: &str) {
+    work_dir.assert_fails_with(
+        &format!("{CHAINFIRE_COMMAND} check {flags} --key-file root.key"),
+        "is not the key of the first certificate",
+    );
+    work_dir.assert_fails_with(
+        &format!("{CHAINFIRE_COMMAND} check {flags} --trusted-ca-file ca.key"),
+        "has no PEM certificate",
+    );
+    assert!(
+        work_dir
+            .run(&format!("{CHAINFIRE_COMMAND} check {flags}"))
+            .contains("is valid")
+    );
+}
+
+/// Standalone mode reserves no keys. With authentication enabled, only the certificate's common name
+/// identifies the user.
+fn enable_auth_and_check_common_names(work_dir: &WorkDir, member: &Member) {
+    let etcdctl = |name: &str| {
+        format!(
+            "{} --cacert ca.crt --cert {name}.crt --key {name}.key",
+            member.etcdctl()
+        )
+    };
+    // The certificate `v1` has the common name `root`.
+    let root = etcdctl("v1");
+    // The delete counts this key and `a`, which was put through the gateway.
+    assert_eq!(
+        work_dir.run(&format!("{root} put /aegis/x 1 >&2; {root} del --prefix ''")),
+        "2"
+    );
+    work_dir.run(&format!(
+        "{root} user add root --no-password; {root} auth enable; {root} put a 1"
+    ));
+    work_dir.assert_fails_with(&format!("{} get a", etcdctl("spiffe")), "permission denied");
+    work_dir.assert_fails_with(&format!("{} get a", etcdctl("nameless")), "user name is empty");
 }
 
 #[test]

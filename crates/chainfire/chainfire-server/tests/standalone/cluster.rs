@@ -14,6 +14,18 @@ const NONZERO_METRICS: &str = "etcd_server_has_leader etcd_server_leader_changes
     etcd_network_peer_round_trip_time_seconds_count grpc_server_handling_seconds_count \
     grpc_server_started_total{grpc_method=\"Put\" grpc_server_handled_total{grpc_code=\"OK\",grpc_method=\"Put\"";
 
+fn member_command(member: &Member, extra_flags: &str) -> String {
+    format!(
+        "{CHAINFIRE_COMMAND} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
+         --peer-client-cert-auth --peer-cert-allowed-cn peer {extra_flags}",
+        member.flags()
+    )
+}
+
+fn scrape(work_dir: &WorkDir, metrics_url: &str) -> String {
+    work_dir.run(&format!("curl -sSf {metrics_url}/metrics"))
+}
+
 #[test]
 fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
     let Some(work_dir) = WorkDir::new() else { return };
@@ -25,52 +37,32 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         let peer = member.peer.replace("http:", "https:");
         Member { peer, ..member }
     });
-    let command = |member: &Member, extra_flags: &str| {
-        format!(
-            "{CHAINFIRE_COMMAND} {} --peer-cert-file peer.crt --peer-key-file peer.key --peer-trusted-ca-file ca.crt \
-             --peer-client-cert-auth --peer-cert-allowed-cn peer {extra_flags}",
-            member.flags()
-        )
-    };
-    let probes = format!("http://127.0.0.1:{}", free_ports(1)[0]);
+
+    let metrics_url = format!("http://127.0.0.1:{}", free_ports(1)[0]);
     let initial_flags = format!(
         "--initial-cluster a={},b={} --initial-cluster-token t",
         a.peer, b.peer
     );
-    let mut first = work_dir.spawn(&command(
+    let mut server_a = work_dir.spawn(&member_command(
         &a,
-        &format!("{initial_flags} --listen-metrics-urls {probes}"),
+        &format!("{initial_flags} --listen-metrics-urls {metrics_url}"),
     ));
-    let second = work_dir.start(&command(&b, &initial_flags));
-    first.wait_until_ready();
+    let server_b = work_dir.start(&member_command(&b, &initial_flags));
+    server_a.wait_until_ready();
     let etcdctl = a.etcdctl();
     work_dir.run(&format!("{etcdctl} put k v"));
 
     // A joining member needs only the settings that `member add` prints, and not the cluster token.
     let add = format!("{etcdctl} member add c --learner --peer-urls {}", c.peer);
     wait_until("the member is added", || work_dir.try_run(&add).is_ok());
-    let third = work_dir.start(&command(
+    let server_c = work_dir.start(&member_command(
         &c,
         &format!(
             "--initial-cluster a={},c={} --initial-cluster-state existing",
             a.peer, c.peer
         ),
     ));
-    wait_until("the learner has the data", || {
-        work_dir
-            .try_run(&format!(
-                "{} get k --consistency s --print-value-only",
-                c.etcdctl()
-            ))
-            .as_deref()
-            == Ok("v")
-    });
-    wait_until("all URLs are advertised", || {
-        let list = work_dir.run(&format!("{etcdctl} member list"));
-        [&a, &b, &c]
-            .iter()
-            .all(|m| list.contains(&format!("{}, {}, {}", m.name, m.peer, m.client)))
-    });
+    wait_until_c_has_joined(&work_dir, &a, &b, &c);
 
     // A certificate from the right CA, but with another common name, cannot use the peer port.
     let intruder = format!(
@@ -78,44 +70,9 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         a.peer
     );
     assert!(work_dir.try_run(&intruder).is_err());
-    first.wait_for_log(r#"the common name \"server\" is not allowed"#);
+    server_a.wait_for_log(r#"the common name \"server\" is not allowed"#);
 
-    // The metrics port serves etcd's metrics and the probes, but not the API.
-    let metrics = || work_dir.run(&format!("curl -sSf {probes}/metrics"));
-    wait_until("round trips and syncs are measured", || {
-        let metrics = metrics();
-        metrics.contains("round_trip_time_seconds_count")
-            && sample(&metrics, "etcd_disk_wal_fsync_duration_seconds_count") > 0.0
-    });
-    let before = metrics();
-    for name in NONZERO_METRICS.split_whitespace() {
-        // Accept any positive sample: peers are listed in any order, and followers send nothing to each
-        // other.
-        let mut samples = before.lines().filter(|line| line.starts_with(name));
-        assert!(samples.any(|line| sample(line, name) > 0.0), "{name}");
-    }
-    // Every histogram needs a `+Inf` bucket, or `histogram_quantile` returns no result.
-    for line in before
-        .lines()
-        .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))
-    {
-        // `sample` panics if the metric is missing. The line is `# TYPE NAME histogram`.
-        sample(
-            &before,
-            &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
-        );
-    }
-    let in_use = work_dir.run(&format!(
-        "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
-    ));
-    assert_eq!(
-        sample(&before, "etcd_mvcc_db_total_size_in_use_in_bytes").to_string(),
-        in_use
-    );
-    work_dir.run(&format!(
-        "curl -sSf {probes}/readyz {probes}/livez {probes}/health"
-    ));
-    work_dir.assert_fails_with(&format!("curl -sSf {probes}/v3/kv/range -d '{{}}'"), "404");
+    let healthy_metrics = check_metrics_port(&work_dir, &metrics_url, &etcdctl);
 
     // Losing the quorum ends a keep-alive stream that requires a leader, and shows in the metrics.
     let lease = work_dir.run(&format!(
@@ -130,12 +87,77 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             .contains("\"TTL\":\"600\"")
     );
     // Dropping a server kills it.
-    drop((second, third));
+    drop((server_b, server_c));
     assert!(
         runtime
             .block_on(super::protocol::next_line(&mut renewals))
             .contains("no leader")
     );
+    check_quorum_loss_is_reported(&work_dir, &a, &metrics_url, &healthy_metrics);
+    drop(server_a);
+
+    check_force_new_cluster(&work_dir, &a, &initial_flags);
+}
+
+fn wait_until_c_has_joined(work_dir: &WorkDir, a: &Member, b: &Member, c: &Member) {
+    let etcdctl = a.etcdctl();
+    wait_until("the learner has the data", || {
+        work_dir
+            .try_run(&format!(
+                "{} get k --consistency s --print-value-only",
+                c.etcdctl()
+            ))
+            .as_deref()
+            == Ok("v")
+    });
+    wait_until("all URLs are advertised", || {
+        let list = work_dir.run(&format!("{etcdctl} member list"));
+        [a, b, c]
+            .iter()
+            .all(|m| list.contains(&format!("{}, {}, {}", m.name, m.peer, m.client)))
+    });
+}
+
+/// The metrics port serves etcd's metrics and the probes, but not the API. Returns the metrics.
+fn check_metrics_port(work_dir: &WorkDir, metrics_url: &str, etcdctl: &str) -> String {
+    wait_until("round trips and syncs are measured", || {
+        let metrics = scrape(work_dir, metrics_url);
+        metrics.contains("round_trip_time_seconds_count")
+            && sample(&metrics, "etcd_disk_wal_fsync_duration_seconds_count") > 0.0
+    });
+    let healthy_metrics = scrape(work_dir, metrics_url);
+    for name in NONZERO_METRICS.split_whitespace() {
+        // Accept any positive sample: peers are listed in any order, and followers send nothing to each
+        // other.
+        let mut samples = healthy_metrics.lines().filter(|line| line.starts_with(name));
+        assert!(samples.any(|line| sample(line, name) > 0.0), "{name}");
+    }
+    // Every histogram needs a `+Inf` bucket, or `histogram_quantile` returns no result.
+    for line in healthy_metrics
+        .lines()
+        .filter(|line| line.starts_with("# TYPE") && line.ends_with("histogram"))
+    {
+        // `sample` panics if the metric is missing. The line is `# TYPE NAME histogram`.
+        sample(
+            &healthy_metrics,
+            &format!("{}_bucket{{le=\"+Inf\"", line.split(' ').nth(2).unwrap()),
+        );
+    }
+    let in_use = work_dir.run(&format!(
+        "{etcdctl} endpoint status -w json | jq '.[0].Status.dbSizeInUse'"
+    ));
+    assert_eq!(
+        sample(&healthy_metrics, "etcd_mvcc_db_total_size_in_use_in_bytes").to_string(),
+        in_use
+    );
+    work_dir.run(&format!(
+        "curl -sSf {metrics_url}/readyz {metrics_url}/livez {metrics_url}/health"
+    ));
+    work_dir.assert_fails_with(&format!("curl -sSf {metrics_url}/v3/kv/range -d '{{}}'"), "404");
+    healthy_metrics
+}
+
+fn check_quorum_loss_is_reported(work_dir: &WorkDir, a: &Member, metrics_url: &str, healthy_metrics: &str) {
     assert!(
         work_dir
             .try_run(&format!(
@@ -144,7 +166,7 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
             ))
             .is_err()
     );
-    let after = metrics();
+    let degraded_metrics = scrape(work_dir, metrics_url);
     let total = |metrics: &str, name| -> f64 {
         metrics
             .lines()
@@ -156,14 +178,22 @@ fn a_cluster_with_peer_certificates_grows_loses_its_quorum_and_recovers() {
         "etcd_server_proposals_failed_total",
         "etcd_network_peer_sent_failures_total",
     ] {
-        assert!(total(&after, name) > total(&before, name), "{name}");
+        assert!(
+            total(&degraded_metrics, name) > total(healthy_metrics, name),
+            "{name}"
+        );
     }
-    work_dir.assert_fails_with(&format!("curl -sSf {probes}/health"), "503");
-    drop(first);
+    work_dir.assert_fails_with(&format!("curl -sSf {metrics_url}/health"), "503");
+}
 
-    // The survivor continues alone, even if the flag is left in place for another start.
+/// The survivor continues alone, even if the flag is left in place for another start.
+fn check_force_new_cluster(work_dir: &WorkDir, a: &Member, initial_flags: &str) {
+    let etcdctl = a.etcdctl();
     for _ in 0..2 {
-        let _single_member = work_dir.start(&command(&a, &format!("{initial_flags} --force-new-cluster")));
+        let _single_member = work_dir.start(&member_command(
+            a,
+            &format!("{initial_flags} --force-new-cluster"),
+        ));
         assert_eq!(
             work_dir.run(&format!(
                 "{etcdctl} get k --print-value-only; {etcdctl} member list | wc -l"
