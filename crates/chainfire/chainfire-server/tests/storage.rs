@@ -8,9 +8,9 @@ use std::{
 
 use crate::common::{Cluster, WAIT_TIMEOUT, eventually};
 use chainfire_client::wire::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest, LeaseGrantRequest,
-    PutRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction, kv_client::KvClient,
-    lease_client::LeaseClient, maintenance_client::MaintenanceClient,
+    AlarmMember, AlarmRequest, AlarmType, CompactionRequest, DeleteRangeRequest, HashKvRequest,
+    LeaseGrantRequest, PutRequest, RangeRequest, StatusRequest, alarm_request::AlarmAction,
+    kv_client::KvClient, lease_client::LeaseClient, maintenance_client::MaintenanceClient,
 };
 use chainfire_client::{Compare, Error, Op, Txn};
 use kv_engine::{Batch, Engine, EngineConfig};
@@ -20,6 +20,8 @@ use tonic::transport::Channel;
 
 /// Number of concurrent puts.
 const CONCURRENT_PUTS: usize = 64;
+/// The revision with which a request asks for the current state.
+const LATEST_REVISION: i64 = 0;
 
 async fn channel(address: &str) -> Channel {
     Channel::from_shared(format!("http://{address}"))
@@ -29,12 +31,20 @@ async fn channel(address: &str) -> Channel {
         .unwrap()
 }
 
-async fn kv(cluster: &Cluster, member: usize) -> KvClient<Channel> {
+async fn kv_client(cluster: &Cluster, member: usize) -> KvClient<Channel> {
     KvClient::new(channel(&cluster.members[member].client).await).max_decoding_message_size(1 << 30)
 }
 
 async fn maintenance(cluster: &Cluster, member: usize) -> MaintenanceClient<Channel> {
     MaintenanceClient::new(channel(&cluster.members[member].client).await)
+}
+
+async fn list_alarms(mut admin: MaintenanceClient<Channel>) -> Vec<AlarmMember> {
+    let list = AlarmRequest {
+        action: AlarmAction::Get.into(),
+        ..Default::default()
+    };
+    admin.alarm(list).await.unwrap().into_inner().alarms
 }
 
 /// Puts `count` keys concurrently.
@@ -59,7 +69,7 @@ async fn fill(kv: &KvClient<Channel>, count: usize, key: impl Fn(usize) -> Strin
         .expect("too slow");
 }
 
-/// Builds a read of all keys at `revision`, where 0 is the latest.
+/// Builds a read of all keys at `revision`.
 fn range_all(revision: i64) -> RangeRequest {
     RangeRequest {
         key: "\0".into(),
@@ -81,7 +91,12 @@ async fn pairs(kv: &mut KvClient<Channel>, revision: i64) -> BTreeMap<Vec<u8>, V
 /// Returns a member's key-value hash and its database size in use.
 async fn hash_and_size(cluster: &Cluster, member: usize) -> (u32, i64) {
     let mut client = maintenance(cluster, member).await;
-    let hash = client.hash_kv(HashKvRequest { revision: 0 }).await.unwrap();
+    let hash = client
+        .hash_kv(HashKvRequest {
+            revision: LATEST_REVISION,
+        })
+        .await
+        .unwrap();
     let status = client.status(StatusRequest {}).await.unwrap();
     (hash.into_inner().hash, status.into_inner().db_size_in_use)
 }
@@ -89,20 +104,10 @@ async fn hash_and_size(cluster: &Cluster, member: usize) -> (u32, i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
     let mut cluster = Cluster::start(1).await;
-    let mut kv = kv(&cluster, 0).await;
-    // Build a history in which most versions are overwritten or deleted.
-    for round in 0..8 {
-        fill(&kv, 500, |n| format!("k/{:03}", n % 300), &[b'0' + round; 100]).await;
-    }
-    for n in 0..100 {
-        let delete = DeleteRangeRequest {
-            key: format!("k/{n:03}").into(),
-            ..Default::default()
-        };
-        kv.delete_range(delete).await.unwrap();
-    }
+    let mut kv = kv_client(&cluster, 0).await;
+    write_mostly_obsolete_history(&mut kv).await;
     let last = kv
-        .range(range_all(0))
+        .range(range_all(LATEST_REVISION))
         .await
         .unwrap()
         .into_inner()
@@ -131,7 +136,7 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         cluster.members[0].kill();
         cluster.members[0].start();
         cluster.ready().await;
-        kv = self::kv(&cluster, 0).await;
+        kv = kv_client(&cluster, 0).await;
         let error = kv.range(range_all(compaction.revision - 1)).await.unwrap_err();
         assert_eq!(
             error.message(),
@@ -147,32 +152,53 @@ async fn kill_during_reclamation_keeps_data_and_reclamation_resumes() {
         );
         previous_size = current_size;
     }
-    // The hash does not depend on how far reclamation has progressed. A physical compaction responds only
-    // after reclamation has finished.
+    check_reclamation_finishes(&cluster, &mut kv, recent, last).await;
+    assert!(pairs(&mut kv, last).await == expected[2]);
+}
+
+/// Writes 300 keys 4 000 times in all, then deletes 100 of them.
+async fn write_mostly_obsolete_history(kv: &mut KvClient<Channel>) {
+    for round in 0..8 {
+        fill(kv, 500, |n| format!("k/{:03}", n % 300), &[b'0' + round; 100]).await;
+    }
+    for n in 0..100 {
+        let delete = DeleteRangeRequest {
+            key: format!("k/{n:03}").into(),
+            ..Default::default()
+        };
+        kv.delete_range(delete).await.unwrap();
+    }
+}
+
+/// The hash does not depend on how far reclamation has progressed. A physical compaction responds only
+/// after reclamation has finished.
+async fn check_reclamation_finishes(cluster: &Cluster, kv: &mut KvClient<Channel>, recent: i64, last: i64) {
     let compaction = CompactionRequest {
         revision: recent,
         physical: false,
     };
     kv.compact(compaction).await.unwrap();
-    let (hash, _) = hash_and_size(&cluster, 0).await;
+    let (hash, _) = hash_and_size(cluster, 0).await;
     let compaction = CompactionRequest {
         revision: last,
         physical: true,
     };
-    let (later_hash, _) = hash_and_size(&cluster, 0).await;
+    let (later_hash, _) = hash_and_size(cluster, 0).await;
     kv.compact(compaction).await.unwrap();
-    let (_, reclaimed) = hash_and_size(&cluster, 0).await;
+    let (_, remaining_bytes) = hash_and_size(cluster, 0).await;
     assert_eq!(later_hash, hash);
     // Of about 4 100 changes, 200 live keys remain, plus the deletion at the compaction revision.
     // Each counts for its key, a value of 100 bytes, and 100 bytes of overhead.
-    assert!(reclaimed < 201 * 220, "{reclaimed} bytes are still counted");
-    assert!(pairs(&mut kv, last).await == expected[2]);
+    assert!(
+        remaining_bytes < 201 * 220,
+        "{remaining_bytes} bytes are still counted"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delete_and_compact_recover_from_an_exhausted_quota() {
     let cluster = Cluster::start_with(3, "quota_bytes = 1000000").await;
-    let mut kv = kv(&cluster, 0).await;
+    let mut kv = kv_client(&cluster, 0).await;
     let mut lease = LeaseClient::new(channel(&cluster.members[1].client).await);
     let mut admin = maintenance(&cluster, 2).await;
     let put = |n: usize| PutRequest {
@@ -192,14 +218,10 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
     assert_eq!(quota_error.code(), tonic::Code::ResourceExhausted);
     assert_eq!(quota_error.message(), no_space_message);
     assert!(written > 400, "{written} of a quota of about 475");
-    let list = AlarmRequest {
-        action: AlarmAction::Get.into(),
-        ..Default::default()
-    };
+
     // Each member tracks its own size and raises its own alarm.
     eventually("every member raises the alarm", async || {
-        let mut admin = admin.clone();
-        let alarms = admin.alarm(list).await.unwrap().into_inner().alarms;
+        let alarms = list_alarms(admin.clone()).await;
         alarms.len() == 3
             && alarms
                 .iter()
@@ -216,22 +238,11 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
         "{:?}",
         status.errors
     );
-    // An alarm that is disarmed manually is raised again while the database is still too large.
-    for alarm in admin.alarm(list).await.unwrap().into_inner().alarms {
-        let disarm = AlarmRequest {
-            action: AlarmAction::Deactivate.into(),
-            member_id: alarm.member_id,
-            alarm: alarm.alarm,
-        };
-        let disarmed = admin.alarm(disarm).await.unwrap().into_inner().alarms;
-        assert!(disarmed.len() <= 1);
-    }
-    eventually("the alarm is raised again", async || {
-        let mut admin = admin.clone();
-        !admin.alarm(list).await.unwrap().into_inner().alarms.is_empty()
-    })
-    .await;
-    assert!(kv.range(range_all(0)).await.is_ok(), "reads must still succeed");
+    check_disarmed_alarm_returns(&mut admin).await;
+    assert!(
+        kv.range(range_all(LATEST_REVISION)).await.is_ok(),
+        "reads must still succeed"
+    );
 
     // Deleting and compacting frees the space, and the alarms clear by themselves.
     let delete = DeleteRangeRequest {
@@ -251,10 +262,27 @@ async fn delete_and_compact_recover_from_an_exhausted_quota() {
         kv.put(put(0)).await.is_ok()
     })
     .await;
-    let alarms = admin.alarm(list).await.unwrap().into_inner().alarms;
+    let alarms = list_alarms(admin.clone()).await;
     assert!(alarms.is_empty(), "{alarms:?}");
     let status = admin.status(StatusRequest {}).await.unwrap().into_inner();
     assert!(status.errors.is_empty(), "{:?}", status.errors);
+}
+
+/// An alarm that is disarmed manually is raised again while the database is still too large.
+async fn check_disarmed_alarm_returns(admin: &mut MaintenanceClient<Channel>) {
+    for alarm in list_alarms(admin.clone()).await {
+        let disarm = AlarmRequest {
+            action: AlarmAction::Deactivate.into(),
+            member_id: alarm.member_id,
+            alarm: alarm.alarm,
+        };
+        let disarmed = admin.alarm(disarm).await.unwrap().into_inner().alarms;
+        assert!(disarmed.len() <= 1);
+    }
+    eventually("the alarm is raised again", async || {
+        !list_alarms(admin.clone()).await.is_empty()
+    })
+    .await;
 }
 
 /// Replaces `from` with `to` in the one stored revision that contains it. The member must be stopped.
@@ -295,27 +323,7 @@ async fn only_the_member_with_corrupt_state_stops() {
         cluster.logs()
     );
 
-    // After the tampering, the transaction takes another branch on this member, so its hash diverges.
-    cluster.members[corrupt].kill();
-    tamper(
-        &cluster.members[corrupt].dir.join("data/state"),
-        b"right-value",
-        b"wrong-value",
-    );
-    cluster.members[corrupt].start();
-    cluster.ready().await;
-    let txn = Txn::new()
-        .when([Compare::value("secret").equal("right-value")])
-        .then([Op::put("outcome", "then")])
-        .otherwise([Op::put("outcome", "else")]);
-    eventually("the transaction commits", async || {
-        match root.txn(txn.clone()).await {
-            Ok(_) => true,
-            Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => false,
-            Err(error) => panic!("{error}"),
-        }
-    })
-    .await;
+    make_member_diverge(&mut cluster, corrupt, &root).await;
     wait::until_async("the corrupt member stops", WAIT_TIMEOUT, async || {
         wait::require(!cluster.members[corrupt].is_running(), || cluster.logs())
     })
@@ -326,17 +334,8 @@ async fn only_the_member_with_corrupt_state_stops() {
         "{log}"
     );
     let other = (corrupt + 1) % 3;
-    let list = AlarmRequest {
-        action: AlarmAction::Get.into(),
-        ..Default::default()
-    };
-    let alarms = maintenance(&cluster, other)
-        .await
-        .alarm(list)
-        .await
-        .unwrap()
-        .into_inner()
-        .alarms;
+
+    let alarms = list_alarms(maintenance(&cluster, other).await).await;
     assert_eq!(alarms.len(), 1, "{alarms:?}");
     assert_eq!(alarms[0].alarm, i32::from(AlarmType::Corrupt));
     // The other members must keep running and accepting writes after another hash comparison.
@@ -359,12 +358,37 @@ async fn only_the_member_with_corrupt_state_stops() {
     .await;
 }
 
+/// Corrupts the value of `secret` on one member, then commits a transaction that depends on it.
+async fn make_member_diverge(cluster: &mut Cluster, corrupt: usize, root: &chainfire_client::Client) {
+    // After the tampering, the transaction takes another branch on this member, so its hash diverges.
+    cluster.members[corrupt].kill();
+    tamper(
+        &cluster.members[corrupt].dir.join("data/state"),
+        b"right-value",
+        b"wrong-value",
+    );
+    cluster.members[corrupt].start();
+    cluster.ready().await;
+    let txn = Txn::new()
+        .when([Compare::value("secret").equal("right-value")])
+        .then([Op::put("outcome", "then")])
+        .otherwise([Op::put("outcome", "else")]);
+    eventually("the transaction commits", async || {
+        match root.txn(txn.clone()).await {
+            Ok(_) => true,
+            Err(Error::UnknownOutcome { .. } | Error::NoLeader | Error::Unavailable { .. }) => false,
+            Err(error) => panic!("{error}"),
+        }
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_reads_the_keys_only() {
     // Size of the live data, which is stored in values of 1 KiB.
     let mib: usize = test_env::size(1, 5120);
     let mut cluster = Cluster::start_with(1, "quota_bytes = 100000000000").await;
-    let kv = kv(&cluster, 0).await;
+    let kv = kv_client(&cluster, 0).await;
     let count = mib * 1024;
     let started = Instant::now();
     // Pseudo-random bytes, because the storage engine compresses values.

@@ -137,26 +137,9 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     }
 
     let workload = Arc::new(Workload::default());
-    for n in 0..6 {
-        // Make the clients start with different members.
-        let mut endpoints = cluster.endpoints();
-        endpoints.rotate_left(n % 3);
-        let client = Client::connect(&ClientConfig::new(endpoints), None)
-            .unwrap()
-            .with_deadline(WAIT_TIMEOUT);
-        let workload = workload.clone();
-        tasks.spawn("client", Kind::Background, async move {
-            let is_writer = n < 4;
-            if is_writer {
-                workload.write(client, n.to_string()).await;
-            } else {
-                workload.read(client).await;
-            }
-            Ok(())
-        });
-    }
-    let written = || workload.written.lock().unwrap().len();
-    eventually("every client writes", async || written() > 50).await;
+    spawn_clients(&cluster, &tasks, &workload);
+    let write_count = || workload.written.lock().unwrap().len();
+    eventually("every client writes", async || write_count() > 50).await;
     let mut stops = 0;
     let mut leadership_transfers = 0;
     // Restart every member once, and continue until a leader has been restarted. Leadership can change
@@ -167,9 +150,9 @@ async fn members_restart_one_by_one_and_no_call_fails() {
         cluster.members[n].wait_for_exit().await;
         cluster.members[n].start();
         cluster.ready().await;
-        let before = written();
+        let before = write_count();
         eventually("writes resume", async || {
-            written() > before + 50 || !workload.should_continue()
+            write_count() > before + 50 || !workload.should_continue()
         })
         .await;
         stops += 1;
@@ -210,6 +193,28 @@ async fn members_restart_one_by_one_and_no_call_fails() {
     );
 }
 
+/// Starts four writers and two readers.
+fn spawn_clients(cluster: &Cluster, tasks: &Tasks, workload: &Arc<Workload>) {
+    for n in 0..6 {
+        // Make the clients start with different members.
+        let mut endpoints = cluster.endpoints();
+        endpoints.rotate_left(n % 3);
+        let client = Client::connect(&ClientConfig::new(endpoints), None)
+            .unwrap()
+            .with_deadline(WAIT_TIMEOUT);
+        let workload = workload.clone();
+        tasks.spawn("client", Kind::Background, async move {
+            let is_writer = n < 4;
+            if is_writer {
+                workload.write(client, n.to_string()).await;
+            } else {
+                workload.read(client).await;
+            }
+            Ok(())
+        });
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_write() {
     if test_env::requires_full("the upgrade from the baseline release") {
@@ -238,9 +243,39 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
     root.put_with_lease("kept", "x", lease.id()).await.unwrap();
 
     let tasks = Tasks::new();
-    let written = Arc::new(WriterState::default());
-    let writer = cluster.client("operator/root");
-    let writer_state = written.clone();
+    let writer_state = Arc::new(WriterState::default());
+    spawn_writer(&tasks, cluster.client("operator/root"), writer_state.clone());
+
+    upgrade_each_member(&mut cluster, &writer_state).await;
+    wait_for_raised_feature_level(&cluster).await;
+    writer_state.stop.store(true, Ordering::SeqCst);
+    tasks.stop("the upgrade is finished");
+    assert!(tasks.finished(WAIT_TIMEOUT).await);
+    let unknown = writer_state.unknown.load(Ordering::SeqCst);
+    assert!(
+        unknown <= 6,
+        "{unknown} writes were aborted; each stop may abort one, and an election another"
+    );
+
+    let count = writer_state.acknowledged.load(Ordering::SeqCst);
+    let stored = root.list("w/").await.unwrap();
+    assert_eq!(stored.kvs.len() as u64, count, "an acknowledged write is gone");
+    let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
+    assert!(
+        lease_status.ttl > 0 && lease_status.granted_ttl == 600,
+        "{lease_status:?}"
+    );
+    // A lease that was granted by the earlier release can be revoked, which deletes its key.
+    root.lease_revoke(lease.id()).await.unwrap();
+    assert!(root.get("kept").await.unwrap().is_none());
+    check_state_hashes_agree(&cluster, &root).await;
+    println!("{count} writes, none lost, {unknown} repeated");
+
+    roll_back_each_member(&mut cluster, &old_program, count).await;
+}
+
+/// Starts a task that writes numbered keys under `w/`, and repeats each write whose outcome is unknown.
+fn spawn_writer(tasks: &Tasks, writer: Client, writer_state: Arc<WriterState>) {
     tasks.spawn("writer", Kind::Background, async move {
         while !writer_state.stop.load(Ordering::SeqCst) {
             let n = writer_state.acknowledged.load(Ordering::SeqCst);
@@ -256,8 +291,10 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
         }
         Ok(())
     });
+}
 
-    // Upgrade the followers first and the leader last.
+/// Upgrades the followers first and the leader last.
+async fn upgrade_each_member(cluster: &mut Cluster, writer_state: &WriterState) {
     let leader = cluster.leader().await;
     let order: Vec<usize> = (0..3).filter(|n| *n != leader).chain([leader]).collect();
     for (done, n) in order.into_iter().enumerate() {
@@ -267,15 +304,17 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
         cluster.members[n].release = None;
         cluster.members[n].start();
         cluster.ready().await;
-        let before = written.acknowledged.load(Ordering::SeqCst);
+        let before = writer_state.acknowledged.load(Ordering::SeqCst);
         eventually("writes resume", async || {
-            written.acknowledged.load(Ordering::SeqCst) > before + 50
+            writer_state.acknowledged.load(Ordering::SeqCst) > before + 50
         })
         .await;
         println!("{} of 3 members updated, {before} writes", done + 1);
     }
-    // Once all members are upgraded, the cluster's feature level is raised. The state hashes are compared
-    // below.
+}
+
+/// Once all members are upgraded, the cluster's feature level is raised.
+async fn wait_for_raised_feature_level(cluster: &Cluster) {
     eventually("the level is raised", async || {
         // If the baseline release has the same level, it has already raised it, and logged the second
         // message.
@@ -284,26 +323,9 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
             || logs.contains("all members understand this: the cluster's level is raised")
     })
     .await;
-    written.stop.store(true, Ordering::SeqCst);
-    tasks.stop("the upgrade is finished");
-    assert!(tasks.finished(WAIT_TIMEOUT).await);
-    let unknown = written.unknown.load(Ordering::SeqCst);
-    assert!(
-        unknown <= 6,
-        "{unknown} writes were aborted; each stop may abort one, and an election another"
-    );
+}
 
-    let count = written.acknowledged.load(Ordering::SeqCst);
-    let stored = root.list("w/").await.unwrap();
-    assert_eq!(stored.kvs.len() as u64, count, "an acknowledged write is gone");
-    let lease_status = root.lease_time_to_live(lease.id()).await.unwrap();
-    assert!(
-        lease_status.ttl > 0 && lease_status.granted_ttl == 600,
-        "{lease_status:?}"
-    );
-    // A lease that was granted by the earlier release can be revoked, which deletes its key.
-    root.lease_revoke(lease.id()).await.unwrap();
-    assert!(root.get("kept").await.unwrap().is_none());
+async fn check_state_hashes_agree(cluster: &Cluster, root: &Client) {
     let revision = root.put("last", "x").await.unwrap().revision;
     let mut hashes = Vec::new();
     for n in 0..3 {
@@ -317,18 +339,19 @@ async fn members_upgrade_from_the_previous_release_and_roll_back_without_a_lost_
         );
     }
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
-    println!("{count} writes, none lost, {unknown} repeated");
+}
 
-    // Roll back each member, after a defragmentation has rewritten its tables and it has been killed.
+/// Rolls back each member, after a defragmentation has rewritten its tables and it has been killed.
+async fn roll_back_each_member(cluster: &mut Cluster, old_program: &std::path::Path, write_count: u64) {
     for n in 0..3 {
         let member = cluster.client_of(n, "operator/root").with_deadline(WAIT_TIMEOUT);
         member.defragment().await.unwrap();
         member.put(format!("back/{n}"), "x").await.unwrap();
         cluster.members[n].kill();
-        cluster.members[n].release = Some(old_program.clone());
+        cluster.members[n].release = Some(old_program.to_owned());
         cluster.members[n].start();
         cluster.ready().await;
-        assert_eq!(member.list("w/").await.unwrap().kvs.len() as u64, count);
+        assert_eq!(member.list("w/").await.unwrap().kvs.len() as u64, write_count);
         assert_eq!(member.list("back/").await.unwrap().kvs.len(), n + 1);
     }
 }

@@ -32,16 +32,13 @@ impl Stream {
         let mut stub = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         // etcd sends the response headers only with its first response, so queue a request before opening the
         // stream.
-        let first = create("warm-up", |create| create.watch_id = 77);
+        let warm_up_id = 77;
+        let first = create("warm-up", |create| create.watch_id = warm_up_id);
         requests.send(first).await.unwrap();
         let replies = stub.watch(ReceiverStream::new(queue)).await.unwrap().into_inner();
         let mut stream = Stream { requests, replies };
         assert!(stream.next().await.created);
-        stream
-            .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
-                watch_id: 77,
-            }))
-            .await;
+        stream.cancel(warm_up_id).await;
         assert!(stream.next().await.canceled);
         stream
     }
@@ -57,6 +54,11 @@ impl Stream {
 
     async fn create(&self, key: &'static str, customize: impl FnOnce(&mut WatchCreateRequest)) {
         self.requests.send(create(key, customize)).await.unwrap();
+    }
+
+    async fn cancel(&self, watch_id: i64) {
+        self.send(RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }))
+            .await;
     }
 
     async fn next(&mut self) -> WatchResponse {
@@ -158,12 +160,10 @@ async fn run_script(channel: Channel) -> Vec<String> {
             create.prev_kv = true;
         })
         .await;
+    // The confirmation is followed by both earlier puts.
     transcript.extend(stream.lines(3).await);
-    stream
-        .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
-            watch_id: 0,
-        }))
-        .await;
+    let first_watch_id = 0;
+    stream.cancel(first_watch_id).await;
     transcript.extend(stream.lines(1).await);
     stream
         .create("a1", |create| {
@@ -182,11 +182,7 @@ async fn run_script(channel: Channel) -> Vec<String> {
     // Reuse a watch id that is taken, and cancel an id that does not exist.
     stream.create("a", |create| create.watch_id = 9).await;
     transcript.extend(stream.lines(1).await);
-    stream
-        .send(RequestUnion::CancelRequest(pb::WatchCancelRequest {
-            watch_id: 1234,
-        }))
-        .await;
+    stream.cancel(1234).await;
 
     // A watch that starts at a future revision gets no earlier event.
     stream.create("f", |create| create.start_revision = 6).await;
@@ -341,14 +337,71 @@ async fn stuck_watcher_blocks_no_other_and_catches_up_from_storage() {
     }
 }
 
+/// Three transactions of 64 puts.
+const LARGE_KEY_COUNT: usize = 3 * 64;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn large_revision_is_fragmented_only_on_request() {
+    const UNFRAGMENTED_WATCH: i64 = 1;
+    const FRAGMENTED_WATCH: i64 = 2;
     let cluster = Cluster::start(1).await;
     let channel = channel(&cluster);
     let mut kv = KvClient::new(channel.clone());
     let mut stream = Stream::open(&channel).await;
-    let value = Bytes::from(vec![b'x'; 14 * 1024]);
+
     let end = Bytes::from_static(b"l");
+    put_large_keys(&mut kv).await;
+    stream
+        .create("k", |create| {
+            create.watch_id = UNFRAGMENTED_WATCH;
+            create.range_end = end.clone();
+            create.prev_kv = true;
+        })
+        .await;
+    stream
+        .create("k", |create| {
+            create.watch_id = FRAGMENTED_WATCH;
+            create.range_end = end.clone();
+            create.prev_kv = true;
+            create.fragment = true;
+        })
+        .await;
+    assert!(stream.next().await.created);
+    assert!(stream.next().await.created);
+    let all = pb::DeleteRangeRequest {
+        key: Bytes::from_static(b"k"),
+        range_end: end,
+        prev_kv: false,
+    };
+    kv.delete_range(all).await.unwrap();
+    // Read until both watchers have all delete events.
+    let mut unfragmented = Vec::new();
+    let mut fragments = Vec::new();
+    while unfragmented.iter().sum::<usize>() < LARGE_KEY_COUNT
+        || fragments.iter().map(|(count, _)| count).sum::<usize>() < LARGE_KEY_COUNT
+    {
+        let reply = stream.next().await;
+        match reply.watch_id {
+            UNFRAGMENTED_WATCH => unfragmented.push(reply.events.len()),
+            _ => fragments.push((reply.events.len(), reply.fragment)),
+        }
+    }
+    assert_eq!(
+        unfragmented,
+        [LARGE_KEY_COUNT],
+        "all events of a revision in one response"
+    );
+    assert!(fragments.len() > 1, "{fragments:?}");
+    let ((_, last_is_fragment), before) = fragments.split_last().unwrap();
+    assert!(
+        !*last_is_fragment && before.iter().all(|(_, fragment)| *fragment),
+        "{fragments:?}"
+    );
+}
+
+/// Writes `LARGE_KEY_COUNT` keys that start with `k`.
+async fn put_large_keys(kv: &mut KvClient<Channel>) {
+    let value = Bytes::from(vec![b'x'; 14 * 1024]);
     // Deleting these keys under a `prev_kv` watch creates one revision whose events exceed the maximum
     // request size.
     for part in 0..3 {
@@ -366,48 +419,6 @@ async fn large_revision_is_fragmented_only_on_request() {
         .await
         .unwrap();
     }
-    stream
-        .create("k", |create| {
-            create.watch_id = 1;
-            create.range_end = end.clone();
-            create.prev_kv = true;
-        })
-        .await;
-    stream
-        .create("k", |create| {
-            create.watch_id = 2;
-            create.range_end = end.clone();
-            create.prev_kv = true;
-            create.fragment = true;
-        })
-        .await;
-    assert!(stream.next().await.created);
-    assert!(stream.next().await.created);
-    let all = pb::DeleteRangeRequest {
-        key: Bytes::from_static(b"k"),
-        range_end: end,
-        prev_kv: false,
-    };
-    kv.delete_range(all).await.unwrap();
-    // Read until both watchers have all 3 * 64 delete events.
-    let mut unfragmented = Vec::new();
-    let mut fragments = Vec::new();
-    while unfragmented.iter().sum::<usize>() < 192
-        || fragments.iter().map(|(count, _)| count).sum::<usize>() < 192
-    {
-        let reply = stream.next().await;
-        match reply.watch_id {
-            1 => unfragmented.push(reply.events.len()),
-            _ => fragments.push((reply.events.len(), reply.fragment)),
-        }
-    }
-    assert_eq!(unfragmented, [192], "all events of a revision in one response");
-    assert!(fragments.len() > 1, "{fragments:?}");
-    let ((_, last_is_fragment), before) = fragments.split_last().unwrap();
-    assert!(
-        !*last_is_fragment && before.iter().all(|(_, fragment)| *fragment),
-        "{fragments:?}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

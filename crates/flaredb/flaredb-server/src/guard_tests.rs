@@ -23,6 +23,8 @@ use crate::txn_record::{Collect, Commit, Rollback, TxnAction, TxnCommand};
 const VERSION: u64 = 5;
 const NOW_S: u64 = 100;
 const NO_EXPIRY: u64 = 0;
+/// Start timestamp of the transaction in [`writes`].
+const START_TS: u64 = 10;
 
 fn region(id: u64, start: &'static str, end: &'static str) -> Region {
     Region {
@@ -141,15 +143,15 @@ fn writes(key: &'static str) -> Vec<CommandAction> {
         end: key.into(),
     };
     let mut prewrite = Prewrite {
-        start_ts: 10,
+        start_ts: START_TS,
         mutations: vec![Default::default()],
         ..Prewrite::default()
     };
     prewrite.mutations[0].key = key.into();
     let commit = || Commit {
         keys: keys(),
-        start_ts: 10,
-        commit_ts: 11,
+        start_ts: START_TS,
+        commit_ts: START_TS + 1,
     };
     vec![
         put(key, NO_EXPIRY),
@@ -169,15 +171,15 @@ fn writes(key: &'static str) -> Vec<CommandAction> {
         txn(TxnAction::Prewrite(prewrite)),
         txn(TxnAction::Claim(PessimisticLock {
             keys: keys(),
-            start_ts: 10,
-            for_update_ts: 10,
+            start_ts: START_TS,
+            for_update_ts: START_TS,
             ..PessimisticLock::default()
         })),
         txn(TxnAction::Commit(commit())),
         txn(TxnAction::Seal(commit())),
         txn(TxnAction::Rollback(Rollback {
             keys: keys(),
-            start_ts: 10,
+            start_ts: START_TS,
         })),
         txn(TxnAction::Destroy(range())),
         txn(TxnAction::Collect(Collect {
@@ -197,10 +199,10 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
     };
     for (region, version, key, is_stale) in [
         (&plain, VERSION, "d", false),
-        (&plain, VERSION - 1, "d", true),
-        (&plain, VERSION + 1, "d", true),
-        (&plain, VERSION, "x", true),
-        (&frozen, VERSION, "d", true),
+        (&plain, VERSION - 1, "d", true), // an older version
+        (&plain, VERSION + 1, "d", true), // a newer version
+        (&plain, VERSION, "x", true),     // a key outside the region
+        (&frozen, VERSION, "d", true),    // a pending merge
     ] {
         for action in writes(key) {
             let outcome = Replica::new(std::slice::from_ref(region))
@@ -212,7 +214,11 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
             );
         }
     }
-    // A command from a later release decodes without an action, and must stop the replica.
+}
+
+/// A command from a later release decodes without an action, and must stop the replica.
+#[test]
+fn unknown_command_stops_the_replica() {
     for unknown in [None, Some(CommandAction::Txn(TxnCommand { action: None }))] {
         Replica::new(&[region(1, "b", "m")])
             .apply_at_version(VERSION, unknown)
@@ -222,7 +228,7 @@ fn write_is_stale_unless_version_and_range_match_and_no_merge_is_pending() {
 
 #[test]
 fn transaction_at_or_before_safe_point_is_rejected() {
-    for (safe_point, is_refused) in [(9, false), (10, true)] {
+    for (safe_point, is_refused) in [(START_TS - 1, false), (START_TS, true)] {
         let starts_transaction = |action: &CommandAction| {
             matches!(
                 action,
@@ -270,16 +276,17 @@ fn expiry_skips_renewed_values_and_keys_outside_the_region() {
     replica
         .apply_at_version(VERSION + 1, Some(CommandAction::Expire(expire)))
         .unwrap();
-    assert_eq!(
-        keys.map(|(key, _)| replica.has_key(key)),
-        [false, true, true, true]
-    );
+    let stored_keys = |replica: &Replica| -> Vec<&'static str> {
+        keys.iter()
+            .map(|(key, _)| *key)
+            .filter(|key| replica.has_key(key))
+            .collect()
+    };
+    assert_eq!(stored_keys(&replica), ["d", "e", "k"]);
 
+    // Removing region 1 leaves the key of region 2.
     replica.machine.remove().unwrap();
-    assert_eq!(
-        keys.map(|(key, _)| replica.has_key(key)),
-        [false, false, false, true]
-    );
+    assert_eq!(stored_keys(&replica), ["k"]);
     assert_eq!(replica.durable_regions(), [2]);
 }
 

@@ -137,16 +137,7 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
     assert_eq!(audit.paged_ids(256, 1).await, Vec::from_iter((545..801).rev()));
     cluster.stores.iter_mut().for_each(Server::start);
 
-    // A record that is missing from the database is reported as data loss.
-    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1))
-        .await
-        .unwrap()
-        .remove(0);
-    retry_transient(|| iam.delete(&lost.key)).await.unwrap();
-    assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
-    retry_transient(|| iam.put(&lost.key, &lost.value, 0))
-        .await
-        .unwrap();
+    check_missing_record_is_reported(&audit, &iam).await;
 
     assert_eq!(audit.aegis.expire_audit_records(u64::MAX).await.unwrap(), 768);
     assert_eq!(audit.paged_ids(100, 10).await, Vec::from_iter((768..804).rev()));
@@ -154,4 +145,18 @@ async fn old_records_are_archived_and_writes_do_not_need_the_database() {
         audit.aegis.audit_state(&audit.root).await.unwrap().start.size(),
         768
     );
+}
+
+/// A record that is missing from the database is reported as data loss.
+async fn check_missing_record_is_reported(audit: &AuditFixture, iam: &Raw) {
+    let lost = retry_transient(|| iam.scan(b"trail/", b"", 1))
+        .await
+        .unwrap()
+        .remove(0);
+    retry_transient(|| iam.delete(&lost.key)).await.unwrap();
+    assert_eq!(audit.records(0).await.unwrap_err().kind, ErrorKind::DataLoss);
+    let no_ttl = 0;
+    retry_transient(|| iam.put(&lost.key, &lost.value, no_ttl))
+        .await
+        .unwrap();
 }

@@ -18,6 +18,8 @@ const CLIENTS: usize = 4;
 /// Number of accounts per client. Only that client transfers between them.
 const ACCOUNTS: usize = 30;
 const BALANCE: i64 = 100;
+const NO_TTL: u64 = 0;
+const NO_QUOTA: u64 = 0;
 
 /// Returns an account's key. The order of its parts spreads each client's accounts over different regions.
 fn account(client: usize, number: usize) -> String {
@@ -56,7 +58,7 @@ async fn transfer(db: &Txn, client: usize, stop: &AtomicBool, transfer_count: &A
     }
 }
 
-fn subject(cluster: &Cluster, keyspace: KeyspaceId) -> KeyspaceHandle {
+fn open_keyspace(cluster: &Cluster, keyspace: KeyspaceId) -> KeyspaceHandle {
     KeyspaceHandle {
         pd: cluster.pd(),
         identity: Some(cluster.identity("operator/root")),
@@ -73,9 +75,9 @@ fn database_named(name: &str) -> Database {
     }
 }
 
-async fn read_all(subject: &KeyspaceHandle) -> Vec<Item> {
-    let now = retry_transient(|| subject.pd.timestamp()).await.unwrap();
-    let mut content = KeyspaceCursor::new(&subject.pd, subject.identity.clone(), subject.keyspace, now);
+async fn read_all(handle: &KeyspaceHandle) -> Vec<Item> {
+    let now = retry_transient(|| handle.pd.timestamp()).await.unwrap();
+    let mut content = KeyspaceCursor::new(&handle.pd, handle.identity.clone(), handle.keyspace, now);
     let mut items = Vec::new();
     while let Some(item) = content.next().await.unwrap() {
         items.push(item);
@@ -119,18 +121,7 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     let raw = cluster.raw("tenant/a", "DEFAULT").await;
     let db = Txn::new(&cluster);
 
-    // Write raw keys with and without a TTL.
-    for number in 0..150u32 {
-        let key = format!("raw{number:03}");
-        let value = number.to_string();
-        let ttl_s = if number % 2 == 0 { 0 } else { 100_000 };
-        retry_transient(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
-            .await
-            .unwrap();
-    }
-    retry_transient(|| raw.put(b"short", b"gone soon", 1))
-        .await
-        .unwrap();
+    write_raw_keys(&raw).await;
 
     // Open the accounts. Add a deleted key, a large value and the locks of crashed clients.
     let start_ts = db.now().await;
@@ -160,8 +151,30 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
         );
     }
 
-    // A restore refuses a database that holds other data, and leaves it unchanged.
-    let other = subject(&cluster, create_database(&cluster, "other", 0).await);
+    check_restore_refuses_other_data(&cluster, &mut backup).await;
+
+    restore_and_verify(&cluster, &mut backup, totals).await;
+    cluster.assert_alive();
+}
+
+/// Writes 150 raw keys, of which the odd ones have a long TTL, and the key `short`, which expires in a second.
+async fn write_raw_keys(raw: &Raw) {
+    for number in 0..150u32 {
+        let key = format!("raw{number:03}");
+        let value = number.to_string();
+        let ttl_s = if number % 2 == 0 { NO_TTL } else { 100_000 };
+        retry_transient(|| raw.put(key.as_bytes(), value.as_bytes(), ttl_s))
+            .await
+            .unwrap();
+    }
+    retry_transient(|| raw.put(b"short", b"gone soon", 1))
+        .await
+        .unwrap();
+}
+
+/// A restore refuses a database that holds other data, and leaves it unchanged.
+async fn check_restore_refuses_other_data(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>) {
+    let other = open_keyspace(cluster, create_database(cluster, "other", NO_QUOTA).await);
     let endpoints = [cluster.pd_address.clone()];
     let identity = cluster.identity("operator/root");
     let other_client = retry_transient(|| Raw::open(&endpoints, Some(identity.clone()), "other"))
@@ -171,7 +184,7 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
     save(&other, &database_named("other"), &mut empty_file, |_| {})
         .await
         .unwrap();
-    retry_transient(|| other_client.put(b"raw000x", b"mine", 0))
+    retry_transient(|| other_client.put(b"raw000x", b"mine", NO_TTL))
         .await
         .unwrap();
     let result = backup.restore(&other, |_| {}).await;
@@ -189,7 +202,7 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000x"),
         "{result:?}"
     );
-    retry_transient(|| other_client.put(b"raw000", b"mine", 0))
+    retry_transient(|| other_client.put(b"raw000", b"mine", NO_TTL))
         .await
         .unwrap();
     let result = backup.restore(&other, |_| {}).await;
@@ -197,9 +210,6 @@ async fn backup_during_transfers_is_consistent_and_restorable() {
         matches!(&result, Err(BackupError::NotEmpty(key)) if key == "raw000"),
         "{result:?}"
     );
-
-    restore_and_verify(&cluster, &mut backup, totals).await;
-    cluster.assert_alive();
 }
 
 /// Leaves two transactions as crashed clients would: one with only its primary key committed, and one not
@@ -230,7 +240,7 @@ async fn wait_for_transfers(transfer_count: &AtomicU64, more: u64) {
 async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals, Vec<u8>) {
     let stop = AtomicBool::new(false);
     let transfer_count = AtomicU64::new(0);
-    let bank = subject(cluster, DEFAULT);
+    let bank = open_keyspace(cluster, DEFAULT);
     let clients =
         futures::future::join_all((0..CLIENTS).map(|client| transfer(db, client, &stop, &transfer_count)));
     let work = async {
@@ -256,7 +266,7 @@ async fn back_up_under_load(cluster: &mut Cluster, db: &Txn) -> (Header, Totals,
 /// consistent snapshot of the bank.
 async fn restore_and_verify(cluster: &Cluster, backup: &mut Backup<Cursor<Vec<u8>>>, totals: Totals) {
     // The restore exceeds this quota, which does not apply to the operator.
-    let copy = subject(cluster, create_database(cluster, "copy", 20_000).await);
+    let copy = open_keyspace(cluster, create_database(cluster, "copy", 20_000).await);
     let pairs_read = AtomicU64::new(0);
     {
         let restoring = backup.restore(&copy, |totals| {

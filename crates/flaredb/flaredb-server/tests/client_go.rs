@@ -63,7 +63,7 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../tests/compat/client-go");
     let program = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     // Runs a Go command, and returns its error output if it fails.
-    let go = |verb: &[&str]| {
+    let go_errors = |verb: &[&str]| {
         let mut command = Command::new("nice");
         command
             .arg("go")
@@ -74,14 +74,14 @@ fn build(name: &str, flags: &[&str]) -> Option<PathBuf> {
         let output = command.output().unwrap();
         (!output.status.success()).then(|| String::from_utf8_lossy(&output.stderr).into_owned())
     };
-    if let Some(errors) = go(&["list", "-deps"]) {
+    if let Some(errors) = go_errors(&["list", "-deps"]) {
         let reason = errors.lines().last().unwrap_or_default();
         test_env::skip(format_args!(
             "client-go needs Go 1.25 and its module proxy ({reason})"
         ));
         return None;
     }
-    assert_eq!(go(&["build", "-o", program.to_str().unwrap()]), None);
+    assert_eq!(go_errors(&["build", "-o", program.to_str().unwrap()]), None);
     Some(program)
 }
 
@@ -139,8 +139,9 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     let pd = cluster.pd();
 
     // Start a client for each release and API version, each in its own keyspace.
-    let databases =
-        ["current-v1", "current-v2", "old-v1"].map(|name| create(&pd, create_request(name, 0, 0)));
+    let unlimited = 0;
+    let databases = ["current-v1", "current-v2", "old-v1"]
+        .map(|name| create(&pd, create_request(name, unlimited, unlimited)));
     let identities: Vec<String> = futures::future::join_all(databases)
         .await
         .iter()
@@ -166,6 +167,25 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         run_step(clients, step);
     }
 
+    check_clients_survive_crashes(&mut cluster, clients);
+
+    // The first placement driver restarts as a follower, and must redirect each client to the matching port
+    // of the leader.
+    let (_second, second_address) = cluster.second_pd();
+    restart_first_pd_as_follower(&mut cluster, &second_address).await;
+    for step in ["write", "verify", "gc", "verify"] {
+        run_step(clients, step);
+    }
+    let databases = pd.databases().await.unwrap();
+    assert!(
+        databases.iter().all(|database| database.regions >= 8),
+        "{databases:?}"
+    );
+    cluster.assert_alive();
+}
+
+/// The clients keep their data and reconnect after any of the servers has crashed.
+fn check_clients_survive_crashes(cluster: &mut Cluster, clients: &mut [GoClient]) {
     // Kill each store in turn while the clients write.
     for index in 0..cluster.stores.len() {
         begin_step(clients, "write");
@@ -187,17 +207,16 @@ async fn one_client_outlives_splits_kills_and_restarts() {
     cluster.pd.start();
     finish_step(clients, "write");
     run_step(clients, "verify");
+}
 
-    // The first placement driver restarts as a follower, and must redirect each client to the matching port
-    // of the leader.
-    let (_second, second_address) = cluster.second_pd();
+async fn restart_first_pd_as_follower(cluster: &mut Cluster, second_address: &str) {
     until("both placement drivers are members", async || {
-        pd_http_get(&cluster.v1_txn_address, "members").contains(&second_address)
+        pd_http_get(&cluster.v1_txn_address, "members").contains(second_address)
     })
     .await;
     cluster.pd.kill();
     until("the second placement driver is the leader", async || {
-        pd_http_get(&second_address, "leader").contains("pd-2")
+        pd_http_get(second_address, "leader").contains("pd-2")
     })
     .await;
     cluster.pd.start();
@@ -205,13 +224,4 @@ async fn one_client_outlives_splits_kills_and_restarts() {
         pd_http_get(&cluster.v1_txn_address, "stores").contains("state_name")
     })
     .await;
-    for step in ["write", "verify", "gc", "verify"] {
-        run_step(clients, step);
-    }
-    let databases = pd.databases().await.unwrap();
-    assert!(
-        databases.iter().all(|database| database.regions >= 8),
-        "{databases:?}"
-    );
-    cluster.assert_alive();
 }

@@ -78,24 +78,15 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     let default = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
 
-    // `acme` has a size quota and `slow` has a rate limit. A name must be unused and valid.
+    // `acme` has a size quota and `slow` has a rate limit.
     let created = create(&pd, create_request("acme", 64 << 10, UNLIMITED)).await;
     // There is one region for raw keys and one for transactional keys.
     assert_eq!(created.regions, 2);
     assert_eq!(created.identities, ["tenant/acme"]);
     let slow = create(&pd, create_request("slow", UNLIMITED, 1)).await;
-    for (name, expected) in [("acme", "already"), ("iam", "already"), ("Ä", "character")] {
-        let request = create_request(name, UNLIMITED, UNLIMITED);
-        let error = retry_transient(|| pd.create_database(&request))
-            .await
-            .unwrap_err();
-        assert!(
-            matches!(&error, Error::Invalid(text) if text.contains(expected)),
-            "{error:?}"
-        );
-    }
+    check_used_and_invalid_names_are_refused(&pd).await;
 
-    // A certificate opens only the databases that it was granted.
+    // A key of one database is not visible in another.
     let acme = open(&cluster, "tenant/acme", "acme").await.unwrap();
     retry_transient(|| acme.put(b"k", b"v", NO_TTL)).await.unwrap();
     assert_eq!(
@@ -103,24 +94,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         Some(&b"v"[..])
     );
     assert_eq!(retry_transient(|| default.get(b"k")).await, Ok(None));
-    for (caller, name) in [
-        ("tenant/a", "acme"),
-        ("tenant/acme", "slow"),
-        ("tenant/acme", "DEFAULT"),
-        (gateway::IDENTITY, "DEFAULT"),
-        (gateway::IDENTITY, "iam"),
-        // The identity that Aegis issues to the administrator of any other project.
-        (
-            &gateway::client_identity(Some("another"), "acme", created.generation),
-            "acme",
-        ),
-    ] {
-        let opened = open(&cluster, caller, name).await;
-        assert!(
-            matches!(opened, Err(Error::NoKeyspace(_))),
-            "{caller} {name}: {opened:?}"
-        );
-    }
+    check_open_requires_a_grant(&cluster, &created).await;
     check_foreign_access_is_denied(&cluster, KeyspaceId(created.keyspace)).await;
     check_size_quota(&acme, &default).await;
     check_rate_limit(&cluster, KeyspaceId(slow.keyspace), &default).await;
@@ -135,23 +109,7 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
     ));
     check_gc_holds(&cluster, &pd, KeyspaceId(slow.keyspace)).await;
 
-    // Deleting a database ends all access to it.
-    let deleted = pd.delete_database("acme").await;
-    assert!(
-        !matches!(deleted, Err(Error::Invalid(_) | Error::Refused(_))),
-        "{deleted:?}"
-    );
-    let reopened = open(&cluster, "tenant/acme", "acme").await;
-    assert!(matches!(reopened, Err(Error::NoKeyspace(_))), "{reopened:?}");
-    assert!(matches!(
-        retry_transient(|| acme.get(b"k")).await,
-        Err(Error::Refused(_))
-    ));
-    wait::until_async("the deleted database is gone", WAIT_TIMEOUT, async || {
-        let databases = retry_transient(|| pd.databases()).await.unwrap();
-        databases.iter().all(|database| database.name != "acme")
-    })
-    .await;
+    check_deletion(&cluster, &pd, &acme).await;
 
     // Reusing the name creates a new, empty database.
     let recreated = create(&pd, create_request("acme", UNLIMITED, UNLIMITED)).await;
@@ -166,6 +124,61 @@ async fn tenant_database_is_isolated_limited_and_deletable() {
         .unwrap();
     assert_eq!(retry_transient(|| acme.scan(b"", b"", 10)).await.unwrap(), []);
     cluster.assert_alive();
+}
+
+/// A certificate opens only the databases that it was granted.
+async fn check_open_requires_a_grant(cluster: &Cluster, acme: &Database) {
+    for (caller, name) in [
+        ("tenant/a", "acme"),
+        ("tenant/acme", "slow"),
+        ("tenant/acme", "DEFAULT"),
+        (gateway::IDENTITY, "DEFAULT"),
+        (gateway::IDENTITY, "iam"),
+        // The identity that Aegis issues to the administrator of any other project.
+        (
+            &gateway::client_identity(Some("another"), "acme", acme.generation),
+            "acme",
+        ),
+    ] {
+        let opened = open(cluster, caller, name).await;
+        assert!(
+            matches!(opened, Err(Error::NoKeyspace(_))),
+            "{caller} {name}: {opened:?}"
+        );
+    }
+}
+
+/// Deleting a database ends all access to it.
+async fn check_deletion(cluster: &Cluster, pd: &Pd, acme: &Raw) {
+    let deleted = pd.delete_database("acme").await;
+    assert!(
+        !matches!(deleted, Err(Error::Invalid(_) | Error::Refused(_))),
+        "{deleted:?}"
+    );
+    let reopened = open(cluster, "tenant/acme", "acme").await;
+    assert!(matches!(reopened, Err(Error::NoKeyspace(_))), "{reopened:?}");
+    assert!(matches!(
+        retry_transient(|| acme.get(b"k")).await,
+        Err(Error::Refused(_))
+    ));
+    wait::until_async("the deleted database is gone", WAIT_TIMEOUT, async || {
+        let databases = retry_transient(|| pd.databases()).await.unwrap();
+        databases.iter().all(|database| database.name != "acme")
+    })
+    .await;
+}
+
+async fn check_used_and_invalid_names_are_refused(pd: &Pd) {
+    for (name, expected) in [("acme", "already"), ("iam", "already"), ("Ä", "character")] {
+        let request = create_request(name, UNLIMITED, UNLIMITED);
+        let error = retry_transient(|| pd.create_database(&request))
+            .await
+            .unwrap_err();
+        assert!(
+            matches!(&error, Error::Invalid(text) if text.contains(expected)),
+            "{error:?}"
+        );
+    }
 }
 
 /// A full database rejects writes, allows deletions, and then accepts writes again. Other databases are
@@ -266,7 +279,7 @@ async fn check_rate_limit(cluster: &Cluster, keyspace: KeyspaceId, default: &Raw
 async fn check_update(cluster: &Cluster, pd: &Pd) {
     let request = ChangeRequest {
         name: "slow".to_owned(),
-        quota_rps: Some(0),
+        quota_rps: Some(UNLIMITED),
         quota_bytes: None,
         identities: vec!["tenant/new".to_owned()],
         revoke_credentials: true,
@@ -280,7 +293,7 @@ async fn check_update(cluster: &Cluster, pd: &Pd) {
         }
     })
     .await;
-    assert_eq!(changed.quota_rps, 0);
+    assert_eq!(changed.quota_rps, UNLIMITED);
     assert_eq!(changed.identities, request.identities.clone());
     let slow = open(cluster, "tenant/new", "slow").await.unwrap();
     assert_eq!(retry_transient(|| slow.get(b"k")).await, Ok(None));
@@ -313,18 +326,18 @@ async fn check_gc_holds(cluster: &Cluster, pd: &Pd, keyspace: KeyspaceId) {
         let held = retry_transient(|| client.set_gc_hold(&request)).await;
         assert_eq!(held.is_ok_and(|from| from <= now), has_access, "{caller}");
     }
-    let held_by = || async {
+    let held_keyspaces = || async {
         let status = retry_transient(|| pd.status()).await.unwrap();
         let keyspaces = status.keyspaces.into_iter();
         let held = keyspaces.filter(|keyspace| keyspace.held_by == "a test");
         held.map(|keyspace| keyspace.name).collect::<Vec<_>>()
     };
-    assert_eq!(held_by().await, ["slow"]);
+    assert_eq!(held_keyspaces().await, ["slow"]);
     let client = Pd::connect(&endpoints, Some(cluster.identity("tenant/new"))).unwrap();
     // A TTL of 0 releases the hold.
     let request = hold(0);
     retry_transient(|| client.set_gc_hold(&request)).await.unwrap();
-    assert_eq!(held_by().await, [""; 0]);
+    assert_eq!(held_keyspaces().await, [""; 0]);
 }
 
 /// Sends a batch of requests for another tenant's keys, as client-go would. Every store must reject them all.

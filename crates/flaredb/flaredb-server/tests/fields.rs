@@ -129,10 +129,11 @@ async fn a_false_assertion_commits_nothing() {
     use kv::Assertion::{Exist, NotExist};
     let (_cluster, db) = start().await;
     let written = db.write(put("there", "old")).await;
-    // `failure` is the commit timestamp that the error reports, which is 0 for a key without a version.
+    let never_written = 0;
+    // A row that must fail has the commit timestamp that its error reports.
     for (name, assertion, failure) in [
         ("there", NotExist, Some(written)),
-        ("absent", Exist, Some(0)),
+        ("absent", Exist, Some(never_written)),
         ("there", Exist, None),
         ("absent", NotExist, None),
     ] {
@@ -209,6 +210,14 @@ async fn reads_follow_their_options() {
     let sampled = call!(db.kv_scan(scan)).pairs.into_iter().map(|pair| pair.key);
     assert_eq!(Vec::from_iter(sampled), [key("a"), key("c")]);
 
+    check_reads_of_locked_keys(&db, written).await;
+}
+
+/// Expects `a`, `b` and `c` to have the value `old`.
+async fn check_reads_of_locked_keys(db: &Txn, commit_ts_of_a: u64) {
+    const VALUE_ONLY: bool = false;
+    const WITH_COMMIT_TS: bool = true;
+
     // Lock `a` and `b`. The reads below name that transaction as committed.
     let start = db.now().await;
     let long = "x".repeat(1_000);
@@ -231,21 +240,24 @@ async fn reads_follow_their_options() {
         };
         call!(db.kv_get(request))
     };
-    assert_eq!(get("a", kv::IsolationLevel::Si, false).await.value, long);
-    assert!(get("b", kv::IsolationLevel::Si, false).await.not_found);
+    assert_eq!(get("a", kv::IsolationLevel::Si, VALUE_ONLY).await.value, long);
+    assert!(get("b", kv::IsolationLevel::Si, VALUE_ONLY).await.not_found);
     // A lock has no commit timestamp, so it still blocks a read that asks for one.
-    let with_commit_ts = get("a", kv::IsolationLevel::Si, true).await;
+    let with_commit_ts = get("a", kv::IsolationLevel::Si, WITH_COMMIT_TS).await;
     assert!(with_commit_ts.error.unwrap().locked.is_some());
 
     // `Rc` ignores locks. `RcCheckTs` fails on a pending or newer change.
-    let read_committed = get("a", kv::IsolationLevel::Rc, true).await;
+    let read_committed = get("a", kv::IsolationLevel::Rc, WITH_COMMIT_TS).await;
     assert_eq!(read_committed.value, "old");
-    assert_eq!(read_committed.commit_ts, written);
-    assert_eq!(get("c", kv::IsolationLevel::RcCheckTs, false).await.value, "old");
+    assert_eq!(read_committed.commit_ts, commit_ts_of_a);
+    assert_eq!(
+        get("c", kv::IsolationLevel::RcCheckTs, VALUE_ONLY).await.value,
+        "old"
+    );
     db.write(put("c", "newer")).await;
     for name in ["a", "c"] {
         assert!(
-            get(name, kv::IsolationLevel::RcCheckTs, false)
+            get(name, kv::IsolationLevel::RcCheckTs, VALUE_ONLY)
                 .await
                 .error
                 .unwrap()
@@ -276,9 +288,11 @@ async fn a_primary_is_pushed_by_heartbeats_and_expires_when_forced() {
     let mut request = prewrite(lock_ts, &[put("b", "v")]);
     request.use_async_commit = true;
     assert_eq!(call!(db.kv_prewrite(request)).errors, []);
-    for (force_sync_commit, current_ts, remaining_locks) in
-        [(false, u64::MAX, 1), (true, lock_ts, 1), (true, u64::MAX, 0)]
-    {
+    for (force_sync_commit, current_ts, remaining_locks) in [
+        (false, u64::MAX, 1), // expired, but not forced
+        (true, lock_ts, 1),   // forced, but not expired
+        (true, u64::MAX, 0),
+    ] {
         let check = kv::CheckTxnStatusRequest {
             primary_key: key("b"),
             lock_ts,

@@ -7,6 +7,8 @@ use flaredb_client::{KeyspaceId, Mode, Pair, Raw};
 use crate::common::txn::{Txn, put};
 use crate::common::{Cluster, pairs, retry_transient};
 
+const NO_TTL: u64 = 0;
+
 async fn run_import(
     source: &Source,
     target: &KeyspaceHandle,
@@ -23,30 +25,12 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         identity: Some(cluster.identity("operator/root")),
         keyspace,
     };
-    let copy = default.in_keyspace(keyspace);
+    let target_client = default.in_keyspace(keyspace);
 
-    // Write more than one page of pairs.
-    let pair = |number| Pair {
-        key: format!("i{number:03}").into(),
-        value: format!("{number}").into(),
-    };
-    let raw_pairs: Vec<Pair> = (0..300).map(pair).collect();
-    retry_transient(|| default.put_all(&raw_pairs, 0)).await.unwrap();
-    retry_transient(|| default.put(b"j", b"brief", 3_600))
-        .await
-        .unwrap();
+    write_raw_keys(default).await;
 
-    // Simulate two crashed clients: one after committing its primary key, and one before.
     let db = Txn::new(cluster);
-    let start = db.now().await;
-    for key in ["i1", "i2"] {
-        assert_eq!(
-            db.prewrite(&put(key, "committed"), "i1", start, 600_000).await,
-            []
-        );
-    }
-    assert_eq!(db.commit("i1", start, db.now().await).await, None);
-    assert_eq!(db.prewrite(&put("i3", "lost"), "i3", db.now().await, 1).await, []);
+    abandon_transactions(&db).await;
 
     // `prefixed_count` is the number of keys that start with `i`. The uncommitted `i3` is not among them.
     for (mode, address, prefixed_count) in [
@@ -54,7 +38,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         (Mode::Txn, &cluster.v1_txn_address, 2),
     ] {
         let original = default.kv(mode);
-        let copy = copy.kv(mode);
+        let copy = target_client.kv(mode);
 
         // A conflicting key fails the import, which then changes nothing.
         let mut source = Source::new(vec![address.clone()], mode);
@@ -77,7 +61,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
         assert_eq!(repeated.unchanged, prefixed_count);
 
         // A sync, here through API V2 with TLS, also deletes the keys that the source lacks.
-        retry_transient(|| copy.set(b"extra", Some(b""), 0))
+        retry_transient(|| copy.set(b"extra", Some(b""), NO_TTL))
             .await
             .unwrap();
         let mut source = Source::new(vec![cluster.pd_address.clone()], mode);
@@ -95,7 +79,7 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
     }
 
     // The import preserves TTLs, and leaves no service safe point behind.
-    let mut cursor = copy.kv(Mode::Raw).scan(b"j", b"k").await.unwrap();
+    let mut cursor = target_client.kv(Mode::Raw).scan(b"j", b"k").await.unwrap();
     let expiring = cursor.next().await.unwrap().unwrap();
     assert!(expiring.ends_at_s > hearth_service::clock::now_s());
     let status = retry_transient(|| target.pd.status()).await.unwrap();
@@ -105,5 +89,41 @@ pub(crate) async fn check_import_from_every_api(cluster: &Cluster, default: &Raw
             .iter()
             .all(|keyspace| keyspace.held_by.is_empty()),
         "{status:?}"
+    );
+}
+
+/// Writes 300 keys that start with `i`, which is more than one page, and the key `j` with a TTL.
+async fn write_raw_keys(default: &Raw) {
+    let pair = |number| Pair {
+        key: format!("i{number:03}").into(),
+        value: format!("{number}").into(),
+    };
+    let raw_pairs: Vec<Pair> = (0..300).map(pair).collect();
+    retry_transient(|| default.put_all(&raw_pairs, NO_TTL))
+        .await
+        .unwrap();
+    retry_transient(|| default.put(b"j", b"brief", 3_600))
+        .await
+        .unwrap();
+}
+
+/// Simulates two crashed clients: one after committing its primary key, and one before.
+async fn abandon_transactions(db: &Txn) {
+    let long_ttl_ms = 600_000;
+    let start = db.now().await;
+    for key in ["i1", "i2"] {
+        assert_eq!(
+            db.prewrite(&put(key, "committed"), "i1", start, long_ttl_ms)
+                .await,
+            []
+        );
+    }
+    assert_eq!(db.commit("i1", start, db.now().await).await, None);
+
+    let short_ttl_ms = 1;
+    assert_eq!(
+        db.prewrite(&put("i3", "lost"), "i3", db.now().await, short_ttl_ms)
+            .await,
+        []
     );
 }

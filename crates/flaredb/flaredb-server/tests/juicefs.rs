@@ -67,7 +67,8 @@ async fn file_system_survives_restarts_and_garbage_collection() {
         ..Options::default()
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
-    let database = create(&cluster.pd(), create_request("files", 0, 0)).await;
+    let unlimited = 0;
+    let database = create(&cluster.pd(), create_request("files", unlimited, unlimited)).await;
     let files = cluster.tls_files(&client_identity_of(&database));
     let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|path| path.display());
     let url = format!(
@@ -75,49 +76,9 @@ async fn file_system_survives_restarts_and_garbage_collection() {
         cluster.v1_txn_address
     );
     let dir = cluster.dir.path().to_owned();
-    let bucket = format!("{}/blocks/", dir.display());
-    run(&[
-        "format",
-        "--storage",
-        "file",
-        "--bucket",
-        &bucket,
-        "--trash-days",
-        "0",
-        &url,
-        "vol",
-    ]);
+    format_volume(&dir, &url);
 
-    // Mount it.
-    let path = dir.join("mnt");
-    let metrics = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
-    fs::create_dir(&path).unwrap();
-    let log = File::create(dir.join("mount.log")).unwrap();
-    let child = juicefs(&[
-        "mount",
-        "--no-usage-report",
-        "--no-syslog",
-        "--no-bgjob",
-        "--cache-dir",
-        "memory",
-    ])
-    .args(["--metrics", &metrics, &url])
-    .arg(&path)
-    .stdout(log.try_clone().unwrap())
-    .stderr(log)
-    .spawn()
-    .unwrap();
-    let mut mount = Mount { child, path };
-    until("the file system is mounted", async || {
-        let exit_status = mount.child.try_wait().unwrap();
-        assert!(
-            exit_status.is_none(),
-            "{}",
-            fs::read_to_string(dir.join("mount.log")).unwrap()
-        );
-        fs::metadata(&mount.path).unwrap().dev() != fs::metadata(&dir).unwrap().dev()
-    })
-    .await;
+    let mount = mount_volume(&dir, &url).await;
 
     // Write files with each store down in turn, and after a restart of the placement driver.
     write_files(&mount, "first");
@@ -151,4 +112,53 @@ async fn file_system_survives_restarts_and_garbage_collection() {
         "no region was split: {after:?}"
     );
     cluster.assert_alive();
+}
+
+fn format_volume(dir: &std::path::Path, url: &str) {
+    let bucket = format!("{}/blocks/", dir.display());
+    run(&[
+        "format",
+        "--storage",
+        "file",
+        "--bucket",
+        &bucket,
+        "--trash-days",
+        "0",
+        url,
+        "vol",
+    ]);
+}
+
+/// Mounts the file system under `dir`, and waits until it is usable.
+async fn mount_volume(dir: &std::path::Path, url: &str) -> Mount {
+    let path = dir.join("mnt");
+    let metrics = format!("127.0.0.1:{}", test_env::reserve_port().unwrap());
+    fs::create_dir(&path).unwrap();
+    let log = File::create(dir.join("mount.log")).unwrap();
+    let child = juicefs(&[
+        "mount",
+        "--no-usage-report",
+        "--no-syslog",
+        "--no-bgjob",
+        "--cache-dir",
+        "memory",
+    ])
+    .args(["--metrics", &metrics, url])
+    .arg(&path)
+    .stdout(log.try_clone().unwrap())
+    .stderr(log)
+    .spawn()
+    .unwrap();
+    let mut mount = Mount { child, path };
+    until("the file system is mounted", async || {
+        let exit_status = mount.child.try_wait().unwrap();
+        assert!(
+            exit_status.is_none(),
+            "{}",
+            fs::read_to_string(dir.join("mount.log")).unwrap()
+        );
+        fs::metadata(&mount.path).unwrap().dev() != fs::metadata(dir).unwrap().dev()
+    })
+    .await;
+    mount
 }

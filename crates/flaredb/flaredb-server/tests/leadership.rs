@@ -29,7 +29,7 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     cluster.raw("operator/root", "DEFAULT").await;
 
     let pd = cluster.pd();
-    let leader_after = async |node: &str, remove: bool| {
+    let leader_after_retiring = async |node: &str, remove: bool| {
         let request = RetireRequest {
             node: node.to_owned(),
             remove,
@@ -38,8 +38,10 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
         pd.retire(&request).await.unwrap();
         pd.status().await.unwrap().leader
     };
+    let leader_after_removing = async |node: &str| leader_after_retiring(node, true).await;
+    let leader_after_draining = async |node: &str| leader_after_retiring(node, false).await;
     assert_eq!(
-        leader_after("node01", true).await,
+        leader_after_removing("node01").await,
         FIRST_PD,
         "there is no successor"
     );
@@ -54,19 +56,19 @@ async fn a_leader_hands_over_before_its_machine_is_removed() {
     })
     .await;
     assert_eq!(
-        leader_after("node03", true).await,
+        leader_after_removing("node03").await,
         FIRST_PD,
         "removing another node does not move leadership"
     );
     assert_eq!(
-        leader_after("node01", false).await,
+        leader_after_draining("node01").await,
         FIRST_PD,
         "draining does not move leadership"
     );
 
     // Removing the leader's node makes the second placement driver take over.
     let before = pd.timestamp().await.unwrap();
-    assert_eq!(leader_after("node01", true).await, "pd-2");
+    assert_eq!(leader_after_removing("node01").await, "pd-2");
     assert!(pd.timestamp().await.unwrap() > before);
     let request = CreateRequest {
         name: "afterwards".to_owned(),

@@ -19,6 +19,16 @@ async fn raw_operations_work_and_access_is_enforced() {
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     assert_eq!(first_gap_or_overlap(&regions(&cluster).await), None);
 
+    check_put_delete_and_scan(&db).await;
+    check_compare_and_swap(&db).await;
+    check_expiry(&db).await;
+    check_access_control(&mut cluster, &db).await;
+    check_timestamps_increase(&mut cluster).await;
+    check_address_change(&mut cluster).await;
+    cluster.assert_alive();
+}
+
+async fn check_put_delete_and_scan(db: &Raw) {
     assert_eq!(db.get(b"k").await, Ok(None));
     for number in 0..20u8 {
         db.put(&[b'k', number], &[number], NO_TTL).await.unwrap();
@@ -30,7 +40,10 @@ async fn raw_operations_work_and_access_is_enforced() {
     assert_eq!(pairs.len(), 19);
     assert!(pairs.windows(2).all(|two| two[0].key < two[1].key));
     assert_eq!(db.scan(&[b'k', 5], &[b'k', 10], 3).await.unwrap().len(), 3);
+}
 
+/// Leaves the key `c` with the value `2`, which [`check_access_control`] reads.
+async fn check_compare_and_swap(db: &Raw) {
     // Compare-and-swap succeeds only if the expected value matches.
     let swap = db.compare_and_swap(b"c", None, Some(b"1"), NO_TTL).await.unwrap();
     assert!(swap.swapped);
@@ -43,8 +56,10 @@ async fn raw_operations_work_and_access_is_enforced() {
             .unwrap()
             .swapped
     );
+}
 
-    // An expired value is absent, both for reads and for compare-and-swap.
+/// An expired value is absent, both for reads and for compare-and-swap.
+async fn check_expiry(db: &Raw) {
     db.put(b"long", b"x", 3_600).await.unwrap();
     db.put(b"t", b"short", 2).await.unwrap();
     wait::until_async("the value expires", WAIT_TIMEOUT, async || {
@@ -58,11 +73,6 @@ async fn raw_operations_work_and_access_is_enforced() {
             .unwrap()
             .swapped
     );
-
-    check_access_control(&mut cluster, &db).await;
-    check_timestamps_increase(&mut cluster).await;
-    check_address_change(&mut cluster).await;
-    cluster.assert_alive();
 }
 
 /// A client without access to a keyspace can neither open it nor touch its keys.

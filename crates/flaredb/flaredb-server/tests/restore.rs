@@ -26,20 +26,20 @@ async fn open(cluster: &Cluster, database: &Database) -> Result<Raw, Error> {
     retry_transient(|| Raw::open(&endpoints, Some(identity.clone()), &database.name)).await
 }
 
-async fn put(cluster: &Cluster, database: &Database) {
+async fn write_salary(cluster: &Cluster, database: &Database) {
     let raw = open(cluster, database).await.unwrap();
     retry_transient(|| raw.put(b"salary", b"secret", 0))
         .await
         .unwrap();
 }
 
-async fn get(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
+async fn read_salary(cluster: &Cluster, database: &Database) -> Option<bytes::Bytes> {
     let raw = open(cluster, database).await.unwrap();
     retry_transient(|| raw.get(b"salary")).await.unwrap()
 }
 
 /// Returns the records as they would be in a backup made by a release without restore detection.
-async fn backup(chainfire: &Client) -> Vec<KeyValue> {
+async fn back_up_records(chainfire: &Client) -> Vec<KeyValue> {
     let mut records = chainfire.list("/flaredb/").await.unwrap().kvs;
     records.retain(|kv| !kv.key_text().contains("/leader") && !kv.key_text().ends_with("/restore"));
     for kv in records
@@ -80,7 +80,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     let chainfire = Client::connect(&config, Some(cluster.identity("operator/root"))).unwrap();
     let pd = cluster.pd();
     let old = create(&pd, "old").await;
-    let backup = backup(&chainfire).await;
+    let backup = back_up_records(&chainfire).await;
 
     // Make changes that the backup lacks: a revocation, two databases, a store, IDs and timestamps.
     let revoke = ChangeRequest {
@@ -91,7 +91,7 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     let renewed = retry_transient(|| pd.change_database(&revoke)).await.unwrap();
     let payroll = create(&pd, "payroll").await;
     let junk = create(&pd, "junk").await;
-    put(&cluster, &payroll).await;
+    write_salary(&cluster, &payroll).await;
     cluster.stores[3].start();
     until("the newer store has a replica", async || {
         let stores = retry_transient(|| pd.status()).await.unwrap().stores;
@@ -104,38 +104,31 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
     // Restore the backup while one store is down.
     cluster.pd.kill();
     cluster.stores[0].kill();
-    for kv in chainfire.list("/flaredb/").await.unwrap().kvs {
-        chainfire.delete(&kv.key).await.unwrap();
-    }
-    for kv in &backup {
-        chainfire.put(&kv.key, kv.value.clone()).await.unwrap();
-    }
+    replace_records(&chainfire, &backup).await;
     cluster.pd.start();
 
     // Creating a database works immediately after the restore, even with a store down.
     let new_payroll = create(&pd, "payroll").await;
     assert!(new_payroll.keyspace > junk.keyspace);
-    assert_eq!(get(&cluster, &new_payroll).await, None);
+    assert_eq!(read_salary(&cluster, &new_payroll).await, None);
     assert!(retry_transient(|| pd.alloc_ids(1)).await.unwrap() > last_id);
     assert!(retry_transient(|| pd.timestamp()).await.unwrap() > last_timestamp);
     assert!(
         open(&cluster, &old).await.is_err(),
-        "a revoked certificate works again"
+        "a revoked certificate must stay revoked"
     );
-    assert_eq!(get(&cluster, &renewed).await, None);
-    assert!(open(&cluster, &junk).await.is_err(), "an orphan is served");
+    assert_eq!(read_salary(&cluster, &renewed).await, None);
+    assert!(
+        open(&cluster, &junk).await.is_err(),
+        "an orphan must not be served"
+    );
     cluster.stores[0].start();
-    until(
-        "all stores have sent heartbeats and all regions are known",
-        async || {
-            let status = retry_transient(|| pd.status()).await.unwrap();
-            let reporting = status.stores.iter().filter(|store| store.silent_s.is_some());
-            let (_, covers_all_keys) = summary::regions(&status);
-            reporting.count() == 4 && covers_all_keys
-        },
-    )
-    .await;
+    wait_for_all_reports(&pd).await;
 
+    check_orphans(&cluster, &pd, &payroll, &junk).await;
+}
+
+async fn check_orphans(cluster: &Cluster, pd: &Pd, payroll: &Database, junk: &Database) {
     // The databases that the backup lacks are orphans, which a tenant may not list.
     let orphans = retry_transient(|| pd.orphans()).await.unwrap().orphans;
     let listed: Vec<_> = orphans.iter().map(|o| (o.keyspace, o.name.as_str())).collect();
@@ -159,17 +152,42 @@ async fn restore_reuses_no_ids_and_newer_databases_become_orphans() {
         "{name_conflict:?}"
     );
     let adopted = pd.adopt_orphan(&adopt("payroll-old")).await.unwrap();
-    assert_eq!(get(&cluster, &adopted).await.as_deref(), Some(&b"secret"[..]));
+    assert_eq!(
+        read_salary(cluster, &adopted).await.as_deref(),
+        Some(&b"secret"[..])
+    );
     assert!(
         pd.delete_orphan(adopted.keyspace).await.is_err(),
         "an adopted database is no longer an orphan"
     );
 
-    // Deleting the other orphan erases it.
+    // Deleting the other orphan erases it, which leaves `old`, `payroll` and `payroll-old`.
     pd.delete_orphan(junk.keyspace).await.unwrap();
     until("the deleted orphan is erased", async || {
         retry_transient(|| pd.databases()).await.unwrap().len() == 3
     })
     .await;
     assert_eq!(retry_transient(|| pd.orphans()).await.unwrap().orphans, []);
+}
+
+async fn replace_records(chainfire: &Client, backup: &[KeyValue]) {
+    for kv in chainfire.list("/flaredb/").await.unwrap().kvs {
+        chainfire.delete(&kv.key).await.unwrap();
+    }
+    for kv in backup {
+        chainfire.put(&kv.key, kv.value.clone()).await.unwrap();
+    }
+}
+
+async fn wait_for_all_reports(pd: &Pd) {
+    until(
+        "all stores have sent heartbeats and all regions are known",
+        async || {
+            let status = retry_transient(|| pd.status()).await.unwrap();
+            let reporting = status.stores.iter().filter(|store| store.silent_s.is_some());
+            let (_, covers_all_keys) = summary::regions(&status);
+            reporting.count() == 4 && covers_all_keys
+        },
+    )
+    .await;
 }

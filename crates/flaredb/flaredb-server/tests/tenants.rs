@@ -260,14 +260,18 @@ async fn txn_key_calls(store: &mut TikvClient<Channel>, own: &Keyspace, key: &By
     ]
 }
 
-/// Asserts that every response rejects its key as outside the region, or none does if `expected` is false.
-fn assert_key_refused(responses: Responses, expected: bool) {
+/// The text of a response that rejects its key as outside the region.
+const KEY_NOT_IN_REGION: &str = "key_not_in_region: Some";
+
+fn assert_key_refused(responses: Responses) {
     for (name, response) in responses {
-        assert_eq!(
-            response.contains("key_not_in_region: Some"),
-            expected,
-            "{name}: {response}"
-        );
+        assert!(response.contains(KEY_NOT_IN_REGION), "{name}: {response}");
+    }
+}
+
+fn assert_key_accepted(responses: Responses) {
+    for (name, response) in responses {
+        assert!(!response.contains(KEY_NOT_IN_REGION), "{name}: {response}");
     }
 }
 
@@ -279,8 +283,17 @@ async fn tenant_cannot_reach_other_data_through_its_own_region() {
     });
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let pd = cluster.pd();
-    let own_id = KeyspaceId(create(&pd, create_request("own", 0, 0)).await.keyspace);
-    let other_id = KeyspaceId(create(&pd, create_request("other", 0, 0)).await.keyspace);
+    let no_quota = 0;
+    let own_id = KeyspaceId(
+        create(&pd, create_request("own", no_quota, no_quota))
+            .await
+            .keyspace,
+    );
+    let other_id = KeyspaceId(
+        create(&pd, create_request("other", no_quota, no_quota))
+            .await
+            .keyspace,
+    );
     let own_database = cluster.raw("tenant/own", "own").await;
     let other_database = cluster.raw("tenant/other", "other").await;
     let keyspaces = Keyspaces {
@@ -445,6 +458,10 @@ async fn check_scans_stop_at_region_end(tenant: &Channel, keyspaces: &Keyspaces,
         RawChecksumRequest { ranges: ranges() }
     );
     assert!(checksum.contains("total_kvs: 1,"), "{checksum}");
+    check_content_read_stops_at_region_end(tenant, own_raw, other_raw).await;
+}
+
+async fn check_content_read_stops_at_region_end(tenant: &Channel, own_raw: &Keyspace, other_raw: &Keyspace) {
     for (start, expects_own_value) in [(&own_raw.start, true), (&other_raw.start, false)] {
         let region = &own_raw.route.region;
         let request = own::ReadRequest {
@@ -469,10 +486,10 @@ async fn check_keys_outside_region_are_rejected(tenant: &Channel, keyspaces: &Ke
         other_txn,
     } = keyspaces;
     let mut store = TikvClient::new(tenant.clone());
-    assert_key_refused(raw_key_calls(&mut store, own_raw, &other_raw.key).await, true);
-    assert_key_refused(raw_key_calls(&mut store, own_raw, &own_raw.key).await, false);
-    assert_key_refused(txn_key_calls(&mut store, own_txn, &other_txn.key, ts).await, true);
-    assert_key_refused(txn_key_calls(&mut store, own_txn, &own_txn.key, ts).await, false);
+    assert_key_refused(raw_key_calls(&mut store, own_raw, &other_raw.key).await);
+    assert_key_accepted(raw_key_calls(&mut store, own_raw, &own_raw.key).await);
+    assert_key_refused(txn_key_calls(&mut store, own_txn, &other_txn.key, ts).await);
+    assert_key_accepted(txn_key_calls(&mut store, own_txn, &own_txn.key, ts).await);
     let split = send!(
         store,
         own_raw,
@@ -482,7 +499,7 @@ async fn check_keys_outside_region_are_rejected(tenant: &Channel, keyspaces: &Ke
             is_raw_kv: true
         }
     );
-    assert_key_refused(vec![split], true);
+    assert_key_refused(vec![split]);
 }
 
 async fn check_locks_cannot_reference_other_keyspace(tenant: &Channel, keyspaces: &Keyspaces, ts: u64) {

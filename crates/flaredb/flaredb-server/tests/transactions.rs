@@ -22,6 +22,15 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
     drop(cluster.raw("tenant/a", "DEFAULT").await);
     let db = Txn::new(&cluster);
 
+    check_one_phase_commit(&db).await;
+    check_deadlock_detection(&db).await;
+    check_lock_waits(&db).await;
+    check_read_at_max_timestamp(&db).await;
+    check_single_key_operations(&cluster, &db).await;
+    cluster.assert_alive();
+}
+
+async fn check_one_phase_commit(db: &Txn) {
     let start = db.now().await;
     let earlier_read_ts = db.now().await;
     assert_eq!(db.get("a", earlier_read_ts).await, Ok(None));
@@ -44,12 +53,6 @@ async fn one_phase_commit_lock_waits_and_deadlock_detection_work() {
         .await
         .unwrap_err();
     assert!(errors[0].conflict.is_some(), "{errors:?}");
-
-    check_deadlock_detection(&db).await;
-    check_lock_waits(&db).await;
-    check_read_at_max_timestamp(&db).await;
-    check_single_key_operations(&cluster, &db).await;
-    cluster.assert_alive();
 }
 
 /// Five transactions each hold a lock and wait for the next one's. The one that closes the cycle gets a

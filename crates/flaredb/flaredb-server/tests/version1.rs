@@ -9,10 +9,11 @@ use chainfire_client::wire::etcdserverpb::{MemberListRequest, cluster_client::Cl
 use flaredb_client::wire::kvrpcpb as kv;
 use flaredb_client::wire::own::{ChangeRequest, CreateRequest, Database};
 use flaredb_client::wire::pdpb::{self, pd_client::PdClient};
+use flaredb_client::wire::tikvpb::tikv_client::TikvClient;
 use flaredb_client::{DEFAULT, KeyspaceId, Mode, Raw};
 use hearth_service::client::{ChannelOptions, channel};
 use serde_json::Value;
-use tonic::Code;
+use tonic::{Code, transport::Channel};
 
 use crate::common::v1::{Request, Response, V1Client, batch, check_region_error, retry_until_ok};
 use crate::common::{Cluster, Options, pairs, retry_transient, until};
@@ -119,30 +120,7 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     })
     .await;
 
-    // A request with the old epoch gets the new boundaries, as the client sees them.
-    let request = match mode {
-        Mode::Raw => Request::RawGet(kv::RawGetRequest {
-            context: stale_context,
-            ..Default::default()
-        }),
-        Mode::Txn => Request::Get(kv::GetRequest {
-            context: stale_context,
-            ..Default::default()
-        }),
-    };
-    let error = match batch(store, vec![Some(request)])
-        .await
-        .unwrap()
-        .remove(0)
-        .unwrap()
-    {
-        Response::RawGet(reply) => reply.region_error,
-        Response::Get(reply) => reply.region_error,
-        other => panic!("{other:?}"),
-    };
-    let current = error.unwrap().epoch_not_match.unwrap().current_regions;
-    assert_eq!(&current[0].start_key, &unbounded);
-    assert_eq!(&current[0].end_key, &low);
+    check_stale_request_gets_new_boundaries(store, stale_context, mode, &low).await;
 
     // Split through the placement driver, which skips the boundary that already exists.
     let request = pdpb::SplitRegionsRequest {
@@ -161,7 +139,11 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
     .await;
     assert_eq!(client.all().await, before);
 
-    // The other lookups translate boundaries too.
+    check_other_lookups_translate_boundaries(client, low, high).await;
+}
+
+/// Expects three regions, with the encoded boundaries `low` and `high` between them.
+async fn check_other_lookups_translate_boundaries(client: &V1Client, low: Bytes, high: Bytes) {
     let mut pd = client.pd.clone();
     let middle = pd
         .get_prev_region(client.lookup(HIGH_SPLIT_KEY))
@@ -207,6 +189,38 @@ async fn check_region_boundaries(client: &V1Client, mode: Mode) {
         .map(|entry| entry.region.unwrap().start_key)
         .collect();
     assert_eq!(starts, [low, high]);
+}
+
+/// A request with the old epoch gets the new boundaries, as the client sees them.
+async fn check_stale_request_gets_new_boundaries(
+    store: TikvClient<Channel>,
+    stale_context: Option<kv::Context>,
+    mode: Mode,
+    split_key: &Bytes,
+) {
+    let request = match mode {
+        Mode::Raw => Request::RawGet(kv::RawGetRequest {
+            context: stale_context,
+            ..Default::default()
+        }),
+        Mode::Txn => Request::Get(kv::GetRequest {
+            context: stale_context,
+            ..Default::default()
+        }),
+    };
+    let error = match batch(store, vec![Some(request)])
+        .await
+        .unwrap()
+        .remove(0)
+        .unwrap()
+    {
+        Response::RawGet(reply) => reply.region_error,
+        Response::Get(reply) => reply.region_error,
+        other => panic!("{other:?}"),
+    };
+    let current = error.unwrap().epoch_not_match.unwrap().current_regions;
+    assert!(current[0].start_key.is_empty(), "{current:?}");
+    assert_eq!(&current[0].end_key, split_key);
 }
 
 /// A client that connects to the other mode's port gets an error that names the right port, never an empty
@@ -263,6 +277,10 @@ async fn check_member_list_and_http_api(cluster: &Cluster) {
         .members;
     assert_eq!(members[0].client_ur_ls, std::slice::from_ref(&url));
 
+    check_http_api(&url);
+}
+
+fn check_http_api(url: &str) {
     let get = |path: &str| {
         let mut curl = Command::new("curl");
         let output = curl
@@ -280,7 +298,7 @@ async fn check_member_list_and_http_api(cluster: &Cluster) {
     let middle = get(&format!("region/key/{}?format=hex", hex(LOW_SPLIT_KEY))).unwrap();
     for (path, pointer, expected) in [
         ("health", "/0/health", Value::from(true)),
-        ("members", "/leader/client_urls/0", url.as_str().into()),
+        ("members", "/leader/client_urls/0", url.into()),
         ("leader", "/name", "pd-1".into()),
         ("version", "/version", "v8.5.0".into()),
         ("stores", "/count", 3.into()),
@@ -325,7 +343,7 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
     let chainfire = chainfire_client::Client::connect(&config, Some(identity)).unwrap();
 
     // The storage format is version 2 only while a database has its own GC life time.
-    let format = async || {
+    let storage_format = async || {
         chainfire
             .get("/flaredb/v1/format")
             .await
@@ -333,7 +351,7 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
             .map(|kv| kv.value)
     };
     assert_eq!(shop.gc_life_time_s, 3_600);
-    assert_eq!(format().await, Some("2".into()));
+    assert_eq!(storage_format().await, Some("2".into()));
 
     let pd = cluster.pd();
     let tenant = client_identity_of(shop);
@@ -344,7 +362,7 @@ async fn check_quota_and_revocation(cluster: &Cluster, shop: &Database) {
         ..ChangeRequest::default()
     };
     retry_transient(|| pd.change_database(&change)).await.unwrap();
-    assert_eq!(format().await, None);
+    assert_eq!(storage_format().await, None);
     for mode in [Mode::Raw, Mode::Txn] {
         let client = V1Client::connect(cluster, address(cluster, mode), mode, Some(&tenant)).await;
         until("the database is full", async || {

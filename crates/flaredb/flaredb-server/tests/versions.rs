@@ -44,24 +44,7 @@ async fn old_versions_are_collected_without_affecting_readers() {
     let long_txn_ts = db.now().await;
     assert_eq!(db.prewrite(&put("r", "1"), "r", long_txn_ts, 600_000).await, []);
 
-    let mut history = History::new();
-    for version in 0..VERSIONS {
-        for number in 0..KEYS {
-            let key = format!("k{number:02}");
-            let value = format!("{version} {}", "v".repeat(number * 40));
-            let is_delete = (version + number) % 5 == 0;
-            let mutation = if is_delete {
-                delete(&key)
-            } else {
-                put(&key, &value)
-            };
-            let commit_ts = db.write(mutation).await;
-            history
-                .entry(key)
-                .or_default()
-                .insert(commit_ts, (!is_delete).then(|| value.into()));
-        }
-    }
+    let history = write_history(&db).await;
     wait_for_version_count(&cluster, |versions| versions > (KEYS * VERSIONS / 2) as u64).await;
 
     // Simulate a client that crashed after committing only the primary key of its transaction.
@@ -91,13 +74,44 @@ async fn old_versions_are_collected_without_affecting_readers() {
     // At most one version of each key remains, plus those of `r`, `half-a` and `half-b`.
     wait_for_version_count(&cluster, |versions| versions <= KEYS as u64 + 3).await;
     let now = db.now().await;
-    for (key, versions) in &history {
+    check_only_newest_versions_remain(&db, &history, long_txn_ts, now).await;
+    assert_eq!(db.get("half-b", now).await.unwrap().as_deref(), Some(&b"x"[..]));
+    cluster.assert_alive();
+    check_service_safe_point(&cluster, &db).await;
+}
+
+/// Writes `VERSIONS` versions of each key. Every fifth is a deletion.
+async fn write_history(db: &Txn) -> History {
+    let mut history = History::new();
+    for version in 0..VERSIONS {
+        for number in 0..KEYS {
+            let key = format!("k{number:02}");
+            let value = format!("{version} {}", "v".repeat(number * 40));
+            let is_delete = (version + number) % 5 == 0;
+            let mutation = if is_delete {
+                delete(&key)
+            } else {
+                put(&key, &value)
+            };
+            let commit_ts = db.write(mutation).await;
+            history
+                .entry(key)
+                .or_default()
+                .insert(commit_ts, (!is_delete).then(|| value.into()));
+        }
+    }
+    history
+}
+
+/// Checks that each key rejects requests at `old_ts`, which precedes its history, and keeps its last value.
+async fn check_only_newest_versions_remain(db: &Txn, history: &History, old_ts: u64, now: u64) {
+    for (key, versions) in history {
         let newest = versions.values().next_back().unwrap();
 
         // A read at an old timestamp returns the correct result until the region has been collected, and an
         // error after that.
         let rejection = wait::until_async(&format!("`{key}` is collected"), WAIT_TIMEOUT, async || match db
-            .get(key, long_txn_ts)
+            .get(key, old_ts)
             .await
         {
             Ok(stored) => {
@@ -108,13 +122,10 @@ async fn old_versions_are_collected_without_affecting_readers() {
         })
         .await;
         assert!(rejection.abort.contains("too old"), "{rejection:?}");
-        let rejection = db.prewrite(&put(key, "late"), key, long_txn_ts, 1_000).await;
+        let rejection = db.prewrite(&put(key, "late"), key, old_ts, 1_000).await;
         assert!(rejection[0].abort.contains("too old"), "{rejection:?}");
         assert_eq!(&db.get(key, now).await.unwrap(), newest, "{key}");
     }
-    assert_eq!(db.get("half-b", now).await.unwrap().as_deref(), Some(&b"x"[..]));
-    cluster.assert_alive();
-    check_service_safe_point(&cluster, &db).await;
 }
 
 /// Reads the GC safe point through the etcd API, as TiKV's transactional Go client does.
@@ -139,7 +150,7 @@ async fn read_safe_point_like_client_go(cluster: &Cluster) -> u64 {
 
 /// Checks that a service safe point keeps old versions readable until the service releases it.
 async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
-    let old = db.write(put("k00", "old")).await;
+    let old_commit_ts = db.write(put("k00", "old")).await;
     let update_safe_point = |ttl, safe_point| {
         let identity = cluster.identity("tenant/a");
         let connection = channel(&cluster.pd_address, Some(&identity), &ChannelOptions::default()).unwrap();
@@ -161,27 +172,30 @@ async fn check_service_safe_point(cluster: &Cluster, db: &Txn) {
             retry_transient(send).await.unwrap().into_inner().min_safe_point
         }
     };
-    assert_eq!(update_safe_point(600, old).await, old);
+    assert_eq!(update_safe_point(600, old_commit_ts).await, old_commit_ts);
     db.write(put("k00", "new")).await;
 
     // Wait for twice the GC life time.
     wait::until_async("six seconds pass", WAIT_TIMEOUT, async || {
-        physical_ms(db.now().await) >= physical_ms(old) + 6_000
+        physical_ms(db.now().await) >= physical_ms(old_commit_ts) + 6_000
     })
     .await;
     let keyspace = wait_for_keyspace(cluster, |status| !status.held_by.is_empty()).await;
     assert_eq!(keyspace.held_by, "backup");
     assert!(
-        keyspace.safe_point <= old && keyspace.settled <= old,
+        keyspace.safe_point <= old_commit_ts && keyspace.settled <= old_commit_ts,
         "{keyspace:?}"
     );
-    assert_eq!(db.get("k00", old).await.unwrap().as_deref(), Some(&b"old"[..]));
+    assert_eq!(
+        db.get("k00", old_commit_ts).await.unwrap().as_deref(),
+        Some(&b"old"[..])
+    );
 
     // A service cannot move the safe point back to versions that are already collected.
     assert!(update_safe_point(600, 1).await > 1);
     // A TTL of 0 releases the service safe point.
     update_safe_point(0, 0).await;
-    wait_for_keyspace(cluster, |status| status.settled > old).await;
+    wait_for_keyspace(cluster, |status| status.settled > old_commit_ts).await;
 }
 
 /// Waits until the status of the keyspace DEFAULT satisfies `reached`, and returns that status.

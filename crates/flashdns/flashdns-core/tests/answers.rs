@@ -464,111 +464,103 @@ fn edns_version_and_unknown_options() {
     );
 }
 
-/// Checks the response code for each malformed or unsupported packet. `None` means that no reply is sent.
+/// Returns a copy of `base` in which `bytes` overwrite those at `offset`.
+fn patch(base: &[u8], offset: usize, bytes: &[u8]) -> Vec<u8> {
+    let mut packet = base.to_vec();
+    packet[offset..offset + bytes.len()].copy_from_slice(bytes);
+    packet
+}
+
+/// Asserts that `packet` gets the response code `expected` over both UDP and TCP.
+#[track_caller]
+fn assert_rcode(case: &str, packet: &[u8], expected: u16) {
+    let snapshot = zone("example.", ZONE);
+    for transport in [Transport::Udp, Transport::Tcp] {
+        let response = reply(&snapshot, packet, transport).expect(case);
+        assert_eq!(rcode_of(&response), expected, "{case}");
+    }
+}
+
 #[test]
-fn hostile_packets() {
+fn packets_that_are_not_queries_get_no_reply() {
     let snapshot = zone("example.", ZONE);
     let good = query("www.example", A, Some(Edns::DEFAULT));
+    for (case, packet) in [
+        ("empty", vec![]),
+        ("an incomplete header", good[..HEADER_LEN - 1].to_vec()),
+        ("a response", patch(&good, FLAGS, &[0x81])),
+    ] {
+        for transport in [Transport::Udp, Transport::Tcp] {
+            assert_eq!(reply(&snapshot, &packet, transport), None, "{case}");
+        }
+    }
+}
+
+#[test]
+fn wrong_section_counts_are_format_errors() {
+    let good = query("www.example", A, Some(Edns::DEFAULT));
+    for (case, field, count) in [
+        ("no question", QUESTION_COUNT, 0_u16),
+        ("two questions", QUESTION_COUNT, 2),
+        ("65535 questions", QUESTION_COUNT, u16::MAX),
+        ("65535 answers", ANSWER_COUNT, u16::MAX),
+        ("65535 authorities", AUTHORITY_COUNT, u16::MAX),
+        ("65535 additional", ADDITIONAL_COUNT, u16::MAX),
+    ] {
+        assert_rcode(case, &patch(&good, field, &count.to_be_bytes()), FORMERR);
+    }
+}
+
+#[test]
+fn malformed_names_are_format_errors() {
     let plain = query("www.example", A, None);
-    let patch = |base: &[u8], offset: usize, bytes: &[u8]| {
-        let mut packet = base.to_vec();
-        packet[offset..offset + bytes.len()].copy_from_slice(bytes);
-        packet
-    };
-    // Builds a query whose name has labels of these lengths.
-    let name = |labels: &[usize]| {
+    let name_starting_with = |bytes: &[u8]| patch(&plain, HEADER_LEN, bytes);
+    assert_rcode("a pointer to itself", &name_starting_with(&[0xc0, 12]), FORMERR);
+    assert_rcode("a forward pointer", &name_starting_with(&[0xc0, 40]), FORMERR);
+    assert_rcode("a label of 64", &name_starting_with(&[64]), FORMERR);
+
+    let with_label_lengths = |lengths: &[usize]| {
         let mut packet = plain[..HEADER_LEN].to_vec();
-        for length in labels {
+        for length in lengths {
             packet.push(u8::try_from(*length).unwrap());
             packet.extend(vec![b'a'; *length]);
         }
         packet.extend([0, 0, 1, 0, 1]); // The root label, type A and class IN.
         packet
     };
-    let duplicate_opt = [
-        &patch(&good, ADDITIONAL_COUNT, &[0, 2])[..],
-        &good[good.len() - OPT_LEN..],
-    ]
-    .concat();
-    let cases: Vec<(&str, Vec<u8>, Option<u16>)> = vec![
-        ("empty", vec![], None),
-        ("half a header", good[..11].to_vec(), None),
-        ("a response", patch(&good, FLAGS, &[0x81]), None),
-        (
-            "no question",
-            patch(&good, QUESTION_COUNT, &[0, 0]),
-            Some(FORMERR),
-        ),
-        (
-            "two questions",
-            patch(&good, QUESTION_COUNT, &[0, 2]),
-            Some(FORMERR),
-        ),
-        (
-            "65535 questions",
-            patch(&good, QUESTION_COUNT, &[0xff, 0xff]),
-            Some(FORMERR),
-        ),
-        (
-            "65535 answers",
-            patch(&good, ANSWER_COUNT, &[0xff, 0xff]),
-            Some(FORMERR),
-        ),
-        (
-            "65535 authorities",
-            patch(&good, AUTHORITY_COUNT, &[0xff, 0xff]),
-            Some(FORMERR),
-        ),
-        (
-            "65535 additional",
-            patch(&good, ADDITIONAL_COUNT, &[0xff, 0xff]),
-            Some(FORMERR),
-        ),
-        (
-            "a name that points at itself",
-            patch(&plain, HEADER_LEN, &[0xc0, 12]),
-            Some(FORMERR),
-        ),
-        (
-            "a name that points forward",
-            patch(&plain, HEADER_LEN, &[0xc0, 40]),
-            Some(FORMERR),
-        ),
-        ("a label of 64", patch(&plain, HEADER_LEN, &[64]), Some(FORMERR)),
-        ("a name of 255", name(&[63, 63, 63, 61]), Some(REFUSED)),
-        ("a name of 256", name(&[63, 63, 63, 62]), Some(FORMERR)),
-        ("two OPT", duplicate_opt, Some(FORMERR)),
-        (
-            "OPT that is not at the root",
-            patch(
-                &good,
-                good.len() - OPT_LEN,
-                &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0],
-            ),
-            Some(FORMERR),
-        ),
-        (
-            "OPT with a wrong length",
-            patch(&good, good.len() - 1, &[9]),
-            Some(FORMERR),
-        ),
-        ("trailing garbage", [&good[..], b"x"].concat(), Some(FORMERR)),
-        ("NOTIFY", patch(&good, FLAGS, &[0x24]), Some(NOTIMP)),
-        ("UPDATE", patch(&good, FLAGS, &[0x28]), Some(NOTIMP)),
-        ("class CH", patch(&plain, plain.len() - 1, &[3]), Some(REFUSED)),
-    ];
-    for (case, packet, expected) in cases {
-        for transport in [Transport::Udp, Transport::Tcp] {
-            let rcode = reply(&snapshot, &packet, transport).map(|reply| rcode_of(&reply));
-            assert_eq!(rcode, expected, "{case}");
-        }
-    }
+    // The longest valid name is refused only because it is outside the zone.
+    assert_rcode("a name of 255", &with_label_lengths(&[63, 63, 63, 61]), REFUSED);
+    assert_rcode("a name of 256", &with_label_lengths(&[63, 63, 63, 62]), FORMERR);
+}
+
+#[test]
+fn malformed_opt_records_are_format_errors() {
+    let good = query("www.example", A, Some(Edns::DEFAULT));
+    let opt_offset = good.len() - OPT_LEN;
+
+    let mut duplicate = patch(&good, ADDITIONAL_COUNT, &[0, 2]);
+    duplicate.extend_from_slice(&good[opt_offset..]);
+    assert_rcode("two OPT", &duplicate, FORMERR);
+
+    let owned_by_query_name = patch(&good, opt_offset, &[0xc0, 12, 0, 41, 4, 0xd0, 0, 0, 0, 0, 0]);
+    assert_rcode("OPT that is not at the root", &owned_by_query_name, FORMERR);
+
+    let wrong_length = patch(&good, good.len() - 1, &[9]);
+    assert_rcode("OPT with a wrong length", &wrong_length, FORMERR);
+}
+
+#[test]
+fn hostile_packets() {
+    let snapshot = zone("example.", ZONE);
+    let good = query("www.example", A, Some(Edns::DEFAULT));
+    let plain = query("www.example", A, None);
+    assert_rcode("trailing garbage", &[&good[..], b"x"].concat(), FORMERR);
+    assert_rcode("NOTIFY", &patch(&good, FLAGS, &[0x24]), NOTIMP);
+    assert_rcode("UPDATE", &patch(&good, FLAGS, &[0x28]), NOTIMP);
+    assert_rcode("class CH", &patch(&plain, plain.len() - 1, &[3]), REFUSED);
     for end in HEADER_LEN..good.len() {
-        assert_eq!(
-            rcode_of(&reply(&snapshot, &good[..end], Transport::Udp).unwrap()),
-            FORMERR,
-            "truncated at {end}"
-        );
+        let response = reply(&snapshot, &good[..end], Transport::Udp).unwrap();
+        assert_eq!(rcode_of(&response), FORMERR, "truncated at {end}");
     }
 }
 
@@ -601,8 +593,8 @@ fn query_alias(
     )
 }
 
-#[test]
-fn an_alias_has_the_addresses_of_another_name() {
+/// Builds two zones with ALIAS records. Only `out.example` has an external target, `lb.test`.
+fn zones_with_aliases() -> Snapshot {
     let mut catalog = Catalog::new();
     for (origin, text) in [
         (
@@ -620,7 +612,12 @@ fn an_alias_has_the_addresses_of_another_name() {
         assert_eq!(ZoneFile::read(&zone.write(), zone.apex()).unwrap(), zone);
         zone.add_to(&mut catalog).unwrap();
     }
-    let snapshot = catalog.snapshot(7);
+    catalog.snapshot(7)
+}
+
+#[test]
+fn an_alias_has_the_addresses_of_another_name() {
+    let snapshot = zones_with_aliases();
     let negative = "@ example 60 SOA ns.example. h.example. 7 1 2 3 60\n";
     for (name, rtype, expected) in [
         (
@@ -647,8 +644,26 @@ fn an_alias_has_the_addresses_of_another_name() {
         assert_eq!(reply, format!("{head}{expected}"), "{name}");
         assert_eq!(unresolved_target, None, "{name}");
     }
+}
 
-    // An external target must be resolved first. The query fails until its addresses are supplied.
+/// Asks a server that has `upstream_zone` for the addresses of `lb.test`.
+fn resolve_external_target(upstream_zone: &Snapshot) -> UpstreamResponse {
+    let message_id = [1, 2];
+    let question = ForwardQuery::new("lb.test".parse().unwrap(), Rtype::A);
+    let mut response = Vec::new();
+    answer(
+        upstream_zone,
+        &question.to_message(message_id),
+        Transport::Udp,
+        &mut response,
+    );
+    UpstreamResponse::read(&question, message_id, &response).unwrap()
+}
+
+#[test]
+fn an_external_alias_target_must_be_resolved_first() {
+    let snapshot = zones_with_aliases();
+    // The query fails until the target's addresses are supplied.
     let (reply, unresolved_target) = query_alias(&snapshot, "to.example", Rtype::A, None);
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
     assert_eq!(unresolved_target.as_deref(), Some("lb.test."));
@@ -657,15 +672,7 @@ fn an_alias_has_the_addresses_of_another_name() {
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb CNAME pool\npool A 198.51.100.7\n",
     );
-    let upstream_query = ForwardQuery::new("lb.test".parse().unwrap(), Rtype::A);
-    let mut reply = Vec::new();
-    answer(
-        &external_zone,
-        &upstream_query.to_message([1, 2]),
-        Transport::Udp,
-        &mut reply,
-    );
-    let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
+    let upstream_answer = resolve_external_target(&external_zone);
     let (reply, _) = query_alias(
         &snapshot,
         "to.example",
@@ -690,21 +697,17 @@ fn an_alias_has_the_addresses_of_another_name() {
         Some(&UpstreamResponse::failure().addresses(Rtype::A, 0)),
     );
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");
+}
 
-    // A referral does not prove that the target has no addresses, so the result is SERVFAIL rather than
-    // NODATA.
+/// A referral does not prove that the target has no addresses, so the result is not NODATA.
+#[test]
+fn a_referral_for_an_alias_target_gives_servfail() {
+    let snapshot = zones_with_aliases();
     let delegating_zone = zone(
         "test.",
         "$TTL 40\n@ SOA ns h 1 2 3 4 5\nlb NS ns.lb\nns.lb A 198.51.100.8\n",
     );
-    let mut reply = Vec::new();
-    answer(
-        &delegating_zone,
-        &upstream_query.to_message([1, 2]),
-        Transport::Udp,
-        &mut reply,
-    );
-    let upstream_answer = UpstreamResponse::read(&upstream_query, [1, 2], &reply).unwrap();
+    let upstream_answer = resolve_external_target(&delegating_zone);
     let addresses = upstream_answer.addresses(Rtype::A, 0);
     let (reply, _) = query_alias(&snapshot, "out.example", Rtype::A, Some(&addresses));
     assert!(reply.starts_with("SERVFAIL rd\n"), "{reply}");

@@ -400,27 +400,8 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
         check_update(&snapshot, message)
     });
 
-    // FlashDNS's own replies and transfer messages seed the parsers of other servers' replies.
-    let mut replies = Vec::new();
     let request = ForwardQuery::read(&query("a.o", A, None)).unwrap();
-    for query in &queries {
-        let mut query = query.clone();
-        query[..2].copy_from_slice(&MESSAGE_ID);
-        let mut out = Vec::new();
-        flashdns_core::answer(&snapshot, &query, Transport::Tcp, &mut out);
-        replies.push(out);
-    }
-    let axfr_query = incoming::encode_query(&apex, MESSAGE_ID, Query::Axfr);
-    let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
-    let (mut transfer, mut changes) =
-        Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
-            .unwrap()
-            .unwrap();
-    let mut out = Vec::new();
-    while transfer.next(&mut changes, MAX_INPUT_BYTES, &mut out) {
-        replies.push(out.clone());
-    }
-    replies.retain(|reply| reply.len() >= HEADER_LEN);
+    let replies = seed_replies(&snapshot, &apex, &queries);
     let empty = Snapshot::default();
     fuzz_target("reply", &mut random, replies, |message| {
         check_reply(&apex, &request, &empty, message)
@@ -436,4 +417,29 @@ fn untrusted_input_causes_no_panic_or_unbounded_memory_growth() {
         texts.map(String::into_bytes).to_vec(),
         check_text,
     );
+}
+
+/// FlashDNS's own replies and transfer messages seed the parsers of other servers' replies.
+fn seed_replies(snapshot: &Snapshot, apex: &DnsName, queries: &[Vec<u8>]) -> Vec<Vec<u8>> {
+    let mut replies = Vec::new();
+
+    for query in queries {
+        let mut query = query.clone();
+        query[..2].copy_from_slice(&MESSAGE_ID);
+        let mut out = Vec::new();
+        flashdns_core::answer(snapshot, &query, Transport::Tcp, &mut out);
+        replies.push(out);
+    }
+    let axfr_query = incoming::encode_query(apex, MESSAGE_ID, Query::Axfr);
+    let axfr_request = transfer::parse_request(&axfr_query).unwrap().unwrap();
+    let (mut transfer, mut changes) =
+        Transfer::start(snapshot.clone(), &axfr_request, None, &axfr_query, NOW_S)
+            .unwrap()
+            .unwrap();
+    let mut out = Vec::new();
+    while transfer.next(&mut changes, MAX_INPUT_BYTES, &mut out) {
+        replies.push(out.clone());
+    }
+    replies.retain(|reply| reply.len() >= HEADER_LEN);
+    replies
 }

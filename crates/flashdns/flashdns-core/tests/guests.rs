@@ -227,6 +227,60 @@ fn answers_depend_on_the_clients_tenant_and_network() {
 /// Replies to a guest are byte for byte the same as if no other tenant existed.
 #[test]
 fn replies_to_guests_reveal_nothing_about_other_tenants() {
+    let count = test_env::size(30_000, 1_000_000);
+    let snapshot_pairs = [Dnssec::Off, Dnssec::On].map(|dnssec| {
+        (
+            build_snapshot(Tenants::All, dnssec),
+            build_snapshot(Tenants::OnlyA, dnssec),
+        )
+    });
+    let guests = [guest(SHARED_NETWORK), guest(PRIVATE_NETWORK)];
+
+    // A xorshift generator with a fixed seed.
+    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut random = |bound: usize| {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        usize::try_from(state >> 33).unwrap() % bound
+    };
+
+    let mut answered = 0;
+    let mut non_guest_differences = 0;
+    for number in 0..count {
+        let query = random_query(&mut random);
+        let transport = [Transport::Udp, Transport::Tcp][random(2)];
+        let (all_tenants, only_a) = &snapshot_pairs[random(2)];
+        let guest = &guests[random(2)];
+
+        let with_others = send_query(all_tenants, &query, Some(guest), transport);
+        let without_others = send_query(only_a, &query, Some(guest), transport);
+        assert_eq!(
+            format_reply(&with_others),
+            format_reply(&without_others),
+            "question {number}"
+        );
+        assert_eq!(with_others, without_others, "question {number}");
+        if answer_count(&with_others) > 0 {
+            answered += 1;
+        }
+
+        if number % 64 == 0 {
+            let (unsigned_all, unsigned_only_a) = &snapshot_pairs[0];
+            let non_guest_reply = |snapshot| format_reply(&send_query(snapshot, &query, None, transport));
+            if non_guest_reply(unsigned_all) != non_guest_reply(unsigned_only_a) {
+                non_guest_differences += 1;
+            }
+        }
+    }
+    println!("{count} questions, {answered} with answers");
+    // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
+    assert!(answered * 20 > count, "{answered} {non_guest_differences}");
+    assert!(non_guest_differences > 0, "{answered} {non_guest_differences}");
+}
+
+/// Builds a query for a name in or near the tenants' zones. `random(n)` must return a number below `n`.
+fn random_query(random: &mut impl FnMut(usize) -> usize) -> Vec<u8> {
     const LABELS: [&str; 24] = [
         "web", "db", "api", "s", "d", "e", "w", "cn", "sub", "dn", "ns", "x", "y", "a", "b", "c", "*",
         "_tcp", "0", "1", "2", "5", "6", "9",
@@ -274,67 +328,20 @@ fn replies_to_guests_reveal_nothing_about_other_tenants() {
         PRIVATE_TYPE,
         ALIAS,
     ];
-    let count = test_env::size(30_000, 1_000_000);
-    let snapshot_pairs = [Dnssec::Off, Dnssec::On].map(|dnssec| {
-        (
-            build_snapshot(Tenants::All, dnssec),
-            build_snapshot(Tenants::OnlyA, dnssec),
-        )
-    });
-    let guests = [guest(SHARED_NETWORK), guest(PRIVATE_NETWORK)];
 
-    // A xorshift generator with a fixed seed.
-    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
-    let mut random = |bound: usize| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        usize::try_from(state >> 33).unwrap() % bound
-    };
-
-    let mut answered = 0;
-    let mut non_guest_differences = 0;
-    for number in 0..count {
-        let mut qname = String::new();
-        for _ in 0..random(4) {
-            qname = format!("{qname}{}.", LABELS[random(LABELS.len())]);
-        }
-        qname += SUFFIXES[random(SUFFIXES.len())];
-        if random(16) == 0 {
-            qname = CROSS_TENANT_NAMES[random(CROSS_TENANT_NAMES.len())].to_owned();
-        }
-        let edns = common::Edns::DEFAULT;
-        let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
-
-        // The EDNS flags: none, DO, or DO and CO (compact denial).
-        let flags_offset = query.len() - 4;
-        query[flags_offset] = [0, 0x80, 0xc0][random(3)];
-        let transport = [Transport::Udp, Transport::Tcp][random(2)];
-        let (all_tenants, only_a) = &snapshot_pairs[random(2)];
-        let guest = &guests[random(2)];
-
-        let with_others = send_query(all_tenants, &query, Some(guest), transport);
-        let without_others = send_query(only_a, &query, Some(guest), transport);
-        assert_eq!(
-            format_reply(&with_others),
-            format_reply(&without_others),
-            "question {number}"
-        );
-        assert_eq!(with_others, without_others, "question {number}");
-        if answer_count(&with_others) > 0 {
-            answered += 1;
-        }
-
-        if number % 64 == 0 {
-            let (unsigned_all, unsigned_only_a) = &snapshot_pairs[0];
-            let non_guest_reply = |snapshot| format_reply(&send_query(snapshot, &query, None, transport));
-            if non_guest_reply(unsigned_all) != non_guest_reply(unsigned_only_a) {
-                non_guest_differences += 1;
-            }
-        }
+    let mut qname = String::new();
+    for _ in 0..random(4) {
+        qname = format!("{qname}{}.", LABELS[random(LABELS.len())]);
     }
-    println!("{count} questions, {answered} with answers");
-    // Sanity check: enough queries had answers, and a non-guest client does see the other tenants.
-    assert!(answered * 20 > count, "{answered} {non_guest_differences}");
-    assert!(non_guest_differences > 0, "{answered} {non_guest_differences}");
+    qname += SUFFIXES[random(SUFFIXES.len())];
+    if random(16) == 0 {
+        qname = CROSS_TENANT_NAMES[random(CROSS_TENANT_NAMES.len())].to_owned();
+    }
+    let edns = common::Edns::DEFAULT;
+    let mut query = common::query(&qname, TYPES[random(TYPES.len())], Some(edns));
+
+    // The EDNS flags: none, DO, or DO and CO (compact denial).
+    let flags_offset = query.len() - 4;
+    query[flags_offset] = [0, 0x80, 0xc0][random(3)];
+    query
 }

@@ -232,24 +232,33 @@ proptest! {
     }
 }
 
+const SIGNED_AT_S: u64 = 1_000_000;
+const MAX_SKEW_S: u64 = 300;
+
 #[test]
 fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
     for algorithm in Algorithm::ALL {
         let key = key(algorithm);
         let plain = query("ns.example", A, Some(common::Edns::DEFAULT));
         let mut signed = plain.clone();
-        Signer::request(key.clone()).sign(&mut signed, 1_000_000);
+        Signer::request(key.clone()).sign(&mut signed, SIGNED_AT_S);
         assert!(signed.len() - plain.len() <= key.max_signature_len());
         assert!(tsig::may_be_signed(&signed));
         assert!(!tsig::may_be_signed(&plain));
         let request = tsig::find(&signed).unwrap().unwrap();
         assert_eq!(request.key(), key.name());
         let verify = |now_s| request.verify(Some(&key), now_s).unwrap();
-        let mut signer = verify(1_000_300).unwrap();
-        assert_eq!(verify(1_000_301).unwrap_err(), Refusal::BadTime);
-        assert_eq!(verify(999_699).unwrap_err(), Refusal::BadTime);
+        let mut signer = verify(SIGNED_AT_S + MAX_SKEW_S).unwrap();
         assert_eq!(
-            request.verify(None, 1_000_000).unwrap().unwrap_err(),
+            verify(SIGNED_AT_S + MAX_SKEW_S + 1).unwrap_err(),
+            Refusal::BadTime
+        );
+        assert_eq!(
+            verify(SIGNED_AT_S - MAX_SKEW_S - 1).unwrap_err(),
+            Refusal::BadTime
+        );
+        assert_eq!(
+            request.verify(None, SIGNED_AT_S).unwrap().unwrap_err(),
             Refusal::BadKey
         );
 
@@ -257,33 +266,21 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
         for other in others {
             let other = Arc::new(Key::new(key.name().clone(), other, b"x"));
             assert_eq!(
-                request.verify(Some(&other), 1_000_000).unwrap().unwrap_err(),
+                request.verify(Some(&other), SIGNED_AT_S).unwrap().unwrap_err(),
                 Refusal::BadKey
             );
         }
 
-        // Flipping any bit must invalidate the signature, except in the message ID, which forwarders rewrite.
-        for bit in 16..signed.len() * 8 {
-            let mut changed = signed.clone();
-            changed[bit / 8] ^= 1 << (bit % 8);
-            // If the key name changed, the server would look up a different key.
-            if let Ok(Some(request)) = tsig::find(&changed) {
-                let verifies =
-                    request.key() == key.name() && matches!(request.verify(Some(&key), 1_000_000), Ok(Ok(_)));
-                // Names are compared case-insensitively.
-                let is_case_change = changed.eq_ignore_ascii_case(&signed);
-                assert!(!verifies || is_case_change, "bit {bit} of {algorithm:?}");
-            }
-        }
+        check_bit_flips_are_detected(&signed, &key, algorithm);
         // Identical replies get different signatures, because each MAC covers the previous one.
         let mut catalog = Catalog::new();
         load(&mut catalog, ZONE, TEXT);
         let mut reply = Vec::new();
         answer(&catalog.snapshot(1), &signed, Transport::Udp, &mut reply);
         let mut first = reply.clone();
-        signer.sign(&mut first, 1_000_000);
+        signer.sign(&mut first, SIGNED_AT_S);
         let mut second = reply.clone();
-        signer.sign(&mut second, 1_000_000);
+        signer.sign(&mut second, SIGNED_AT_S);
         assert_ne!(first, second);
         assert!(format_reply(&first).starts_with("NOERROR"));
         let mut refused = Vec::new();
@@ -297,6 +294,22 @@ fn tsig_verifies_only_unmodified_messages_within_the_time_window() {
         );
         assert_eq!(rcode_of(&refused), rcode::NOTAUTH);
         assert!(tsig::find(&refused).unwrap().is_some());
+    }
+}
+
+/// Flipping any bit must invalidate the signature, except in the message ID, which forwarders rewrite.
+fn check_bit_flips_are_detected(signed: &[u8], key: &Arc<Key>, algorithm: Algorithm) {
+    for bit in HEADER_ID.end * 8..signed.len() * 8 {
+        let mut changed = signed.to_vec();
+        changed[bit / 8] ^= 1 << (bit % 8);
+        // If the key name changed, the server would look up a different key.
+        if let Ok(Some(request)) = tsig::find(&changed) {
+            let verifies =
+                request.key() == key.name() && matches!(request.verify(Some(key), SIGNED_AT_S), Ok(Ok(_)));
+            // Names are compared case-insensitively.
+            let is_case_change = changed.eq_ignore_ascii_case(signed);
+            assert!(!verifies || is_case_change, "bit {bit} of {algorithm:?}");
+        }
     }
 }
 
@@ -330,17 +343,17 @@ fn record(label: &str, rtype: u16, class: u16, ttl_s: u32, data: &[u8]) -> Vec<u
     record
 }
 
+/// Parses an update, and returns the response code that results.
+fn parsing_rcode(prerequisites: &[&[u8]], changes: &[&[u8]]) -> u16 {
+    let message = update(prerequisites, changes);
+    assert!(is_update(&message));
+    Update::read(&message).err().unwrap_or(rcode::NOERROR)
+}
+
 #[test]
-fn updates_are_parsed_according_to_rfc_2136() {
+fn prerequisites_are_parsed_according_to_rfc_2136() {
     let address: &[u8] = &[192, 0, 2, 1];
     let no_data: &[u8] = &[];
-    let read = |prerequisite: Option<Vec<u8>>, change: Option<Vec<u8>>| {
-        let prerequisites: Vec<&[u8]> = prerequisite.iter().map(Vec::as_slice).collect();
-        let changes: Vec<&[u8]> = change.iter().map(Vec::as_slice).collect();
-        let message = update(&prerequisites, &changes);
-        assert!(is_update(&message));
-        Update::read(&message).err().unwrap_or(rcode::NOERROR)
-    };
 
     for (rtype, class, ttl_s, data, code) in [
         (ANY, CLASS_ANY, 0, no_data, rcode::NOERROR),  // The name exists.
@@ -355,11 +368,17 @@ fn updates_are_parsed_according_to_rfc_2136() {
     ] {
         let prerequisite = record("x", rtype, class, ttl_s, data);
         assert_eq!(
-            read(Some(prerequisite), None),
+            parsing_rcode(&[&prerequisite], &[]),
             code,
             "{rtype} {class} {ttl_s} {data:?}"
         );
     }
+}
+
+#[test]
+fn updates_are_parsed_according_to_rfc_2136() {
+    let address: &[u8] = &[192, 0, 2, 1];
+    let no_data: &[u8] = &[];
     for (rtype, class, ttl_s, data, code) in [
         (A, CLASS_IN, 60, address, rcode::NOERROR),       // Add a record.
         (A, CLASS_ANY, 0, no_data, rcode::NOERROR),       // Delete a set.
@@ -375,21 +394,30 @@ fn updates_are_parsed_according_to_rfc_2136() {
         (A, CLASS_IN, 60, &address[..2], rcode::FORMERR), // Truncated address.
     ] {
         let change = record("x", rtype, class, ttl_s, data);
-        assert_eq!(read(None, Some(change)), code, "{rtype} {class} {ttl_s} {data:?}");
+        assert_eq!(
+            parsing_rcode(&[], &[&change]),
+            code,
+            "{rtype} {class} {ttl_s} {data:?}"
+        );
     }
 
     // `x.com. 60 IN A 192.0.2.1`, which is outside the zone.
     let outside = b"\x01x\x03com\0\0\x01\0\x01\0\0\0\x3c\0\x04\xc0\0\x02\x01".to_vec();
-    assert_eq!(read(None, Some(outside)), rcode::NOTZONE);
+    assert_eq!(parsing_rcode(&[], &[&outside]), rcode::NOTZONE);
+}
 
-    // The zone section must have type SOA (6) and class IN (1).
-    let mut message = update(&[], &[]);
-    let qtype_offset = message.len() - 4;
-    message[qtype_offset + 1] = 1;
-    assert_eq!(Update::read(&message), Err(rcode::FORMERR));
-    message[qtype_offset + 1] = 6;
-    message[qtype_offset + 3] = 3;
-    assert_eq!(Update::read(&message), Err(rcode::NOTAUTH));
+#[test]
+fn the_zone_section_of_an_update_needs_type_soa_and_class_in() {
+    let read_with_zone = |rtype: u16, class: u16| {
+        // An empty update ends with the zone's type and class.
+        let mut message = update(&[], &[]);
+        message.truncate(message.len() - 4);
+        message.extend(rtype.to_be_bytes());
+        message.extend(class.to_be_bytes());
+        Update::read(&message)
+    };
+    assert_eq!(read_with_zone(A, CLASS_IN), Err(rcode::FORMERR));
+    assert_eq!(read_with_zone(SOA, CLASS_CH), Err(rcode::NOTAUTH));
 }
 
 #[test]
@@ -917,11 +945,18 @@ fn forwarded_answers_age_and_are_rewritten_for_each_client() {
     cache.store(cache_key.clone(), nxdomain, 1_000);
     assert!(cache.find(&cache_key, 1_003).is_some());
     assert!(cache.find(&cache_key, 1_004).is_none());
+}
 
-    // Queries without the RD flag, transfers and messages without a question are not forwarded.
-    let mut without_rd = plain.clone();
+#[test]
+fn non_recursive_queries_transfers_and_bare_headers_are_not_forwarded() {
+    let mut without_rd = query("C.example", A, None);
     without_rd[2] = 0;
-    for query in [without_rd, query(ZONE, AXFR, None), ixfr(3), vec![0; 12]] {
+    for query in [
+        without_rd,
+        query(ZONE, AXFR, None),
+        ixfr(3),
+        vec![0; common::HEADER_LEN],
+    ] {
         assert_eq!(ForwardedQuery::read(&query), None);
     }
 }

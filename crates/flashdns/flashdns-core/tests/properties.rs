@@ -207,7 +207,7 @@ fn all_answers(snapshot: &Snapshot) -> String {
 /// An NXDOMAIN response takes as long in a large zone as in a small one: no code path may scan all names.
 #[test]
 fn nxdomain_time_is_independent_of_zone_size() {
-    let cost = |names: u32| {
+    let fastest_round_with = |names: u32| {
         let mut catalog = Catalog::new();
         common::load(&mut catalog, "o.", "@ 60 SOA ns h 1 2 3 4 5\n");
         for n in 0..names {
@@ -231,8 +231,8 @@ fn nxdomain_time_is_independent_of_zone_size() {
         assert_eq!(rcode_of(&out), NXDOMAIN);
         rounds[0]
     };
-    let small = cost(100);
-    let large = cost(100_000);
+    let small = fastest_round_with(100);
+    let large = fastest_round_with(100_000);
     println!("2000 queries: {small:?} of 100 names, {large:?} of 100000");
     // A scan would be a thousand times slower. The factor of 8 allows for cache misses and a busy machine.
     assert!(large < small * 8, "{small:?} against {large:?}");

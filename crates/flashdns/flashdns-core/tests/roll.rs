@@ -1,7 +1,7 @@
 //! Simulates DNSSEC key rollovers and checks them against the worst-case validator, which caches every record
 //! for as long as it may.
 //!
-//! `Keys::initial(1, 2, 0)` creates KSK 1 and ZSK 2 at time 0. Later keys get the tags 3, 4 and so on.
+//! Keys get the tags 1, 2, 3 and so on, in the order of their creation.
 use std::collections::BTreeSet;
 
 use flashdns_core::dnssec::{
@@ -12,6 +12,14 @@ use flashdns_core::dnssec::{
 /// Simulated time between two observations of the zone.
 const TICK_S: u64 = 3600;
 const DAY_S: u64 = 86_400;
+
+const FIRST_KSK: u16 = 1;
+const FIRST_ZSK: u16 = 2;
+
+fn initial_keys() -> Keys {
+    let now_s = 0;
+    Keys::initial(FIRST_KSK, FIRST_ZSK, now_s)
+}
 
 /// The state of the zone and of the parent's DS set at one tick. Keys are identified by their tags.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,7 +46,7 @@ struct Simulation {
 impl Simulation {
     fn new(timing: Timing) -> Self {
         Self {
-            keys: Keys::initial(1, 2, 0),
+            keys: initial_keys(),
             ds: BTreeSet::new(),
             now_s: 0,
             next_tag: 3,
@@ -161,8 +169,11 @@ fn simulate_lifecycle(timing: Timing) -> Simulation {
     let mut simulation = Simulation::new(timing);
 
     // The first KSK becomes active once it is ready and the parent has its DS.
-    let early = simulation.keys.ds_seen(1, simulation.now_s, &timing);
-    assert!(matches!(early, Err(RollError::Early { tag: 1, .. })), "{early:?}");
+    let early = simulation.keys.ds_seen(FIRST_KSK, simulation.now_s, &timing);
+    assert!(
+        matches!(early, Err(RollError::Early { tag: FIRST_KSK, .. })),
+        "{early:?}"
+    );
     assert_eq!(simulation.keys.requested_ds_tags(), None);
     simulation.run(timing.initial_wait_s + timing.propagation_s + TICK_S);
     assert_eq!(simulation.phases(Role::Ksk), [Phase::Ready]);
@@ -241,24 +252,32 @@ fn validation_detects_waits_that_are_too_short() {
 #[test]
 fn invalid_transitions_are_rejected() {
     let timing = Timing::default();
-    let mut keys = Keys::initial(1, 2, 0);
-    // Key 2 is the ZSK, and key 9 does not exist.
-    assert_eq!(keys.ds_seen(2, 0, &timing), Err(RollError::NoKey(2)));
-    assert_eq!(keys.ds_seen(9, 0, &timing), Err(RollError::NoKey(9)));
+    let mut keys = initial_keys();
+    let unknown_tag = 9;
+    for tag in [FIRST_ZSK, unknown_tag] {
+        assert_eq!(keys.ds_seen(tag, 0, &timing), Err(RollError::NoKey(tag)));
+    }
     assert_eq!(keys.ds_removed(0), Err(RollError::NotUnsigning));
     assert_eq!(keys.may_roll(Role::Ksk), Err(RollError::Running));
-    keys.apply(Step::Ready(1), None, 5);
-    keys.ds_seen(1, 6, &timing).unwrap();
+    keys.apply(Step::Ready(FIRST_KSK), None, 5);
+    keys.ds_seen(FIRST_KSK, 6, &timing).unwrap();
     // The KSK is now active, and no longer waits for its DS.
-    assert_eq!(keys.ds_seen(1, 7, &timing), Err(RollError::NoKey(1)));
+    assert_eq!(
+        keys.ds_seen(FIRST_KSK, 7, &timing),
+        Err(RollError::NoKey(FIRST_KSK))
+    );
     keys.start_unsigning().unwrap();
     assert_eq!(keys.start_unsigning(), Err(RollError::Unsigning));
-    assert_eq!(keys.ds_seen(1, 8, &timing), Err(RollError::Unsigning));
+    assert_eq!(keys.ds_seen(FIRST_KSK, 8, &timing), Err(RollError::Unsigning));
     assert_eq!(keys.next(u64::MAX, &timing), None);
-    let mut duplicate_tags = Keys::initial(1, 1, 0);
-    assert!(!duplicate_tags.is_valid());
-    duplicate_tags.keys.clear();
-    assert!(!duplicate_tags.is_valid());
+}
+
+#[test]
+fn key_set_with_duplicate_tags_or_no_keys_is_invalid() {
+    let mut keys = Keys::initial(FIRST_KSK, FIRST_KSK, 0);
+    assert!(!keys.is_valid());
+    keys.keys.clear();
+    assert!(!keys.is_valid());
 }
 
 /// Simulates an algorithm rollover. With `is_combined_key`, the zone starts without a ZSK, so that its KSK also
@@ -287,7 +306,7 @@ fn algorithm_rollover(timing: Timing, is_combined_key: bool) -> Simulation {
         panic!("the DS was accepted early")
     };
     simulation.run(ready_s - simulation.now_s - TICK_S);
-    assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![1]));
+    assert_eq!(simulation.keys.requested_ds_tags(), Some(vec![FIRST_KSK]));
     simulation.tick();
     simulation.update_parent_ds();
     simulation.run(20 * DAY_S);
@@ -325,7 +344,7 @@ fn an_algorithm_rollover_is_never_bogus() {
 
 /// Returns the active KSK 1 and ZSK 2, plus key 3 with the given role and phase.
 fn with_third_key(role: Role, phase: Phase) -> Keys {
-    let mut keys = Keys::initial(1, 2, 0);
+    let mut keys = initial_keys();
     keys.keys[0].phase = Phase::Active;
     keys.keys.push(Key {
         tag: 3,
@@ -343,10 +362,10 @@ fn no_step_is_due_a_second_early() {
     let mut combined = with_third_key(Role::Ksk, Phase::Retired);
     // Without the ZSK, the retired KSK must stay until its signatures of the data have expired.
     combined.keys.remove(1);
-    let mut unsigning = Keys::initial(1, 2, 0);
+    let mut unsigning = initial_keys();
     unsigning.unsigning = Some(Unsigning::DsRemoved { since_s: 0 });
     for (keys, wait_s, step) in [
-        (Keys::initial(1, 2, 0), timing.initial_wait_s, Step::Ready(1)),
+        (initial_keys(), timing.initial_wait_s, Step::Ready(FIRST_KSK)),
         (
             with_third_key(Role::Zsk, Phase::Published),
             key_ttl_s,
@@ -391,7 +410,7 @@ fn valid_key_set_has_a_ksk_and_exactly_one_data_signer() {
     assert!(!with_third_key(Role::Zsk, Phase::Active).is_valid());
     assert!(!with_third_key(Role::Zsk, Phase::Ready).is_valid());
     for removed in [0, 1] {
-        let mut keys = Keys::initial(1, 2, 0);
+        let mut keys = initial_keys();
         keys.keys.remove(removed);
         assert!(!keys.is_valid(), "{keys:?}");
     }

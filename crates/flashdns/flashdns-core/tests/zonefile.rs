@@ -305,6 +305,10 @@ fn service_parameters_and_locations() {
             m.example. 60 IN LOC 90 0 0.000 S 180 0 0.000 E 0.00m 0.00m 90000000.00m 0.00m
         "#]],
     );
+}
+
+#[test]
+fn invalid_service_parameters_and_locations_report_their_column() {
     for (data, column) in [
         ("a 1 SVCB 1 . alpn", 14),
         ("a 1 SVCB 1 . alpn=", 14),

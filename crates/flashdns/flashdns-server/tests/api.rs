@@ -105,20 +105,7 @@ async fn records_are_served_when_the_call_returns() {
     let answer = server.dig(&["a.b.apps.p.hearth.internal", "A"]);
     assert_eq!(answer.answer.len(), 3, "{}", answer.text);
 
-    // `limit` counts names, so the second page has all six records of `www`.
-    let text = server
-        .call(&cluster.pki, "GET", &format!("{zone}?limit=1"), operator, None)
-        .await
-        .body;
-    let page: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(page["records"].as_array().unwrap().len(), 1);
-    assert_eq!(page["records"][0]["name"], "*.apps.p.hearth.internal.");
-    let next = page["next_page"].as_str().unwrap();
-    let path = format!("{zone}?limit=1&page={next}");
-    let text = server.call(&cluster.pki, "GET", &path, operator, None).await.body;
-    let page: Value = serde_json::from_str(&text).unwrap();
-    assert_eq!(page["records"].as_array().unwrap().len(), 6);
-    assert_eq!(page["next_page"], Value::Null);
+    check_record_pages(&cluster, &server, operator, zone).await;
 
     // `data` selects one record of a set for deletion.
     let record_path = format!("{zone}/www.p.hearth.internal/A?data=192.0.2.1");
@@ -140,6 +127,34 @@ async fn records_are_served_when_the_call_returns() {
     server.stop().await;
 }
 
+/// `limit` counts names, so the second page has all six records of `www`.
+async fn check_record_pages(
+    cluster: &TestCluster,
+    server: &RunningServer,
+    operator: Option<&str>,
+    records_path: &str,
+) {
+    let text = server
+        .call(
+            &cluster.pki,
+            "GET",
+            &format!("{records_path}?limit=1"),
+            operator,
+            None,
+        )
+        .await
+        .body;
+    let page: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(page["records"].as_array().unwrap().len(), 1);
+    assert_eq!(page["records"][0]["name"], "*.apps.p.hearth.internal.");
+    let next = page["next_page"].as_str().unwrap();
+    let path = format!("{records_path}?limit=1&page={next}");
+    let text = server.call(&cluster.pki, "GET", &path, operator, None).await.body;
+    let page: Value = serde_json::from_str(&text).unwrap();
+    assert_eq!(page["records"].as_array().unwrap().len(), 6);
+    assert_eq!(page["next_page"], Value::Null);
+}
+
 #[derive(Debug, PartialEq, Eq)]
 struct TaggedResponse {
     status: u16,
@@ -147,119 +162,143 @@ struct TaggedResponse {
     body: String,
 }
 
-/// Sends `request` (`METHOD PATH`) with one extra header.
-async fn send_with_header(
-    cluster: &TestCluster,
-    server: &RunningServer,
-    token: &str,
-    request: &str,
-    header: (&str, &str),
-    body: &str,
-) -> TaggedResponse {
-    let (header_name, header_value) = header;
-    let (method, path) = request.split_once(' ').unwrap();
-    let url = format!("https://127.0.0.1:{}{path}", server.api.port());
-    let request = cluster
-        .pki
-        .browser()
-        .request(method.parse().unwrap(), url)
-        .bearer_auth(token);
-    let request = request
-        .header("content-type", "application/json")
-        .header(header_name, header_value);
-    let reply = request.body(body.to_owned()).send().await.unwrap();
-    let etag = reply
-        .headers()
-        .get("etag")
-        .map(|etag| etag.to_str().unwrap().to_owned());
-    TaggedResponse {
-        status: reply.status().as_u16(),
-        etag: etag.unwrap_or_default(),
-        body: reply.text().await.unwrap(),
+const ZONE_PATH: &str = "/v1/zones/p.hearth.internal";
+
+/// Calls the API with one user's token.
+struct ApiClient<'a> {
+    cluster: &'a TestCluster,
+    server: &'a RunningServer,
+    token: &'a str,
+}
+
+impl ApiClient<'_> {
+    /// Sends `request` (`METHOD PATH`) with one extra header.
+    async fn send_with_header(&self, request: &str, header: (&str, &str), body: &str) -> TaggedResponse {
+        let Self {
+            cluster,
+            server,
+            token,
+        } = self;
+        let (header_name, header_value) = header;
+        let (method, path) = request.split_once(' ').unwrap();
+        let url = format!("https://127.0.0.1:{}{path}", server.api.port());
+        let request = cluster
+            .pki
+            .browser()
+            .request(method.parse().unwrap(), url)
+            .bearer_auth(token);
+        let request = request
+            .header("content-type", "application/json")
+            .header(header_name, header_value);
+        let reply = request.body(body.to_owned()).send().await.unwrap();
+        let etag = reply
+            .headers()
+            .get("etag")
+            .map(|etag| etag.to_str().unwrap().to_owned());
+        TaggedResponse {
+            status: reply.status().as_u16(),
+            etag: etag.unwrap_or_default(),
+            body: reply.text().await.unwrap(),
+        }
     }
+
+    async fn send(&self, request: &str, body: &str) -> TaggedResponse {
+        self.send_with_header(request, ("accept", "*/*"), body).await
+    }
+
+    async fn send_if_match(&self, request: &str, etag: &str, body: &str) -> TaggedResponse {
+        self.send_with_header(request, ("if-match", etag), body).await
+    }
+
+    async fn send_idempotent(&self, request: &str, key: &str, body: &str) -> TaggedResponse {
+        self.send_with_header(request, ("idempotency-key", key), body)
+            .await
+    }
+
+    async fn get_json(&self, path: &str) -> Value {
+        let response = self.send(&format!("GET {path}"), "").await;
+        serde_json::from_str(&response.body).unwrap()
+    }
+}
+
+fn address_record(name: &str, address: &str) -> String {
+    json!({"name": name, "type": "A", "data": address}).to_string()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
-    const ZONE: &str = "/v1/zones/p.hearth.internal";
-    const DEFAULT_HEADER: (&str, &str) = ("accept", "*/*");
     let Some((cluster, server, user_tokens)) = start_api_server().await else {
         return;
     };
-    let token = user_tokens.token("root-admin").unwrap();
-    let send = async |request: &str, header: (&str, &str), body: &str| {
-        send_with_header(&cluster, &server, token, request, header, body).await
+    let api = ApiClient {
+        cluster: &cluster,
+        server: &server,
+        token: user_tokens.token("root-admin").unwrap(),
     };
-    let get = async |path: &str| {
-        serde_json::from_str::<Value>(&send(&format!("GET {path}"), DEFAULT_HEADER, "").await.body).unwrap()
-    };
-    let record = |name: &str, data: &str| json!({"name": name, "type": "A", "data": data}).to_string();
 
     // A retry with the same idempotency key gets the first response; without the key it gets 409.
-    let create = format!("POST {ZONE}/records");
-    let www = record("www.p.hearth.internal", "192.0.2.1");
-    let first = send(&create, ("idempotency-key", "one"), &www).await;
+    let create = format!("POST {ZONE_PATH}/records");
+    let www = address_record("www.p.hearth.internal", "192.0.2.1");
+    let first = api.send_idempotent(&create, "one", &www).await;
     assert_eq!(first.status, 201, "{first:?}");
-    assert_eq!(send(&create, ("idempotency-key", "one"), &www).await, first);
-    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.status, 409);
+    assert_eq!(api.send_idempotent(&create, "one", &www).await, first);
+    assert_eq!(api.send(&create, &www).await.status, 409);
 
     // `If-Match` prevents deleting a record set that has changed since it was read.
-    let set = format!("{ZONE}/records/www.p.hearth.internal/A");
+    let set = format!("{ZONE_PATH}/records/www.p.hearth.internal/A");
     let read = format!("GET {set}");
     let delete = format!("DELETE {set}");
-    let stale_etag = send(&read, DEFAULT_HEADER, "").await.etag;
-    assert_eq!(
-        send(
-            &create,
-            DEFAULT_HEADER,
-            &record("www.p.hearth.internal", "192.0.2.2")
-        )
-        .await
-        .status,
-        201
-    );
-    assert_eq!(send(&delete, ("if-match", &stale_etag), "").await.status, 412);
-    assert_eq!(get(&set).await["records"].as_array().unwrap().len(), 2);
+    let stale_etag = api.send(&read, "").await.etag;
+    let second_address = address_record("www.p.hearth.internal", "192.0.2.2");
+    assert_eq!(api.send(&create, &second_address).await.status, 201);
+    assert_eq!(api.send_if_match(&delete, &stale_etag, "").await.status, 412);
+    assert_eq!(api.get_json(&set).await["records"].as_array().unwrap().len(), 2);
 
-    // A zone file's ETag changes with its own zone, but not with other zones. The padding makes the file
-    // larger than the limit for JSON bodies.
+    check_zone_file_etag(&api).await;
+    let oversized_json = www.clone() + &" ".repeat(100_000);
+    assert_eq!(api.send(&create, &oversized_json).await.status, 413);
+    let current_etag = api.send(&read, "").await.etag;
+    assert_eq!(api.send_if_match(&delete, &current_etag, "").await.status, 204);
+
+    // Paging needs a second name in the zone.
+    assert_eq!(api.send(&create, &www).await.status, 201);
+    check_paging(&api).await;
+    check_history_times_agree(&api).await;
+    check_idempotency_records(&cluster).await;
+    check_powerdns_routes(&api).await;
+    server.stop().await;
+}
+
+/// A zone file's ETag changes with its own zone, but not with other zones.
+async fn check_zone_file_etag(api: &ApiClient<'_>) {
     let TaggedResponse {
         etag, body: mut file, ..
-    } = send(&format!("GET {ZONE}/file"), DEFAULT_HEADER, "").await;
+    } = api.send(&format!("GET {ZONE_PATH}/file"), "").await;
+    // The padding makes the file larger than the limit for JSON bodies.
     file += &"; padding\n".repeat(10_000);
     file += "new.p.hearth.internal. 60 IN A 192.0.2.3\n";
-    let other_zone_record = record("www.hearth.internal", "192.0.2.9");
-    assert_eq!(
-        send(
-            "POST /v1/zones/hearth.internal/records",
-            DEFAULT_HEADER,
-            &other_zone_record
-        )
-        .await
-        .status,
-        201
-    );
-    let import = format!("PUT {ZONE}/file");
-    assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 200);
-    assert_eq!(send(&import, ("if-match", &etag), &file).await.status, 412);
-    assert_eq!(send(&import, ("idempotency-key", "two"), &file).await.status, 200);
-    let oversized_json = www.clone() + &" ".repeat(100_000);
-    assert_eq!(send(&create, DEFAULT_HEADER, &oversized_json).await.status, 413);
-    let current_etag = send(&read, DEFAULT_HEADER, "").await.etag;
-    assert_eq!(send(&delete, ("if-match", &current_etag), "").await.status, 204);
 
-    assert_eq!(send(&create, DEFAULT_HEADER, &www).await.status, 201);
+    let create_in_other_zone = "POST /v1/zones/hearth.internal/records";
+    let record = address_record("www.hearth.internal", "192.0.2.9");
+    assert_eq!(api.send(create_in_other_zone, &record).await.status, 201);
 
-    // Paging through a list one item at a time gives the same items as one request.
+    let import = format!("PUT {ZONE_PATH}/file");
+    assert_eq!(api.send_if_match(&import, &etag, &file).await.status, 200);
+    assert_eq!(api.send_if_match(&import, &etag, &file).await.status, 412);
+    assert_eq!(api.send_idempotent(&import, "two", &file).await.status, 200);
+}
+
+/// Paging through a list one item at a time gives the same items as one request.
+async fn check_paging(api: &ApiClient<'_>) {
     for (path, field) in [
         ("/v1/zones".to_owned(), "zones"),
-        (format!("{ZONE}/records"), "records"),
-        (format!("{ZONE}/history"), "changes"),
+        (format!("{ZONE_PATH}/records"), "records"),
+        (format!("{ZONE_PATH}/history"), "changes"),
     ] {
         let mut items = Vec::new();
         let mut query = Some(String::new());
         while let Some(next) = query {
-            let page = get(&format!("{path}?limit=1{next}")).await;
+            let page = api.get_json(&format!("{path}?limit=1{next}")).await;
             assert_eq!(page[field].as_array().unwrap().len(), 1, "{page}");
             items.push(page[field][0].clone());
             query = page["next_page_token"]
@@ -267,15 +306,19 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
                 .map(|token| format!("&page_token={token}"));
         }
         assert!(items.len() > 1, "{path}");
-        assert_eq!(get(&path).await[field], json!(items));
+        assert_eq!(api.get_json(&path).await[field], json!(items));
     }
+}
 
-    let change = &get(&format!("{ZONE}/history")).await["changes"][0];
+async fn check_history_times_agree(api: &ApiClient<'_>) {
+    let change = &api.get_json(&format!("{ZONE_PATH}/history")).await["changes"][0];
     let created_at = hearth_service::clock::rfc3339(Duration::from_secs(change["when_s"].as_u64().unwrap()));
     assert_eq!(change["created_at"], json!(created_at));
+}
 
-    // Idempotency records must be stored outside `/flashdns/v1/`, because FlashDNS treats every key under
-    // that watched prefix as DNS data.
+/// Idempotency records must be stored outside `/flashdns/v1/`, because FlashDNS treats every key under that
+/// watched prefix as DNS data.
+async fn check_idempotency_records(cluster: &TestCluster) {
     let stored = cluster.store.list("/flashdns/").await.unwrap().kvs;
     let keys = stored
         .iter()
@@ -284,13 +327,12 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
     let keys: Vec<_> = keys.collect();
     assert_eq!(keys.len(), 2, "one record for each idempotency key");
     assert!(!keys.iter().any(|key| key.starts_with("/flashdns/v1/")));
+}
 
-    // The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS
-    // API. That API has its own error format.
-    let document = server
-        .call(&cluster.pki, "GET", "/openapi.json", None, None)
-        .await
-        .body;
+/// The proxy derives its routes from the served OpenAPI document, so the document must list the PowerDNS API.
+/// That API has its own error format.
+async fn check_powerdns_routes(api: &ApiClient<'_>) {
+    let document = api.server.get(&api.cluster.pki, "/openapi.json").await;
     let document: Value = serde_json::from_str(&document).unwrap();
     let paths = document["paths"].as_object().unwrap();
     let powerdns: Vec<_> = paths
@@ -304,14 +346,13 @@ async fn retries_preconditions_and_pages_follow_the_shared_conventions() {
                 .replace("{server}", "localhost")
                 .replace("{zone}", "hearth.internal");
             let TaggedResponse { status, body, .. } =
-                send(&format!("{} {path}", method.to_uppercase()), DEFAULT_HEADER, "").await;
+                api.send(&format!("{} {path}", method.to_uppercase()), "").await;
             assert!(
                 status == 401 && body.starts_with(r#"{"error":"invalid API key"#),
                 "{path}: {status} {body}"
             );
         }
     }
-    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -320,7 +361,7 @@ async fn invalid_requests_are_rejected_with_a_reason() {
         return;
     };
     let root = user_tokens.token("root-admin");
-    let call = |zone: &'static str, record: Value| {
+    let create_record = |zone: &'static str, record: Value| {
         let path = format!("/v1/zones/{zone}/records");
         let server = &server;
         let pki = &cluster.pki;
@@ -328,8 +369,18 @@ async fn invalid_requests_are_rejected_with_a_reason() {
     };
     let project_zone = "p.hearth.internal";
     let txt = |name: &str| json!({"name": name, "type": "TXT", "data": "x"});
-    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.status, 201);
-    assert_eq!(call(project_zone, txt("a.p.hearth.internal")).await.status, 409);
+    assert_eq!(
+        create_record(project_zone, txt("a.p.hearth.internal"))
+            .await
+            .status,
+        201
+    );
+    assert_eq!(
+        create_record(project_zone, txt("a.p.hearth.internal"))
+            .await
+            .status,
+        409
+    );
     for (zone, record, status, expected_message) in [
         (
             project_zone,
@@ -432,13 +483,18 @@ async fn invalid_requests_are_rejected_with_a_reason() {
         let Response {
             status: actual_status,
             body: text,
-        } = call(zone, record).await;
+        } = create_record(zone, record).await;
         assert_eq!(actual_status, status, "{request_body}: {text}");
         assert!(text.contains(expected_message), "{request_body}: {text}");
     }
 
     let large = json!({"name": "b.p.hearth.internal", "type": "TXT", "data": "x".repeat(100_000)});
-    assert_eq!(call(project_zone, large).await.status, 413);
+    assert_eq!(create_record(project_zone, large).await.status, 413);
+    check_invalid_paths_and_methods(&cluster, &server, root).await;
+    server.stop().await;
+}
+
+async fn check_invalid_paths_and_methods(cluster: &TestCluster, server: &RunningServer, root: Option<&str>) {
     for path in [
         "/v1/zones/%2e%2e/records",
         "/v1/zones/a%2Fb/records",
@@ -455,7 +511,6 @@ async fn invalid_requests_are_rejected_with_a_reason() {
             .status,
         405
     );
-    server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -561,7 +616,7 @@ async fn changes_are_recorded_in_history_and_can_be_undone() {
 
     // `before` selects older changes, and invalid parameters are refused.
     let older = history(&format!("?before={}", imported["id"].as_str().unwrap())).await;
-    assert_eq!(older.len(), 4);
+    assert_eq!(older.len(), 4, "expected two additions and two undos");
     for query in ["?limit=0", "?limit=101", "?before=x"] {
         let path = format!("{zone}/history{query}");
         assert_eq!(
@@ -600,20 +655,7 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
     };
     let token = user_tokens.token("root-admin").unwrap();
     let browser = cluster.pki.browser();
-    let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
-
-    // The primary is `::1` so that corrupting the body does not turn it into the address of a real host.
-    let zone = json!({"name": "a.example", "primaries": ["::1"], "key": null});
-    let sets = json!({"rrsets": [{"name": "y.p.hearth.internal.", "type": "A", "ttl": 5, "changetype": "REPLACE",
-        "records": [{"content": "192.0.2.1", "disabled": false}]}]});
-    let bodies = [
-        record.to_string(),
-        zone.to_string(),
-        sets.to_string(),
-        json!({"name": "k.", "algorithm": "hmac-sha256", "transfer": true}).to_string(),
-        json!({"role": "zsk"}).to_string(),
-        "$TTL 60\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n_w TXT \"x\" ( a\n b )\n".to_owned(),
-    ];
+    let bodies = valid_bodies();
     let document: Value = serde_json::from_str(&flashdns_server::openapi_json().unwrap()).unwrap();
     let mut endpoints = Vec::new();
     for (path, methods) in document["paths"].as_object().unwrap() {
@@ -649,21 +691,10 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
             path.insert_str(offset, rng.pick(&URL_FRAGMENTS));
         }
 
-        // Corrupt a valid body: flip a bit, truncate it, or repeat its beginning.
         let mut body = bodies[rng.below(bodies.len() as u64) as usize]
             .clone()
             .into_bytes();
-        for _ in 0..rng.below(4) {
-            let offset = rng.below(body.len() as u64) as usize;
-            match rng.below(3) {
-                0 => body[offset] ^= 1 << rng.below(8),
-                1 => body.truncate(offset + 1),
-                _ => {
-                    let prefix = body[..offset].to_vec();
-                    body.splice(offset..offset, prefix);
-                }
-            }
-        }
+        corrupt(&mut body, &mut rng);
 
         let content_type = rng.pick(&["application/json", "text/dns", "", "application/json; charset=x"]);
         let request = browser
@@ -698,4 +729,36 @@ async fn fuzzed_requests_cause_no_internal_error_or_crash() {
     );
     assert_eq!(server.dig(&["hearth.internal", "SOA"]).status, "NOERROR");
     server.stop().await;
+}
+
+fn valid_bodies() -> [String; 6] {
+    let record = json!({"name": "x.p.hearth.internal.", "type": "TXT", "ttl_s": 60, "data": "\"x\" y"});
+
+    // The primary is `::1` so that corrupting the body does not turn it into the address of a real host.
+    let zone = json!({"name": "a.example", "primaries": ["::1"], "key": null});
+    let sets = json!({"rrsets": [{"name": "y.p.hearth.internal.", "type": "A", "ttl": 5, "changetype": "REPLACE",
+        "records": [{"content": "192.0.2.1", "disabled": false}]}]});
+    [
+        record.to_string(),
+        zone.to_string(),
+        sets.to_string(),
+        json!({"name": "k.", "algorithm": "hmac-sha256", "transfer": true}).to_string(),
+        json!({"role": "zsk"}).to_string(),
+        "$TTL 60\n@ SOA x y 1 2 3 4 5\nwww A 192.0.2.1\n_w TXT \"x\" ( a\n b )\n".to_owned(),
+    ]
+}
+
+/// Makes up to three changes, each of which flips a bit, truncates the body, or repeats its beginning.
+fn corrupt(body: &mut Vec<u8>, rng: &mut TestRng) {
+    for _ in 0..rng.below(4) {
+        let offset = rng.below(body.len() as u64) as usize;
+        match rng.below(3) {
+            0 => body[offset] ^= 1 << rng.below(8),
+            1 => body.truncate(offset + 1),
+            _ => {
+                let prefix = body[..offset].to_vec();
+                body.splice(offset..offset, prefix);
+            }
+        }
+    }
 }

@@ -185,7 +185,18 @@ async fn clients_without_a_cookie_are_rate_limited() {
     assert_eq!(limited_count("slip").await, truncated as u64);
     assert_eq!(limited_count("drop").await, (over_limit - truncated) as u64);
 
-    // TCP clients and clients with a valid cookie are not limited.
+    check_verified_clients_are_not_limited(&server);
+    server.stop().await;
+
+    // Exempt networks are not limited either.
+    config.flashdns.response_rate.exempt_networks = vec!["127.0.0.0/8".to_owned()];
+    let server = serve(&cluster, &config).await;
+    assert_eq!(flood(&server, &soa_query(None), 200).complete, 200);
+    server.stop().await;
+}
+
+/// TCP clients and clients with a valid cookie are not limited.
+fn check_verified_clients_are_not_limited(server: &RunningServer) {
     assert_eq!(server.dig(&["hearth.internal", "SOA", "+tcp"]).answer.len(), 1);
     let over_tcp = server
         .dig(&["hearth.internal", "SOA", "+tcp", "+cookie=0102030405060708"])
@@ -195,17 +206,10 @@ async fn clients_without_a_cookie_are_rate_limited() {
         .find_map(|line| line.strip_prefix("; COOKIE: "))
         .unwrap();
     let valid_cookie = line.split(' ').next().unwrap();
-    let replies = flood(&server, &soa_query(Some(valid_cookie)), 200);
+    let replies = flood(server, &soa_query(Some(valid_cookie)), 200);
     assert_eq!(replies.complete, 200);
     assert_eq!(replies.truncated, 0);
-    assert_eq!(replies.bytes, 200 * reply_length(&server, valid_cookie));
-    server.stop().await;
-
-    // Exempt networks are not limited either.
-    config.flashdns.response_rate.exempt_networks = vec!["127.0.0.0/8".to_owned()];
-    let server = serve(&cluster, &config).await;
-    assert_eq!(flood(&server, &soa_query(None), 200).complete, 200);
-    server.stop().await;
+    assert_eq!(replies.bytes, 200 * reply_length(server, valid_cookie));
 }
 
 fn reply_length(server: &RunningServer, cookie: &str) -> usize {

@@ -19,6 +19,11 @@ use test_env::wait;
 
 const ZONE: &str = "hearth.internal.";
 const REVERSE: &str = "77.10.in-addr.arpa.";
+/// The key that encrypts the zones' private keys.
+const SEAL_KEY: [u8; 32] = [7; 32];
+const WRONG_SEAL_KEY: [u8; 32] = [8; 32];
+const HOUR: i64 = 3600;
+const DAY: i64 = 24 * HOUR;
 
 struct DnssecFixture {
     cluster: TestCluster,
@@ -58,7 +63,7 @@ impl DnssecFixture {
         };
         let root = user("root", Role::Admin, Node::Root);
         let operator_token = iam.token(user("operator", Role::Operator, project_node)).unwrap();
-        let config = config(&cluster, [7; 32]);
+        let config = config(&cluster, SEAL_KEY);
         let (server, clock) = serve(&cluster, &config, Some(iam.authorizer())).await;
         Some(Self {
             cluster,
@@ -175,6 +180,18 @@ async fn every_kind_of_answer_validates() {
     assert!(!before.text.contains("RRSIG"), "{}", before.text);
     let dnssec_status = fixture.sign(ZONE).await;
     let ds = ksk_ds(&dnssec_status);
+    check_verdicts_of_dnspython(&fixture, &ds);
+
+    let dir = tempfile::tempdir().unwrap();
+    check_verdicts_of_delv(&fixture, dir.path(), &ds);
+
+    check_query_flags_and_special_types(&fixture);
+    check_zone_transfer(&fixture, &dnssec_status, dir.path());
+    check_rejected_requests(&fixture).await;
+    fixture.server.stop().await;
+}
+
+fn check_verdicts_of_dnspython(fixture: &DnssecFixture, ds: &str) {
     let longest = format!("{}.{ZONE}", long_name("_"));
     let missing_long_name = format!("{}.{ZONE}", long_name("z"));
 
@@ -252,7 +269,7 @@ async fn every_kind_of_answer_validates() {
     let verdicts = signed::verdicts(
         fixture.server.dns,
         ZONE,
-        std::slice::from_ref(&ds),
+        &[ds.to_owned()],
         system_time_s(),
         &queries,
     );
@@ -263,35 +280,28 @@ async fn every_kind_of_answer_validates() {
         .map(|((name, rtype, expected), verdict)| format!("{name} {rtype}: {verdict}, not {expected}"))
         .collect();
     assert!(mismatches.is_empty(), "{}", mismatches.join("\n"));
+}
 
-    // Cross-check with delv, then check the replies to clients that do not request signatures.
-    let dir = tempfile::tempdir().unwrap();
+fn check_verdicts_of_delv(fixture: &DnssecFixture, dir: &Path, ds: &str) {
+    let positive = "; fully validated";
+    let negative = "; negative response, fully validated";
     for (question, expected) in [
-        (["mail.hearth.internal", "A"], "; fully validated"),
-        (["a._wild.hearth.internal", "TXT"], "; fully validated"),
-        (["alias.hearth.internal", "AAAA"], "; fully validated"),
-        (["deep.er.old.hearth.internal", "A"], "; fully validated"),
-        (
-            ["mail.hearth.internal", "MX"],
-            "; negative response, fully validated",
-        ),
-        (
-            ["nothing.hearth.internal", "A"],
-            "; negative response, fully validated",
-        ),
-        (
-            ["a._wild.hearth.internal", "MX"],
-            "; negative response, fully validated",
-        ),
-        (
-            ["_ent.hearth.internal", "A"],
-            "; negative response, fully validated",
-        ),
+        (["mail.hearth.internal", "A"], positive),
+        (["a._wild.hearth.internal", "TXT"], positive),
+        (["alias.hearth.internal", "AAAA"], positive),
+        (["deep.er.old.hearth.internal", "A"], positive),
+        (["mail.hearth.internal", "MX"], negative),
+        (["nothing.hearth.internal", "A"], negative),
+        (["a._wild.hearth.internal", "MX"], negative),
+        (["_ent.hearth.internal", "A"], negative),
     ] {
-        let output = signed::delv(fixture.server.dns, dir.path(), ZONE, &ds, &question);
+        let output = signed::delv(fixture.server.dns, dir, ZONE, ds, &question);
         assert!(output.contains(expected), "{question:?}: {output}");
     }
+}
 
+fn check_query_flags_and_special_types(fixture: &DnssecFixture) {
+    // Clients that do not request signatures get none.
     let plain = fixture.dig(&["nothing.hearth.internal", "A", "+noedns"]);
     assert_eq!(plain.status, "NXDOMAIN");
     assert_eq!(plain.authority.len(), 1);
@@ -312,9 +322,6 @@ async fn every_kind_of_answer_validates() {
         "{}",
         response.flags
     );
-    check_zone_transfer(&fixture, &dnssec_status, dir.path());
-    check_rejected_requests(&fixture).await;
-    fixture.server.stop().await;
 }
 
 /// Verifies the signed zone as secondaries receive it, by AXFR and IXFR.
@@ -607,8 +614,6 @@ fn ds_of(signed_status: &Value, tag: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn keys_roll_and_every_step_validates() {
-    const HOUR: i64 = 3600;
-    const DAY: i64 = 24 * HOUR;
     if !signed::can_verify() {
         return;
     }
@@ -643,7 +648,17 @@ async fn keys_roll_and_every_step_validates() {
     fixture.confirm_ds(Some(first_tag)).await;
     fixture.assert_validates(dir.path(), ahead_s, &old_ds);
 
-    // KSK rollover: both KSKs sign the DNSKEY set until the old DS has expired from all caches.
+    let new_ds = roll_ksk(&fixture, dir.path(), ahead_s, &old_ds).await;
+
+    ahead_s = roll_zsk(&fixture, dir.path(), &new_ds).await;
+
+    unsign_zone(&fixture, dir.path(), ahead_s, &new_ds).await;
+    fixture.server.stop().await;
+}
+
+/// Replaces the KSK, starting at the clock shift `ahead_s`. Returns the new DS.
+async fn roll_ksk(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, old_ds: &str) -> String {
+    // Both KSKs sign the DNSKEY set until the old DS has expired from all caches.
     let path = "/v1/zones/hearth.internal/dnssec/rolls";
     let Response {
         status,
@@ -657,14 +672,14 @@ async fn keys_roll_and_every_step_validates() {
     );
     let second_tag = *tags(&rolling, "ksk").last().unwrap();
     let new_ds = ds_of(&rolling, second_tag);
-    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
+    fixture.assert_validates(dir, ahead_s, old_ds);
     ahead_s += 3 * HOUR;
     let ready = fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active", "ksk ready"])
         .await;
     assert!(ready["ds"][0].as_str().unwrap().to_lowercase().ends_with(&new_ds));
-    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, old_ds);
+    fixture.assert_validates(dir, ahead_s, &new_ds);
 
     // Time alone does not finish the rollover: it waits for the new DS.
     ahead_s += 5 * DAY;
@@ -675,32 +690,38 @@ async fn keys_roll_and_every_step_validates() {
     fixture
         .wait_for_keys_at(ahead_s, &["ksk retired", "zsk active", "ksk active"])
         .await;
-    fixture.assert_validates(dir.path(), ahead_s, &old_ds);
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, old_ds);
+    fixture.assert_validates(dir, ahead_s, &new_ds);
     ahead_s += 2 * DAY + 2 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk active", "ksk active"])
         .await;
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, &new_ds);
+    new_ds
+}
 
-    // The ZSK rolls over automatically.
-    ahead_s = 90 * DAY + HOUR;
+/// Advances the clock through the automatic ZSK rollover. Returns the final clock shift.
+async fn roll_zsk(fixture: &DnssecFixture, dir: &Path, ds: &str) -> i64 {
+    let mut ahead_s = 90 * DAY + HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk active", "ksk active", "zsk published"])
         .await;
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, ds);
     ahead_s += 3 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["zsk retired", "ksk active", "zsk active"])
         .await;
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, ds);
     ahead_s += 8 * DAY + 2 * HOUR;
     fixture
         .wait_for_keys_at(ahead_s, &["ksk active", "zsk active"])
         .await;
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
+    fixture.assert_validates(dir, ahead_s, ds);
+    ahead_s
+}
 
-    // Unsign the zone.
+/// Turns signing off. The zone stays signed until the parent's DS has expired from all caches.
+async fn unsign_zone(fixture: &DnssecFixture, dir: &Path, mut ahead_s: i64, ds: &str) {
     let status = fixture
         .call("DELETE", "/v1/zones/hearth.internal/dnssec", None)
         .await
@@ -713,8 +734,9 @@ async fn keys_roll_and_every_step_validates() {
 
     // This CDS asks the parent to delete its DS (RFC 8078, 4).
     assert_eq!(fixture.cds(), ["0 0 0 00"]);
-    fixture.assert_validates(dir.path(), ahead_s, &new_ds);
-    fixture.confirm_ds(None).await;
+    fixture.assert_validates(dir, ahead_s, ds);
+    let no_ds_at_parent = None;
+    fixture.confirm_ds(no_ds_at_parent).await;
     let serial = fixture.dig(&[ZONE, "SOA", "+short"]).text;
     let ixfr_query = format!("IXFR={}", serial.split(' ').nth(2).unwrap());
     ahead_s += 2 * DAY + 2 * HOUR;
@@ -740,7 +762,6 @@ async fn keys_roll_and_every_step_validates() {
             .status,
         404
     );
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -755,55 +776,25 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
         )
         .await;
     fixture.sign(ZONE).await;
-    let query_names = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
-    // Checks that everything that needs a signature is signed if `can_sign`, and fails otherwise.
-    let check = |fixture: &DnssecFixture, can_sign: bool| {
-        for name in &query_names {
-            let answer = fixture.dig(&[name, "A", "+dnssec"]);
-            let is_signed = answer.text.contains("RRSIG");
-            assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
-            assert_eq!(is_signed, can_sign, "{}", answer.text);
-            assert!(
-                can_sign || answer.answer.len() + answer.authority.len() == 0,
-                "{}",
-                answer.text
-            );
-        }
-        for rtype in ["DNSKEY", "RRSIG", "NSEC"] {
-            let answer = fixture.dig(&[ZONE, rtype]);
-            assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
-        }
-        assert_eq!(fixture.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
-        let transfer = fixture.dig(&[ZONE, "AXFR"]).text;
-        assert_eq!(transfer.contains("Transfer failed"), !can_sign, "{transfer}");
-        // Other zones are not affected.
-        let other = fixture.dig(&[REVERSE, "SOA", "+dnssec"]);
-        assert_eq!(other.status, "NOERROR");
-        assert_eq!(other.answer.len(), 1);
-    };
-    check(&fixture, true);
+
+    assert_signing(&fixture, Signing::Works);
 
     // Set the clock to before the keys were created.
-    fixture.clock.set_offset(-10 * 365 * 86_400);
-    check(&fixture, false);
+    fixture.clock.set_offset(-10 * 365 * DAY);
+    assert_signing(&fixture, Signing::Fails);
     fixture.clock.set_offset(0);
-    check(&fixture, true);
+    assert_signing(&fixture, Signing::Works);
 
     // Start servers with a wrong seal key and with none. They load the keys from Chainfire and from their
     // saved state.
-    let mut other = config(&fixture.cluster, [8; 32]);
+    let mut other = config(&fixture.cluster, WRONG_SEAL_KEY);
     for seal_key_file in [other.flashdns.seal_key_file.clone(), None] {
         other.flashdns.seal_key_file = seal_key_file;
         let (server, clock) = serve(&fixture.cluster, &other, None).await;
         std::mem::replace(&mut fixture.server, server).stop().await;
         fixture.clock = clock;
-        dig_until(
-            fixture.server.dns,
-            &["www.hearth.internal", "A", "+dnssec"],
-            |answer| answer.status == "SERVFAIL",
-        )
-        .await;
-        check(&fixture, false);
+        wait_for_status(&fixture, "SERVFAIL").await;
+        assert_signing(&fixture, Signing::Fails);
         let unsignable = fixture
             .server
             .metric(&fixture.cluster.pki, "flashdns_unsignable_zones")
@@ -815,28 +806,58 @@ async fn signing_failure_gives_servfail_instead_of_unsigned_answers() {
     let key = "/flashdns/v1/dnssec/hearth.internal.";
     for value in ["{", r#"{"version":3}"#, r#"{"version":1,"made_s":1,"keys":[]}"#] {
         fixture.cluster.store.put(key, value).await.unwrap();
-        check(&fixture, false);
+        assert_signing(&fixture, Signing::Fails);
     }
-    let good = config(&fixture.cluster, [7; 32]);
+    let good = config(&fixture.cluster, SEAL_KEY);
     let (server, _) = serve(&fixture.cluster, &good, None).await;
     std::mem::replace(&mut fixture.server, server).stop().await;
 
     // The server may start from saved state that predates the corruption.
-    dig_until(
-        fixture.server.dns,
-        &["www.hearth.internal", "A", "+dnssec"],
-        |answer| answer.status == "SERVFAIL",
-    )
-    .await;
-    check(&fixture, false);
+    wait_for_status(&fixture, "SERVFAIL").await;
+    assert_signing(&fixture, Signing::Fails);
 
     // A missing entry means that it was deleted on purpose, so the zone is served unsigned.
     fixture.cluster.store.delete(key).await.unwrap();
-    dig_until(
-        fixture.server.dns,
-        &["www.hearth.internal", "A", "+dnssec"],
-        |answer| answer.status == "NOERROR",
-    )
-    .await;
+    wait_for_status(&fixture, "NOERROR").await;
     fixture.server.stop().await;
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Signing {
+    Works,
+    Fails,
+}
+
+/// Checks that everything that needs a signature is either signed or fails, as `expected` says.
+fn assert_signing(fixture: &DnssecFixture, expected: Signing) {
+    let can_sign = expected == Signing::Works;
+    let query_names = ["www", "no", "a.sub"].map(|name| format!("{name}.hearth.internal"));
+    for name in &query_names {
+        let answer = fixture.dig(&[name, "A", "+dnssec"]);
+        let is_signed = answer.text.contains("RRSIG");
+        assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
+        assert_eq!(is_signed, can_sign, "{}", answer.text);
+        assert!(
+            can_sign || answer.answer.len() + answer.authority.len() == 0,
+            "{}",
+            answer.text
+        );
+    }
+    for rtype in ["DNSKEY", "RRSIG", "NSEC"] {
+        let answer = fixture.dig(&[ZONE, rtype]);
+        assert_eq!(answer.status == "SERVFAIL", !can_sign, "{}", answer.text);
+    }
+    assert_eq!(fixture.dig(&["www.hearth.internal", "A"]).answer.len(), 1);
+    let transfer = fixture.dig(&[ZONE, "AXFR"]).text;
+    assert_eq!(transfer.contains("Transfer failed"), !can_sign, "{transfer}");
+    // Other zones are not affected.
+    let other = fixture.dig(&[REVERSE, "SOA", "+dnssec"]);
+    assert_eq!(other.status, "NOERROR");
+    assert_eq!(other.answer.len(), 1);
+}
+
+/// Waits until a query that requests signatures gets the response code `status`.
+async fn wait_for_status(fixture: &DnssecFixture, status: &str) {
+    let query = ["www.hearth.internal", "A", "+dnssec"];
+    dig_until(fixture.server.dns, &query, |answer| answer.status == status).await;
 }

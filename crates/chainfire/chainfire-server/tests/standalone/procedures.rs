@@ -93,7 +93,13 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     drop(work_dir.start(&format!("etcd {}", a.flags())));
     work_dir.assert_fails_with(&format!("timeout 60 {start}"), "from after the migration");
 
-    // A member that has lost part or all of its data refuses to start.
+    check_lost_data_is_refused(&work_dir, &start);
+
+    check_converted_directory_is_kept(&work_dir, &a, &start);
+}
+
+/// A member that has lost part or all of its data refuses to start.
+fn check_lost_data_is_refused(work_dir: &WorkDir, start: &str) {
     for part in ["raft", "state"] {
         work_dir.run(&format!("mv new/chainfire/{part} away"));
         work_dir.assert_fails_with(
@@ -106,9 +112,12 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
         &format!("rm -r new/chainfire; timeout 60 {start} --data-dir new"),
         "is missing or empty",
     );
+}
 
-    // A directory that was converted manually with `restore` is not imported again, even from a copy with new
-    // file times.
+/// A directory that was converted manually with `restore` is not imported again, even from a copy with new
+/// file times.
+fn check_converted_directory_is_kept(work_dir: &WorkDir, member: &Member, start: &str) {
+    let etcdctl = member.etcdctl();
     work_dir.run(&format!(
         "etcdctl snapshot restore s.db --data-dir both; {CHAINFIRE_COMMAND} restore s.db --data-dir both"
     ));
@@ -117,7 +126,7 @@ fn a_directory_that_etcds_tools_restored_is_imported_once() {
     drop(server);
     work_dir.run("mkdir copy; cp -r both/* copy");
     let _server = work_dir.start(&format!("{start} --data-dir copy"));
-    assert_eq!(read_value(&work_dir, &a), "newer");
+    assert_eq!(read_value(work_dir, member), "newer");
 }
 
 #[test]

@@ -91,6 +91,19 @@ async fn old_clients_browsers_and_websockets_are_served() {
     ));
     assert!(status.contains("grpc-status: 0"), "{status}");
 
+    check_origin_host_and_method(&work_dir, url);
+    assert_eq!(
+        work_dir.run(&format!(
+            "curl -sS {url}/v3/maintenance/status -d '{{}}' | jq -r .storageVersion"
+        )),
+        "3.6.0"
+    );
+
+    check_watch_over_websocket(&member).await;
+}
+
+/// The gateway serves only the configured origin and host, and refuses `PUT`.
+fn check_origin_host_and_method(work_dir: &WorkDir, url: &str) {
     let range = |extra_flags: &str| {
         work_dir.run(&format!(
             "curl -sSi {url}/v3/kv/range -d '{{\"key\":\"YQ==\"}}' {extra_flags}"
@@ -115,16 +128,13 @@ async fn old_clients_browsers_and_websockets_are_served() {
             range(extra_flags)
         );
     }
-    assert_eq!(
-        work_dir.run(&format!(
-            "curl -sS {url}/v3/maintenance/status -d '{{}}' | jq -r .storageVersion"
-        )),
-        "3.6.0"
-    );
+}
 
-    let mut watch = websocket(&member, "watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
+/// A watch on the key `a` (`YQ==` in base64) sees a put of the value `b` (`Yg==`).
+async fn check_watch_over_websocket(member: &Member) {
+    let mut watch = websocket(member, "watch", r#"{"create_request":{"key":"YQ=="}}"#).await;
     assert!(next_line(&mut watch).await.contains("\"created\":true"));
-    let mut put = websocket(&member, "kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).await;
+    let mut put = websocket(member, "kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).await;
     assert!(next_line(&mut put).await.contains("\"revision\":\"2\""));
     assert!(next_line(&mut watch).await.contains("\"value\":\"Yg==\""));
 }

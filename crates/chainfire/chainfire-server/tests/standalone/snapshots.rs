@@ -121,11 +121,11 @@ fn a_snapshot_of_the_newest_etcd_is_restored_under_another_name() {
 fn unusable_files_are_refused_and_leave_no_data() {
     let Some(work_dir) = WorkDir::new() else { return };
     std::fs::write(work_dir.path("s.db"), ETCD_3_7).unwrap();
-    // Cut in the middle, without the checksum, with the last byte changed, compressed, and no snapshot at
-    // all.
     for (create_bad_file, expected) in [
         ("head -c 9000 s.db", "truncated"),
+        // The checksum, which is the last 32 bytes, is missing.
         ("head -c -32 s.db", "--skip-hash-check"),
+        // The last byte is changed.
         ("{ head -c -1 s.db; echo; }", "checksum does not match"),
         ("gzip <s.db", "it is compressed"),
         ("seq 1000", "is not a Chainfire backup"),

@@ -237,43 +237,71 @@ fn hot_regions_are_led_by_different_stores() {
     }
 }
 
-#[test]
-fn small_neighbours_are_merged() {
-    let sized = |id, keys, bytes| Entry {
+fn sized_entry(id: u64, keys: u64, bytes: u64) -> Entry {
+    let leader = 1 + id % 3;
+    Entry {
         keys,
         bytes,
-        ..entry(id, 1 + id % 3, &[1, 2, 3])
-    };
-    let cluster = stores(&[1, 2, 3], &[]);
-    let check = |entries: &[Entry], expected: &[(u64, Step)]| {
-        assert_eq!(plan(&cluster, entries, &merge_options()), expected)
-    };
-    let small = [sized(1, 3, 20), sized(2, 4, 30), sized(3, 1, 10)];
-    check(&small, &[(1, Step::MergeInto(2))]);
-    // Together, these have too many keys.
-    check(&[sized(1, 6, 20), sized(2, 5, 30)], &[]);
-    // Together, these have too many bytes.
-    check(&[sized(1, 1, 60), sized(2, 1, 50)], &[]);
+        ..entry(id, leader, &[1, 2, 3])
+    }
+}
 
-    // The regions are not adjacent.
-    check(&[sized(1, 1, 1), sized(3, 1, 1)], &[]);
-    // The first region starts outside the keyspace.
-    let mut apart = small.clone();
-    apart[0].region.start = bytes::Bytes::from_static(b"r\0\0");
-    check(&apart[..2], &[]);
-    // The middle region is too young, has a new leader, or is unmeasured, frozen, leaderless or busy.
+/// Three adjacent regions that are below the thresholds of [`merge_options`].
+fn small_neighbours() -> [Entry; 3] {
+    [
+        sized_entry(1, 3, 20),
+        sized_entry(2, 4, 30),
+        sized_entry(3, 1, 10),
+    ]
+}
+
+/// Plans for three live stores, with merging enabled.
+fn plan_merges(entries: &[Entry]) -> Vec<(u64, Step)> {
+    plan(&stores(&[1, 2, 3], &[]), entries, &merge_options())
+}
+
+#[test]
+fn small_neighbours_are_merged() {
+    assert_eq!(plan_merges(&small_neighbours()), [(1, Step::MergeInto(2))]);
+}
+
+#[test]
+fn large_or_separate_regions_are_not_merged() {
+    let too_many_keys = [sized_entry(1, 6, 20), sized_entry(2, 5, 30)];
+    assert_eq!(plan_merges(&too_many_keys), []);
+    let too_many_bytes = [sized_entry(1, 1, 60), sized_entry(2, 1, 50)];
+    assert_eq!(plan_merges(&too_many_bytes), []);
+    let not_adjacent = [sized_entry(1, 1, 1), sized_entry(3, 1, 1)];
+    assert_eq!(plan_merges(&not_adjacent), []);
+
+    let mut starts_outside_keyspace = small_neighbours();
+    starts_outside_keyspace[0].region.start = bytes::Bytes::from_static(b"r\0\0");
+    assert_eq!(plan_merges(&starts_outside_keyspace[..2]), []);
+}
+
+#[test]
+fn an_unsettled_middle_region_prevents_merges() {
+    // This is less than `min_age_ms` before `now_ms`.
+    const RECENTLY_MS: u64 = 999_500;
+    const NO_LEADER: u64 = 0;
     for change in [
-        |e: &mut Entry| e.boundaries_since_ms = 999_500,
-        |e: &mut Entry| e.leader_since_ms = 999_500,
+        |e: &mut Entry| e.boundaries_since_ms = RECENTLY_MS,
+        |e: &mut Entry| e.leader_since_ms = RECENTLY_MS,
         |e: &mut Entry| e.measured = false,
         |e: &mut Entry| e.region.merging = Some(crate::merge::PendingMerge::default()),
-        |e: &mut Entry| e.leader = 0,
+        |e: &mut Entry| e.leader = NO_LEADER,
         |e: &mut Entry| e.load = BUSY_REQUESTS_PER_S,
     ] {
-        let mut changed = small.clone();
-        change(&mut changed[1]);
-        check(&changed, &[]);
+        let mut entries = small_neighbours();
+        change(&mut entries[1]);
+        assert_eq!(plan_merges(&entries), []);
     }
+}
+
+#[test]
+fn a_silent_store_or_an_excluded_region_prevents_merges() {
+    let cluster = stores(&[1, 2, 3], &[]);
+    let small = small_neighbours();
     let mut silent = cluster.clone();
     silent[2].alive = false;
     assert_eq!(plan(&silent, &small, &merge_options()), []);

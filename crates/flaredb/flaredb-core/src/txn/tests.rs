@@ -80,7 +80,22 @@ impl MemoryStore {
     }
 
     fn prewrite(&mut self, key: &str, value: &str, start_ts: u64) -> Result<(), Vec<KeyError>> {
-        self.prewrite_all(&[(key, Op::Put, value)], start_ts, false)
+        self.prewrite_optimistic(&[(key, Op::Put, value)], start_ts)
+    }
+
+    fn prewrite_optimistic(&mut self, keys: &[(&str, Op, &str)], start_ts: u64) -> Result<(), Vec<KeyError>> {
+        let has_pessimistic_lock = false;
+        self.prewrite_all(keys, start_ts, has_pessimistic_lock)
+    }
+
+    /// Prewrites keys on which the transaction claims to hold pessimistic locks.
+    fn prewrite_pessimistic(
+        &mut self,
+        keys: &[(&str, Op, &str)],
+        start_ts: u64,
+    ) -> Result<(), Vec<KeyError>> {
+        let has_pessimistic_lock = true;
+        self.prewrite_all(keys, start_ts, has_pessimistic_lock)
     }
 
     fn prewrite_all(
@@ -234,12 +249,18 @@ fn conflicting_and_delayed_requests_fail() {
         }
     ));
     assert!(matches!(db.rollback("a", 10), Err(KeyError::Committed(..))));
+}
 
-    // A rollback that overtakes its prewrite still makes the prewrite fail.
+#[test]
+fn a_rollback_that_overtakes_its_prewrite_makes_it_fail() {
+    let mut db = MemoryStore::default();
     db.rollback("b", 5).unwrap();
     assert!(db.prewrite("b", "1", 5).is_err());
+}
 
-    // A newer rollback record of another transaction is not a conflict.
+#[test]
+fn a_newer_rollback_of_another_transaction_is_not_a_conflict() {
+    let mut db = MemoryStore::default();
     db.rollback("c", 50).unwrap();
     db.prewrite("c", "1", 40).unwrap();
     db.commit("c", 40, 60).unwrap();
@@ -249,18 +270,18 @@ fn conflicting_and_delayed_requests_fail() {
 #[test]
 fn insert_requires_an_absent_key() {
     let mut db = MemoryStore::default();
-    db.prewrite_all(&[("a", Op::Insert, "1")], 10, false).unwrap();
+    db.prewrite_optimistic(&[("a", Op::Insert, "1")], 10).unwrap();
     db.commit("a", 10, 11).unwrap();
-    let again = db.prewrite_all(&[("a", Op::Insert, "2")], 20, false);
+    let again = db.prewrite_optimistic(&[("a", Op::Insert, "2")], 20);
     assert_eq!(again, Err(vec![KeyError::Exists("a".into())]));
-    assert!(db.prewrite_all(&[("a", Op::CheckAbsent, "")], 20, false).is_err());
-    db.prewrite_all(&[("a", Op::Delete, "")], 20, false).unwrap();
+    assert!(db.prewrite_optimistic(&[("a", Op::CheckAbsent, "")], 20).is_err());
+    db.prewrite_optimistic(&[("a", Op::Delete, "")], 20).unwrap();
     db.commit("a", 20, 21).unwrap();
-    db.prewrite_all(&[("a", Op::CheckAbsent, "")], 22, false).unwrap();
-    db.prewrite_all(&[("a", Op::Insert, "2")], 22, false).unwrap();
+    db.prewrite_optimistic(&[("a", Op::CheckAbsent, "")], 22).unwrap();
+    db.prewrite_optimistic(&[("a", Op::Insert, "2")], 22).unwrap();
 
     // If one key fails, no key is locked.
-    let both = db.prewrite_all(&[("b", Op::Put, "1"), ("a", Op::Put, "1")], 23, false);
+    let both = db.prewrite_optimistic(&[("b", Op::Put, "1"), ("a", Op::Put, "1")], 23);
     assert_eq!(both.unwrap_err().len(), 1);
     assert!(!db.locks.contains_key(&b"b"[..]));
 }
@@ -274,7 +295,7 @@ fn pessimistic_locks_block_writers_but_not_readers() {
     assert_eq!(db.get("a", 15), value("1"));
     assert!(db.lock_pessimistic("a", 11, 11).is_err());
     assert!(db.prewrite("a", "2", 11).is_err());
-    db.prewrite_all(&[("a", Op::Put, "2")], 10, true).unwrap();
+    db.prewrite_pessimistic(&[("a", Op::Put, "2")], 10).unwrap();
     assert!(db.get("a", 15).is_err());
     db.commit("a", 10, 20).unwrap();
 
@@ -298,7 +319,7 @@ fn pessimistic_locks_block_writers_but_not_readers() {
     // The pessimistic lock was released, and another transaction has written the key since.
     db.prewrite("a", "3", 30).unwrap();
     db.commit("a", 30, 31).unwrap();
-    let errors = db.prewrite_all(&[("a", Op::Put, "4")], 12, true).unwrap_err();
+    let errors = db.prewrite_pessimistic(&[("a", Op::Put, "4")], 12).unwrap_err();
     assert!(matches!(errors[0], KeyError::PessimisticLockGone(..)));
 }
 
@@ -336,7 +357,10 @@ fn status_check_reports_live_expired_and_committed_transactions() {
         db.check_txn_status("c", ts(2_000), ts(9_000)).unwrap().commit_ts,
         ts(2_001)
     );
+}
 
+#[test]
+fn a_lock_blocks_only_readers_that_could_see_its_commit() {
     // A lock does not block a reader if its commit was pushed past the read, or if the reader has resolved
     // it.
     let mut lock = Lock {
@@ -629,7 +653,7 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
     db.prewrite("k", "old", 1).unwrap();
     db.commit("k", 1, 2).unwrap();
     for start_ts in (10..1_000).step_by(10) {
-        db.prewrite_all(&[("k", Op::Lock, "")], start_ts, false).unwrap();
+        db.prewrite_optimistic(&[("k", Op::Lock, "")], start_ts).unwrap();
         db.commit("k", start_ts, start_ts + 1).unwrap();
     }
     db.seeks.set(0);
@@ -638,7 +662,7 @@ fn a_read_skips_the_records_of_transactions_that_only_locked() {
 
     // A put that commits at an older timestamp than those records must not be skipped.
     db.lock_pessimistic("k", 505, 2_000).unwrap();
-    db.prewrite_all(&[("k", Op::Put, "new")], 505, true).unwrap();
+    db.prewrite_pessimistic(&[("k", Op::Put, "new")], 505).unwrap();
     db.commit("k", 505, 506).unwrap();
     assert_eq!(db.get("k", 2_000), Ok(Some("new".to_owned())));
 }

@@ -150,22 +150,20 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
             .unwrap()
             .unwrap()
     };
+    let advance_safe_point = async |second| owner.update_safe_point(gc_request(second)).await.unwrap();
+    let run_gc_round = async || {
+        owner
+            .settle(SettleRequest::default(), ts_at(100))
+            .await
+            .unwrap()
+            .unwrap();
+    };
     let stored = async || owner.storage.load().await.unwrap().cluster;
 
     // The time is second 100. The safe point moves neither into the future nor back.
-    owner
-        .update_safe_point(gc_request(101))
-        .await
-        .unwrap()
-        .unwrap_err();
-    assert_eq!(
-        owner.update_safe_point(gc_request(10)).await.unwrap().unwrap(),
-        ts_at(10)
-    );
-    assert_eq!(
-        owner.update_safe_point(gc_request(5)).await.unwrap().unwrap(),
-        ts_at(10)
-    );
+    advance_safe_point(101).await.unwrap_err();
+    assert_eq!(advance_safe_point(10).await.unwrap(), ts_at(10));
+    assert_eq!(advance_safe_point(5).await.unwrap(), ts_at(10));
     assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(10));
     assert_eq!(
         set_barrier(9, 600).await,
@@ -176,32 +174,18 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
     // A barrier stops requests for its keyspace, requests for all keyspaces, and the stores' GC rounds.
     assert_eq!(set_barrier(20, 600).await, ts_at(20));
     assert_eq!(stored().await.barriers.len(), 1);
-    assert_eq!(
-        owner.update_safe_point(gc_request(30)).await.unwrap().unwrap(),
-        ts_at(20)
-    );
-    owner
-        .update_safe_point(SafePointRequest {
-            keyspaces: None,
-            ..gc_request(30)
-        })
-        .await
-        .unwrap()
-        .unwrap();
-    owner
-        .settle(SettleRequest::default(), ts_at(100))
-        .await
-        .unwrap()
-        .unwrap();
+    assert_eq!(advance_safe_point(30).await.unwrap(), ts_at(20));
+    let for_all_keyspaces = SafePointRequest {
+        keyspaces: None,
+        ..gc_request(30)
+    };
+    owner.update_safe_point(for_all_keyspaces).await.unwrap().unwrap();
+    run_gc_round().await;
     assert_eq!(stored().await.safe_point(KEYSPACE), ts_at(20));
 
     // A TTL of 0 removes the barrier. The safe point then trails the clock by the GC life time of 1 s.
     set_barrier(20, 0).await;
-    owner
-        .settle(SettleRequest::default(), ts_at(100))
-        .await
-        .unwrap()
-        .unwrap();
+    run_gc_round().await;
     assert_eq!(stored().await.gc_safe_point, ts_at(99));
 }
 
@@ -209,6 +193,14 @@ async fn safe_point_stops_at_barriers_and_never_decreases() {
 async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
     let chainfire = Chainfire::start().await;
     let mut owner = become_leader(&chainfire).await;
+    a_drain_or_removal_leaves_enough_replicas(&mut owner).await;
+    retiring_a_machine_removes_only_an_empty_store(&mut owner).await;
+    a_recovery_needs_lost_stores_down_and_a_survivor_running(&mut owner).await;
+    a_store_cannot_use_its_id_with_another_disk(&mut owner).await;
+    a_live_database_is_neither_deleted_as_an_orphan_nor_erased(&mut owner).await;
+}
+
+async fn a_drain_or_removal_leaves_enough_replicas(owner: &mut StateOwner) {
     for (change, store, running, draining, is_allowed) in [
         (StoreChange::Drain, 1, &[1, 2, 3, 4][..], &[][..], true),
         (StoreChange::Drain, 1, &[1, 2, 3], &[], false), // too few other stores run
@@ -216,7 +208,7 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         (StoreChange::Remove, 4, &[1, 2, 3, 4], &[], false), // not draining
         (StoreChange::Remove, 1, &[1, 2, 3, 4], &[1], false), // still has replicas
     ] {
-        set_stores(&owner, running, draining);
+        set_stores(owner, running, draining);
         let request = ChangeStoreRequest {
             store: store.to_string(),
             change: change.into(),
@@ -228,10 +220,11 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
             "{change:?} {store}, {running:?}, {draining:?}: {outcome:?}"
         );
     }
+}
 
-    // Retiring a machine removes only an empty store.
+async fn retiring_a_machine_removes_only_an_empty_store(owner: &mut StateOwner) {
     for (store, is_removed) in [(1, false), (4, true)] {
-        set_stores(&owner, &[1, 2, 3, 4], &[]);
+        set_stores(owner, &[1, 2, 3, 4], &[]);
         let request = RetireRequest {
             node: format!("n{store}"),
             address: String::new(),
@@ -240,10 +233,15 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         owner.retire(request).await.unwrap().unwrap();
         assert_eq!(!owner.term.cluster().stores.contains_key(&store), is_removed);
     }
+}
 
-    // A recovery requires that the lost stores are down and the survivor is running.
-    for (running, is_allowed) in [(&[3, 4][..], true), (&[2, 3, 4], false), (&[4], false)] {
-        set_stores(&owner, running, &[]);
+async fn a_recovery_needs_lost_stores_down_and_a_survivor_running(owner: &mut StateOwner) {
+    for (running, is_allowed) in [
+        (&[3, 4][..], true),
+        (&[2, 3, 4], false), // store 2 is not lost
+        (&[4], false),       // the survivor, store 3, is down
+    ] {
+        set_stores(owner, running, &[]);
         let request = RecoverRegionsRequest {
             stores: vec!["1".to_owned(), "2".to_owned()],
             dry_run: true,
@@ -258,8 +256,9 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
             "a dry run replaces nothing"
         );
     }
+}
 
-    // A store cannot use its ID with another disk.
+async fn a_store_cannot_use_its_id_with_another_disk(owner: &mut StateOwner) {
     for (disk, store, is_known) in [(1, 1, true), (9, 1, false)] {
         let request = JoinRequest {
             name: "store".to_owned(),
@@ -270,8 +269,9 @@ async fn stores_and_databases_are_not_removed_while_they_may_hold_data() {
         };
         assert_eq!(owner.join(request).await.unwrap().is_ok(), is_known);
     }
+}
 
-    // A live database can neither be deleted as an orphan nor marked as erased.
+async fn a_live_database_is_neither_deleted_as_an_orphan_nor_erased(owner: &mut StateOwner) {
     let id = KeyspaceId(50);
     for (is_orphan, stage) in [(false, Stage::Enabled), (true, Stage::Gone)] {
         owner

@@ -9,6 +9,8 @@ use futures::future::join_all;
 
 use crate::common::{Cluster, Options, retry_transient, until, writers};
 
+const NO_TTL: u64 = 0;
+
 async fn store_status(pd: &Pd, name: &str) -> Option<StoreStatus> {
     let stores = retry_transient(|| pd.status()).await.unwrap().stores;
     stores.into_iter().find(|store| store.name == name)
@@ -80,7 +82,7 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
     for _ in 0..8 {
         clients.push(cluster.raw("tenant/a", "DEFAULT").await);
     }
-    retry_transient(|| clients[0].put(b"first", b"x", 0))
+    retry_transient(|| clients[0].put(b"first", b"x", NO_TTL))
         .await
         .unwrap();
     let attempt_count = Cell::new(0_usize);
@@ -90,7 +92,7 @@ async fn a_store_that_stops_as_leader_leaves_no_write_in_doubt() {
         while !stop.get() {
             let key = attempt_count.get().to_be_bytes();
             attempt_count.set(attempt_count.get() + 1);
-            match db.put(&key, b"x", 0).await {
+            match db.put(&key, b"x", NO_TTL).await {
                 Ok(()) => write_count.set(write_count.get() + 1),
                 // The write was certainly not applied. The count at the end of the test checks this.
                 Err(Error::Unavailable(_)) => {}
@@ -122,21 +124,7 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
         .for_each(crate::common::Server::start);
     let db = cluster.raw("tenant/a", "DEFAULT").await;
     let pd = cluster.pd();
-    assert!(
-        rejection_message(&pd, "store-1", StoreChange::Drain)
-            .await
-            .contains("add a store first")
-    );
-    assert!(
-        rejection_message(&pd, "store-1", StoreChange::Remove)
-            .await
-            .contains("is not drained")
-    );
-    assert!(
-        rejection_message(&pd, "nobody", StoreChange::Drain)
-            .await
-            .contains("there is no store")
-    );
+    check_impossible_changes_are_rejected(&pd).await;
 
     let stop = Cell::new(false);
     let writing = async {
@@ -144,7 +132,7 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
         let mut max_latency = Duration::ZERO;
         while !stop.get() {
             let sent_at = Instant::now();
-            db.put(&write_count.to_be_bytes(), b"x", 0).await.unwrap();
+            db.put(&write_count.to_be_bytes(), b"x", NO_TTL).await.unwrap();
             write_count += 1;
             max_latency = max_latency.max(sent_at.elapsed());
             tokio::time::sleep(Duration::from_millis(test_env::size(50, 20))).await;
@@ -183,4 +171,16 @@ async fn no_write_fails_while_stores_are_restarted_added_and_drained() {
             .len(),
         write_count
     );
+}
+
+/// Expects a cluster of three stores, none of which can be spared.
+async fn check_impossible_changes_are_rejected(pd: &Pd) {
+    for (store, change, reason) in [
+        ("store-1", StoreChange::Drain, "add a store first"),
+        ("store-1", StoreChange::Remove, "is not drained"),
+        ("nobody", StoreChange::Drain, "there is no store"),
+    ] {
+        let message = rejection_message(pd, store, change).await;
+        assert!(message.contains(reason), "{message}");
+    }
 }

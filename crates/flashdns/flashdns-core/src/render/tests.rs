@@ -1,7 +1,6 @@
 //! Tests of zone rendering: reproducible transfers, the signature cache and signature renewal.
 //!
-//! Rendering signs a zone and expands its ALIAS records. `sign_ahead` takes a memory limit and a pause
-//! callback: with `|| false` it signs every name, and with `|| true` it stops after one besides the apex.
+//! Rendering signs a zone and expands its ALIAS records.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
@@ -20,32 +19,48 @@ use crate::{
 const KEYS_CREATED_S: u64 = 1_800_000_000;
 const EXPIRE_S: u64 = 28 * 86_400;
 
-// Indices into the counts of a `CountingSigner`.
-const ONLINE: usize = 0;
-const DETERMINISTIC: usize = 1;
+const NO_MEMORY_LIMIT: usize = usize::MAX;
+
+/// The pause callback with which `sign_ahead` signs every name.
+fn never_pause() -> bool {
+    false
+}
+
+/// The pause callback with which `sign_ahead` signs only one name besides the apex.
+fn pause_at_once() -> bool {
+    true
+}
 
 /// A fake signer that returns a hash, and counts the signatures of each kind.
 #[derive(Debug, Default)]
-struct CountingSigner([AtomicUsize; 2]);
+struct CountingSigner {
+    online: AtomicUsize,
+    deterministic: AtomicUsize,
+}
+
+struct SignatureCounts {
+    online: usize,
+    deterministic: usize,
+}
 
 impl CountingSigner {
-    fn count(&self, kind: usize, data: &[u8]) -> Option<Vec<u8>> {
-        self.0[kind].fetch_add(1, Relaxed);
-        Some(stable_hash(data.iter()).to_be_bytes().into())
-    }
-
-    fn take_counts(&self) -> [usize; 2] {
-        self.0.each_ref().map(|count| count.swap(0, Relaxed))
+    fn take_counts(&self) -> SignatureCounts {
+        SignatureCounts {
+            online: self.online.swap(0, Relaxed),
+            deterministic: self.deterministic.swap(0, Relaxed),
+        }
     }
 }
 
 impl Signer for CountingSigner {
     fn sign(&self, data: &[u8]) -> Option<Vec<u8>> {
-        self.count(ONLINE, data)
+        self.online.fetch_add(1, Relaxed);
+        Some(stable_hash(data.iter()).to_be_bytes().into())
     }
 
     fn sign_deterministically(&self, data: &[u8]) -> Option<Vec<u8>> {
-        self.count(DETERMINISTIC, data)
+        self.deterministic.fetch_add(1, Relaxed);
+        Some(stable_hash(data.iter()).to_be_bytes().into())
     }
 }
 
@@ -165,7 +180,7 @@ proptest! {
             let tree = catalog.snapshot(serial);
             // The background signer may be up to date, partly done, or several versions behind.
             if event % 2 == 0 {
-                tree.sign_ahead(usize::MAX, &|| event == 2);
+                tree.sign_ahead(NO_MEMORY_LIMIT, &|| event == 2);
             }
             let expected = from_scratch(&tree);
             prop_assert_eq!(&axfr_records(&tree), &expected);
@@ -223,7 +238,7 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
         assert_eq!(
             catalog
                 .snapshot(1)
-                .sign_ahead(usize::MAX, &|| false)
+                .sign_ahead(NO_MEMORY_LIMIT, &never_pause)
                 .pending_names,
             0
         );
@@ -232,7 +247,9 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             query(&catalog.snapshot(1), owner, KEYS_CREATED_S);
         }
         axfr_records(&catalog.snapshot(1));
-        assert_eq!(signer.take_counts(), [0, 0]);
+        let counts = signer.take_counts();
+        assert_eq!(counts.online, 0);
+        assert_eq!(counts.deterministic, 0);
 
         // A change makes that name's signature and the denial chain stale. Other signatures last until expiry.
         catalog.set_records(&name("h7.z"), sets("60 A 192.0.2.2"));
@@ -244,10 +261,10 @@ fn queries_sign_online_only_without_a_valid_cached_signature() {
             ("h8.z", expired_s, true),
         ] {
             query(&catalog.snapshot(2), owner, now_s);
-            assert_eq!(signer.take_counts()[ONLINE] > 0, is_online, "{owner}");
+            assert_eq!(signer.take_counts().online > 0, is_online, "{owner}");
         }
-        catalog.snapshot(2).sign_ahead(usize::MAX, &|| false);
-        assert!(signer.take_counts()[DETERMINISTIC] < 10);
+        catalog.snapshot(2).sign_ahead(NO_MEMORY_LIMIT, &never_pause);
+        assert!(signer.take_counts().deterministic < 10);
     }
 }
 
@@ -285,15 +302,15 @@ fn zone_over_the_memory_limit_is_signed_on_demand() {
     }
     let tree = catalog.snapshot(1);
     // Leave room for only a few more names, then sign one at a time until the cache is full.
-    let max_bytes = tree.sign_ahead(usize::MAX, &|| true).bytes + 5000;
+    let max_bytes = tree.sign_ahead(NO_MEMORY_LIMIT, &pause_at_once).bytes + 5000;
     let full = (0..300)
-        .map(|_| tree.sign_ahead(max_bytes, &|| true))
+        .map(|_| tree.sign_ahead(max_bytes, &pause_at_once))
         .find(|progress| progress.is_full)
         .unwrap();
     assert!(full.pending_names > 200, "{full:?}");
     assert!(full.bytes < max_bytes + 5000, "{full:?}");
     assert_eq!(axfr_records(&tree), from_scratch(&tree));
-    assert_eq!(tree.sign_ahead(1000, &|| true).bytes, 0);
+    assert_eq!(tree.sign_ahead(1000, &pause_at_once).bytes, 0);
     query(&tree, "missing.z", KEYS_CREATED_S);
 }
 

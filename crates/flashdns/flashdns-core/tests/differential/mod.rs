@@ -56,28 +56,15 @@ fn equal_to_nsd_knot_and_bind() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("knot")).unwrap();
 
-    // Generate the zones, as files for the reference servers and as a catalog for FlashDNS.
     let mut random = Random(seed);
-    let mut catalog = Catalog::new();
-    let mut zones = Vec::new();
-    let mut texts = Vec::new();
-    for number in 0..test_env::size(ZONE_COUNT, 10_000) {
-        // Give some zones a two-label apex.
-        let origin = if number % 3 == 0 {
-            format!("d.z{number}.")
-        } else {
-            format!("z{number}.")
-        };
-        let text = zone_text(&mut random, &origin);
-        std::fs::write(dir.path().join(format!("{origin}zone")), &text).unwrap();
-        let zone = parse_and_cross_check(&origin, &text);
-        zone.add_to(&mut catalog).unwrap();
-        texts.push(text);
-        zones.push(origin);
-    }
+    let GeneratedZones {
+        catalog,
+        origins,
+        texts,
+    } = generate_zones(&mut random, dir.path());
     let snapshot = catalog.snapshot(11);
 
-    let start = |kind| ReferenceServer::start(kind, dir.path(), &zones);
+    let start = |kind| ReferenceServer::start(kind, dir.path(), &origins);
     let servers: Vec<ReferenceServer> = ServerKind::ALL.into_iter().filter_map(start).collect();
     if servers.is_empty() {
         return;
@@ -90,7 +77,7 @@ fn equal_to_nsd_knot_and_bind() {
     let mut response_counts: BTreeMap<(u16, bool, bool), usize> = BTreeMap::new();
     let mut failures: Vec<String> = Vec::new();
     let mut unexplained: BTreeMap<(ServerKind, String), usize> = BTreeMap::new();
-    for (zone, text) in zones.iter().zip(&texts) {
+    for (zone, text) in origins.iter().zip(&texts) {
         let queries: Vec<_> = (0..query_count)
             .map(|id| random_query(&mut random, zone, id))
             .collect();
@@ -147,7 +134,7 @@ fn equal_to_nsd_knot_and_bind() {
 
     println!(
         "{compared} answers of {} zones compared with {} servers",
-        zones.len(),
+        origins.len(),
         servers.len()
     );
     println!("by response code, truncated, no answer: {response_counts:?}");
@@ -160,4 +147,37 @@ fn equal_to_nsd_knot_and_bind() {
         "unexplained differences: {unexplained:#?}\n{}",
         failures.join("\n\n")
     );
+}
+
+struct GeneratedZones {
+    catalog: Catalog,
+    origins: Vec<String>,
+    /// The zone files, in the order of `origins`.
+    texts: Vec<String>,
+}
+
+/// Generates the zones, as files in `dir` for the reference servers and as a catalog for FlashDNS.
+fn generate_zones(random: &mut Random, dir: &std::path::Path) -> GeneratedZones {
+    let mut catalog = Catalog::new();
+    let mut origins = Vec::new();
+    let mut texts = Vec::new();
+    for number in 0..test_env::size(ZONE_COUNT, 10_000) {
+        // Give some zones a two-label apex.
+        let origin = if number % 3 == 0 {
+            format!("d.z{number}.")
+        } else {
+            format!("z{number}.")
+        };
+        let text = zone_text(random, &origin);
+        std::fs::write(dir.join(format!("{origin}zone")), &text).unwrap();
+        let zone = parse_and_cross_check(&origin, &text);
+        zone.add_to(&mut catalog).unwrap();
+        texts.push(text);
+        origins.push(origin);
+    }
+    GeneratedZones {
+        catalog,
+        origins,
+        texts,
+    }
 }

@@ -85,14 +85,7 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
         };
 
         let records = names.entry(owner.clone()).or_default();
-        let is_cname = |record: &String| record.starts_with("CNAME");
-        let is_cut = |record: &String| record.starts_with("NS") || record.starts_with("DS");
-        let is_dname = |record: &String| record.starts_with("DNAME");
-        let conflicts = records.iter().any(is_cname)
-            || (is_cname(&record) && !records.is_empty())
-            || (is_dname(&record) && records.iter().any(|other| is_cut(other) || is_dname(other)))
-            || (is_cut(&record) && records.iter().any(is_dname));
-        if !conflicts && !records.contains(&record) {
+        if !conflicts(&record, records) && !records.contains(&record) {
             let adds_ds = is_cut(&record) && random.below(3) == 0;
             records.push(record);
             if adds_ds {
@@ -126,6 +119,26 @@ pub fn zone_text(random: &mut Random, origin: &str) -> String {
         }
     }
     text
+}
+
+/// Returns whether a record belongs to a zone cut.
+fn is_cut(record: &str) -> bool {
+    record.starts_with("NS") || record.starts_with("DS")
+}
+
+/// Returns whether `record` cannot be at the same name as one of the `existing` records.
+fn conflicts(record: &str, existing: &[String]) -> bool {
+    let is_cname = |record: &str| record.starts_with("CNAME");
+    let is_dname = |record: &str| record.starts_with("DNAME");
+    existing.iter().any(|other| {
+        if is_cname(record) || is_cname(other) {
+            true
+        } else if is_dname(record) {
+            is_cut(other) || is_dname(other)
+        } else {
+            is_cut(record) && is_dname(other)
+        }
+    })
 }
 
 const TYPES: [u16; 16] = [

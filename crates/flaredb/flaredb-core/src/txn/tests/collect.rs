@@ -66,24 +66,9 @@ fn check_key_history(
     limit: usize,
     collect_fn: CollectFn,
 ) -> Result<(), TestCaseError> {
-    let mut db = MemoryStore::default();
     let key = Bytes::from("k");
     let end = history.len() as u64 + 2;
-    for (kind, ts) in history.iter().zip(1u64..) {
-        // Every second value is stored in the value table instead of inline.
-        let is_long = ts % 2 == 0 && *kind == WriteKind::Put;
-        let text = Bytes::from(ts.to_string());
-        if is_long {
-            db.apply(vec![Change::PutValue(key.clone(), ts, text.clone())]);
-        }
-        let write = Write {
-            kind: (*kind).into(),
-            start_ts: ts,
-            inline: (*kind == WriteKind::Put && !is_long).then_some(text),
-            ..Write::default()
-        };
-        db.apply(vec![Change::PutWrite(key.clone(), ts, write)]);
-    }
+    let mut db = store_with_history(&key, history);
     let mut gc_ts = 0;
     for safe_point in safe_points {
         gc_ts = gc_ts.max(*safe_point);
@@ -125,6 +110,27 @@ fn check_key_history(
         }
     }
     Ok(())
+}
+
+/// Builds a store that has the records of `history` at timestamps 1, 2 and so on.
+fn store_with_history(key: &Bytes, history: &[WriteKind]) -> MemoryStore {
+    let mut db = MemoryStore::default();
+    for (kind, ts) in history.iter().zip(1u64..) {
+        // Every second value is stored in the value table instead of inline.
+        let is_long = ts % 2 == 0 && *kind == WriteKind::Put;
+        let text = Bytes::from(ts.to_string());
+        if is_long {
+            db.apply(vec![Change::PutValue(key.clone(), ts, text.clone())]);
+        }
+        let write = Write {
+            kind: (*kind).into(),
+            start_ts: ts,
+            inline: (*kind == WriteKind::Put && !is_long).then_some(text),
+            ..Write::default()
+        };
+        db.apply(vec![Change::PutWrite(key.clone(), ts, write)]);
+    }
+    db
 }
 
 /// Generates a key's records, the safe points to collect at, and the batch limit.

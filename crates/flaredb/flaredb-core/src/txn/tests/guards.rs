@@ -79,28 +79,42 @@ fn a_request_changes_only_the_lock_of_its_own_transaction() {
     }
 }
 
+fn ts_at_ms(ms: u64) -> u64 {
+    compose(ms, 0)
+}
+
+/// A lock that is alive up to millisecond 110.
+fn prewritten_lock() -> Lock {
+    Lock {
+        start_ts: ts_at_ms(10),
+        ttl_ms: 100,
+        min_commit_ts: ts_at_ms(20),
+        ..Lock::default()
+    }
+}
+
+fn lock_before_prewrite() -> Lock {
+    Lock {
+        kind: LockKind::Pessimistic.into(),
+        ..prewritten_lock()
+    }
+}
+
 #[test]
 fn lock_state_limits_commit_and_rollback() {
-    let ts = |ms| compose(ms, 0);
-    let lock = Lock {
-        start_ts: ts(10),
-        ttl_ms: 100,
-        min_commit_ts: ts(20),
-        ..Lock::default()
-    };
+    let lock = prewritten_lock();
     let sealed = Lock {
         sealed: true,
-        ..lock.clone()
+        ..prewritten_lock()
     };
-    let pessimistic = Lock {
-        kind: LockKind::Pessimistic.into(),
-        ..lock.clone()
-    };
+    let pessimistic = lock_before_prewrite();
 
     // A commit needs a prewritten lock and a timestamp of at least `min_commit_ts`.
     for (lock, commit_ms, commits) in [(&lock, 20, true), (&lock, 19, false), (&pessimistic, 20, false)] {
         assert_eq!(
-            with_lock(lock.clone()).commit(KEY, ts(10), ts(commit_ms)).is_ok(),
+            with_lock(lock.clone())
+                .commit(KEY, ts_at_ms(10), ts_at_ms(commit_ms))
+                .is_ok(),
             commits,
             "{lock:?} at {commit_ms}"
         );
@@ -110,40 +124,49 @@ fn lock_state_limits_commit_and_rollback() {
     for (lock, now_ms, is_rolled_back) in [(&lock, 111, true), (&lock, 110, false), (&sealed, 111, false)] {
         let mut db = with_lock(lock.clone());
         assert_eq!(
-            cleanup(&db, &KEY.into(), ts(10), ts(now_ms)).unwrap().is_ok(),
+            cleanup(&db, &KEY.into(), ts_at_ms(10), ts_at_ms(now_ms))
+                .unwrap()
+                .is_ok(),
             is_rolled_back,
             "{lock:?} at {now_ms}"
         );
-        db.check_txn_status(KEY, ts(10), ts(now_ms)).unwrap();
+        db.check_txn_status(KEY, ts_at_ms(10), ts_at_ms(now_ms)).unwrap();
         assert_eq!(db.locks.is_empty(), is_rolled_back, "{lock:?} at {now_ms}");
     }
+}
 
-    // Only a pessimistic lock can be released or acquired again.
-    for (lock, is_pessimistic) in [(&lock, false), (&pessimistic, true)] {
-        let mut db = with_lock(lock.clone());
+#[test]
+fn only_a_pessimistic_lock_is_released_or_acquired_again() {
+    for (lock, is_pessimistic) in [(prewritten_lock(), false), (lock_before_prewrite(), true)] {
+        let mut db = with_lock(lock);
         assert_eq!(
-            pessimistic_rollback(&db, &[KEY.into()], ts(10), ts(10))
+            pessimistic_rollback(&db, &[KEY.into()], ts_at_ms(10), ts_at_ms(10))
                 .unwrap()
                 .len(),
             usize::from(is_pessimistic)
         );
-        assert_eq!(db.lock_pessimistic(KEY, ts(10), ts(10)).is_ok(), is_pessimistic);
+        assert_eq!(
+            db.lock_pessimistic(KEY, ts_at_ms(10), ts_at_ms(10)).is_ok(),
+            is_pessimistic
+        );
     }
+}
 
-    // With `verify_primary`, a status check of a secondary key fails.
+#[test]
+fn a_status_check_that_verifies_the_primary_fails_on_a_secondary() {
     for (primary, is_primary) in [(KEY, true), ("other", false)] {
         let mut db = MemoryStore::default();
         db.locks.insert(
             KEY.into(),
             Lock {
                 primary: primary.into(),
-                ..lock.clone()
+                ..prewritten_lock()
             },
         );
         let request = CheckStatus {
             primary: KEY.into(),
-            start_ts: ts(10),
-            now_ts: ts(999),
+            start_ts: ts_at_ms(10),
+            now_ts: ts_at_ms(999),
             verify_primary: true,
             ..CheckStatus::default()
         };
@@ -208,6 +231,7 @@ fn a_secondary_that_was_found_missing_cannot_arrive_later() {
 #[test]
 fn unknown_transaction_is_rolled_back_only_on_request() {
     for (roll_back_absent, for_pessimistic, expected) in [
+        // The check fails, so it reports no action.
         (false, false, None),
         (true, true, Some(StatusAction::AbsentUnchanged)),
         (true, false, Some(StatusAction::AbsentRolledBack)),

@@ -33,6 +33,17 @@ fn reset(owner: &mut StateOwner, voters: &[u64], running: &[u64]) {
     }
 }
 
+/// Replaces the region map with one that has a gap at the `unreported` region, if there is one.
+fn report_all_regions_except(owner: &StateOwner, unreported: Option<u64>) {
+    let mut map = RegionMap::default();
+    for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
+        if Some(region.id) != unreported {
+            map.load(region);
+        }
+    }
+    owner.term.cluster().regions = map;
+}
+
 fn edit_store(owner: &StateOwner, id: u64, edit: impl FnOnce(&mut Store)) {
     edit(owner.term.cluster().stores.get_mut(&id).unwrap());
 }
@@ -106,13 +117,7 @@ async fn unreported_regions_delay_a_removal(owner: &mut StateOwner) {
         (None, Outcome::Removed),
     ] {
         reset(owner, &[1, 2, 3], ALL_STORES);
-        let mut map = RegionMap::default();
-        for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
-            if Some(region.id) != unreported {
-                map.load(region);
-            }
-        }
-        owner.term.cluster().regions = map;
+        report_all_regions_except(owner, unreported);
         let reply = owner.retire(removal_request(4)).await.unwrap().unwrap();
         assert_eq!(reply.regions, u32::from(unreported.is_some()));
         assert_eq!(state_of(owner, 4), expected, "{unreported:?}");
@@ -137,13 +142,7 @@ async fn only_a_lost_store_is_removed_despite_unreported_regions(owner: &mut Sta
     ] {
         reset(owner, &[1, 2, 3], running);
         edit_store(owner, 4, |store| store.record.draining = true);
-        let mut map = RegionMap::default();
-        for region in initial_layout(&[KEYSPACE], &[1, 2, 3], 100) {
-            if Some(region.id) != unreported {
-                map.load(region);
-            }
-        }
-        owner.term.cluster().regions = map;
+        report_all_regions_except(owner, unreported);
         let request = ChangeStoreRequest {
             store: "4".to_owned(),
             change: StoreChange::Remove.into(),
@@ -207,8 +206,10 @@ async fn a_removal_loses_no_write(owner: &mut StateOwner) {
 
 async fn a_removal_waits_for_stores_that_may_come_back(owner: &mut StateOwner) {
     for (voters, running, restarting) in [
+        // The store to be removed has only just fallen silent.
         (&[1, 2][..], &[2, 3, 4][..], 1),
         (&[1, 2], &[2, 3], 1),
+        // The store that would take its replicas has only just fallen silent.
         (&[1, 2, 3], &[1, 2, 3], 4),
     ] {
         reset(owner, voters, running);
@@ -310,8 +311,11 @@ async fn a_rejoining_store_is_given_only_unchanged_initial_regions(owner: &mut S
 }
 
 async fn only_current_reports_of_known_stores_are_stored(owner: &mut StateOwner) {
-    // Store 9 is unknown, and version 1 is older than the map's.
-    for (store, version, is_stored) in [(9, 3, false), (1, 1, false), (1, 3, true)] {
+    for (store, version, is_stored) in [
+        (9, 3, false), // an unknown store
+        (1, 1, false), // older than the map's version 2
+        (1, 3, true),
+    ] {
         reset(owner, &[1, 2, 3], ALL_STORES);
         edit_region(owner, 103, |region| region.epoch.version = 2);
         let mut region = owner.term.cluster().regions.get(103).unwrap().region.clone();
@@ -355,7 +359,11 @@ async fn a_removed_leader_resigns_if_it_has_a_successor(owner: &StateOwner, clie
         .put("/flaredb/v1/members/192.0.2.2:1", successor)
         .await
         .unwrap();
-    for (machine, remove, resigns) in [(2, true, false), (1, false, false), (1, true, true)] {
+    for (machine, remove, resigns) in [
+        (2, true, false),  // another machine is removed
+        (1, false, false), // the leader's machine is only drained
+        (1, true, true),
+    ] {
         let request = RetireRequest {
             remove,
             ..removal_request(machine)

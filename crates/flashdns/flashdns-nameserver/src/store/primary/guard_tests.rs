@@ -13,6 +13,9 @@ const ZONE: &str = "zone";
 /// The key suffix of a run's first part.
 const FIRST_PART: &str = "000000";
 const HOUR_MS: u64 = 3_600_000;
+// Ages on either side of the hour for which an orphan is kept.
+const BEFORE_EXPIRY_MS: u64 = HOUR_MS / 2;
+const AFTER_EXPIRY_MS: u64 = 2 * HOUR_MS;
 
 /// Returns the zone's head and its revision, or a new head and 0 if the zone does not exist.
 async fn load_head(client: &Client) -> (Head, i64) {
@@ -132,13 +135,17 @@ async fn only_old_unreferenced_runs_are_removed() {
         Op::put(head_key("newer"), r#"{"version":99}"#),
     ];
     client.txn(Txn::new().then(writes)).await.unwrap();
-    for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
+    for (age_ms, is_kept) in [(BEFORE_EXPIRY_MS, true), (AFTER_EXPIRY_MS, false)] {
         remove_orphans(client, now_ms() + age_ms).await.unwrap();
         assert_eq!(client.get(&orphan).await.unwrap().is_some(), is_kept);
         assert!(client.get(&newer_format_part).await.unwrap().is_some());
         assert_eq!(stored_names(client).await, ["a"]);
     }
 
+    check_runs_without_a_readable_head(client).await;
+}
+
+async fn check_runs_without_a_readable_head(client: &Client) {
     // The runs of a zone whose head cannot be read are never removed.
     let mut with_unknown_field = serde_json::to_value(load_head(client).await.0).unwrap();
     with_unknown_field["unknown"] = true.into();
@@ -150,13 +157,13 @@ async fn only_old_unreferenced_runs_are_removed() {
     for unreadable in ["", "{", r#"{"version":2}"#, with_unknown_field.as_str()] {
         let write = Op::put(head_key("damaged"), unreadable);
         client.txn(Txn::new().then([write])).await.unwrap();
-        remove_orphans(client, now_ms() + 2 * HOUR_MS).await.unwrap();
+        remove_orphans(client, now_ms() + AFTER_EXPIRY_MS).await.unwrap();
         assert!(client.get(&part).await.unwrap().is_some(), "{unreadable}");
     }
 
     // A zone that is being created has runs before it has a head.
     client.delete(head_key("damaged")).await.unwrap();
-    for (age_ms, is_kept) in [(HOUR_MS / 2, true), (2 * HOUR_MS, false)] {
+    for (age_ms, is_kept) in [(BEFORE_EXPIRY_MS, true), (AFTER_EXPIRY_MS, false)] {
         remove_orphans(client, now_ms() + age_ms).await.unwrap();
         assert_eq!(client.get(&part).await.unwrap().is_some(), is_kept);
         assert!(client.get(&unknown_age_part).await.unwrap().is_some());

@@ -166,14 +166,22 @@ fn catalog_settings() -> Settings {
     settings
 }
 
-/// Returns the result of a transfer in which the catalog lists `member`. `None` stands for an unreadable
-/// member list.
-fn transfer(table: &ZoneTable, member: Option<&str>) -> RefreshedZone {
+/// The member zones that a transfer of the catalog lists.
+#[derive(Clone, Copy, Debug)]
+enum Listing {
+    Only(&'static str),
+    Unreadable,
+}
+
+fn transfer(table: &ZoneTable, listing: Listing) -> RefreshedZone {
     let catalog = table.secondaries.get(&name("catalog.")).unwrap();
     RefreshedZone {
         refresh: catalog.refresh.clone(),
         records: catalog.records.clone(),
-        members: member.map(|member| Members::unit(name(member), name("node."))),
+        members: match listing {
+            Listing::Only(member) => Some(Members::unit(name(member), name("node."))),
+            Listing::Unreadable => None,
+        },
     }
 }
 
@@ -188,7 +196,7 @@ fn a_foreign_catalog_takes_over_no_built_in_or_approved_zone() {
         let mut primaries = PrimaryZones::default();
         primaries.insert(Arc::new(zone_with(|head| head.options.approved = is_approved)));
         let mut table = table_with_catalog(&primaries);
-        let refreshed = transfer(&table, Some(member));
+        let refreshed = transfer(&table, Listing::Only(member));
         table.install(refreshed);
 
         let reasons = table.secondaries.excluded.get(&name(member));
@@ -206,19 +214,23 @@ fn an_unreadable_list_of_members_removes_no_zone() {
     let mut table = table_with_catalog(&PrimaryZones::default());
     // The table must stay incomplete, because the files of unknown zones are deleted once it is complete.
     assert!(!table.secondaries.is_complete);
-    let unreadable = transfer(&table, None);
+    let unreadable = transfer(&table, Listing::Unreadable);
     table.install(unreadable);
     assert!(!table.secondaries.is_complete);
 
     // `a.` is added, survives an unreadable list, and is removed by a readable list without it.
-    for (member, is_kept) in [(Some("a."), true), (None, true), (Some("b."), false)] {
-        let refreshed = transfer(&table, member);
+    for (listing, is_kept) in [
+        (Listing::Only("a."), true),
+        (Listing::Unreadable, true),
+        (Listing::Only("b."), false),
+    ] {
+        let refreshed = transfer(&table, listing);
         table.install(refreshed);
         assert!(table.secondaries.is_complete);
         assert_eq!(
             table.secondaries.get(&name("a.")).is_some(),
             is_kept,
-            "{member:?}"
+            "{listing:?}"
         );
     }
 }
@@ -227,14 +239,14 @@ fn an_unreadable_list_of_members_removes_no_zone() {
 fn a_transfer_for_a_deleted_zone_is_not_applied_to_a_recreated_one() {
     let primaries = PrimaryZones::default();
     let mut table = table_with_catalog(&primaries);
-    let stale = transfer(&table, Some("a."));
+    let stale = transfer(&table, Listing::Only("a."));
     // Delete the catalog zone and create it again.
     table.update(&primaries, &Settings::default());
     table.update(&primaries, &catalog_settings());
     table.install(stale);
     assert!(table.secondaries.get(&name("a.")).is_none());
 
-    let current = transfer(&table, Some("a."));
+    let current = transfer(&table, Listing::Only("a."));
     table.install(current);
     assert!(table.secondaries.get(&name("a.")).is_some());
 }
