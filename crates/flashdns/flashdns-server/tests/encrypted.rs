@@ -126,8 +126,13 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
     let Some(fixture) = EncryptedFixture::new().await else {
         return;
     };
+    check_dot_requires_a_handshake(&fixture);
+    check_doh_statuses(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // Send plain DNS to the TLS port, then connect without sending anything.
+/// Sends plain DNS to the TLS port, then connects without sending anything.
+fn check_dot_requires_a_handshake(fixture: &EncryptedFixture) {
     let started = Instant::now();
     let plain_query = wire::framed(&wire::query(0xbeef, "hearth.internal", Rtype::SOA));
     for first_bytes in [plain_query.as_slice(), b""] {
@@ -140,7 +145,9 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
         assert!(received.len() < 16, "{received:?}");
     }
     assert!(started.elapsed() < common::WAIT_TIMEOUT + Duration::from_secs(5));
+}
 
+async fn check_doh_statuses(fixture: &EncryptedFixture) {
     let tls =
         hearth_service::tls::anonymous_client_config(&fixture.cluster.pki.dir.path().join("ca.crt")).unwrap();
     let client = hearth_service::http_client::direct_with_tls(&tls)
@@ -165,18 +172,19 @@ async fn invalid_tls_sessions_and_doh_requests_are_rejected() {
     let missing = post(wire::query(0, "no.hearth.internal", Rtype::A));
     assert_eq!(missing.await.unwrap().headers()["cache-control"], "max-age=5");
 
-    // Invalid bodies: empty, shorter than a header, a response instead of a query, and too large.
+    let shorter_than_header = vec![0; 11];
+    let with_response_flag = vec![0x80; 40];
+    let oversized = vec![0; 5000];
     assert_eq!(post(vec![]).await.unwrap().status(), 400);
-    assert_eq!(post(vec![0; 11]).await.unwrap().status(), 400);
-    assert_eq!(post(vec![0x80; 40]).await.unwrap().status(), 400);
-    assert_eq!(post(vec![0; 5000]).await.unwrap().status(), 413);
-    let plain = client.post(&url).body(query.clone()).send().await.unwrap();
-    assert_eq!(plain.status(), 415);
+    assert_eq!(post(shorter_than_header).await.unwrap().status(), 400);
+    assert_eq!(post(with_response_flag).await.unwrap().status(), 400);
+    assert_eq!(post(oversized).await.unwrap().status(), 413);
+    let without_content_type = client.post(&url).body(query.clone()).send().await.unwrap();
+    assert_eq!(without_content_type.status(), 415);
     for (query_string, status) in [("?dns=*", 400), ("", 400), ("?dns=", 400)] {
         let reply = client.get(format!("{url}{query_string}")).send().await.unwrap();
         assert_eq!(reply.status(), status, "{query_string}");
     }
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -83,6 +83,19 @@ impl ZoneFileFixture {
         serde_json::from_str(&text).unwrap()
     }
 
+    /// Imports into `example.com` through the JSON endpoint, which takes options and included files.
+    async fn post_import(&self, token: &str, request: Value) -> Response<Value> {
+        let path = "/v1/zones/example.com/import";
+        let Response { status, body: text } = self
+            .server
+            .call(&self.cluster.pki, "POST", path, Some(token), Some(request))
+            .await;
+        Response {
+            status,
+            body: serde_json::from_str(&text).unwrap(),
+        }
+    }
+
     async fn export(&self, zone: &str) -> String {
         let path = format!("/v1/zones/{zone}/file");
         let Response { status, body: text } = self
@@ -195,25 +208,30 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
     assert!(answer.text.contains("alpn=\"h2,h3\""), "{}", answer.text);
 
     // Importing the export changes nothing.
-    let first = fixture.export(PROJECT_ZONE).await;
-    check_with_external_tools(PROJECT_ZONE, &first);
+    let original = fixture.export(PROJECT_ZONE).await;
+    check_with_external_tools(PROJECT_ZONE, &original);
     assert_eq!(
-        counts(&fixture.import_ok(PROJECT_ZONE, &first).await),
+        counts(&fixture.import_ok(PROJECT_ZONE, &original).await),
         Counts {
             unchanged: 12,
             passed_over: 2,
             ..Counts::default()
         }
     );
-    assert_eq!(fixture.export(PROJECT_ZONE).await, first);
+    assert_eq!(fixture.export(PROJECT_ZONE).await, original);
     dig_until(
         fixture.server.dns,
         &["_dns.p.hearth.internal", "SVCB"],
         |answer| answer.answer.len() == 1,
     )
     .await;
+    check_export_restores_the_zone(&fixture, &original).await;
+    check_import_into_cluster_zones(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // Emptying the zone and importing the export restores it, except for the serial.
+/// Emptying the zone and importing the export restores it, except for the serial.
+async fn check_export_restores_the_zone(fixture: &ZoneFileFixture, original: &str) {
     let soa = "@ 60 SOA ns h 1 2 3 4 5\n";
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, soa).await),
@@ -225,19 +243,23 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         }
     );
     assert!(!fixture.export(PROJECT_ZONE).await.contains("www"));
-    fixture.import_ok(PROJECT_ZONE, &first).await;
+    fixture.import_ok(PROJECT_ZONE, original).await;
     assert_eq!(
         without_serial(&fixture.export(PROJECT_ZONE).await),
-        without_serial(&first)
+        without_serial(original)
     );
-    let changed = first.replace("192.0.2.3", "192.0.2.33").replace("mail.", "post.");
+    let changed = original
+        .replace("192.0.2.3", "192.0.2.33")
+        .replace("mail.", "post.");
     fixture.import_ok(PROJECT_ZONE, &changed).await;
     assert_eq!(
         without_serial(&fixture.export(PROJECT_ZONE).await),
         without_serial(&changed)
     );
+}
 
-    // In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
+/// In the cluster's own zones, an import can replace the SOA, the NS and the name server's address.
+async fn check_import_into_cluster_zones(fixture: &ZoneFileFixture) {
     let domain =
         "$TTL 60\n@ SOA x y 1 2 3 4 5\n@ NS elsewhere.test.\n@ TXT top\nns A 203.0.113.1\nwww A 192.0.2.9\n";
     assert_eq!(
@@ -265,7 +287,6 @@ async fn exported_zone_matches_import_and_passes_external_checkers() {
         "77.10.in-addr.arpa.",
         &fixture.export("77.10.in-addr.arpa.").await,
     );
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -374,7 +395,11 @@ async fn large_import_reports_its_transaction_count() {
         }
     );
     assert_eq!(dry["dry_run"], Value::Bool(true));
-    assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 3);
+    let empty_zone_lines = 3;
+    assert_eq!(
+        fixture.export(PROJECT_ZONE).await.lines().count(),
+        empty_zone_lines
+    );
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
         Counts {
@@ -384,7 +409,10 @@ async fn large_import_reports_its_transaction_count() {
             ..Counts::default()
         }
     );
-    assert_eq!(fixture.export(PROJECT_ZONE).await.lines().count(), 1003);
+    assert_eq!(
+        fixture.export(PROJECT_ZONE).await.lines().count(),
+        empty_zone_lines + 1000
+    );
     assert_eq!(
         counts(&fixture.import_ok(PROJECT_ZONE, &file).await),
         Counts {
@@ -393,9 +421,13 @@ async fn large_import_reports_its_transaction_count() {
             ..Counts::default()
         }
     );
+    check_concurrent_imports(&fixture, &file).await;
+    fixture.server.stop().await;
+}
 
-    // Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
-    // repeated. They are never mixed.
+/// Two concurrent imports either run one after the other, or one fails with 409 and succeeds when it is
+/// repeated. They are never mixed.
+async fn check_concurrent_imports(fixture: &ZoneFileFixture, file: &str) {
     let nets = ["198.51.100.", "203.0.113."];
     let files = nets.map(|net| file.replace("192.0.2.", net));
     let (a, b) = tokio::join!(
@@ -411,7 +443,6 @@ async fn large_import_reports_its_transaction_count() {
     let after = fixture.export(PROJECT_ZONE).await;
     let is_unmixed = nets.iter().any(|net| after.matches(net).count() == 1000);
     assert!(is_unmixed, "{after}");
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -419,33 +450,40 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
     let Some(fixture) = ZoneFileFixture::new().await else {
         return;
     };
-    let import = async |token: &str, request: Value| {
-        let path = "/v1/zones/example.com/import";
-        let Response { status, body: text } = fixture
-            .server
-            .call(&fixture.cluster.pki, "POST", path, Some(token), Some(request))
-            .await;
-        Response {
-            status,
-            body: serde_json::from_str::<Value>(&text).unwrap(),
-        }
-    };
     let file = "$TTL 60\n@ SOA ns h 2026122501 2 3 4 5\n@ NS ns\n$INCLUDE hosts lab\nglue.test. A 192.0.2.9\n@ NSEC ns A\n";
     let mut request = json!({"file": file, "includes": {"hosts": "$GENERATE 1-2 h$ A 192.0.2.$\n@ WINS x"}});
     // Without `create`, the zone must exist.
-    assert_eq!(import(&fixture.root_token, request.clone()).await.status, 404);
+    assert_eq!(
+        fixture
+            .post_import(&fixture.root_token, request.clone())
+            .await
+            .status,
+        404
+    );
 
     // A dry run shows the new records, but creates no zone.
     request["create"] = json!(true);
     request["dry_run"] = json!(true);
-    assert_eq!(import(&fixture.operator_token, request.clone()).await.status, 404);
-    let planned = import(&fixture.root_token, request.clone()).await.body;
+    assert_eq!(
+        fixture
+            .post_import(&fixture.operator_token, request.clone())
+            .await
+            .status,
+        404
+    );
+    let planned = fixture
+        .post_import(&fixture.root_token, request.clone())
+        .await
+        .body;
     assert_eq!(planned["diff"].as_array().unwrap().len(), 4, "{planned}");
     assert_eq!(fixture.server.dig(&["example.com", "SOA"]).status, "REFUSED");
 
     // The real import creates the zone, and reports the lines that it skipped.
     request["dry_run"] = json!(false);
-    let report = import(&fixture.root_token, request.clone()).await.body;
+    let report = fixture
+        .post_import(&fixture.root_token, request.clone())
+        .await
+        .body;
     assert_eq!(
         counts(&report),
         Counts {
@@ -471,17 +509,23 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
             .contains(" 2026122501 ")
     );
     assert_eq!(
-        counts(&import(&fixture.operator_token, request).await.body),
+        counts(&fixture.post_import(&fixture.operator_token, request).await.body),
         Counts {
             unchanged: 3,
             ..Counts::default()
         }
     );
+    check_incomplete_files(&fixture).await;
+    check_samples_round_trip(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // Without an SOA, a file may change and add records but not delete RRsets.
+/// Without an SOA, a file may change and add records but not delete RRsets.
+async fn check_incomplete_files(fixture: &ZoneFileFixture) {
     let fragment = "h1.lab 60 A 192.0.2.7\n";
     assert_eq!(
-        import(&fixture.root_token, json!({"file": fragment}))
+        fixture
+            .post_import(&fixture.root_token, json!({"file": fragment}))
             .await
             .status,
         400
@@ -492,12 +536,15 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
         "+h1.lab.example.com. 60 IN A 192.0.2.7",
     ];
     assert_eq!(
-        import(&fixture.root_token, all_rrsets).await.body["diff"],
+        fixture.post_import(&fixture.root_token, all_rrsets).await.body["diff"],
         json!(diff)
     );
     for empty in ["", "; nothing\n", "www.example.org. 60 A 192.0.2.1\n"] {
         assert_eq!(
-            import(&fixture.root_token, json!({"file": empty})).await.status,
+            fixture
+                .post_import(&fixture.root_token, json!({"file": empty}))
+                .await
+                .status,
             400
         );
     }
@@ -508,8 +555,6 @@ async fn an_import_creates_the_zone_and_reports_what_it_did() {
         fixture.server.dig(&["example.com", "NS", "+short"]).text,
         "ns.example.com.\n"
     );
-    check_samples_round_trip(&fixture).await;
-    fixture.server.stop().await;
 }
 
 /// Imports each sample file, and checks that the export equals the parsed file. The tests of flashdns-core

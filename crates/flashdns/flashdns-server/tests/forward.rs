@@ -2,11 +2,18 @@
 
 use flashdns_core::Rtype;
 
-use crate::common::{TestCluster, dig_until};
+use crate::common::{RunningServer, TestCluster, dig_until};
 use crate::primaries::{Primary, zones};
 use crate::secondaries;
 use crate::secondaries::ServerKind;
 use flashdns_server::config::{ForwardConfig, ForwardZoneConfig};
+
+/// Returns the value that Chainfire stores for a name whose only record points to `target`.
+fn stored_record(Rtype(number): Rtype, target: &str) -> String {
+    let target: flashdns_core::DnsName = target.parse().unwrap();
+    let target_hex: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
+    format!(r#"{{"version":1,"sets":[{{"type":{number},"ttl_s":60,"data":["{target_hex}"]}}]}}"#)
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn external_names_are_forwarded_and_cached() {
@@ -34,9 +41,25 @@ async fn external_names_are_forwarded_and_cached() {
     let server = cluster.serve_config(&config, None).await;
     server.wait_until_serving().await;
 
-    // A forwarded answer is not authoritative.
     let www = format!("www.{zone}");
-    let response = dig_until(server.dns, &[&www, "A"], |answer| answer.status == "NOERROR").await;
+    check_forwarded_answers(&server, &zone, &www).await;
+    check_unresolved_queries(&server, &www);
+    check_cname_to_external_name(&cluster, &server, &www).await;
+    check_alias_to_external_name(&cluster, &server, &www).await;
+
+    // Cached answers are still served after the upstream has stopped.
+    drop(upstream);
+    for args in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
+        assert_eq!(server.dig(&args).answer.len(), 1);
+    }
+    let cached = "flashdns_forwarded_total{outcome=\"cached\"}";
+    assert!(server.metric(&cluster.pki, cached).await >= 2);
+    server.stop().await;
+}
+
+async fn check_forwarded_answers(server: &RunningServer, zone: &str, www: &str) {
+    // A forwarded answer is not authoritative.
+    let response = dig_until(server.dns, &[www, "A"], |answer| answer.status == "NOERROR").await;
     assert_eq!(response.flags, "qr rd ra", "{}", response.text);
     assert_eq!(response.answer.len(), 1, "{}", response.text);
     // An answer that is too long for a datagram uses TCP, both from the upstream and to the client.
@@ -52,37 +75,43 @@ async fn external_names_are_forwarded_and_cached() {
     let negative = server.dig(&[&format!("none.{zone}"), "A"]);
     assert_eq!(negative.status, "NXDOMAIN", "{}", negative.text);
     assert_eq!(negative.authority.len(), 1, "{}", negative.text);
+}
 
-    // Queries are not forwarded for clients outside `networks`, without the RD flag, or for names in local
-    // zones.
+/// Queries are not forwarded for clients outside `networks`, without the RD flag, or for names in local
+/// zones.
+fn check_unresolved_queries(server: &RunningServer, www: &str) {
     for (args, status, flags) in [
-        (vec![&*www, "A", "-b", "127.0.0.2"], "REFUSED", "qr rd"),
-        (vec![&*www, "A", "+norecurse"], "REFUSED", "qr"),
+        (vec![www, "A", "-b", "127.0.0.2"], "REFUSED", "qr rd"),
+        (vec![www, "A", "+norecurse"], "REFUSED", "qr"),
         (vec!["none.hearth.internal", "A"], "NXDOMAIN", "qr aa rd"),
+        // This query is forwarded, but the default upstream fails.
         (vec!["elsewhere.example.org", "A"], "SERVFAIL", "qr rd ra"),
     ] {
         let answer = server.dig(&args);
         assert_eq!(answer.status, status, "{}", answer.text);
         assert_eq!(answer.flags, flags, "{}", answer.text);
     }
+}
 
-    // The server follows a local CNAME to an external name, because guests' stub resolvers do not.
-    let target: flashdns_core::DnsName = www.parse().unwrap();
-    let target_hex: String = target.wire().iter().map(|byte| format!("{byte:02x}")).collect();
-    let stored_record = |Rtype(number)| {
-        format!(r#"{{"version":1,"sets":[{{"type":{number},"ttl_s":60,"data":["{target_hex}"]}}]}}"#)
-    };
+/// The server follows a local CNAME to an external name, because guests' stub resolvers do not.
+async fn check_cname_to_external_name(cluster: &TestCluster, server: &RunningServer, www: &str) {
     let key = "/flashdns/v1/zones/hearth.internal./names/alias.hearth.internal.";
-    cluster.store.put(key, stored_record(Rtype::CNAME)).await.unwrap();
+    cluster
+        .store
+        .put(key, stored_record(Rtype::CNAME, www))
+        .await
+        .unwrap();
     for transport in ["+notcp", "+tcp"] {
         dig_until(server.dns, &["alias.hearth.internal", "A", transport], |answer| {
             answer.answer.len() == 2 && answer.flags == "qr rd ra"
         })
         .await;
     }
+}
 
+async fn check_alias_to_external_name(cluster: &TestCluster, server: &RunningServer, www: &str) {
     // An ALIAS to an external name is answered authoritatively, for all clients.
-    let value = stored_record(Rtype::ALIAS);
+    let value = stored_record(Rtype::ALIAS, www);
     let key = "/flashdns/v1/zones/hearth.internal./names/hearth.internal.";
     cluster.store.put(key, value).await.unwrap();
 
@@ -113,13 +142,4 @@ async fn external_names_are_forwarded_and_cached() {
     let negative = server.dig(&["hearth.internal", "AAAA"]);
     assert_eq!(negative.status, "NOERROR", "{}", negative.text);
     assert_eq!(negative.authority.len(), 1, "{}", negative.text);
-
-    // Cached answers are still served after the upstream has stopped.
-    drop(upstream);
-    for args in [[&*www, "A", "+notcp"], [&*www, "A", "+tcp"]] {
-        assert_eq!(server.dig(&args).answer.len(), 1);
-    }
-    let cached = "flashdns_forwarded_total{outcome=\"cached\"}";
-    assert!(server.metric(&cluster.pki, cached).await >= 2);
-    server.stop().await;
 }

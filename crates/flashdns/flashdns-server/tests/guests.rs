@@ -30,6 +30,11 @@ pub(crate) fn guest(project: &str, network: u16, address: [u8; 4]) -> Origin {
 }
 
 const QUERY_ID: [u8; 2] = [7, 9];
+/// Differs from `QUERY_ID`, so that `RelayNode::query` skips the replies to a flood.
+const FLOOD_QUERY_ID: [u8; 2] = [0; 2];
+
+const NO_PRIVATE_NETWORK: u16 = 0;
+const PRIVATE_NETWORK: u16 = 7;
 
 fn build_query(name: &str, rtype: Rtype, id: [u8; 2]) -> Vec<u8> {
     ForwardQuery::new(name.parse().unwrap(), rtype).to_message(id)
@@ -138,26 +143,7 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     }
     let Some(cluster) = TestCluster::new() else { return };
     cluster.wait_until_ready().await;
-    for (project, name, address, network) in [
-        ("default", "web", "10.77.0.5", 0),
-        ("shop", "web", "10.77.0.6", 0),
-        ("shop", "db", "10.20.0.6", 7),
-    ] {
-        let published = PublishedName {
-            project: project.parse().unwrap(),
-            name: name.parse().unwrap(),
-            vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
-            addresses: vec![address.parse().unwrap()],
-            ttl_s: 30,
-            network,
-        };
-        cluster
-            .store
-            .put(published.key(), published.value().unwrap())
-            .await
-            .unwrap();
-    }
-
+    publish_vm_names(&cluster).await;
     let silent_upstream = UdpSocket::bind("127.0.0.1:0").unwrap();
     let refusing_upstream = "127.0.0.1:1";
     let dir = tempfile::tempdir().unwrap();
@@ -179,99 +165,112 @@ async fn guests_see_only_their_own_names_and_cannot_starve_each_other() {
     .await;
 
     let node = RelayNode::new(&server);
-    let default_guest = guest("default", 0, [10, 77, 0, 5]);
-    let shop_guest = guest("shop", 0, [10, 77, 0, 6]);
-    let private_guest = guest("shop", 7, [10, 20, 0, 6]);
-    // A guest sees only its project's names, and those of a private network only from inside that network.
-    // `data` holds bytes that the reply must contain.
-    for (origin, name, rtype, code, data) in [
-        (
-            &default_guest,
-            "web.default.hearth.internal",
-            Rtype::A,
-            NOERROR,
-            Some(&[10, 77, 0, 5][..]),
-        ),
-        (
-            &default_guest,
-            "web.shop.hearth.internal",
-            Rtype::A,
-            NXDOMAIN,
-            None,
-        ),
-        (
-            &default_guest,
-            "6.0.77.10.in-addr.arpa",
-            Rtype::PTR,
-            NXDOMAIN,
-            None,
-        ),
-        (
-            &default_guest,
-            "5.0.77.10.in-addr.arpa",
-            Rtype::PTR,
-            NOERROR,
-            Some(b"\x03web\x07default"),
-        ),
-        (
-            &shop_guest,
-            "web.shop.hearth.internal",
-            Rtype::A,
-            NOERROR,
-            Some(&[10, 77, 0, 6]),
-        ),
-        (&shop_guest, "db.shop.hearth.internal", Rtype::A, NXDOMAIN, None),
-        (
-            &private_guest,
-            "db.shop.hearth.internal",
-            Rtype::A,
-            NOERROR,
-            Some(&[10, 20, 0, 6]),
-        ),
-        (
-            &private_guest,
-            "6.0.20.10.in-addr.arpa",
-            Rtype::PTR,
-            NOERROR,
-            Some(b"\x02db\x04shop"),
-        ),
-        // Guests' queries for external names are forwarded. The upstream refuses them.
-        (&default_guest, "elsewhere.example", Rtype::A, SERVFAIL, None),
-    ] {
-        let reply = node.query(origin, name, rtype);
-        assert_eq!(wire::rcode(&reply), code, "{name}");
-        assert!(
-            data.is_none_or(|data| contains_bytes(&reply, data)),
-            "{name}: {reply:?}"
-        );
-    }
+    let default_guest = guest("default", NO_PRIVATE_NETWORK, [10, 77, 0, 5]);
+    let shop_guest = guest("shop", NO_PRIVATE_NETWORK, [10, 77, 0, 6]);
+    check_visible_names(&node, &default_guest, &shop_guest);
     assert_eq!(server.dig(&["db.shop.hearth.internal", "A"]).status, "NXDOMAIN");
+    check_flood_does_not_delay_others(&node, &default_guest, &shop_guest);
+    let dropped = "flashdns_forwarded_total{outcome=\"dropped\"}";
+    assert!(server.metric(&cluster.pki, dropped).await >= 2500);
 
-    // One guest floods an upstream that never answers. The other guest's query after each batch confirms that
-    // the server has read the batch.
+    server.stop().await;
+    let dnstap_log = dnstap_thread.join().unwrap();
+    check_dnstap_log(&dnstap_log);
+}
+
+async fn publish_vm_names(cluster: &TestCluster) {
+    for (project, name, address, network) in [
+        ("default", "web", "10.77.0.5", NO_PRIVATE_NETWORK),
+        ("shop", "web", "10.77.0.6", NO_PRIVATE_NETWORK),
+        ("shop", "db", "10.20.0.6", PRIVATE_NETWORK),
+    ] {
+        let published = PublishedName {
+            project: project.parse().unwrap(),
+            name: name.parse().unwrap(),
+            vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
+            addresses: vec![address.parse().unwrap()],
+            ttl_s: 30,
+            network,
+        };
+        cluster
+            .store
+            .put(published.key(), published.value().unwrap())
+            .await
+            .unwrap();
+    }
+}
+
+fn check_visible_names(node: &RelayNode, default_guest: &Origin, shop_guest: &Origin) {
+    let assert_resolves = |origin: &Origin, name: &str, rtype: Rtype, data: &[u8]| {
+        let reply = node.query(origin, name, rtype);
+        assert_eq!(wire::rcode(&reply), NOERROR, "{name}");
+        assert!(contains_bytes(&reply, data), "{name}: {reply:?}");
+    };
+    let assert_hidden = |origin: &Origin, name: &str, rtype: Rtype| {
+        assert_eq!(wire::rcode(&node.query(origin, name, rtype)), NXDOMAIN, "{name}");
+    };
+
+    // A guest sees only its project's names.
+    assert_resolves(
+        default_guest,
+        "web.default.hearth.internal",
+        Rtype::A,
+        &[10, 77, 0, 5],
+    );
+    assert_hidden(default_guest, "web.shop.hearth.internal", Rtype::A);
+    assert_hidden(default_guest, "6.0.77.10.in-addr.arpa", Rtype::PTR);
+    assert_resolves(
+        default_guest,
+        "5.0.77.10.in-addr.arpa",
+        Rtype::PTR,
+        b"\x03web\x07default",
+    );
+    assert_resolves(shop_guest, "web.shop.hearth.internal", Rtype::A, &[10, 77, 0, 6]);
+
+    // The names of a private network are visible only from inside that network.
+    let private_guest = guest("shop", PRIVATE_NETWORK, [10, 20, 0, 6]);
+    assert_hidden(shop_guest, "db.shop.hearth.internal", Rtype::A);
+    assert_resolves(
+        &private_guest,
+        "db.shop.hearth.internal",
+        Rtype::A,
+        &[10, 20, 0, 6],
+    );
+    assert_resolves(
+        &private_guest,
+        "6.0.20.10.in-addr.arpa",
+        Rtype::PTR,
+        b"\x02db\x04shop",
+    );
+
+    // Guests' queries for external names are forwarded. The upstream refuses them.
+    let reply = node.query(default_guest, "elsewhere.example", Rtype::A);
+    assert_eq!(wire::rcode(&reply), SERVFAIL);
+}
+
+/// One guest floods an upstream that never answers. The other guest's query after each batch confirms that
+/// the server has read the batch.
+fn check_flood_does_not_delay_others(node: &RelayNode, default_guest: &Origin, shop_guest: &Origin) {
     for batch in 0..30 {
         for number in 0..100 {
             let name = format!("n{batch}x{number}.silent.example");
-            node.send(&default_guest, &build_query(&name, Rtype::A, [0; 2]));
+            node.send(default_guest, &build_query(&name, Rtype::A, FLOOD_QUERY_ID));
         }
-        let reply = node.query(&shop_guest, "web.shop.hearth.internal", Rtype::A);
+        let reply = node.query(shop_guest, "web.shop.hearth.internal", Rtype::A);
         assert_eq!(wire::rcode(&reply), NOERROR);
     }
     let started = Instant::now();
-    let reply = node.query(&shop_guest, "other.example", Rtype::A);
+    let reply = node.query(shop_guest, "other.example", Rtype::A);
     assert_eq!(wire::rcode(&reply), SERVFAIL);
     assert!(
         started.elapsed() < Duration::from_secs(5),
         "{:?}",
         started.elapsed()
     );
-    let dropped = "flashdns_forwarded_total{outcome=\"dropped\"}";
-    assert!(server.metric(&cluster.pki, dropped).await >= 2500);
+}
 
-    server.stop().await;
-    let dnstap_log = dnstap_thread.join().unwrap();
-
-    // `CQ` marks a client's query, and `CR` the response.
+/// `CQ` marks a client's query, and `CR` the response.
+fn check_dnstap_log(dnstap_log: &str) {
     for (kind, name) in [
         (" CQ ", "web.default.hearth.internal/IN/A"),
         (" CR ", "web.default.hearth.internal/IN/A"),

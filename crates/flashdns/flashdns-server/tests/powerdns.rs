@@ -179,6 +179,18 @@ async fn patch_is_atomic() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
+    check_api_key_is_required(&fixture).await;
+    check_valid_patches(&fixture).await;
+    check_invalid_patches(&fixture).await;
+    check_absent_records_differ_from_empty(&fixture).await;
+    check_replacement_by_cname(&fixture).await;
+    let zone_path = format!("{SERVER_PATH}/zones/{ZONE}");
+    check_rrsets_round_trip(&fixture, &zone_path).await;
+    check_endpoint_statuses(&fixture, &zone_path).await;
+    fixture.server.stop().await;
+}
+
+async fn check_api_key_is_required(fixture: &PowerDnsFixture) {
     let Response { status, body: server } = fixture
         .call(&fixture.operator_key, "GET", SERVER_PATH, None)
         .await;
@@ -191,8 +203,10 @@ async fn patch_is_atomic() {
             "{key}: {status} {error}"
         );
     }
+}
 
-    // A valid patch is served when the call returns.
+/// A valid patch is served when the call returns.
+async fn check_valid_patches(fixture: &PowerDnsFixture) {
     let rrsets = [
         rrset_change("www", "A", &["192.0.2.1", "192.0.2.2"]),
         rrset_change("www", "TXT", &["\"a b\""]),
@@ -212,8 +226,10 @@ async fn patch_is_atomic() {
         204
     );
     assert_eq!(fixture.dig_short("site", "A"), "");
+}
 
-    // One invalid RRset rejects the whole request.
+/// One invalid RRset rejects the whole request.
+async fn check_invalid_patches(fixture: &PowerDnsFixture) {
     for (invalid_rrset, expected_message) in [
         (rrset_change("x", "A", &["192.0.2"]), "192.0.2"),
         (rrset_change("x.other", "A", &["bad"]), "bad"),
@@ -239,9 +255,10 @@ async fn patch_is_atomic() {
         );
         assert_eq!(fixture.dig_short("good", "A"), "");
     }
-    check_absent_records_differ_from_empty(&fixture).await;
+}
 
-    // One request can replace other types with a CNAME, even if the CNAME comes before the deletions.
+/// One request can replace other types with a CNAME, even if the CNAME comes before the deletions.
+async fn check_replacement_by_cname(fixture: &PowerDnsFixture) {
     let swap = [
         rrset_change("www", "CNAME", &["x.example."]),
         rrset_change("www", "A", &[]),
@@ -249,9 +266,13 @@ async fn patch_is_atomic() {
     ];
     assert_eq!(fixture.patch(json!(swap)).await.status, 204);
     assert_eq!(fixture.dig_short("www", "CNAME"), "x.example.\n");
+}
 
-    let zone = format!("{SERVER_PATH}/zones/{ZONE}");
-    let zone_body = fixture.call(&fixture.operator_key, "GET", &zone, None).await.body;
+async fn check_rrsets_round_trip(fixture: &PowerDnsFixture, zone_path: &str) {
+    let zone_body = fixture
+        .call(&fixture.operator_key, "GET", zone_path, None)
+        .await
+        .body;
     let mut kinds: Vec<&str> = zone_body["rrsets"]
         .as_array()
         .unwrap()
@@ -282,189 +303,100 @@ async fn patch_is_atomic() {
     let new_ns = json!([{"name": ZONE, "type": "NS", "ttl": 5, "changetype": "REPLACE",
         "records": [{"content": "ns.example.", "disabled": false}]}]);
     assert_eq!(fixture.patch(new_ns).await.status, 422);
-    check_endpoint_statuses(&fixture, &zone).await;
-    fixture.server.stop().await;
 }
 
 async fn check_absent_records_differ_from_empty(fixture: &PowerDnsFixture) {
     let comments = json!([{"content": "ticket 7", "account": "ops"}]);
     let other_records = json!([{"content": "192.0.2.9"}]);
-    let unchanged = "192.0.2.7\n";
+    let original_address = "192.0.2.7\n";
     let no_change = "No change for RRset kept.p.hearth.internal. IN A";
 
-    // Each case has the change type and the other fields of the RRset, then the expected status, error and
-    // addresses.
-    for (changetype, mut rrset, status, error, expected_addresses) in [
-        ("REPLACE", json!({"comments": comments}), 204, "", unchanged),
-        ("REPLACE", json!({"comments": []}), 204, "", unchanged),
-        (
-            "REPLACE",
-            json!({"comments": comments, "records": null, "ttl": 5}),
-            204,
-            "",
-            unchanged,
-        ),
-        ("REPLACE", json!({}), 422, no_change, unchanged),
-        ("REPLACE", json!({"ttl": 5}), 422, no_change, unchanged),
-        // The misspelled field is ignored.
-        (
-            "REPLACE",
-            json!({"ttl": 5, "record": other_records}),
-            422,
-            no_change,
-            unchanged,
-        ),
-        (
-            "REPLACE",
-            json!({"ttl": 5, "records": null, "comments": null}),
-            422,
-            no_change,
-            unchanged,
-        ),
-        (
-            "REPLACE",
-            json!({"ttl": 5, "records": {}}),
-            422,
-            "records",
-            unchanged,
-        ),
-        (
-            "REPLACE",
-            json!({"ttl": 5, "records": [{"contents": "192.0.2.9"}]}),
-            422,
-            "content",
-            unchanged,
-        ),
-        ("REPLACE", json!({"ttl": 5, "records": []}), 204, "", ""),
-        ("DELETE", json!({}), 204, "", ""),
-        (
-            "DELETE",
-            json!({"records": null, "comments": null, "ttl": null}),
-            204,
-            "",
-            "",
-        ),
-    ] {
-        assert_eq!(
-            fixture
-                .patch(json!([rrset_change("kept", "A", &["192.0.2.7"])]))
-                .await
-                .status,
-            204
-        );
+    // Restores the original address of `kept`, then sends a change with these fields.
+    let reset_and_patch = async |changetype: &str, fields: &Value| {
+        let reset = json!([rrset_change("kept", "A", &["192.0.2.7"])]);
+        assert_eq!(fixture.patch(reset).await.status, 204);
+        let mut rrset = fields.clone();
         rrset["name"] = json!(format!("kept.{ZONE}"));
         rrset["type"] = json!("A");
         rrset["changetype"] = json!(changetype);
-        let Response {
-            status: actual_status,
-            body,
-        } = fixture.patch(json!([rrset])).await;
-        assert_eq!(actual_status, status, "{rrset}: {body}");
-        assert!(
-            body["error"].as_str().unwrap_or_default().contains(error),
-            "{rrset}: {body}"
-        );
-        assert_eq!(fixture.dig_short("kept", "A"), expected_addresses, "{rrset}");
+        fixture.patch(json!([rrset])).await
+    };
+
+    // A change of only the comments keeps the records.
+    for fields in [
+        json!({"comments": comments}),
+        json!({"comments": []}),
+        json!({"comments": comments, "records": null, "ttl": 5}),
+    ] {
+        let Response { status, body } = reset_and_patch("REPLACE", &fields).await;
+        assert_eq!(status, 204, "{fields}: {body}");
+        assert_eq!(fixture.dig_short("kept", "A"), original_address, "{fields}");
+    }
+
+    // A change with neither comments nor valid records is refused.
+    for (fields, expected_error) in [
+        (json!({}), no_change),
+        (json!({"ttl": 5}), no_change),
+        // The misspelled field is ignored.
+        (json!({"ttl": 5, "record": other_records}), no_change),
+        (json!({"ttl": 5, "records": null, "comments": null}), no_change),
+        (json!({"ttl": 5, "records": {}}), "records"),
+        (
+            json!({"ttl": 5, "records": [{"contents": "192.0.2.9"}]}),
+            "content",
+        ),
+    ] {
+        let Response { status, body } = reset_and_patch("REPLACE", &fields).await;
+        assert_eq!(status, 422, "{fields}: {body}");
+        let error = body["error"].as_str().unwrap_or_default();
+        assert!(error.contains(expected_error), "{fields}: {body}");
+        assert_eq!(fixture.dig_short("kept", "A"), original_address, "{fields}");
+    }
+
+    // An empty list of records deletes the RRset, as `DELETE` does.
+    for (changetype, fields) in [
+        ("REPLACE", json!({"ttl": 5, "records": []})),
+        ("DELETE", json!({})),
+        ("DELETE", json!({"records": null, "comments": null, "ttl": null})),
+    ] {
+        let Response { status, body } = reset_and_patch(changetype, &fields).await;
+        assert_eq!(status, 204, "{fields}: {body}");
+        assert_eq!(fixture.dig_short("kept", "A"), "", "{fields}");
     }
 }
 
 async fn check_endpoint_statuses(fixture: &PowerDnsFixture, zone: &str) {
-    for (key, method, path, body, expected_status) in [
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{SERVER_PATH}/zones"),
-            None,
-            200,
-        ),
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{SERVER_PATH}/config"),
-            None,
-            200,
-        ),
-        (
-            &fixture.operator_key,
-            "GET",
-            "/api/v1/servers/other/zones".to_owned(),
-            None,
-            404,
-        ),
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{SERVER_PATH}/zones/example."),
-            None,
-            404,
-        ),
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{SERVER_PATH}/zones/hearth.internal."),
-            None,
-            403,
-        ),
-        (
-            &fixture.operator_key,
-            "POST",
-            format!("{SERVER_PATH}/zones"),
-            Some(json!({"name": ZONE})),
-            409,
-        ),
-        // `kind` is missing.
-        (
-            &fixture.operator_key,
-            "POST",
-            format!("{SERVER_PATH}/zones"),
-            Some(json!({"name": "example."})),
-            422,
-        ),
-        // A built-in zone cannot be deleted.
-        (&fixture.operator_key, "DELETE", zone.to_owned(), None, 422),
-        (&fixture.operator_key, "GET", format!("{zone}/export"), None, 200),
-        (&fixture.operator_key, "PUT", format!("{zone}/notify"), None, 200),
-        (&fixture.viewer_key, "PUT", format!("{zone}/notify"), None, 403),
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{zone}/metadata"),
-            None,
-            200,
-        ),
-        (
-            &fixture.operator_key,
-            "GET",
-            format!("{zone}/cryptokeys"),
-            None,
-            200,
-        ),
-        (&fixture.viewer_key, "GET", zone.to_owned(), None, 200),
-        (
-            &fixture.viewer_key,
-            "PATCH",
-            zone.to_owned(),
-            Some(json!({"rrsets": []})),
-            403,
-        ),
-        (
-            &fixture.operator_key,
-            "PATCH",
-            zone.to_owned(),
-            Some(json!({"rrsets": []})),
-            204,
-        ),
-        (
-            &fixture.operator_key,
-            "PATCH",
-            zone.to_owned(),
-            Some(json!({})),
-            422,
-        ),
-    ] {
-        let Response { status, body: reply } = fixture.call(key, method, &path, body).await;
-        assert_eq!(status, expected_status, "{method} {path}: {reply}");
-    }
+    let operator = &fixture.operator_key;
+    let viewer = &fixture.viewer_key;
+    let zones = format!("{SERVER_PATH}/zones");
+    let assert_status = async |key: &str, method: &str, path: &str, body: Option<Value>, expected: u16| {
+        let response = fixture.call(key, method, path, body).await;
+        assert_eq!(response.status, expected, "{method} {path}: {}", response.body);
+    };
+    assert_status(operator, "GET", &zones, None, 200).await;
+    assert_status(operator, "GET", &format!("{SERVER_PATH}/config"), None, 200).await;
+    assert_status(operator, "GET", "/api/v1/servers/other/zones", None, 404).await;
+    assert_status(operator, "GET", &format!("{zones}/example."), None, 404).await;
+    assert_status(operator, "GET", &format!("{zones}/hearth.internal."), None, 403).await;
+
+    let existing_zone = json!({"name": ZONE});
+    assert_status(operator, "POST", &zones, Some(existing_zone), 409).await;
+    let zone_without_kind = json!({"name": "example."});
+    assert_status(operator, "POST", &zones, Some(zone_without_kind), 422).await;
+    // A built-in zone cannot be deleted.
+    assert_status(operator, "DELETE", zone, None, 422).await;
+
+    assert_status(operator, "GET", &format!("{zone}/export"), None, 200).await;
+    assert_status(operator, "PUT", &format!("{zone}/notify"), None, 200).await;
+    assert_status(viewer, "PUT", &format!("{zone}/notify"), None, 403).await;
+    assert_status(operator, "GET", &format!("{zone}/metadata"), None, 200).await;
+    assert_status(operator, "GET", &format!("{zone}/cryptokeys"), None, 200).await;
+    assert_status(viewer, "GET", zone, None, 200).await;
+
+    // Even an empty patch needs the permission to write, and the `rrsets` field.
+    assert_status(viewer, "PATCH", zone, Some(json!({"rrsets": []})), 403).await;
+    assert_status(operator, "PATCH", zone, Some(json!({"rrsets": []})), 204).await;
+    assert_status(operator, "PATCH", zone, Some(json!({})), 422).await;
 }
 
 /// Returns a Python environment with octoDNS and its PowerDNS provider, creating it if necessary. Skips the
@@ -596,20 +528,7 @@ async fn octodns_syncs_a_zone_with_its_files() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
-    let vm = PublishedName {
-        project: "p".parse().unwrap(),
-        name: "vm".parse().unwrap(),
-        vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
-        addresses: vec!["10.77.0.9".parse().unwrap()],
-        ttl_s: 30,
-        network: 0,
-    };
-    fixture
-        .cluster
-        .store
-        .put(vm.key(), vm.value().unwrap())
-        .await
-        .unwrap();
+    publish_vm_name(&fixture).await;
     let sync = |records: &str| sync(&fixture, &octodns, ZONE, records);
     let records = "---\nwww:\n  - type: A\n    values: [192.0.2.1, 192.0.2.2]\n  - type: TXT\n    value: v=spf1 -all\n\
                    mail:\n  type: MX\n  value: {exchange: www.p.hearth.internal., preference: 10}\n\
@@ -644,4 +563,21 @@ async fn octodns_syncs_a_zone_with_its_files() {
     // The record of a running VM is hidden from octoDNS, so it is not deleted.
     assert_eq!(fixture.dig_short("vm", "A"), "10.77.0.9\n");
     fixture.server.stop().await;
+}
+
+async fn publish_vm_name(fixture: &PowerDnsFixture) {
+    let vm = PublishedName {
+        project: "p".parse().unwrap(),
+        name: "vm".parse().unwrap(),
+        vm: "0190d0c0-0000-7000-8000-000000000001".parse().unwrap(),
+        addresses: vec!["10.77.0.9".parse().unwrap()],
+        ttl_s: 30,
+        network: 0,
+    };
+    fixture
+        .cluster
+        .store
+        .put(vm.key(), vm.value().unwrap())
+        .await
+        .unwrap();
 }

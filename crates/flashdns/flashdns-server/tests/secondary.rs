@@ -121,42 +121,8 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
         }
         primaries.push(primary);
     }
-    for primary in &primaries {
-        for zone in zones(primary.server.kind) {
-            fixture.wait_until_in_sync(&zone, primary).await;
-            let www = fixture.server.dig(&[&format!("www.{zone}"), "A"]);
-            assert_eq!(www.answer.len(), 1, "{}", www.text);
-            assert_eq!(www.flags, "qr aa rd", "{}", www.text);
-        }
-    }
-
-    // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
-    let before = fixture.refresh_count("changes").await;
-    for address in ["192.0.2.2", "192.0.2.3"] {
-        for primary in &mut primaries {
-            primary.set_www_address(address);
-            let [zone, _] = zones(primary.server.kind);
-            dig_until(fixture.server.dns, &[&format!("www.{zone}"), "A"], |answer| {
-                answer.answer.iter().any(|line| line.ends_with(address))
-            })
-            .await;
-            fixture.wait_until_in_sync(&zone, primary).await;
-        }
-    }
-
-    // Knot and BIND send the two changes by IXFR.
-    let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
-
-    // A transfer is counted when it is done, which is after its records are served.
-    // The assertion below reports a timeout.
-    let mut changes = 0;
-    let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
-        changes = fixture.refresh_count("changes").await - before;
-        changes >= 2 * ixfr_primaries as u64
-    })
-    .await;
-    println!("{changes} incremental transfers");
-    assert!(changes >= 2 * ixfr_primaries as u64, "{changes}");
+    check_initial_transfers(&fixture, &primaries).await;
+    check_changes_are_transferred(&fixture, &mut primaries, &kinds).await;
 
     // A secondary zone is read-only, and is listed with the time of its last refresh.
     let Some(primary) = primaries.first() else { return };
@@ -187,17 +153,7 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     } = fixture;
     server.stop().await;
     let server = cluster.serve_config(&config, Some(iam.authorizer())).await;
-    for kind in &kinds {
-        let [long_lived, short_lived] = zones(*kind);
-        dig_until(server.dns, &[&format!("www.{long_lived}"), "A"], |answer| {
-            answer.answer.iter().any(|line| line.ends_with("192.0.2.3"))
-        })
-        .await;
-        dig_until(server.dns, &[&short_lived, "SOA"], |answer| {
-            answer.status == "REFUSED"
-        })
-        .await;
-    }
+    check_expiry_without_primaries(&server, &kinds).await;
 
     // A deleted zone is no longer served.
     for zone in kinds.iter().flat_map(|kind| zones(*kind)) {
@@ -211,12 +167,78 @@ async fn secondary_zones_follow_their_primaries_and_expire() {
     server.stop().await;
 }
 
+async fn check_initial_transfers(fixture: &SecondaryFixture, primaries: &[Primary]) {
+    for primary in primaries {
+        for zone in zones(primary.server.kind) {
+            fixture.wait_until_in_sync(&zone, primary).await;
+            let www = fixture.server.dig(&[&format!("www.{zone}"), "A"]);
+            assert_eq!(www.answer.len(), 1, "{}", www.text);
+            assert_eq!(www.flags, "qr aa rd", "{}", www.text);
+        }
+    }
+}
+
+async fn check_changes_are_transferred(
+    fixture: &SecondaryFixture,
+    primaries: &mut [Primary],
+    kinds: &[ServerKind],
+) {
+    // The changes must arrive through NOTIFY, because the SOA's refresh interval is an hour.
+    let before = fixture.refresh_count("changes").await;
+    for address in ["192.0.2.2", "192.0.2.3"] {
+        for primary in primaries.iter_mut() {
+            primary.set_www_address(address);
+            let [zone, _] = zones(primary.server.kind);
+            dig_until(fixture.server.dns, &[&format!("www.{zone}"), "A"], |answer| {
+                answer.answer.iter().any(|line| line.ends_with(address))
+            })
+            .await;
+            fixture.wait_until_in_sync(&zone, primary).await;
+        }
+    }
+
+    // Knot and BIND send the two changes by IXFR.
+    let ixfr_primaries = kinds.iter().filter(|kind| **kind != ServerKind::Nsd).count();
+
+    // A transfer is counted when it is done, which is after its records are served.
+    // The assertion below reports a timeout.
+    let mut changes = 0;
+    let _ = wait::try_until_async("the changes arrive", WAIT_TIMEOUT, async || {
+        changes = fixture.refresh_count("changes").await - before;
+        changes >= 2 * ixfr_primaries as u64
+    })
+    .await;
+    println!("{changes} incremental transfers");
+    assert!(changes >= 2 * ixfr_primaries as u64, "{changes}");
+}
+
+async fn check_expiry_without_primaries(server: &RunningServer, kinds: &[ServerKind]) {
+    for kind in kinds {
+        let [long_lived, short_lived] = zones(*kind);
+        dig_until(server.dns, &[&format!("www.{long_lived}"), "A"], |answer| {
+            answer.answer.iter().any(|line| line.ends_with("192.0.2.3"))
+        })
+        .await;
+        dig_until(server.dns, &[&short_lived, "SOA"], |answer| {
+            answer.status == "REFUSED"
+        })
+        .await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
     let Some(fixture) = SecondaryFixture::new().await else {
         return;
     };
     fixture.iam.project("p").unwrap();
+    check_invalid_zones_are_refused(&fixture).await;
+    check_failed_transfer_is_listed(&fixture).await;
+    check_unexpected_notify_is_rejected(&fixture);
+    fixture.server.stop().await;
+}
+
+async fn check_invalid_zones_are_refused(fixture: &SecondaryFixture) {
     for (zone, expected_message) in [
         (
             json!({"name": "a..b", "primaries": ["192.0.2.1"]}),
@@ -246,8 +268,10 @@ async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
             "{status} {text}"
         );
     }
+}
 
-    // The zone list reports an unreachable primary.
+/// The zone list reports an unreachable primary.
+async fn check_failed_transfer_is_listed(fixture: &SecondaryFixture) {
     let zone = json!({"name": "a.example", "primaries": ["127.0.0.1:1"]});
     assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 201);
     wait::until_async("the failure is shown", WAIT_TIMEOUT, async || {
@@ -256,8 +280,10 @@ async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
     })
     .await;
     assert!(fixture.refresh_count("failed").await > 0);
+}
 
-    // A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH.
+/// A NOTIFY from a host that is not a primary gets REFUSED, and one for an unknown zone gets NOTAUTH.
+fn check_unexpected_notify_is_rejected(fixture: &SecondaryFixture) {
     let socket = std::net::UdpSocket::bind("127.0.0.2:0").unwrap();
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
     let send_notify = |zone: &str| {
@@ -271,12 +297,12 @@ async fn invalid_secondary_zones_and_failed_transfers_are_reported() {
     };
     assert_eq!(send_notify("a.example"), wire::REFUSED);
     assert_eq!(send_notify("b.example"), wire::NOTAUTH);
-    fixture.server.stop().await;
 }
 
 /// Starts a primary with one zone whose SOA has a refresh interval of one second.
 fn serve_one_zone(zone: &str, serial: u32, address: &str) -> SocketAddr {
-    serve_zones(serial, 1, &[(zone, &format!("www A {address}"))])
+    let refresh_s = 1;
+    serve_zones(serial, refresh_s, &[(zone, &format!("www A {address}"))])
 }
 
 /// Starts a minimal TCP primary for `zones`, which are pairs of a name and the records besides SOA and NS.
@@ -333,7 +359,8 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
     let has_address = |address: &'static str| {
         move |answer: &common::DigOutput| answer.answer.iter().any(|line| line.ends_with(address))
     };
-    let define = async |zone: &str, primaries: &[SocketAddr]| {
+    let serial = 7;
+    let store_secondary_zone = async |zone: &str, primaries: &[SocketAddr]| {
         let value = json!({"version": 1, "primaries": primaries, "key": null}).to_string();
         cluster
             .store
@@ -341,18 +368,18 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
             .await
             .unwrap();
     };
-    define(
+    store_secondary_zone(
         "again.example",
-        &[serve_one_zone("again.example", 7, "192.0.2.1")],
+        &[serve_one_zone("again.example", serial, "192.0.2.1")],
     )
     .await;
 
     // The first primary has an old serial, and keeps reporting that nothing has changed.
     let two_primaries = [
-        serve_one_zone("both.example", 7, "192.0.2.1"),
-        serve_one_zone("both.example", 8, "192.0.2.3"),
+        serve_one_zone("both.example", serial, "192.0.2.1"),
+        serve_one_zone("both.example", serial + 1, "192.0.2.3"),
     ];
-    define("both.example", &two_primaries).await;
+    store_secondary_zone("both.example", &two_primaries).await;
     let server = cluster.serve().await;
     dig_until(server.dns, &["www.again.example", "A"], has_address("192.0.2.1")).await;
     dig_until(server.dns, &["www.both.example", "A"], has_address("192.0.2.3")).await;
@@ -365,9 +392,9 @@ async fn recreated_zone_is_transferred_again_and_newest_primary_wins() {
         .delete("/flashdns/v1/secondary/again.example.")
         .await
         .unwrap();
-    define(
+    store_secondary_zone(
         "again.example",
-        &[serve_one_zone("again.example", 7, "192.0.2.2")],
+        &[serve_one_zone("again.example", serial, "192.0.2.2")],
     )
     .await;
     let server = cluster.serve().await;
@@ -436,7 +463,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     let primary = serve_zones(serial, refresh_s, &served);
     let unreachable = secondaries::free_address();
     let dns = fixture.server.dns;
-    let all_are_served = async || {
+    let wait_until_all_are_served = async || {
         for zone in zones {
             dig_until(dns, &[&format!("www.{zone}"), "A"], |answer| {
                 answer.answer.len() == 1
@@ -458,7 +485,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
         )
         .await;
     }
-    all_are_served().await;
+    wait_until_all_are_served().await;
 
     // With an unreachable primary, the existing copies are still served, also after a restart.
     for path in ["/plain.example", "/catalog.test"] {
@@ -471,13 +498,13 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
         Some(json!({"name": "c.example", "primaries": [unreachable]})),
     )
     .await;
-    all_are_served().await;
+    wait_until_all_are_served().await;
     fixture.server.stop().await;
     fixture.server = fixture
         .cluster
         .serve_config(&fixture.config, Some(fixture.iam.authorizer()))
         .await;
-    all_are_served().await;
+    wait_until_all_are_served().await;
     assert!(
         call(&fixture, "GET", "/a.example", None)
             .await
@@ -485,7 +512,8 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
     );
 
     // The promotion refreshes from this primary once more, and must not accept its older serial.
-    let stale = json!({"primaries": [serve_one_zone("plain.example", 3, "192.0.2.9")]});
+    let older_serial = 3;
+    let stale = json!({"primaries": [serve_one_zone("plain.example", older_serial, "192.0.2.9")]});
     call(&fixture, "PATCH", "/plain.example", Some(stale)).await;
     for zone in ["plain.example", "a.example", "c.example", "catalog.test"] {
         call(&fixture, "POST", &format!("/{zone}/promote"), Some(json!({}))).await;
@@ -498,7 +526,7 @@ async fn secondary_zones_survive_reconfiguration_and_restart_and_can_be_promoted
         );
     }
     call(&fixture, "DELETE", "/catalog.test", None).await;
-    all_are_served().await;
+    wait_until_all_are_served().await;
     fixture.server.stop().await;
 }
 
@@ -510,40 +538,29 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
     let mut members: Vec<String> = (0..test_env::size(1200, 10_000))
         .map(|n| format!("z{n}.corp.test"))
         .collect();
-    members.extend(["corp.test", "10.in-addr.arpa"].map(str::to_owned));
-    let listed = members
-        .iter()
-        .map(String::as_str)
-        .chain(["web.hearth.internal"])
-        .enumerate();
-    let catalog: String = listed
-        .map(|(n, zone)| format!("m{n}.zones PTR {zone}.\n"))
-        .chain(["version TXT 2".to_owned()])
-        .collect();
+    let parents_of_other_zones = ["corp.test", "10.in-addr.arpa"];
+    members.extend(parents_of_other_zones.map(str::to_owned));
+    let excluded_member = "web.hearth.internal";
+    let listed = members.iter().map(String::as_str).chain([excluded_member]);
+    let mut catalog = String::new();
+    for (n, zone) in listed.enumerate() {
+        catalog += &format!("m{n}.zones PTR {zone}.\n");
+    }
+    catalog += "version TXT 2";
     let zones = members
         .iter()
         .map(|zone| (zone.as_str(), "5.0.77 PTR host"))
         .chain([("catalog.test", catalog.as_str())]);
-    let primary = serve_zones(7, 3600, &Vec::from_iter(zones));
+    let serial = 7;
+    let refresh_s = 3600;
+    let primary = serve_zones(serial, refresh_s, &Vec::from_iter(zones));
 
     // The first primary accepts connections, but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let zone = json!({"name": "catalog.test", "primaries": [silent.local_addr().unwrap(), primary], "catalog": true});
     assert_eq!(fixture.call("POST", "/v1/zones", Some(zone)).await.status, 201);
     common::wait_for_zones("by transfer", fixture.server.dns, &members);
-
-    for (zone, warning) in [
-        ("catalog.test", "the member `web.hearth.internal.` is left out"),
-        ("10.in-addr.arpa", "the zone `77.10.in-addr.arpa.` hides"),
-    ] {
-        let text = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await.body;
-        assert!(text.contains(warning), "{text}");
-    }
-    assert_eq!(
-        records(fixture.server.dns, "corp.test", &[]).len(),
-        3,
-        "the transfer must not include child zones"
-    );
+    check_overlapping_members(&fixture).await;
 
     // Without a working primary, a restarted server loads its copies from disk.
     let only_silent = json!({"primaries": [silent.local_addr().unwrap()]});
@@ -579,5 +596,20 @@ async fn large_catalog_loads_despite_a_silent_primary_and_reports_excluded_membe
             .unwrap()
             .count(),
         0
+    );
+}
+
+async fn check_overlapping_members(fixture: &SecondaryFixture) {
+    for (zone, warning) in [
+        ("catalog.test", "the member `web.hearth.internal.` is left out"),
+        ("10.in-addr.arpa", "the zone `77.10.in-addr.arpa.` hides"),
+    ] {
+        let text = fixture.call("GET", &format!("/v1/zones/{zone}"), None).await.body;
+        assert!(text.contains(warning), "{text}");
+    }
+    assert_eq!(
+        records(fixture.server.dns, "corp.test", &[]).len(),
+        3,
+        "the transfer must not include child zones"
     );
 }

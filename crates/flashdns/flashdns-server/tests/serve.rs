@@ -57,8 +57,18 @@ async fn vm_names_are_served_until_they_are_unpublished() {
             reverse.text
         );
     }
+    cross_check_with_drill(&server);
+    check_names_other_than_vms(&server);
+    cluster.store.delete(published.key()).await.unwrap();
+    dig_until(dns, &["web.default.hearth.internal", "A"], |answer| {
+        answer.status == "NXDOMAIN"
+    })
+    .await;
+    assert_eq!(server.dig(&["-x", "10.77.0.5"]).status, "NXDOMAIN");
+    server.stop().await;
+}
 
-    // Cross-check with a second client.
+fn cross_check_with_drill(server: &RunningServer) {
     if installed("drill") {
         for (args, expected) in [
             (vec!["-D", "Web.default.hearth.internal", "A"], "A\t10.77.0.5"),
@@ -68,7 +78,7 @@ async fn vm_names_are_served_until_they_are_unpublished() {
             ),
             (vec!["-x", "10.77.0.5"], "PTR\tweb.default.hearth.internal."),
         ] {
-            let port = dns.port().to_string();
+            let port = server.dns.port().to_string();
             let output = Command::new("drill")
                 .args(["-p", &port, "@127.0.0.1"])
                 .args(&args)
@@ -83,7 +93,9 @@ async fn vm_names_are_served_until_they_are_unpublished() {
     } else {
         skip("drill is not installed (apt install ldnsutils)");
     }
+}
 
+fn check_names_other_than_vms(server: &RunningServer) {
     // The project's name exists without records of its own.
     let project = server.dig(&["default.hearth.internal", "A"]);
     assert_eq!(project.status, "NOERROR");
@@ -98,14 +110,6 @@ async fn vm_names_are_served_until_they_are_unpublished() {
         server.dig(&["ns.hearth.internal", "A"]).answer,
         ["ns.hearth.internal. 3600 IN A 127.0.0.1"]
     );
-
-    cluster.store.delete(published.key()).await.unwrap();
-    dig_until(dns, &["web.default.hearth.internal", "A"], |answer| {
-        answer.status == "NXDOMAIN"
-    })
-    .await;
-    assert_eq!(server.dig(&["-x", "10.77.0.5"]).status, "NXDOMAIN");
-    server.stop().await;
 }
 
 /// `./test --full` makes enough writes for a meaningful p99.

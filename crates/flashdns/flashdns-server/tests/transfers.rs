@@ -83,6 +83,12 @@ impl TransferFixture {
         }
     }
 
+    async fn call(&self, method: &str, path: &str, token: &str, body: Option<Value>) -> Response {
+        self.server
+            .call(&self.cluster.pki, method, path, Some(token), body)
+            .await
+    }
+
     /// Sends a request as the administrator, retrying while Chainfire is unavailable. Returns the status.
     async fn call_with_retry(&self, method: &str, path: &str, body: Option<Value>) -> u16 {
         wait::until_async(&format!("{method} {path}"), WAIT_TIMEOUT, async || {
@@ -165,12 +171,23 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         .import(&fixture.cluster.pki, DOMAIN, Some(&fixture.root_token), file)
         .await;
     assert_eq!(status, 200, "{text}");
-    let call = async |method: &str, path: &str, token: &str, body: Option<Value>| {
-        fixture
-            .server
-            .call(&fixture.cluster.pki, method, path, Some(token), body)
-            .await
-    };
+    check_each_algorithm(&fixture).await;
+    check_unknown_and_missing_keys(&fixture);
+    let secret = fixture
+        .create_key(&fixture.operator_token, json!({"name": "plain."}))
+        .await;
+    let plain_key = format!("hmac-sha256:plain.:{secret}");
+    check_transfer_permission(&fixture, &plain_key).await;
+    check_invalid_keys(&fixture).await;
+    check_secret_is_hidden(&fixture, &secret).await;
+    check_key_deletion(&fixture, &plain_key).await;
+    assert!(fixture.transfer_count("", "refused").await >= 4);
+    assert_eq!(fixture.transfer_count("plain.", "refused").await, 1);
+    assert_eq!(fixture.transfer_count("c.", "whole").await, 1);
+    fixture.server.stop().await;
+}
+
+async fn check_each_algorithm(fixture: &TransferFixture) {
     for (algorithm, name) in [
         ("hmac-sha256", "a."),
         ("hmac-sha384", "b.example."),
@@ -208,8 +225,10 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         assert!(!zone.contains("www."), "{zone}");
         check_stale_signature(fixture.server.dns, algorithm, name, &secret);
     }
+}
 
-    // An unknown key and a missing key are refused.
+/// An unknown key and a missing key are refused.
+fn check_unknown_and_missing_keys(fixture: &TransferFixture) {
     let unknown_key = "hmac-sha256:nobody.:AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
     let answer = fixture.dig(&["www.hearth.internal", "A", "-y", unknown_key]).text;
     assert!(
@@ -217,34 +236,34 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         "{answer}"
     );
     assert!(fixture.dig(&[DOMAIN, "AXFR"]).text.contains("Transfer failed"));
+}
 
-    // A key without the transfer permission cannot transfer, and an operator cannot create a key that has it.
-    let secret = fixture
-        .create_key(&fixture.operator_token, json!({"name": "plain."}))
-        .await;
-    let plain = format!("hmac-sha256:plain.:{secret}");
+/// A key without the transfer permission cannot transfer, and an operator cannot create a key that has it.
+async fn check_transfer_permission(fixture: &TransferFixture, plain_key: &str) {
     assert!(
         fixture
-            .dig(&[DOMAIN, "AXFR", "-y", &plain])
+            .dig(&[DOMAIN, "AXFR", "-y", plain_key])
             .text
             .contains("Transfer failed")
     );
     assert_eq!(
         fixture
-            .dig(&["www.hearth.internal", "A", "-y", &plain])
+            .dig(&["www.hearth.internal", "A", "-y", plain_key])
             .answer
             .len(),
         1
     );
     let transfer_key = Some(json!({"name": "greedy.", "transfer": true}));
     assert_eq!(
-        call("POST", "/v1/keys", &fixture.operator_token, transfer_key)
+        fixture
+            .call("POST", "/v1/keys", &fixture.operator_token, transfer_key)
             .await
             .status,
         403
     );
+}
 
-    // Invalid keys cannot be created.
+async fn check_invalid_keys(fixture: &TransferFixture) {
     for (key, expected_message) in [
         (json!({"name": "a."}), "already"),
         (
@@ -256,14 +275,18 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         (json!({"name": "d..e"}), "invalid key name"),
         (json!({"name": "."}), "needs a name"),
     ] {
-        let Response { status, body: text } = call("POST", "/v1/keys", &fixture.root_token, Some(key)).await;
+        let Response { status, body: text } = fixture
+            .call("POST", "/v1/keys", &fixture.root_token, Some(key))
+            .await;
         assert!(
             status >= 400 && text.contains(expected_message),
             "{status} {text}"
         );
     }
+}
 
-    // Secrets are stored encrypted, and an operator sees only their own keys.
+/// Secrets are stored encrypted, and an operator sees only their own keys.
+async fn check_secret_is_hidden(fixture: &TransferFixture, secret: &str) {
     let stored = fixture
         .cluster
         .store
@@ -271,36 +294,42 @@ async fn transfer_requires_a_valid_signature_from_a_transfer_key() {
         .await
         .unwrap()
         .unwrap();
-    assert!(!String::from_utf8_lossy(&stored.value).contains(&secret));
-    let text = call("GET", "/v1/keys", &fixture.operator_token, None).await.body;
+    assert!(!String::from_utf8_lossy(&stored.value).contains(secret));
+    let text = fixture
+        .call("GET", "/v1/keys", &fixture.operator_token, None)
+        .await
+        .body;
     let keys: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(keys["keys"].as_array().unwrap().len(), 1, "{text}");
-    assert!(!text.contains(&secret));
-    let text = call("GET", "/v1/keys", &fixture.root_token, None).await.body;
+    assert!(!text.contains(secret));
+    let text = fixture
+        .call("GET", "/v1/keys", &fixture.root_token, None)
+        .await
+        .body;
     assert!(text.contains("b.example.") && text.contains("plain."), "{text}");
+}
 
-    // An operator can delete only their own key, which then stops working.
+/// An operator can delete only their own key, which then stops working.
+async fn check_key_deletion(fixture: &TransferFixture, plain_key: &str) {
     assert_eq!(
-        call("DELETE", "/v1/keys/a.", &fixture.operator_token, None)
+        fixture
+            .call("DELETE", "/v1/keys/a.", &fixture.operator_token, None)
             .await
             .status,
         404
     );
     assert_eq!(
-        call("DELETE", "/v1/keys/plain.", &fixture.operator_token, None)
+        fixture
+            .call("DELETE", "/v1/keys/plain.", &fixture.operator_token, None)
             .await
             .status,
         204
     );
-    let answer = fixture.dig(&["www.hearth.internal", "A", "-y", &plain]).text;
+    let answer = fixture.dig(&["www.hearth.internal", "A", "-y", plain_key]).text;
     assert!(
         answer.contains("BADKEY") || answer.contains("NOTAUTH"),
         "{answer}"
     );
-    assert!(fixture.transfer_count("", "refused").await >= 4);
-    assert_eq!(fixture.transfer_count("plain.", "refused").await, 1);
-    assert_eq!(fixture.transfer_count("c.", "whole").await, 1);
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -316,6 +345,12 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
     )
     .await;
     let old_serial = fixture.serial(DOMAIN);
+    check_full_transfers(&fixture);
+    check_incremental_transfers(&fixture, &old_serial).await;
+    fixture.server.stop().await;
+}
+
+fn check_full_transfers(fixture: &TransferFixture) {
     let zone = records(fixture.server.dns, DOMAIN, &[]);
     assert!(
         zone.iter()
@@ -329,7 +364,9 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
             .any(|line| line.starts_with("5.0.77.10.in-addr.arpa. 30 in ptr")),
         "{reverse:?}"
     );
+}
 
+async fn check_incremental_transfers(fixture: &TransferFixture, old_serial: &str) {
     // The IXFR of one added record has that record and four SOAs.
     fixture.cluster.publish("db", &["10.77.0.6"]).await;
     dig_until(
@@ -375,7 +412,6 @@ async fn allowed_network_gets_full_and_incremental_transfers() {
         udp.lines().filter(|line| line.contains("SOA")).count() >= 1,
         "{udp}"
     );
-    fixture.server.stop().await;
 }
 
 /// Returns the records of an incremental transfer, in order.
@@ -400,22 +436,11 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         dig_until(server, &[&name, "A"], |answer| answer.answer.len() == 1).await;
         published
     };
-
-    // Wait for the entries that the server writes at its first start, because they also raise the serial.
-    let deadline = Instant::now() + WAIT_TIMEOUT;
-    for key in ["cookies", "served"] {
-        let key = format!("/flashdns/v1/{key}");
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        wait::until_async(&format!("{key} is written"), remaining, async || {
-            fixture.cluster.store.get(&key).await.unwrap()
-        })
-        .await;
-    }
-
+    wait_for_first_start_entries(&fixture).await;
     let short_lived = publish(&fixture.cluster, fixture.server.dns, "a", "10.77.0.1").await;
-    let first = fixture.serial(DOMAIN);
+    let first_serial = fixture.serial(DOMAIN);
     publish(&fixture.cluster, fixture.server.dns, "b", "10.77.0.2").await;
-    let second = fixture.serial(DOMAIN);
+    let second_serial = fixture.serial(DOMAIN);
     fixture.cluster.store.delete(short_lived.key()).await.unwrap();
     dig_until(
         fixture.server.dns,
@@ -423,8 +448,8 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         |answer| answer.status == "NXDOMAIN",
     )
     .await;
-    let third = fixture.serial(DOMAIN);
-    let transferred = ixfr_records(fixture.server.dns, DOMAIN, &first);
+    let third_serial = fixture.serial(DOMAIN);
+    let transferred = ixfr_records(fixture.server.dns, DOMAIN, &first_serial);
 
     // The current SOA, two one-record changes with two SOAs each, and the current SOA again.
     assert_eq!(transferred.len(), 8, "{transferred:?}");
@@ -439,17 +464,17 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
         let expected = format!(" {serial} ");
         move |answer: &DigOutput| answer.answer.iter().any(|line| line.contains(&expected))
     };
-    dig_until(new_server.dns, &[DOMAIN, "SOA"], has_serial(&third)).await;
-    assert_eq!(ixfr_records(new_server.dns, DOMAIN, &first), transferred);
+    dig_until(new_server.dns, &[DOMAIN, "SOA"], has_serial(&third_serial)).await;
+    assert_eq!(ixfr_records(new_server.dns, DOMAIN, &first_serial), transferred);
     let fixture = fixture
         .restart(async |cluster| drop(publish(cluster, new_server.dns, "c", "10.77.0.3").await))
         .await;
     let serial = new_server.dig(&[DOMAIN, "SOA", "+short"]).text;
-    let last = serial.split(' ').nth(2).unwrap();
-    dig_until(fixture.server.dns, &[DOMAIN, "SOA"], has_serial(last)).await;
+    let last_serial = serial.split(' ').nth(2).unwrap();
+    dig_until(fixture.server.dns, &[DOMAIN, "SOA"], has_serial(last_serial)).await;
     for zone in [DOMAIN, REVERSE] {
         // Each change adds three records to the two enclosing SOAs.
-        for (serial, expected_count) in [(&first, 11), (&second, 8), (&third, 5)] {
+        for (serial, expected_count) in [(&first_serial, 11), (&second_serial, 8), (&third_serial, 5)] {
             let transferred = ixfr_records(new_server.dns, zone, serial);
             assert_eq!(
                 transferred.len(),
@@ -465,6 +490,19 @@ async fn ixfr_covers_changes_made_before_the_server_started() {
     }
     new_server.stop().await;
     fixture.server.stop().await;
+}
+
+/// Waits for the entries that the server writes at its first start, because they also raise the serial.
+async fn wait_for_first_start_entries(fixture: &TransferFixture) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    for key in ["cookies", "served"] {
+        let key = format!("/flashdns/v1/{key}");
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        wait::until_async(&format!("{key} is written"), remaining, async || {
+            fixture.cluster.store.get(&key).await.unwrap()
+        })
+        .await;
+    }
 }
 
 /// Makes one random change, either through the API or by publishing a VM.
@@ -558,7 +596,7 @@ async fn secondaries_follow_random_edits_incrementally() {
         return;
     };
     let mut fixture = TransferFixture::on_cluster(cluster, &addresses, &["127.0.0.0/8"], None).await;
-    let mut kills = 0;
+
     let mut rng = TestRng::new();
     for _ in 0..20 {
         random_edit(&fixture, &mut rng).await;
@@ -583,53 +621,8 @@ async fn secondaries_follow_random_edits_incrementally() {
         servers.push(PeerServer::start(*kind, *address, dir.path(), &primary));
     }
     wait_until_in_sync(&fixture, &servers);
-
-    // Edit at random while Chainfire's leader is killed repeatedly.
-    let edits = test_env::size(60_usize, 1000);
-    let mut permanent_records = Vec::new();
-    for round in 0..edits {
-        if round % EDITS_PER_LEADER_KILL == EDITS_PER_LEADER_KILL / 2 {
-            fixture
-                .cluster
-                .chainfire
-                .restart_leader(&fixture.cluster.store)
-                .await;
-            kills += 1;
-        }
-        random_edit(&fixture, &mut rng).await;
-        if round % 5 == 0 {
-            permanent_records.push(add_permanent_record(&fixture, round).await);
-        }
-        if round % 20 == 19 {
-            tokio::time::sleep(Duration::from_millis(300)).await;
-            wait_until_in_sync(&fixture, &servers);
-        }
-    }
-    wait_until_in_sync(&fixture, &servers);
-    let zone = records(fixture.server.dns, DOMAIN, &[]);
-    assert!(
-        permanent_records.iter().all(|line| zone.contains(line)),
-        "an acknowledged record is missing: {zone:#?}"
-    );
-
-    // Most transfers must have been incremental.
-    println!("{edits} edits, {kills} Chainfire leaders killed");
-    for server in &servers {
-        let (incremental, full) = transfer_counts(&fixture, server).await;
-        for line in server
-            .log()
-            .lines()
-            .filter(|line| line.contains("fallback") || line.contains("error"))
-        {
-            println!("{} {line}", server.kind.name());
-        }
-        assert!(
-            incremental >= 2 && full <= incremental / 2 + 4,
-            "{:?} {incremental} incremental, {full} full:\n{}",
-            server.kind,
-            server.log()
-        );
-    }
+    edit_while_killing_leaders(&mut fixture, &servers, &mut rng).await;
+    check_most_transfers_were_incremental(&fixture, &servers).await;
 
     // After a restart of the primary, the secondaries still get incremental transfers only.
     let fixture = fixture
@@ -655,6 +648,62 @@ async fn secondaries_follow_random_edits_incrementally() {
     }
     drop(servers);
     fixture.server.stop().await;
+}
+
+/// Edits at random while Chainfire's leader is killed repeatedly.
+async fn edit_while_killing_leaders(
+    fixture: &mut TransferFixture,
+    servers: &[PeerServer],
+    rng: &mut TestRng,
+) {
+    let mut kills = 0;
+    let edits = test_env::size(60_usize, 1000);
+    let mut permanent_records = Vec::new();
+    for round in 0..edits {
+        if round % EDITS_PER_LEADER_KILL == EDITS_PER_LEADER_KILL / 2 {
+            fixture
+                .cluster
+                .chainfire
+                .restart_leader(&fixture.cluster.store)
+                .await;
+            kills += 1;
+        }
+        random_edit(fixture, rng).await;
+        if round % 5 == 0 {
+            permanent_records.push(add_permanent_record(fixture, round).await);
+        }
+        if round % 20 == 19 {
+            tokio::time::sleep(Duration::from_millis(300)).await;
+            wait_until_in_sync(fixture, servers);
+        }
+    }
+    wait_until_in_sync(fixture, servers);
+    let zone = records(fixture.server.dns, DOMAIN, &[]);
+    assert!(
+        permanent_records.iter().all(|line| zone.contains(line)),
+        "an acknowledged record is missing: {zone:#?}"
+    );
+
+    println!("{edits} edits, {kills} Chainfire leaders killed");
+}
+
+async fn check_most_transfers_were_incremental(fixture: &TransferFixture, servers: &[PeerServer]) {
+    for server in servers {
+        let (incremental, full) = transfer_counts(fixture, server).await;
+        for line in server
+            .log()
+            .lines()
+            .filter(|line| line.contains("fallback") || line.contains("error"))
+        {
+            println!("{} {line}", server.kind.name());
+        }
+        assert!(
+            incremental >= 2 && full <= incremental / 2 + 4,
+            "{:?} {incremental} incremental, {full} full:\n{}",
+            server.kind,
+            server.log()
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,6 +13,13 @@ use crate::common::{Response, RunningServer, TestCluster, dig_until, installed, 
 use iam_client::{Node, Role, testing::TestWorld};
 use serde_json::{Value, json};
 
+/// The script line that sends an update to the zone of the project `p`.
+const ZONE_LINE: &str = "zone p.hearth.internal";
+
+fn fqdn(name: &str) -> String {
+    format!("{name}.p.hearth.internal.")
+}
+
 struct UpdateFixture {
     cluster: TestCluster,
     server: RunningServer,
@@ -77,6 +84,20 @@ impl UpdateFixture {
         nsupdate(self.server.dns, key, transport, lines)
     }
 
+    #[track_caller]
+    fn assert_accepted(&self, key: &str, script: &str) {
+        assert_eq!(self.update(Some(key), Transport::Udp, script), "", "{script}");
+    }
+
+    #[track_caller]
+    fn assert_rejected(&self, key: &str, script: &str, rcode: &str) {
+        let output = self.update(Some(key), Transport::Udp, script);
+        assert!(
+            output.contains(rcode),
+            "{script}\nexpected `{rcode}`, got `{output}`"
+        );
+    }
+
     fn answers(&self, args: &[&str]) -> Vec<String> {
         self.server.dig(args).answer
     }
@@ -90,7 +111,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     let operator_key = fixture.create_key(&fixture.operator_token, "operator.").await;
     let root_key = fixture.create_key(&fixture.root_token, "root.").await;
     let viewer_key = fixture.create_key(&fixture.viewer_token, "viewer.").await;
-    let fqdn = |name: &str| format!("{name}.p.hearth.internal.");
+
     fixture.cluster.publish("vm", &["10.77.0.9"]).await;
     dig_until(
         fixture.server.dns,
@@ -99,169 +120,104 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     )
     .await;
 
-    // The cases run in order. Each has a key, a transport, a script, and the expected error (empty for
-    // success).
-    let zone = "zone p.hearth.internal";
-    let add = format!("{zone}\nupdate add {} 60 A 192.0.2.1", fqdn("www"));
-    let conflicting_cname = format!("{zone}\nupdate add {} 60 CNAME x.", fqdn("www"));
-    for (key, transport, script, expected) in [
-        (Some(&operator_key), Transport::Udp, add.clone(), ""),
-        (
-            Some(&operator_key),
-            Transport::Tcp,
-            format!("{zone}\nupdate add {} 60 A 192.0.2.2", fqdn("www")),
-            "",
-        ),
-        // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!("update add {} 60 TXT \"a b\"", fqdn("txt")),
-            "",
-        ),
-        // A CNAME beside other records is ignored without an error (RFC 2136, 3.4.2.2).
-        (Some(&operator_key), Transport::Udp, conflicting_cname, ""),
-        // An update needs a key whose owner may change the name. The operator has a role only in `p`.
-        (None, Transport::Udp, add.clone(), "REFUSED"),
-        (Some(&viewer_key), Transport::Udp, add.clone(), "REFUSED"),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            "update add x.q.hearth.internal. 60 A 192.0.2.1".to_owned(),
+    let add = format!("{ZONE_LINE}\nupdate add {} 60 A 192.0.2.1", fqdn("www"));
+    fixture.assert_accepted(&operator_key, &add);
+    let add_second = format!("{ZONE_LINE}\nupdate add {} 60 A 192.0.2.2", fqdn("www"));
+    assert_eq!(
+        fixture.update(Some(&operator_key), Transport::Tcp, &add_second),
+        ""
+    );
+    // Without a `zone` line, nsupdate looks up the SOA, and sends the update to the cluster's domain.
+    fixture.assert_accepted(
+        &operator_key,
+        &format!("update add {} 60 TXT \"a b\"", fqdn("txt")),
+    );
+    // A CNAME beside other records is ignored without an error (RFC 2136, 3.4.2.2).
+    let conflicting_cname = format!("{ZONE_LINE}\nupdate add {} 60 CNAME x.", fqdn("www"));
+    fixture.assert_accepted(&operator_key, &conflicting_cname);
+
+    // An update needs a key whose owner may change the name.
+    let unsigned_output = fixture.update(None, Transport::Udp, &add);
+    assert!(unsigned_output.contains("REFUSED"), "{unsigned_output}");
+    fixture.assert_rejected(&viewer_key, &add, "REFUSED");
+    check_names_outside_the_project(&fixture, &operator_key, &root_key);
+    check_prerequisites(&fixture, &operator_key, &root_key);
+    check_only_accepted_updates_are_served(&fixture);
+    check_deletions(&fixture, &operator_key);
+    check_large_updates(&fixture, &operator_key);
+    check_deleted_key_is_refused(&fixture, &operator_key, &add).await;
+    let refused = fixture
+        .server
+        .metric(&fixture.cluster.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
+        .await;
+    assert!(refused >= 6, "{refused}");
+    fixture.server.stop().await;
+}
+
+fn check_names_outside_the_project(fixture: &UpdateFixture, operator_key: &str, root_key: &str) {
+    // The operator has a role only in `p`.
+    let add_to_other_project = "update add x.q.hearth.internal. 60 A 192.0.2.1";
+    let add_to_domain = "update add x.hearth.internal. 60 A 192.0.2.1";
+    fixture.assert_rejected(operator_key, add_to_other_project, "REFUSED");
+    fixture.assert_rejected(operator_key, add_to_domain, "REFUSED");
+    fixture.assert_accepted(root_key, add_to_domain);
+    fixture.assert_accepted(
+        root_key,
+        "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.",
+    );
+
+    // Neither this apex nor a wildcard can have a DNAME.
+    for name in ["hearth.internal.", "*.hearth.internal."] {
+        fixture.assert_rejected(
+            root_key,
+            &format!("update add {name} 60 DNAME x.example."),
             "REFUSED",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
-            "REFUSED",
-        ),
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "update add x.hearth.internal. 60 A 192.0.2.1".to_owned(),
-            "",
-        ),
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "update add 8.0.77.10.in-addr.arpa. 60 PTR x.hearth.internal.".to_owned(),
-            "",
-        ),
-        // Neither this apex nor a wildcard can have a DNAME.
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "update add hearth.internal. 60 DNAME x.example.".to_owned(),
-            "REFUSED",
-        ),
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "update add *.hearth.internal. 60 DNAME x.example.".to_owned(),
-            "REFUSED",
-        ),
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "zone example.\nupdate add a.example. 60 A 192.0.2.1".to_owned(),
-            "NOTAUTH",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!("{zone}\nupdate add x.hearth.internal. 60 A 192.0.2.1"),
-            "NOTZONE",
-        ),
-        // Each kind of prerequisite fails once, and then they all pass.
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq nxdomain {}\nupdate add {} 60 A 192.0.2.3",
-                fqdn("www"),
-                fqdn("www")
-            ),
-            "YXDOMAIN",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq yxdomain {}\nupdate add {} 60 A 192.0.2.3",
-                fqdn("none"),
-                fqdn("www")
-            ),
-            "NXDOMAIN",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq nxrrset {} A\nupdate add {} 60 A 192.0.2.3",
-                fqdn("www"),
-                fqdn("www")
-            ),
-            "YXRRSET",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq yxrrset {} MX\nupdate add {} 60 A 192.0.2.3",
-                fqdn("www"),
-                fqdn("www")
-            ),
-            "NXRRSET",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq yxrrset {} A 192.0.2.1\nupdate add {} 60 A 192.0.2.3",
-                fqdn("www"),
-                fqdn("www")
-            ),
-            "NXRRSET",
-        ),
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "{zone}\nprereq yxrrset {www} A 192.0.2.2\nprereq yxrrset {www} A 192.0.2.1\nprereq yxdomain {www}\n\
-                 prereq nxdomain {new}\nprereq nxrrset {www} MX\nprereq yxrrset {www} A\nupdate add {new} 60 A 192.0.2.9",
-                www = fqdn("www"),
-                new = fqdn("new")
-            ),
-            "",
-        ),
-        // A prerequisite cannot probe another project's names.
-        (
-            Some(&operator_key),
-            Transport::Udp,
-            format!(
-                "prereq yxdomain vm.default.hearth.internal.\nupdate add {} 60 A 192.0.2.3",
-                fqdn("www")
-            ),
-            "REFUSED",
-        ),
-        // A running VM's name counts as in use, although it has no stored records.
-        (
-            Some(&root_key),
-            Transport::Udp,
-            "prereq nxdomain vm.default.hearth.internal.\nupdate add y.hearth.internal. 60 A 192.0.2.3"
-                .to_owned(),
-            "YXDOMAIN",
-        ),
-    ] {
-        let output = fixture.update(key.map(String::as_str), transport, &script);
-        let is_expected = if expected.is_empty() {
-            output.is_empty()
-        } else {
-            output.contains(expected)
-        };
-        assert!(is_expected, "{script}\nexpected `{expected}`, got `{output}`");
+        );
     }
+
+    let add_to_unknown_zone = "zone example.\nupdate add a.example. 60 A 192.0.2.1";
+    fixture.assert_rejected(root_key, add_to_unknown_zone, "NOTAUTH");
+    fixture.assert_rejected(operator_key, &format!("{ZONE_LINE}\n{add_to_domain}"), "NOTZONE");
+}
+
+fn check_prerequisites(fixture: &UpdateFixture, operator_key: &str, root_key: &str) {
+    let www = fqdn("www");
+    let add_third = format!("update add {www} 60 A 192.0.2.3");
+    for (unmet_prerequisite, rcode) in [
+        (format!("nxdomain {www}"), "YXDOMAIN"),
+        (format!("yxdomain {}", fqdn("none")), "NXDOMAIN"),
+        (format!("nxrrset {www} A"), "YXRRSET"),
+        (format!("yxrrset {www} MX"), "NXRRSET"),
+        // The whole RRset must match, and `www` has a second address.
+        (format!("yxrrset {www} A 192.0.2.1"), "NXRRSET"),
+    ] {
+        let script = format!("{ZONE_LINE}\nprereq {unmet_prerequisite}\n{add_third}");
+        fixture.assert_rejected(operator_key, &script, rcode);
+    }
+
+    let new = fqdn("new");
+    let all_met = format!(
+        "{ZONE_LINE}\n\
+         prereq yxrrset {www} A 192.0.2.2\n\
+         prereq yxrrset {www} A 192.0.2.1\n\
+         prereq yxdomain {www}\n\
+         prereq nxdomain {new}\n\
+         prereq nxrrset {www} MX\n\
+         prereq yxrrset {www} A\n\
+         update add {new} 60 A 192.0.2.9"
+    );
+    fixture.assert_accepted(operator_key, &all_met);
+
+    // A prerequisite cannot probe another project's names.
+    let script = format!("prereq yxdomain vm.default.hearth.internal.\n{add_third}");
+    fixture.assert_rejected(operator_key, &script, "REFUSED");
+
+    // A running VM's name counts as in use, although it has no stored records.
+    let script = "prereq nxdomain vm.default.hearth.internal.\nupdate add y.hearth.internal. 60 A 192.0.2.3";
+    fixture.assert_rejected(root_key, script, "YXDOMAIN");
+}
+
+fn check_only_accepted_updates_are_served(fixture: &UpdateFixture) {
     assert_eq!(
         fixture.answers(&["www.p.hearth.internal", "A"]),
         [
@@ -272,23 +228,21 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
     assert_eq!(fixture.answers(&["new.p.hearth.internal", "A"]).len(), 1);
     assert_eq!(fixture.answers(&["8.0.77.10.in-addr.arpa", "PTR"]).len(), 1);
     assert_eq!(fixture.answers(&["y.hearth.internal", "A"]).len(), 0);
+}
 
-    // Deletions, and a replacement in one message.
+/// Deletions, and a replacement in one message.
+fn check_deletions(fixture: &UpdateFixture, operator_key: &str) {
     let www = fqdn("www");
     for script in [
-        format!("{zone}\nupdate delete {www} A 192.0.2.1"),
-        format!("{zone}\nupdate delete {} TXT", fqdn("txt")),
-        format!("{zone}\nupdate delete {}", fqdn("new")),
-        format!("{zone}\nupdate delete {} A", fqdn("never")),
+        format!("{ZONE_LINE}\nupdate delete {www} A 192.0.2.1"),
+        format!("{ZONE_LINE}\nupdate delete {} TXT", fqdn("txt")),
+        format!("{ZONE_LINE}\nupdate delete {}", fqdn("new")),
+        format!("{ZONE_LINE}\nupdate delete {} A", fqdn("never")),
         format!(
-            "{zone}\nupdate delete {www} A\nupdate add {www} 7 A 192.0.2.77\nupdate add {www} 7 AAAA ::1"
+            "{ZONE_LINE}\nupdate delete {www} A\nupdate add {www} 7 A 192.0.2.77\nupdate add {www} 7 AAAA ::1"
         ),
     ] {
-        assert_eq!(
-            fixture.update(Some(&operator_key), Transport::Udp, &script),
-            "",
-            "{script}"
-        );
+        fixture.assert_accepted(operator_key, &script);
     }
     assert_eq!(
         fixture.answers(&["www.p.hearth.internal", "A"]),
@@ -301,23 +255,34 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
             "{name}"
         );
     }
+}
 
-    // One update may change more than a hundred names.
+/// One update may change more than a hundred names.
+fn check_large_updates(fixture: &UpdateFixture, operator_key: &str) {
     let many_adds: String = (0..120)
         .map(|n| format!("\nupdate add n{n}.{} 60 A 192.0.2.1", fqdn("m")))
         .collect();
     assert_eq!(
-        fixture.update(Some(&operator_key), Transport::Tcp, &format!("{zone}{many_adds}")),
+        fixture.update(
+            Some(operator_key),
+            Transport::Tcp,
+            &format!("{ZONE_LINE}{many_adds}")
+        ),
         ""
     );
     assert_eq!(fixture.answers(&["n119.m.p.hearth.internal", "A"]).len(), 1);
-    let larger_script = format!("{zone}{many_adds}\nupdate add last.{} 60 A 192.0.2.1", fqdn("m"));
+    let larger_script = format!(
+        "{ZONE_LINE}{many_adds}\nupdate add last.{} 60 A 192.0.2.1",
+        fqdn("m")
+    );
     assert_eq!(
-        fixture.update(Some(&operator_key), Transport::Tcp, &larger_script),
+        fixture.update(Some(operator_key), Transport::Tcp, &larger_script),
         ""
     );
+}
 
-    // A deleted key can no longer make changes.
+/// A deleted key can no longer make changes.
+async fn check_deleted_key_is_refused(fixture: &UpdateFixture, operator_key: &str, add: &str) {
     let deletion = fixture
         .server
         .call(
@@ -329,17 +294,7 @@ async fn nsupdate_is_limited_to_the_principals_permissions() {
         )
         .await;
     assert_eq!(deletion.status, 204);
-    assert!(
-        !fixture
-            .update(Some(&operator_key), Transport::Udp, &add)
-            .is_empty()
-    );
-    let refused = fixture
-        .server
-        .metric(&fixture.cluster.pki, "flashdns_updates_total{rcode=\"REFUSED\"}")
-        .await;
-    assert!(refused >= 6, "{refused}");
-    fixture.server.stop().await;
+    assert!(!fixture.update(Some(operator_key), Transport::Udp, add).is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -472,8 +427,13 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
     );
     assert_eq!(records("TXT").len(), 2);
     assert_eq!(records("KX").len(), 1);
+    check_rest_api_ignores_case(&fixture, name).await;
+    assert_eq!(records("MX"), [""; 0]);
+    fixture.server.stop().await;
+}
 
-    // The REST API finds a record regardless of the letter case that an update used.
+/// The REST API finds a record regardless of the letter case that an update used.
+async fn check_rest_api_ignores_case(fixture: &UpdateFixture, name: &str) {
     let path = "/v1/zones/p.hearth.internal/records";
     let call = async |method: &str, path: &str, body: Option<Value>| {
         fixture
@@ -508,6 +468,4 @@ async fn names_in_record_data_compare_without_case_and_numbers_exactly() {
         .await,
         204
     );
-    assert_eq!(records("MX"), [""; 0]);
-    fixture.server.stop().await;
 }

@@ -5,15 +5,68 @@ use plasmavmc_client::agent::{Assignment, Power, VmState};
 use crate::journal::{Entry, Journal, Progress};
 use crate::vm_tests::{AgentFixture, id, vm_assignment};
 
-/// Returns an assignment that changes the pause state or the reset count, without a new power request.
-fn pause_reset_assignment(generation: u64, paused: bool, resets: u64) -> Assignment {
+/// Returns an assignment for an unpaused guest. A later generation is not a new power request.
+fn unpaused_in(generation: u64) -> Assignment {
     Assignment {
         generation,
         power_generation: 1,
-        paused,
-        resets,
         ..vm_assignment(Power::On)
     }
+}
+
+fn paused_in(generation: u64) -> Assignment {
+    Assignment {
+        paused: true,
+        ..unpaused_in(generation)
+    }
+}
+
+fn with_resets(resets: u64, assignment: Assignment) -> Assignment {
+    Assignment { resets, ..assignment }
+}
+
+/// How far a reset had come when the agent crashed.
+struct CrashPoint {
+    journaled: Progress,
+    guest_was_paused: bool,
+    guest_was_reset: bool,
+}
+
+/// Returns the crash points of resets 1 to 4, each one step later than the one before.
+fn crash_points() -> [CrashPoint; 4] {
+    let pending = |number| Progress {
+        resets: number - 1,
+        pending_reset: Some((number, 1)),
+        paused_by_agent: true,
+        ..Progress::default()
+    };
+    let done = |number| Progress {
+        resets: number,
+        paused_by_agent: true,
+        ..Progress::default()
+    };
+    [
+        CrashPoint {
+            journaled: pending(1),
+            guest_was_paused: false,
+            guest_was_reset: false,
+        },
+        CrashPoint {
+            journaled: pending(2),
+            guest_was_paused: true,
+            guest_was_reset: false,
+        },
+        CrashPoint {
+            journaled: pending(3),
+            guest_was_paused: true,
+            guest_was_reset: true,
+        },
+        CrashPoint {
+            journaled: done(4),
+            guest_was_paused: true,
+            guest_was_reset: true,
+        },
+    ]
 }
 
 #[tokio::test]
@@ -21,7 +74,7 @@ async fn pause_survives_agent_restarts_until_resumed() {
     let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    fixture.assign(pause_reset_assignment(1, true, 0)).unwrap();
+    fixture.assign(paused_in(1)).unwrap();
     let paused = fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
     fixture.restart().await;
     let still_paused = fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
@@ -30,14 +83,14 @@ async fn pause_survives_agent_restarts_until_resumed() {
     // The guest is resumed by an agent process other than the one that paused it.
     fixture.stop_agent().await;
     fixture.restart().await;
-    fixture.assign(pause_reset_assignment(2, false, 0)).unwrap();
+    fixture.assign(unpaused_in(2)).unwrap();
     let resumed = fixture
         .wait_for_state_with(VmState::Running, |o| !o.paused && o.observed_generation == 2)
         .await;
     assert_eq!(resumed.pid, paused.pid);
     assert_eq!(fixture.host.starts(), 1);
     // A graceful stop resumes a paused guest, which could not react to the power button otherwise.
-    fixture.assign(pause_reset_assignment(3, true, 0)).unwrap();
+    fixture.assign(paused_in(3)).unwrap();
     fixture.wait_for_state_with(VmState::Running, |o| o.paused).await;
     let stop = Assignment {
         generation: 4,
@@ -54,7 +107,7 @@ async fn externally_paused_guest_is_not_resumed() {
     let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
+    fixture.assign(unpaused_in(1)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     fixture.host.pause_externally(&id());
     let frozen = fixture
@@ -71,45 +124,26 @@ async fn externally_paused_guest_is_not_resumed() {
 
 #[tokio::test]
 async fn reset_happens_exactly_once_despite_agent_crash() {
-    let reset_pending = |number| Progress {
-        resets: number - 1,
-        pending_reset: Some((number, 1)),
-        paused_by_agent: true,
-        ..Progress::default()
-    };
-    let reset_done = |number| Progress {
-        resets: number,
-        paused_by_agent: true,
-        ..Progress::default()
-    };
     let Some(mut fixture) = AgentFixture::new().await else {
         return;
     };
-    fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
+    fixture.assign(unpaused_in(1)).unwrap();
     let first = fixture.wait_for_state(VmState::Running).await;
 
-    // Each crash point: the journaled progress, whether the guest was paused, and whether it had already been
-    // reset.
-    let crash_points = [
-        (reset_pending(1), false, false),
-        (reset_pending(2), true, false),
-        (reset_pending(3), true, true),
-        (reset_done(4), true, true),
-    ];
-    for (number, (progress, frozen, reset)) in (1..).zip(crash_points) {
+    for (number, crash) in (1..).zip(crash_points()) {
         fixture.stop_agent().await;
         let entry = Entry {
             highest_epoch: 5,
-            assignment: Some(pause_reset_assignment(1 + number, false, number)),
-            progress,
+            assignment: Some(with_resets(number, unpaused_in(1 + number))),
+            progress: crash.journaled,
             ..Entry::default()
         };
         let (journal, _) = Journal::open(&fixture.dir.path().join("journal")).unwrap();
         journal.put(&id(), &entry).unwrap();
-        if frozen {
+        if crash.guest_was_paused {
             fixture.host.pause_externally(&id());
         }
-        if reset {
+        if crash.guest_was_reset {
             fixture.host.reset_while_paused(&id());
         }
         fixture.restart().await;
@@ -125,7 +159,7 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
         );
         // Repeating the assignment does not reset the guest again.
         fixture
-            .assign(pause_reset_assignment(1 + number, false, number))
+            .assign(with_resets(number, unpaused_in(1 + number)))
             .unwrap();
         fixture.restart().await;
         fixture
@@ -137,9 +171,14 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
             "repeated assignment {number}"
         );
     }
+    check_reset_of_a_paused_guest(&fixture).await;
+    assert_eq!(fixture.host.starts(), 1);
+    fixture.stop_agent().await;
+}
 
-    // A paused guest is reset and stays paused.
-    fixture.assign(pause_reset_assignment(9, true, 5)).unwrap();
+/// A paused guest is reset and stays paused.
+async fn check_reset_of_a_paused_guest(fixture: &AgentFixture) {
+    fixture.assign(with_resets(5, paused_in(9))).unwrap();
     fixture
         .wait_for_state_with(VmState::Running, |o| o.paused && o.resets == 5)
         .await;
@@ -148,11 +187,9 @@ async fn reset_happens_exactly_once_despite_agent_crash() {
         4,
         "the guest counts the reset only once it resumes"
     );
-    fixture.assign(pause_reset_assignment(10, false, 5)).unwrap();
+    fixture.assign(with_resets(5, unpaused_in(10))).unwrap();
     fixture.wait_for_state_with(VmState::Running, |o| !o.paused).await;
     assert_eq!(fixture.host.resets(&id()), 5);
-    assert_eq!(fixture.host.starts(), 1);
-    fixture.stop_agent().await;
 }
 
 #[tokio::test]
@@ -161,13 +198,13 @@ async fn pid_shows_whether_a_process_replacing_reset_completed() {
         return;
     };
     fixture.host.replace_on_reset(true);
-    fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
+    fixture.assign(unpaused_in(1)).unwrap();
     let mut pid = fixture.wait_for_state(VmState::Running).await.pid;
     for (number, done) in [(1, false), (2, true)] {
         fixture.stop_agent().await;
         let entry = Entry {
             highest_epoch: 5,
-            assignment: Some(pause_reset_assignment(1 + number, false, number)),
+            assignment: Some(with_resets(number, unpaused_in(1 + number))),
             progress: Progress {
                 resets: number - 1,
                 pending_reset: Some((number, pid)),
@@ -196,11 +233,11 @@ async fn pause_and_reset_do_not_start_a_guest_that_powered_itself_off() {
     let Some(fixture) = AgentFixture::new().await else {
         return;
     };
-    fixture.assign(pause_reset_assignment(1, false, 0)).unwrap();
+    fixture.assign(unpaused_in(1)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     fixture.host.power_off(&id());
     fixture.wait_for_state(VmState::Stopped).await;
-    fixture.assign(pause_reset_assignment(2, true, 1)).unwrap();
+    fixture.assign(with_resets(1, paused_in(2))).unwrap();
     let stopped = fixture
         .wait_for_state_with(VmState::Stopped, |o| o.observed_generation == 2)
         .await;
@@ -209,7 +246,7 @@ async fn pause_and_reset_do_not_start_a_guest_that_powered_itself_off() {
     assert_eq!(fixture.host.starts(), 1);
     let start = Assignment {
         power_generation: 3,
-        ..pause_reset_assignment(3, false, 1)
+        ..with_resets(1, unpaused_in(3))
     };
     fixture.assign(start).unwrap();
     fixture

@@ -27,6 +27,9 @@ use crate::vm_table::AssignError;
 
 const IMAGE: &[u8] = b"an image";
 const TIMEOUT: Duration = Duration::from_secs(20);
+/// The epoch of [`vm_assignment`].
+const EPOCH: u64 = 5;
+const STALE_EPOCH: u64 = EPOCH - 1;
 
 #[derive(Debug)]
 struct StaticImageSource;
@@ -213,7 +216,7 @@ pub(crate) fn vm_assignment(power: Power) -> Assignment {
     };
     Assignment {
         vm_id: "vm-1".to_owned(),
-        epoch: 5,
+        epoch: EPOCH,
         generation: 1,
         power: power.into(),
         delete: false,
@@ -231,7 +234,7 @@ async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     let stale = Assignment {
-        epoch: 4,
+        epoch: STALE_EPOCH,
         delete: true,
         ..vm_assignment(Power::Off)
     };
@@ -241,8 +244,8 @@ async fn lower_epochs_are_rejected_even_after_restart_and_deletion() {
             matches!(
                 error,
                 AssignError::Epoch {
-                    offered: 4,
-                    highest: 5
+                    offered: STALE_EPOCH,
+                    highest: EPOCH
                 }
             ),
             "{error}"
@@ -296,15 +299,15 @@ async fn a_higher_epoch_stops_the_old_guest_before_starting_a_new_one() {
     let old = fixture.wait_for_state(VmState::Running).await;
     fixture
         .assign(Assignment {
-            epoch: 6,
+            epoch: EPOCH + 1,
             ..vm_assignment(Power::On)
         })
         .unwrap();
     let new = fixture
-        .wait_for_state_with(VmState::Running, |o| o.epoch == 6 && o.pid != old.pid)
+        .wait_for_state_with(VmState::Running, |o| o.epoch == EPOCH + 1 && o.pid != old.pid)
         .await;
     assert_eq!(fixture.host.starts(), 2);
-    assert_eq!(fixture.host.running(&id()).unwrap().epoch, 6);
+    assert_eq!(fixture.host.running(&id()).unwrap().epoch, EPOCH + 1);
     assert!(new.pid != 0);
     fixture.stop_agent().await;
 }
@@ -457,18 +460,23 @@ async fn a_redelivered_action_takes_effect_once() {
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
     for _ in 0..3 {
-        fixture.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
+        fixture.node.vms.reset_once("a1", "vm-1", EPOCH).await.unwrap();
     }
     fixture.restart().await;
-    fixture.node.vms.reset_once("a1", "vm-1", 5).await.unwrap();
+    fixture.node.vms.reset_once("a1", "vm-1", EPOCH).await.unwrap();
     assert_eq!(fixture.host.resets(&id()), 1);
     fixture.wait_for_state(VmState::Running).await;
     assert!(
-        fixture.node.vms.reset_once("a2", "vm-1", 4).await.is_err(),
+        fixture
+            .node
+            .vms
+            .reset_once("a2", "vm-1", STALE_EPOCH)
+            .await
+            .is_err(),
         "a reset in a stale epoch must fail"
     );
     assert!(
-        fixture.node.vms.reset_once("a3", "vm-2", 5).await.is_err(),
+        fixture.node.vms.reset_once("a3", "vm-2", EPOCH).await.is_err(),
         "a reset of an unknown VM must fail"
     );
     assert_eq!(fixture.host.resets(&id()), 1);

@@ -13,18 +13,18 @@ use crate::volume_reconciler::VolumeReconciler;
 
 const MIB: u64 = 1 << 20;
 
-fn volume(epoch: u64, mib: u64) -> Volume {
+fn volume_in_epoch(epoch: u64, size_bytes: u64) -> Volume {
     Volume {
         volume_id: "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d".to_owned(),
         epoch,
         class: "local".to_owned(),
-        size_bytes: mib * MIB,
+        size_bytes,
         ..Default::default()
     }
 }
 
 fn disk() -> DiskId {
-    DiskId::try_from(volume(1, 1).volume_id).unwrap()
+    DiskId::try_from(volume_in_epoch(1, MIB).volume_id).unwrap()
 }
 
 fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) -> Assignment {
@@ -38,6 +38,12 @@ fn assignment_with_volumes(generation: u64, power: Power, volumes: Vec<Volume>) 
         }),
         ..base
     }
+}
+
+/// Assigns the VM, powered on, with exactly these volumes.
+fn assign_running(fixture: &AgentFixture, generation: u64, volumes: Vec<Volume>) {
+    let assignment = assignment_with_volumes(generation, Power::On, volumes);
+    fixture.assign(assignment).unwrap();
 }
 
 /// Waits until the VM is reported as running at `generation`, with a volume list that satisfies `predicate`.
@@ -72,36 +78,33 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
     let Some(mut fixture) = start_fixture().await else {
         return;
     };
-    fixture
-        .assign(assignment_with_volumes(1, Power::On, Vec::new()))
-        .unwrap();
+    assign_running(&fixture, 1, Vec::new());
     wait_for_report(&fixture, 1, |report| report.volumes.is_empty()).await;
-    fixture
-        .assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)]))
-        .unwrap();
+    assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
     let report = wait_for_report(&fixture, 2, |report| {
         report.volumes.iter().any(|v| v.plugged && v.size_bytes == MIB)
     })
     .await;
     assert_eq!(report.volumes.len(), 1);
     assert_eq!(report.volumes[0].epoch, 2);
-    fixture
-        .assign(assignment_with_volumes(3, Power::On, vec![volume(2, 3)]))
-        .unwrap();
+    assign_running(&fixture, 3, vec![volume_in_epoch(2, 3 * MIB)]);
     wait_for_report(&fixture, 3, |report| {
         report.volumes.iter().any(|v| v.size_bytes == 3 * MIB)
     })
     .await;
+    check_detach_after_restart(&mut fixture).await;
+    check_attach_while_stopped(&fixture).await;
+    fixture.stop_agent().await;
+}
 
-    // A restarted agent finds the volume still plugged in. It also reports a guest that refuses to release
-    // the volume.
+/// A restarted agent finds the volume still plugged in. It also reports a guest that refuses to release
+/// the volume.
+async fn check_detach_after_restart(fixture: &mut AgentFixture) {
     fixture.restart().await;
-    wait_for_report(&fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    wait_for_report(fixture, 3, |report| report.volumes.iter().any(|v| v.plugged)).await;
     fixture.host.set_ignore_unplug(true);
-    fixture
-        .assign(assignment_with_volumes(4, Power::On, Vec::new()))
-        .unwrap();
-    let report = wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.kept)).await;
+    assign_running(fixture, 4, Vec::new());
+    let report = wait_for_report(fixture, 4, |report| report.volumes.iter().any(|v| v.kept)).await;
     assert!(
         report.volumes[0].trouble.contains("did not release the volume"),
         "{report:?}"
@@ -110,24 +113,26 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         report.volumes[0].epoch, 2,
         "the epoch comes from the volume's owner record"
     );
-    fixture
-        .assign(assignment_with_volumes(5, Power::On, vec![volume(2, 3)]))
-        .unwrap();
-    wait_for_report(&fixture, 5, |report| {
+    assign_running(fixture, 5, vec![volume_in_epoch(2, 3 * MIB)]);
+    wait_for_report(fixture, 5, |report| {
         report.volumes.iter().all(|v| v.plugged && !v.kept)
     })
     .await;
     fixture.host.set_ignore_unplug(false);
-    fixture
-        .assign(assignment_with_volumes(6, Power::On, Vec::new()))
-        .unwrap();
-    wait_for_report(&fixture, 6, |report| report.volumes.is_empty()).await;
+    assign_running(fixture, 6, Vec::new());
+    wait_for_report(fixture, 6, |report| report.volumes.is_empty()).await;
     assert_eq!(fixture.host.disks(&id()), []);
     assert_eq!(fixture.host.starts(), 1);
+}
 
-    // A volume that is attached to a stopped VM is plugged in at the next start.
+/// A volume that is attached to a stopped VM is plugged in at the next start.
+async fn check_attach_while_stopped(fixture: &AgentFixture) {
     fixture
-        .assign(assignment_with_volumes(7, Power::OffForced, vec![volume(4, 3)]))
+        .assign(assignment_with_volumes(
+            7,
+            Power::OffForced,
+            vec![volume_in_epoch(4, 3 * MIB)],
+        ))
         .unwrap();
     fixture
         .wait_for_state_with(VmState::Stopped, |report| {
@@ -138,12 +143,11 @@ async fn a_volume_is_attached_grown_and_detached_while_the_guest_runs() {
         .await;
     let power_on = Assignment {
         power_generation: 8,
-        ..assignment_with_volumes(8, Power::On, vec![volume(4, 3)])
+        ..assignment_with_volumes(8, Power::On, vec![volume_in_epoch(4, 3 * MIB)])
     };
     fixture.assign(power_on).unwrap();
-    wait_for_report(&fixture, 8, |report| report.volumes.iter().any(|v| v.plugged)).await;
+    wait_for_report(fixture, 8, |report| report.volumes.iter().any(|v| v.plugged)).await;
     assert_eq!(fixture.host.disks(&id()), [disk()]);
-    fixture.stop_agent().await;
 }
 
 #[tokio::test]
@@ -155,7 +159,7 @@ async fn a_paused_guest_is_not_asked_to_release_a_volume() {
         paused: true,
         ..assignment_with_volumes(generation, Power::On, volumes)
     };
-    fixture.assign(paused(1, vec![volume(2, 1)])).unwrap();
+    fixture.assign(paused(1, vec![volume_in_epoch(2, MIB)])).unwrap();
     wait_for_report(&fixture, 1, |report| report.paused).await;
     fixture.assign(paused(2, Vec::new())).unwrap();
     wait_for_report(&fixture, 2, |report| report.volumes.iter().all(|v| v.kept)).await;
@@ -171,7 +175,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
     let path = fixture
         .node
         .volumes
-        .prepare(&volume(1, 1), None)
+        .prepare(&volume_in_epoch(1, MIB), None)
         .await
         .unwrap()
         .disk
@@ -192,7 +196,7 @@ async fn the_volume_of_a_stopped_vm_grows() {
             .assign(assignment_with_volumes(
                 generation,
                 Power::OffForced,
-                vec![volume(2, mib)],
+                vec![volume_in_epoch(2, mib * MIB)],
             ))
             .unwrap();
         let report = wait_for_volume(&fixture, generation, mib).await;
@@ -206,9 +210,20 @@ async fn the_volume_of_a_stopped_vm_grows() {
     wait_for_volume(&fixture, 2, 3).await;
 
     // After a claim in epoch 9, an assignment in epoch 2 cannot grow the volume. It is reported with size 0.
-    drop(fixture.node.volumes.claim(&volume(9, 3)).await.unwrap());
+    drop(
+        fixture
+            .node
+            .volumes
+            .claim(&volume_in_epoch(9, 3 * MIB))
+            .await
+            .unwrap(),
+    );
     fixture
-        .assign(assignment_with_volumes(3, Power::OffForced, vec![volume(2, 5)]))
+        .assign(assignment_with_volumes(
+            3,
+            Power::OffForced,
+            vec![volume_in_epoch(2, 5 * MIB)],
+        ))
         .unwrap();
     let stale_report = wait_for_volume(&fixture, 3, 0).await;
     assert!(
@@ -234,14 +249,17 @@ async fn a_volume_claimed_in_a_later_epoch_is_not_plugged_and_the_guest_keeps_ru
     let Some(fixture) = start_fixture().await else {
         return;
     };
-    drop(fixture.node.volumes.claim(&volume(9, 1)).await.unwrap());
-    fixture
-        .assign(assignment_with_volumes(1, Power::On, Vec::new()))
-        .unwrap();
+    drop(
+        fixture
+            .node
+            .volumes
+            .claim(&volume_in_epoch(9, MIB))
+            .await
+            .unwrap(),
+    );
+    assign_running(&fixture, 1, Vec::new());
     wait_for_report(&fixture, 1, |_| true).await;
-    fixture
-        .assign(assignment_with_volumes(2, Power::On, vec![volume(8, 1)]))
-        .unwrap();
+    assign_running(&fixture, 2, vec![volume_in_epoch(8, MIB)]);
     let report = wait_for_report(&fixture, 2, |report| !report.volumes.is_empty()).await;
     assert!(!report.volumes[0].plugged);
     assert!(
@@ -285,38 +303,28 @@ async fn killing_the_agent_at_any_fail_point_leaves_the_volume_plugged_at_most_o
         {
             // Enter the agent's runtime, so that the VM's task is spawned on it too.
             let _runtime_guard = first_runtime.enter();
-            fixture
-                .assign(assignment_with_volumes(1, Power::On, Vec::new()))
-                .unwrap();
+            assign_running(&fixture, 1, Vec::new());
         }
         wait_for_report(&fixture, 1, |_| true).await;
         if point.ends_with("unplugging") {
-            fixture
-                .assign(assignment_with_volumes(2, Power::On, vec![volume(2, 1)]))
-                .unwrap();
+            assign_running(&fixture, 2, vec![volume_in_epoch(2, MIB)]);
             wait_for_report(&fixture, 2, |report| report.volumes.iter().any(|v| v.plugged)).await;
         }
         let reached = fixture.node.fail_points.arm(point);
         let next_volumes = if point.ends_with("unplugging") {
             Vec::new()
         } else {
-            vec![volume(2, 1)]
+            vec![volume_in_epoch(2, MIB)]
         };
-        fixture
-            .assign(assignment_with_volumes(3, Power::On, next_volumes))
-            .unwrap();
+        assign_running(&fixture, 3, next_volumes);
         let reached = tokio::time::timeout(std::time::Duration::from_secs(20), reached).await;
         assert!(matches!(reached, Ok(Ok(()))), "`{point}` was not reached");
         first_runtime.shutdown_background();
         let second_runtime = start_agent_on_own_runtime(&mut fixture).await;
-        fixture
-            .assign(assignment_with_volumes(4, Power::On, vec![volume(2, 1)]))
-            .unwrap();
+        assign_running(&fixture, 4, vec![volume_in_epoch(2, MIB)]);
         wait_for_report(&fixture, 4, |report| report.volumes.iter().any(|v| v.plugged)).await;
         assert_eq!(fixture.host.disks(&id()), [disk()], "{point}");
-        fixture
-            .assign(assignment_with_volumes(5, Power::On, Vec::new()))
-            .unwrap();
+        assign_running(&fixture, 5, Vec::new());
         wait_for_report(&fixture, 5, |report| report.volumes.is_empty()).await;
         assert_eq!(fixture.host.disks(&id()), Vec::new(), "{point}");
         assert_eq!(fixture.host.starts(), 1, "{point}");
@@ -331,12 +339,7 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
         return;
     };
     let reconciler = Arc::new(VolumeReconciler::new(fixture.node.clone()));
-    let submit = |epoch, generation, mib, delete| {
-        let task = VolumeTask {
-            volume: Some(volume(epoch, mib)),
-            generation,
-            delete,
-        };
+    let submit = |task: VolumeTask| {
         let work = VolumeWork {
             tasks: vec![task],
             ..Default::default()
@@ -359,14 +362,30 @@ async fn the_reconciler_creates_grows_and_deletes_a_detached_volume() {
             .unwrap()
     };
     // Create the volume, then grow it.
-    submit(1, 1, 2, false);
+    submit(VolumeTask {
+        volume: Some(volume_in_epoch(1, 2 * MIB)),
+        generation: 1,
+        delete: false,
+    });
     assert_eq!(wait_for_result(1).await.size_bytes, 2 * MIB);
-    submit(2, 2, 4, false);
+    submit(VolumeTask {
+        volume: Some(volume_in_epoch(2, 4 * MIB)),
+        generation: 2,
+        delete: false,
+    });
     assert_eq!(wait_for_result(2).await.size_bytes, 4 * MIB);
     // A deletion fails in a stale epoch, and succeeds in a later one.
-    submit(1, 3, 4, true);
+    submit(VolumeTask {
+        volume: Some(volume_in_epoch(1, 4 * MIB)),
+        generation: 3,
+        delete: true,
+    });
     assert!(wait_for_result(3).await.trouble.contains("which is later than 1"));
-    submit(3, 4, 4, true);
+    submit(VolumeTask {
+        volume: Some(volume_in_epoch(3, 4 * MIB)),
+        generation: 4,
+        delete: true,
+    });
     let deletion = wait_for_result(4).await;
     assert!(deletion.gone, "{deletion:?}");
     assert!(deletion.trouble.is_empty(), "{deletion:?}");

@@ -28,6 +28,7 @@ use tokio::net::{TcpStream, UdpSocket, UnixStream};
 use tokio::time::timeout;
 
 const BOOT_TIMEOUT: Duration = Duration::from_secs(100);
+const EPOCH: u64 = 2;
 const ECHO_PORT: u16 = 7;
 const VM_ID: &str = "0190a1b2-0000-7000-8000-00000000000a";
 
@@ -130,7 +131,7 @@ fn assignment(image: &Path, nic: Nic) -> Assignment {
     let sha256 = String::from_utf8(sum.stdout).unwrap()[..64].to_owned();
     Assignment {
         vm_id: VM_ID.to_owned(),
-        epoch: 2,
+        epoch: EPOCH,
         generation: 1,
         power: Power::On.into(),
         delete: false,
@@ -284,26 +285,20 @@ async fn run_lifecycle(
     resolver: Option<UdpSocket>,
 ) {
     let agent = fixture.start_agent();
-    fixture.hub.inventory(0).await;
-    let status = fixture.hub.status().await;
-    assert_eq!(status.network_mode.as_str(), fixture.network);
-    assert_eq!(status.accelerator.as_str(), "tcg");
-    assert!(status.memory_bytes > 0);
-    assert!(status.disk_bytes > 0);
-    assert!(status.vcpus > 0);
-
+    fixture.hub.wait_for_inventory(0).await;
+    check_node_status(fixture).await;
     let started = Instant::now();
     fixture.hub.assign(&desired);
-    let running = fixture.hub.observed(VM_ID, VmState::Running).await;
+    let running = fixture.hub.wait_for_state(VM_ID, VmState::Running).await;
     println!("running after {:.2} s", started.elapsed().as_secs_f64());
-    assert_eq!(running.epoch, 2);
+    assert_eq!(running.epoch, EPOCH);
     assert_eq!(running.observed_generation, 1);
     assert_eq!(running.accelerator.as_str(), "tcg");
     assert_eq!(
         fixture.hub.states(VM_ID),
         [VmState::Preparing, VmState::Starting, VmState::Running]
     );
-    fixture.hub.acked().await;
+    fixture.hub.wait_for_ack().await;
 
     // The guest boots, finds its settings and is reachable.
     let mut first = Viewer::open(fixture, "c1").await;
@@ -315,19 +310,7 @@ async fn run_lifecycle(
 
     // With two viewers, both see what either types, and the later one also gets the earlier output.
     let mut second = Viewer::open(fixture, "c2").await;
-    first.type_text("root\n").await;
-    first.read_until("# ").await;
-    second.wait_for_login().await;
-    second
-        .type_text(
-            "while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n",
-        )
-        .await;
-    for viewer in [&mut first, &mut second] {
-        let output = viewer.read_until("from-user-data\r\nweb\r\n").await;
-        assert!(output.contains("AAAATESTKEY"), "{output}");
-    }
-
+    check_viewers_share_the_console(&mut first, &mut second).await;
     if let Some(resolver) = resolver {
         check_guest_isolation(&mut first, resolver).await;
     }
@@ -336,33 +319,18 @@ async fn run_lifecycle(
     stop_agent(agent).await;
     assert!(is_alive(running.pid), "the guest died with the agent");
     let agent = fixture.start_agent();
-    let inventory = fixture.hub.inventory(1).await;
-    assert_eq!(
-        inventory
-            .vms
-            .iter()
-            .map(|observed| (observed.pid, observed.state()))
-            .collect::<Vec<_>>(),
-        [(running.pid, VmState::Running)]
-    );
-    assert_eq!(inventory.orphans, Vec::<String>::new());
+    check_second_inventory(fixture, running.pid).await;
     wait_for_echo(address).await;
 
     // Stop the VM gracefully, then start it again from the cached image.
     desired.generation = 2;
     desired.power = Power::Off.into();
-    let stop_requested_at = Instant::now();
-    fixture.hub.assign(&desired);
-    let stopped = fixture.hub.observed(VM_ID, VmState::Stopped).await;
-    println!("stopped after {:.2} s", stop_requested_at.elapsed().as_secs_f64());
-    assert_eq!(stopped.observed_generation, 2);
-    assert_eq!(stopped.reason.as_str(), "");
-    assert!(!is_alive(running.pid));
+    check_graceful_stop(fixture, &desired, running.pid).await;
     let mut powered_on = desired.clone();
     powered_on.generation = 3;
     powered_on.power = Power::On.into();
     fixture.hub.assign(&powered_on);
-    let restarted = fixture.hub.observed(VM_ID, VmState::Running).await;
+    let restarted = fixture.hub.wait_for_state(VM_ID, VmState::Running).await;
     assert_eq!(fixture.hub.fetches(), 1);
     assert_ne!(restarted.pid, running.pid);
     let mut third = Viewer::open(fixture, "c3").await;
@@ -375,9 +343,56 @@ async fn run_lifecycle(
     // A reset takes a full boot and does not involve the network, so the standard test level checks it in
     // only one network mode.
     if test_env::size(fixture.network == "user", true) {
-        reset_twice(fixture, &mut third).await;
+        check_repeated_and_stale_resets(fixture, &mut third).await;
     }
     stop_guests_restart_and_delete(fixture, restarted.pid, agent).await;
+}
+
+async fn check_node_status(fixture: &Fixture) {
+    let status = fixture.hub.wait_for_status().await;
+    assert_eq!(status.network_mode.as_str(), fixture.network);
+    assert_eq!(status.accelerator.as_str(), "tcg");
+    assert!(status.memory_bytes > 0);
+    assert!(status.disk_bytes > 0);
+    assert!(status.vcpus > 0);
+}
+
+async fn check_viewers_share_the_console(first: &mut Viewer, second: &mut Viewer) {
+    first.type_text("root\n").await;
+    first.read_until("# ").await;
+    second.wait_for_login().await;
+    second
+        .type_text(
+            "while [ ! -s /run/ud ]; do sleep 0.2; done; cat /root/.ssh/authorized_keys /run/ud; hostname\n",
+        )
+        .await;
+    for viewer in [first, second] {
+        let output = viewer.read_until("from-user-data\r\nweb\r\n").await;
+        assert!(output.contains("AAAATESTKEY"), "{output}");
+    }
+}
+
+async fn check_second_inventory(fixture: &Fixture, pid: u32) {
+    let inventory = fixture.hub.wait_for_inventory(1).await;
+    assert_eq!(
+        inventory
+            .vms
+            .iter()
+            .map(|observed| (observed.pid, observed.state()))
+            .collect::<Vec<_>>(),
+        [(pid, VmState::Running)]
+    );
+    assert_eq!(inventory.orphans, Vec::<String>::new());
+}
+
+async fn check_graceful_stop(fixture: &Fixture, desired: &Assignment, pid: u32) {
+    let stop_requested_at = Instant::now();
+    fixture.hub.assign(desired);
+    let stopped = fixture.hub.wait_for_state(VM_ID, VmState::Stopped).await;
+    println!("stopped after {:.2} s", stop_requested_at.elapsed().as_secs_f64());
+    assert_eq!(stopped.observed_generation, 2);
+    assert_eq!(stopped.reason.as_str(), "");
+    assert!(!is_alive(pid));
 }
 
 /// Stops the guests as `hearth down` does, checks that the next agent starts them again, and deletes the VM.
@@ -395,9 +410,9 @@ async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Task
     stop_agent(agent).await;
     fixture.hub.clear_observations(VM_ID);
     let agent = fixture.start_agent();
-    let last = fixture.hub.observed(VM_ID, VmState::Running).await;
+    let last = fixture.hub.wait_for_state(VM_ID, VmState::Running).await;
     fixture.hub.assign_deletion(VM_ID);
-    fixture.hub.observed(VM_ID, VmState::Gone).await;
+    fixture.hub.wait_for_state(VM_ID, VmState::Gone).await;
     assert!(!is_alive(last.pid));
     assert_eq!(leftover_files(fixture), Vec::<String>::new());
     let peers = fixture.hub.peers();
@@ -405,29 +420,29 @@ async fn stop_guests_restart_and_delete(fixture: &Fixture, pid: u32, agent: Task
     stop_agent(agent).await;
 }
 
-async fn reset_twice(fixture: &mut Fixture, viewer: &mut Viewer) {
+async fn check_repeated_and_stale_resets(fixture: &mut Fixture, viewer: &mut Viewer) {
     let reset = Action {
         action_id: "act-1".to_owned(),
         vm_id: VM_ID.to_owned(),
-        epoch: 2,
+        epoch: EPOCH,
         kind: Some(action::Kind::Reset(Reset {})),
     };
     viewer.buffer.clear();
     fixture.hub.send(hub_message::Kind::Action(reset.clone()));
-    let result = fixture.hub.result("act-1", 0).await;
+    let result = fixture.hub.wait_for_result("act-1", 0).await;
     assert!(result.ok, "{}", result.error);
     fixture.hub.send(hub_message::Kind::Action(reset));
-    assert!(fixture.hub.result("act-1", 1).await.ok);
+    assert!(fixture.hub.wait_for_result("act-1", 1).await.ok);
     viewer.read_until("hearth-tiny: kernel is up").await;
     let stale = Action {
         action_id: "act-2".to_owned(),
         vm_id: VM_ID.to_owned(),
-        epoch: 1,
+        epoch: EPOCH - 1,
         kind: Some(action::Kind::Reset(Reset {})),
     };
     fixture.hub.send(hub_message::Kind::Action(stale));
     assert!(
-        !fixture.hub.result("act-2", 0).await.ok,
+        !fixture.hub.wait_for_result("act-2", 0).await.ok,
         "an action with a stale epoch was executed"
     );
 }

@@ -84,16 +84,7 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
-    let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
-    let Response { status, body } = fixture
-        .call(
-            &fixture.owner_key,
-            "POST",
-            &format!("{SERVER_PATH}/zones"),
-            Some(zone),
-        )
-        .await;
-    assert_eq!(status, 201, "{body}");
+    create_zone(&fixture).await;
 
     // The key may change only the TXT records of the two challenges.
     let challenges = [
@@ -148,8 +139,25 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         "{}",
         combined_output(&refused)
     );
+    check_certbot(&fixture, directory, &url, secret);
+    fixture.server.stop().await;
+}
 
-    // certbot uses dynamic updates.
+async fn create_zone(fixture: &PowerDnsFixture) {
+    let zone = json!({"name": "example.org.", "kind": "Native", "nameservers": ["ns1.example.net."]});
+    let Response { status, body } = fixture
+        .call(
+            &fixture.owner_key,
+            "POST",
+            &format!("{SERVER_PATH}/zones"),
+            Some(zone),
+        )
+        .await;
+    assert_eq!(status, 201, "{body}");
+}
+
+/// certbot uses dynamic updates.
+fn check_certbot(fixture: &PowerDnsFixture, directory: &Path, url: &str, secret: &str) {
     let credentials = format!(
         "dns_rfc2136_server = 127.0.0.1\ndns_rfc2136_port = {}\ndns_rfc2136_name = acme.\n\
          dns_rfc2136_secret = {secret}\ndns_rfc2136_algorithm = HMAC-SHA256\n",
@@ -161,11 +169,10 @@ async fn lego_and_certbot_get_certificates_with_a_limited_key() {
         --logs-dir certbot --dns-rfc2136 --dns-rfc2136-credentials rfc2136.ini --dns-rfc2136-propagation-seconds 0";
     certbot
         .args(options.split(' '))
-        .args(["--server", &url, "-d", &NAMES.join(",")]);
+        .args(["--server", url, "-d", &NAMES.join(",")]);
     obtain_certificate(
-        &fixture,
+        fixture,
         &mut certbot,
         &directory.join("certbot/live/www.example.org/cert.pem"),
     );
-    fixture.server.stop().await;
 }

@@ -9,6 +9,27 @@ use crate::common::Response;
 
 const ZONE: &str = "zones/example.org.";
 
+/// The HTTP status that each key gets for the same request.
+struct StatusByKey {
+    viewer: u16,
+    acme: u16,
+    dhcp: u16,
+}
+
+const ALL_FORBIDDEN: StatusByKey = StatusByKey {
+    viewer: 403,
+    acme: 403,
+    dhcp: 403,
+};
+
+/// The viewer gets `status`, and the two limited keys are forbidden.
+fn only_viewer(status: u16) -> StatusByKey {
+    StatusByKey {
+        viewer: status,
+        ..ALL_FORBIDDEN
+    }
+}
+
 async fn call(
     fixture: &PowerDnsFixture,
     key: &str,
@@ -46,23 +67,7 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     let Some(fixture) = PowerDnsFixture::new().await else {
         return;
     };
-
-    // An administrator's key may create a zone, but an operator's may not.
-    let mut zone = replace_rrset("www.example.org.", "A", "192.0.2.1");
-    zone["name"] = json!("example.org.");
-    zone["kind"] = json!("Native");
-    assert_eq!(
-        call(&fixture, &fixture.operator_key, "POST", "zones", zone.clone())
-            .await
-            .status,
-        403
-    );
-    assert_eq!(
-        call(&fixture, &fixture.owner_key, "POST", "zones", zone)
-            .await
-            .status,
-        201
-    );
+    check_zone_creation(&fixture).await;
 
     // `acme` is limited to challenge records, and `dhcp` to the zones that list it.
     let acme = fixture
@@ -80,69 +85,104 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     .await
     .body;
     let secret = created["key"].as_str().unwrap();
-    let keys = [&fixture.viewer_key, &acme, &format!("dhcp:{secret}")];
-    let challenge = replace_rrset("_acme-challenge.www.example.org.", "TXT", "\"t\"");
-    let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
-    let new_zone = json!({"name": "other.example.", "kind": "Native"});
+    let dhcp = format!("dhcp:{secret}");
+    check_statuses_by_key(&fixture, &acme, &dhcp).await;
+    check_reads_are_filtered(&fixture, &acme).await;
+    check_updates_need_a_listed_key(&fixture, secret).await;
+    check_updates_need_an_allowed_source(&fixture, secret).await;
+    fixture.server.stop().await;
+}
 
-    // Each case lists the expected status for each of `keys`. `Z` in a path stands for the test zone.
-    for (method, path, body, expected) in [
-        ("GET", "Z", Value::Null, [200, 200, 404]),
-        ("PATCH", "Z", challenge, [403, 204, 404]),
-        (
-            "PATCH",
-            "Z",
-            replace_rrset("www.example.org.", "TXT", "\"t\""),
-            [403, 403, 404],
-        ),
-        (
-            "PATCH",
-            "zones/hearth.internal.",
-            replace_rrset("x.p.hearth.internal.", "TXT", "\"t\""),
-            [403; 3],
-        ),
-        ("GET", "Z/export", Value::Null, [200, 403, 403]),
-        ("GET", "search-data?q=*", Value::Null, [200, 403, 403]),
-        ("PUT", "Z", json!({"dnssec": true}), [403; 3]),
-        ("DELETE", "Z", Value::Null, [403; 3]),
-        (
-            "PUT",
-            "Z/metadata/ALLOW-AXFR-FROM",
-            json!({"metadata": ["0.0.0.0/0"]}),
-            [403; 3],
-        ),
-        (
-            "POST",
-            "Z/cryptokeys",
-            json!({"keytype": "ksk", "active": true}),
-            [403; 3],
-        ),
-        ("POST", "zones", new_zone, [403; 3]),
-        ("POST", "tsigkeys", new_key, [201, 403, 403]),
-        ("DELETE", "tsigkeys/owner.", Value::Null, [404, 403, 403]),
-    ] {
-        for (key, expected) in keys.iter().zip(expected) {
-            let Response { status, body: reply } =
-                call(&fixture, key, method, &path.replacen('Z', ZONE, 1), body.clone()).await;
-            assert_eq!(status, expected, "{key:.4} {method} {path}: {reply}");
+/// An administrator's key may create a zone, but an operator's may not.
+async fn check_zone_creation(fixture: &PowerDnsFixture) {
+    let mut zone = replace_rrset("www.example.org.", "A", "192.0.2.1");
+    zone["name"] = json!("example.org.");
+    zone["kind"] = json!("Native");
+    assert_eq!(
+        call(fixture, &fixture.operator_key, "POST", "zones", zone.clone())
+            .await
+            .status,
+        403
+    );
+    assert_eq!(
+        call(fixture, &fixture.owner_key, "POST", "zones", zone)
+            .await
+            .status,
+        201
+    );
+}
+
+async fn check_statuses_by_key(fixture: &PowerDnsFixture, acme: &str, dhcp: &str) {
+    let assert_statuses = async |method: &str, path: &str, body: Value, expected: StatusByKey| {
+        for (key, expected_status) in [
+            (fixture.viewer_key.as_str(), expected.viewer),
+            (acme, expected.acme),
+            (dhcp, expected.dhcp),
+        ] {
+            let Response { status, body: reply } = call(fixture, key, method, path, body.clone()).await;
+            assert_eq!(status, expected_status, "{key:.4} {method} {path}: {reply}");
         }
-    }
+    };
 
-    // Reads reveal neither records outside a key's limits, nor secrets, nor the cluster's zones.
-    let visible_zone = call(&fixture, &acme, "GET", ZONE, Value::Null).await.body;
+    // The zone does not list `dhcp` yet, so that key cannot see it.
+    let expected = StatusByKey {
+        viewer: 200,
+        acme: 200,
+        dhcp: 404,
+    };
+    assert_statuses("GET", ZONE, Value::Null, expected).await;
+    let challenge = replace_rrset("_acme-challenge.www.example.org.", "TXT", "\"t\"");
+    let expected = StatusByKey {
+        viewer: 403,
+        acme: 204,
+        dhcp: 404,
+    };
+    assert_statuses("PATCH", ZONE, challenge, expected).await;
+    let other_name = replace_rrset("www.example.org.", "TXT", "\"t\"");
+    let expected = StatusByKey {
+        dhcp: 404,
+        ..ALL_FORBIDDEN
+    };
+    assert_statuses("PATCH", ZONE, other_name, expected).await;
+    let internal_name = replace_rrset("x.p.hearth.internal.", "TXT", "\"t\"");
+    assert_statuses("PATCH", "zones/hearth.internal.", internal_name, ALL_FORBIDDEN).await;
+
+    // Limited keys cannot read in bulk.
+    assert_statuses("GET", &format!("{ZONE}/export"), Value::Null, only_viewer(200)).await;
+    assert_statuses("GET", "search-data?q=*", Value::Null, only_viewer(200)).await;
+
+    // None of the keys can manage zones.
+    assert_statuses("PUT", ZONE, json!({"dnssec": true}), ALL_FORBIDDEN).await;
+    assert_statuses("DELETE", ZONE, Value::Null, ALL_FORBIDDEN).await;
+    let path = format!("{ZONE}/metadata/ALLOW-AXFR-FROM");
+    assert_statuses("PUT", &path, json!({"metadata": ["0.0.0.0/0"]}), ALL_FORBIDDEN).await;
+    let signing_key = json!({"keytype": "ksk", "active": true});
+    assert_statuses("POST", &format!("{ZONE}/cryptokeys"), signing_key, ALL_FORBIDDEN).await;
+    let new_zone = json!({"name": "other.example.", "kind": "Native"});
+    assert_statuses("POST", "zones", new_zone, ALL_FORBIDDEN).await;
+
+    // A viewer can create a key, but does not see the keys of others.
+    let new_key = json!({"name": "more", "algorithm": "hmac-sha256"});
+    assert_statuses("POST", "tsigkeys", new_key, only_viewer(201)).await;
+    assert_statuses("DELETE", "tsigkeys/owner.", Value::Null, only_viewer(404)).await;
+}
+
+/// Reads reveal neither records outside a key's limits, nor secrets, nor the cluster's zones.
+async fn check_reads_are_filtered(fixture: &PowerDnsFixture, acme: &str) {
+    let visible_zone = call(fixture, acme, "GET", ZONE, Value::Null).await.body;
     assert_eq!(
         visible_zone["rrsets"].as_array().unwrap().len(),
         1,
         "{visible_zone}"
     );
     assert_eq!(
-        call(&fixture, &fixture.owner_key, "GET", "tsigkeys/dhcp.", Value::Null)
+        call(fixture, &fixture.owner_key, "GET", "tsigkeys/dhcp.", Value::Null)
             .await
             .body["key"],
         ""
     );
     let actual = call(
-        &fixture,
+        fixture,
         &fixture.viewer_key,
         "GET",
         "search-data?q=*&object_type=zone",
@@ -151,13 +191,15 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
     .await
     .body;
     assert_eq!(actual.as_array().unwrap().len(), 2, "{actual}");
+}
 
-    // `dhcp` may send updates once the zone lists it.
-    assert!(!try_dynamic_update(&fixture, secret));
+/// `dhcp` may send updates once the zone lists it.
+async fn check_updates_need_a_listed_key(fixture: &PowerDnsFixture, secret: &str) {
+    assert!(!try_dynamic_update(fixture, secret));
     let path = format!("{ZONE}/metadata/TSIG-ALLOW-DNSUPDATE");
     assert_eq!(
         call(
-            &fixture,
+            fixture,
             &fixture.owner_key,
             "PUT",
             &path,
@@ -167,13 +209,15 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         .status,
         200
     );
-    assert!(try_dynamic_update(&fixture, secret));
+    assert!(try_dynamic_update(fixture, secret));
     assert_eq!(
         fixture.server.dig(&["pc.example.org", "+short"]).text,
         "192.0.2.7\n"
     );
+}
 
-    // The zone can also restrict the sender's address, which is 127.0.0.1 here.
+/// The zone can also restrict the sender's address, which is 127.0.0.1 here.
+async fn check_updates_need_an_allowed_source(fixture: &PowerDnsFixture, secret: &str) {
     let path = format!("{ZONE}/metadata/ALLOW-DNSUPDATE-FROM");
     for (sources, status, is_applied) in [
         (json!(["192.0.2.0/24"]), 200, false),
@@ -183,7 +227,7 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         (json!([]), 200, true),
     ] {
         let actual = call(
-            &fixture,
+            fixture,
             &fixture.owner_key,
             "PUT",
             &path,
@@ -192,7 +236,6 @@ async fn key_is_restricted_by_its_owners_permissions_and_its_limits() {
         .await
         .status;
         assert_eq!(actual, status, "{sources}");
-        assert_eq!(try_dynamic_update(&fixture, secret), is_applied, "{sources}");
+        assert_eq!(try_dynamic_update(fixture, secret), is_applied, "{sources}");
     }
-    fixture.server.stop().await;
 }

@@ -16,6 +16,9 @@ use crate::common::{
     wire::{self, NOERROR, YXDOMAIN},
 };
 
+/// The number of updates that succeed in the test: 80 for `pool`, and one for `lock`.
+const CHANGES: usize = 81;
+
 /// Sends dynamic updates without waiting for their responses.
 pub(super) struct Updater {
     socket: UdpSocket,
@@ -49,7 +52,10 @@ impl Updater {
         // The header: the ID, the opcode, and the number of entries in each section.
         let mut message = vec![high, low, wire::OPCODE_UPDATE << 3, 0];
         let prerequisites = u16::from(if_unused);
-        for count in [1, prerequisites, 1, 0] {
+        let zones = 1;
+        let updates = 1;
+        let additional_records = 0;
+        for count in [zones, prerequisites, updates, additional_records] {
             message.extend(count.to_be_bytes());
         }
         message.extend(wire::question(&self.zone.to_string(), Rtype::SOA));
@@ -104,7 +110,7 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
     }
     let mut codes = Vec::from_iter((0..100).map(|_| updater.receive()));
     codes.sort_unstable();
-    assert_eq!(codes, [&[NOERROR; 81][..], &[YXDOMAIN; 19]].concat());
+    assert_eq!(codes, [&[NOERROR; CHANGES][..], &[YXDOMAIN; 19]].concat());
     for (name, count) in [("pool.busy.example", 80), ("lock.busy.example", 1)] {
         dig_until(fixture.server.dns, &[name, "+norecurse", "+tcp"], |response| {
             response.answer.len() == count
@@ -114,10 +120,15 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
 
     // Each transaction raises the serial by one.
     let transactions = fixture.serial("busy.example") - initial_serial;
-    println!("81 changes in {transactions} transactions");
-    assert!(transactions < 81);
+    println!("{CHANGES} changes in {transactions} transactions");
+    assert!((transactions as usize) < CHANGES);
+    check_history_and_audit(&fixture).await;
+    second.stop().await;
+    fixture.server.stop().await;
+}
 
-    // Every change still has its own history entry and audit record.
+/// Every change still has its own history entry and audit record.
+async fn check_history_and_audit(fixture: &ZoneFixture) {
     let history = fixture
         .call(
             "p-admin",
@@ -126,7 +137,7 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
             200,
         )
         .await;
-    assert_eq!(history.to_string().matches("updated by message").count(), 81);
+    assert_eq!(history.to_string().matches("updated by message").count(), CHANGES);
     let outbox = fixture
         .env
         .store
@@ -146,8 +157,6 @@ async fn concurrent_updates_share_serials_and_lose_nothing() {
         events
             .filter(|event| event["operation"] == "dynamic_update" && event["status"] == 200)
             .count(),
-        81
+        CHANGES
     );
-    second.stop().await;
-    fixture.server.stop().await;
 }

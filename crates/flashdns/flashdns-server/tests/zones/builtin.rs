@@ -18,6 +18,13 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
+    check_names_at_any_depth(&fixture).await;
+    check_later_project_takes_no_records(&fixture).await;
+    check_stored_records_replace_defaults(&fixture).await;
+    fixture.server.stop().await;
+}
+
+async fn check_names_at_any_depth(fixture: &ZoneFixture) {
     let names = [
         "api.staging.hearth.internal A 192.0.2.1",
         "*.apps.hearth.internal A 192.0.2.2",
@@ -25,15 +32,15 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
     ];
     fixture.set_records("root", DOMAIN, &names, 200).await;
     assert_eq!(
-        resolve_as_each_client(&fixture, "api.staging.hearth.internal"),
+        resolve_as_each_client(fixture, "api.staging.hearth.internal"),
         Answers::all(1)
     );
     assert_eq!(
-        resolve_as_each_client(&fixture, "x.apps.hearth.internal"),
+        resolve_as_each_client(fixture, "x.apps.hearth.internal"),
         Answers::all(2)
     );
     assert_eq!(
-        resolve_as_each_client(&fixture, "db.p.hearth.internal"),
+        resolve_as_each_client(fixture, "db.p.hearth.internal"),
         Answers {
             p_guest: Some(3),
             q_guest: None,
@@ -49,9 +56,11 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             204,
         )
         .await;
+}
 
-    // A project that is created later does not take over existing records of the cluster's domain below its
-    // name.
+/// A project that is created later does not take over existing records of the cluster's domain below its
+/// name.
+async fn check_later_project_takes_no_records(fixture: &ZoneFixture) {
     fixture.iam.project("staging").unwrap();
     fixture
         .set_records(
@@ -70,7 +79,7 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         )
         .await;
     assert_eq!(
-        resolve_as_each_client(&fixture, "db.staging.hearth.internal"),
+        resolve_as_each_client(fixture, "db.staging.hearth.internal"),
         Answers {
             p_guest: None,
             q_guest: None,
@@ -78,7 +87,9 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
             direct: Some(9)
         }
     );
+}
 
+async fn check_stored_records_replace_defaults(fixture: &ZoneFixture) {
     // Stored records replace the default SOA, NS and name server address.
     let apex_records = [
         "hearth.internal SOA ns1.example.net. admin.example.net. 2026122501 7200 900 1209600 60",
@@ -114,7 +125,6 @@ async fn the_domain_holds_names_at_any_depth_and_its_own_soa() {
         changes.contains("192.0.2.53") && !changes.contains("192.0.2.1,"),
         "{changes}"
     );
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -168,9 +178,8 @@ async fn a_project_zone_has_an_apex_and_can_be_transferred() {
             .filter(|line| !line.contains("tsig"))
             .count()
     };
-    assert_eq!(
-        ["p.hearth.internal", "q.hearth.internal", DOMAIN].map(transferred_count),
-        [153, 0, 0]
-    );
+    assert_eq!(transferred_count("p.hearth.internal"), 153);
+    assert_eq!(transferred_count("q.hearth.internal"), 0);
+    assert_eq!(transferred_count(DOMAIN), 0);
     fixture.server.stop().await;
 }

@@ -31,6 +31,16 @@ fn wait_for_members(fixture: &ZoneFixture, catalog: &str, expected: &[&str]) {
     });
 }
 
+async fn patch_zone(fixture: &ZoneFixture, user: &str, zone: &str, body: Value, status: u16) {
+    fixture
+        .call(user, &format!("PATCH /v1/zones/{zone}"), body, status)
+        .await;
+}
+
+fn is_transferable(fixture: &ZoneFixture, zone: &str) -> bool {
+    !records(fixture.server.dns, zone, &[]).is_empty()
+}
+
 /// Makes a zone unreadable by corrupting its head, the Chainfire entry with its settings. Returns the
 /// transaction that repairs it.
 async fn corrupt_head(fixture: &ZoneFixture, zone: &str) -> Txn {
@@ -51,14 +61,16 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
         return;
     };
     let second = fixture.start_second_server().await;
-    let patch = async |user, zone: &str, body, status| {
-        fixture
-            .call(user, &format!("PATCH /v1/zones/{zone}"), body, status)
-            .await
-    };
-    let is_transferable = |zone| !records(fixture.server.dns, zone, &[]).is_empty();
+    check_catalog_scopes(&fixture).await;
+    check_member_assignment(&fixture).await;
+    check_catalog_from_powerdns_api(&fixture).await;
+    check_unreadable_zone_stays_listed(&fixture).await;
+    second.stop().await;
+    fixture.server.stop().await;
+}
 
-    // A catalog with the scope `project` lists its project's public zones; an `assigned` one starts empty.
+/// A catalog with the scope `project` lists its project's public zones; an `assigned` one starts empty.
+async fn check_catalog_scopes(fixture: &ZoneFixture) {
     fixture.create_zone("p-admin", json!({"name": "a.test"})).await;
     for (name, scope) in [("all.invalid", "project"), ("some.invalid", "assigned")] {
         fixture
@@ -76,18 +88,19 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
         )
         .await;
     fixture.create_zone("p-admin", json!({"name": "b.test"})).await;
-    wait_for_members(&fixture, "all.invalid", &["a", "b"]);
-    wait_for_members(&fixture, "some.invalid", &[]);
-    assert_eq!(
-        ["a.test", "q.test", "private.test"].map(is_transferable),
-        [true, false, false]
-    );
+    wait_for_members(fixture, "all.invalid", &["a", "b"]);
+    wait_for_members(fixture, "some.invalid", &[]);
+    assert!(is_transferable(fixture, "a.test"));
+    assert!(!is_transferable(fixture, "q.test"));
+    assert!(!is_transferable(fixture, "private.test"));
+}
 
+async fn check_member_assignment(fixture: &ZoneFixture) {
     // Foreign and private zones cannot join, a zone cannot become a catalog, and members cannot be forged.
     let assign = || json!({"member_of": "some.invalid"});
-    patch("q-admin", "q.test", assign(), 400).await;
-    patch("p-admin", "private.test", assign(), 400).await;
-    patch("p-admin", "a.test", json!({"producer": "project"}), 400).await;
+    patch_zone(fixture, "q-admin", "q.test", assign(), 400).await;
+    patch_zone(fixture, "p-admin", "private.test", assign(), 400).await;
+    patch_zone(fixture, "p-admin", "a.test", json!({"producer": "project"}), 400).await;
     fixture
         .set_records(
             "p-admin",
@@ -98,19 +111,36 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
         .await;
 
     // An assigned zone is listed only in its own catalog.
-    patch("p-admin", "b.test", assign(), 200).await;
-    wait_for_members(&fixture, "all.invalid", &["a"]);
-    wait_for_members(&fixture, "some.invalid", &["b"]);
-    patch("p-admin", "some.invalid", json!({"producer": "project"}), 200).await;
-    wait_for_members(&fixture, "some.invalid", &["a", "b"]);
+    patch_zone(fixture, "p-admin", "b.test", assign(), 200).await;
+    wait_for_members(fixture, "all.invalid", &["a"]);
+    wait_for_members(fixture, "some.invalid", &["b"]);
+    patch_zone(
+        fixture,
+        "p-admin",
+        "some.invalid",
+        json!({"producer": "project"}),
+        200,
+    )
+    .await;
+    wait_for_members(fixture, "some.invalid", &["a", "b"]);
     fixture
         .call("p-admin", "DELETE /v1/zones/some.invalid", Value::Null, 204)
         .await;
-    patch("p-admin", "a.test", json!({"visibility": "private"}), 200).await;
-    wait_for_members(&fixture, "all.invalid", &[]);
-    assert_eq!(["a.test", "b.test"].map(is_transferable), [false, false]);
+    patch_zone(
+        fixture,
+        "p-admin",
+        "a.test",
+        json!({"visibility": "private"}),
+        200,
+    )
+    .await;
+    wait_for_members(fixture, "all.invalid", &[]);
+    assert!(!is_transferable(fixture, "a.test"));
+    assert!(!is_transferable(fixture, "b.test"));
+}
 
-    // Catalogs and their members can also be created through the PowerDNS API.
+/// Catalogs and their members can also be created through the PowerDNS API.
+async fn check_catalog_from_powerdns_api(fixture: &ZoneFixture) {
     let key = fixture.create_key("p-admin", json!({"name": "k"})).await;
     for zone in [
         json!({"name": "pdns.invalid.", "kind": "Producer", "catalog": ""}),
@@ -132,23 +162,24 @@ async fn a_catalog_lists_and_allows_transfers_of_only_its_members() {
             "{created_zone}"
         );
     }
-    patch(
+    patch_zone(
+        fixture,
         "p-admin",
         "pdns.invalid",
         json!({"allow_transfer": ["127.0.0.1"]}),
         200,
     )
     .await;
-    wait_for_members(&fixture, "pdns.invalid", &["c"]);
+    wait_for_members(fixture, "pdns.invalid", &["c"]);
+}
 
-    // An unreadable zone must stay in the catalog, because secondaries would otherwise delete it.
-    let repair = corrupt_head(&fixture, "c.test.").await;
+/// An unreadable zone must stay in the catalog, because secondaries would otherwise delete it.
+async fn check_unreadable_zone_stays_listed(fixture: &ZoneFixture) {
+    let repair = corrupt_head(fixture, "c.test.").await;
     let member = json!({"name": "d.test", "options": {"member_of": "pdns.invalid"}});
     fixture.create_zone("p-admin", member).await;
-    wait_for_members(&fixture, "pdns.invalid", &["c", "d"]);
+    wait_for_members(fixture, "pdns.invalid", &["c", "d"]);
     fixture.env.store.txn(repair).await.unwrap();
-    second.stop().await;
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -265,7 +296,8 @@ async fn knot_replicates_a_project_with_many_zones() {
     };
     let key = fixture.create_key("root", json!({"name": "knot"})).await;
     post("", json!({"name": "catalog.invalid", "project": "p", "options": {"producer": "project", "transfer_keys": ["knot"]}})).await;
-    let (count, changes) = test_env::size((100, 5), (10_000, 100_u32));
+    let count = test_env::size(100, 10_000);
+    let changes = test_env::size(5, 100_u32);
     let zones: Vec<String> = (0..count).map(|n| format!("z{n}.test")).collect();
     post("", json!({"name": zones[0], "project": "p"})).await;
 

@@ -1,5 +1,7 @@
 //! A primary zone's records, serial, transfers and size.
 
+use std::net::{Ipv4Addr, SocketAddr};
+
 use serde_json::{Value, json};
 
 use super::{ZoneFixture, secret_of};
@@ -9,6 +11,13 @@ use crate::{
 };
 
 const ZONE: &str = "example.org";
+
+/// Returns the records of an AXFR, without its TSIG records. A refused transfer has none.
+fn transferred_records(fixture: &ZoneFixture, zone: &str, dig_args: &[&str]) -> Vec<String> {
+    let mut lines = records(fixture.server.dns, zone, dig_args);
+    lines.retain(|line| !line.contains("tsig"));
+    lines
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
@@ -25,7 +34,6 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
     let client_zone: flashdns_client::types::Zone = serde_json::from_value(zone).unwrap();
     assert_eq!(client_zone.name, "example.org.");
 
-    // The zone serves deep names, wildcards, delegations and an ALIAS to a VM.
     let initial_records = [
         "example.org MX 10 mail.example.org.",
         "_25._tcp.mail.example.org TXT \"deep\"",
@@ -34,8 +42,19 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         "ns.lab.example.org A 192.0.2.53",
         "web.example.org ALIAS web.p.hearth.internal.",
     ];
+    check_records_are_served(&fixture, &initial_records).await;
+    check_failed_and_empty_changes(&fixture, &initial_records).await;
+    check_serial_never_decreases(&fixture).await;
+    check_paging(&fixture, &initial_records).await;
+    check_deletion_and_recreation(&fixture, new_zone).await;
+    check_classless_reverse_zone(&fixture).await;
+    fixture.server.stop().await;
+}
+
+/// The zone serves deep names, wildcards, delegations and an ALIAS to a VM.
+async fn check_records_are_served(fixture: &ZoneFixture, initial_records: &[&str]) {
     fixture
-        .set_records("p-operator", ZONE, &initial_records, 200)
+        .set_records("p-operator", ZONE, initial_records, 200)
         .await;
     fixture.publish_vm("web", Some("10.77.0.5")).await;
     assert_eq!(
@@ -56,8 +75,10 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         |response| response.text.contains("10.77.0.5"),
     )
     .await;
+}
 
-    // A change is atomic, and a change without effect does not increment the serial.
+/// A change is atomic, and a change without effect does not increment the serial.
+async fn check_failed_and_empty_changes(fixture: &ZoneFixture, initial_records: &[&str]) {
     fixture
         .set_records(
             "p-operator",
@@ -68,14 +89,16 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         .await;
     assert_eq!(
         fixture
-            .set_records("p-operator", ZONE, &initial_records, 200)
+            .set_records("p-operator", ZONE, initial_records, 200)
             .await,
         json!({})
     );
     assert_eq!(fixture.send_query("ok.example.org A"), "");
     assert_eq!(fixture.serial(ZONE), 2);
+}
 
-    // A newer serial is adopted. An older serial and an undo only increment it.
+/// A newer serial is adopted. An older serial and an undo only increment it.
+async fn check_serial_never_decreases(fixture: &ZoneFixture) {
     fixture
         .set_records(
             "p-operator",
@@ -107,8 +130,10 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
             400,
         )
         .await;
+}
 
-    // Paging returns every record, in order.
+/// Paging returns every record, in order.
+async fn check_paging(fixture: &ZoneFixture, initial_records: &[&str]) {
     let mut names = Vec::new();
     let mut token = String::new();
     loop {
@@ -132,9 +157,17 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         };
         token = format!("&page_token={next}");
     }
-    assert!(names.len() == 9 && names.is_sorted(), "{names:?}");
+    let soa_and_ns_records = 3;
+    assert_eq!(
+        names.len(),
+        initial_records.len() + soa_and_ns_records,
+        "{names:?}"
+    );
+    assert!(names.is_sorted(), "{names:?}");
+}
 
-    // Deletion needs an administrator and removes the records. A new zone of that name continues the serial.
+/// Deletion needs an administrator and removes the records. A new zone of that name continues the serial.
+async fn check_deletion_and_recreation(fixture: &ZoneFixture, new_zone: Value) {
     fixture
         .call("p-operator", "DELETE /v1/zones/example.org", Value::Null, 403)
         .await;
@@ -157,8 +190,10 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         2_026_122_504
     );
     assert_eq!(fixture.send_query("example.org MX"), "");
+}
 
-    // A classless reverse zone (RFC 2317) has a slash in its name.
+/// A classless reverse zone (RFC 2317) has a slash in its name.
+async fn check_classless_reverse_zone(fixture: &ZoneFixture) {
     fixture
         .create_zone("p-admin", json!({"name": "0/25.2.0.192.in-addr.arpa"}))
         .await;
@@ -174,7 +209,6 @@ async fn a_zone_holds_ordinary_records_and_its_serial_never_decreases() {
         fixture.send_query("9.0/25.2.0.192.in-addr.arpa PTR"),
         "mail.example.org."
     );
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -307,31 +341,8 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
             400,
         )
         .await;
-
-    // Only a cluster administrator may set a NOTIFY target that is an address of the nodes themselves.
-    let notify = json!({"notify": [address.to_string()]});
-    fixture
-        .call("p-admin", "PATCH /v1/zones/example.org", notify.clone(), 403)
-        .await;
-    fixture
-        .call("root", "PATCH /v1/zones/example.org", notify, 200)
-        .await;
-
-    // Only the listed key may transfer, and only the zone that lists it.
-    let transfer = |zone, dig_args: &[&str]| {
-        records(fixture.server.dns, zone, dig_args)
-            .into_iter()
-            .filter(|line| !line.contains("tsig"))
-            .collect::<Vec<_>>()
-    };
-    for (zone, dig_args) in [
-        (ZONE, &[][..]),
-        (ZONE, &["-y", &foreign_key]),
-        ("closed.example", &["-y", &key]),
-        ("hearth.internal", &["-y", &key]),
-    ] {
-        assert_eq!(transfer(zone, dig_args), [""; 0], "{zone} {dig_args:?}");
-    }
+    set_notify_target(&fixture, address).await;
+    check_unlisted_transfers_are_refused(&fixture, &key, &foreign_key);
 
     // Knot needs one full transfer, and then follows incrementally.
     let primary = PrimaryConfig {
@@ -342,25 +353,7 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
         catalog: None,
     };
     let knot = PeerServer::start(ServerKind::Knot, address, fixture.env.data.path(), &primary);
-    knot.wait_for_serial(ZONE, "1");
-    for number in 2..5 {
-        fixture
-            .set_records(
-                "p-operator",
-                ZONE,
-                &[&format!("www.example.org A 192.0.2.{number}")],
-                200,
-            )
-            .await;
-        knot.wait_for_serial(ZONE, &number.to_string());
-    }
-    assert_eq!(records(knot.address, ZONE, &[]), transfer(ZONE, &["-y", &key]));
-    assert_eq!(
-        knot.log().matches("AXFR, incoming").count(),
-        2,
-        "expected two log lines, for the start and end of one AXFR:\n{}",
-        knot.log()
-    );
+    check_knot_follows_incrementally(&fixture, &knot, &key).await;
 
     // A server that starts later has the same serial and can send the same changes.
     let second = fixture.start_second_server().await;
@@ -382,9 +375,61 @@ async fn knot_replicates_a_zone_with_a_per_zone_key_and_notify() {
             200,
         )
         .await;
-    assert_eq!(transfer("closed.example", &[]).len(), 2);
+    assert_eq!(transferred_records(&fixture, "closed.example", &[]).len(), 2);
     second.stop().await;
     fixture.server.stop().await;
+}
+
+/// Only a cluster administrator may set a NOTIFY target that is an address of the nodes themselves.
+async fn set_notify_target(fixture: &ZoneFixture, address: SocketAddr) {
+    let notify = json!({"notify": [address.to_string()]});
+    fixture
+        .call("p-admin", "PATCH /v1/zones/example.org", notify.clone(), 403)
+        .await;
+    fixture
+        .call("root", "PATCH /v1/zones/example.org", notify, 200)
+        .await;
+}
+
+/// Only the listed key may transfer, and only the zone that lists it.
+fn check_unlisted_transfers_are_refused(fixture: &ZoneFixture, key: &str, foreign_key: &str) {
+    for (zone, dig_args) in [
+        (ZONE, &[][..]),
+        (ZONE, &["-y", foreign_key]),
+        ("closed.example", &["-y", key]),
+        ("hearth.internal", &["-y", key]),
+    ] {
+        assert_eq!(
+            transferred_records(fixture, zone, dig_args),
+            [""; 0],
+            "{zone} {dig_args:?}"
+        );
+    }
+}
+
+async fn check_knot_follows_incrementally(fixture: &ZoneFixture, knot: &PeerServer, key: &str) {
+    knot.wait_for_serial(ZONE, "1");
+    for number in 2..5 {
+        fixture
+            .set_records(
+                "p-operator",
+                ZONE,
+                &[&format!("www.example.org A 192.0.2.{number}")],
+                200,
+            )
+            .await;
+        knot.wait_for_serial(ZONE, &number.to_string());
+    }
+    assert_eq!(
+        records(knot.address, ZONE, &[]),
+        transferred_records(fixture, ZONE, &["-y", key])
+    );
+    assert_eq!(
+        knot.log().matches("AXFR, incoming").count(),
+        2,
+        "expected two log lines, for the start and end of one AXFR:\n{}",
+        knot.log()
+    );
 }
 
 /// Sets `count` TXT records filled with `fill_char`. Together they exceed the size limit of a Chainfire
@@ -471,7 +516,7 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
     };
     let fixture = ZoneFixture::with_env(env).await;
     fixture.create_zone("p-admin", json!({"name": ZONE})).await;
-    let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", std::net::Ipv4Addr::from(0x0a00_0000 + n)));
+    let lines = (0..1_000_000_u32).map(|n| format!("h{n} A {}\n", Ipv4Addr::from(0x0a00_0000 + n)));
     let file: String = std::iter::once("$TTL 60\n@ SOA a. b. 7 1 2 3 4\n@ NS a.\n".to_owned())
         .chain(lines)
         .collect();
@@ -499,8 +544,12 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
         response.answer.is_empty()
     })
     .await;
+    check_large_change_in_builtin_zone(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // A change of this size in a built-in zone needs nested transactions.
+/// A change of thousands of names in a built-in zone needs nested transactions.
+async fn check_large_change_in_builtin_zone(fixture: &ZoneFixture) {
     let records: Vec<String> = (0..3000)
         .map(|n| format!("h{n}.p.hearth.internal A 192.0.2.1"))
         .collect();
@@ -512,5 +561,4 @@ async fn a_zone_with_a_million_records_accepts_ten_thousand_changes_at_once() {
             200,
         )
         .await;
-    fixture.server.stop().await;
 }

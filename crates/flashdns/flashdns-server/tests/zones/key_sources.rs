@@ -79,29 +79,8 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
         .create_key("ordinary", json!({"name": "of-session"}))
         .await;
     assert!(fixture.can_update(&session_key, ZONE));
-
-    // A capped credential cannot delete its owner's other keys.
-    fixture
-        .call("viewer", "DELETE /v1/keys/own", Value::Null, 403)
-        .await;
-    assert_eq!(
-        fixture
-            .powerdns_status(&viewer_key, "DELETE tsigkeys/own.", Value::Null)
-            .await,
-        403
-    );
-
-    // A key that was created with another TSIG key is revoked with that key.
-    let child = json!({"name": "child", "algorithm": "hmac-sha256"});
-    assert_eq!(
-        fixture.powerdns_status(&viewer_key, "POST tsigkeys", child).await,
-        201
-    );
-    assert!(!fixture.is_revoked("child").await);
-    fixture
-        .call("viewer", "DELETE /v1/keys/reads", Value::Null, 204)
-        .await;
-    assert!(fixture.is_revoked("child").await);
+    check_capped_credential_cannot_delete_keys(&fixture, &viewer_key).await;
+    check_child_key_is_revoked_with_its_parent(&fixture, &viewer_key).await;
 
     // Revoking an API key revokes the TSIG keys that it created.
     fixture.iam.revoke_api_key(operator_key_id);
@@ -112,20 +91,54 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
             .await,
         401
     );
+    check_missing_source_is_added(&fixture).await;
+    assert!(fixture.can_update(&admin_key, "p.hearth.internal"));
+    fixture.iam.revoke_credentials(ada, "ada").unwrap();
+    assert!(!fixture.can_update(&admin_key, ZONE));
+    assert!(!fixture.can_update(&session_key, "p.hearth.internal"));
+    check_strict_server_refuses_session_tokens(&mut fixture).await;
+    fixture.server.stop().await;
+}
 
-    // Simulate a key from an earlier release, which stored no source. The server adds the missing source.
+/// A capped credential cannot delete its owner's other keys.
+async fn check_capped_credential_cannot_delete_keys(fixture: &ZoneFixture, viewer_key: &str) {
+    fixture
+        .call("viewer", "DELETE /v1/keys/own", Value::Null, 403)
+        .await;
+    assert_eq!(
+        fixture
+            .powerdns_status(viewer_key, "DELETE tsigkeys/own.", Value::Null)
+            .await,
+        403
+    );
+}
+
+/// A key that was created with another TSIG key is revoked with that key.
+async fn check_child_key_is_revoked_with_its_parent(fixture: &ZoneFixture, viewer_key: &str) {
+    let child = json!({"name": "child", "algorithm": "hmac-sha256"});
+    assert_eq!(
+        fixture.powerdns_status(viewer_key, "POST tsigkeys", child).await,
+        201
+    );
+    assert!(!fixture.is_revoked("child").await);
+    fixture
+        .call("viewer", "DELETE /v1/keys/reads", Value::Null, 204)
+        .await;
+    assert!(fixture.is_revoked("child").await);
+}
+
+/// Simulates a key from an earlier release, which stored no source. The server adds the missing source.
+async fn check_missing_source_is_added(fixture: &ZoneFixture) {
     let source = "/flashdns/v1/keysources/own.";
     fixture.env.store.delete(source).await.unwrap();
     wait::until_async("the key has a source", crate::common::WAIT_TIMEOUT, async || {
         fixture.env.store.get(source).await.unwrap()
     })
     .await;
-    assert!(fixture.can_update(&admin_key, "p.hearth.internal"));
-    fixture.iam.revoke_credentials(ada, "ada").unwrap();
-    assert!(!fixture.can_update(&admin_key, ZONE));
-    assert!(!fixture.can_update(&session_key, "p.hearth.internal"));
+}
 
-    // With this setting, an ordinary session token cannot create keys.
+/// With `keys_need_credentials_token`, an ordinary session token cannot create keys.
+async fn check_strict_server_refuses_session_tokens(fixture: &mut ZoneFixture) {
     fixture.config.flashdns.keys_need_credentials_token = true;
     let strict_server = fixture.start_second_server().await;
     std::mem::replace(&mut fixture.server, strict_server).stop().await;
@@ -139,7 +152,6 @@ async fn a_key_inherits_the_limit_of_its_source_and_is_revoked_with_it() {
         .call("session", "POST /v1/keys", json!({"name": "k"}), 401)
         .await;
     fixture.create_key("eve", json!({"name": "k"})).await;
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -28,18 +28,25 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         .create_key("p-operator", json!({"name": "zoned", "zones": ["example.net"]}))
         .await;
     let foreign_key = fixture.create_key("q-admin", json!({"name": "foreign"})).await;
+    check_updates_stay_within_limits(&fixture, &acme, &zone_key, &foreign_key);
+    check_apex_survives_deletion(&fixture, &zone_key);
+    check_key_management(&fixture).await;
+    check_older_algorithms(&fixture).await;
+    fixture.server.stop().await;
+}
 
+fn check_updates_stay_within_limits(fixture: &ZoneFixture, acme: &str, zone_key: &str, foreign_key: &str) {
     for (key, line, is_allowed) in [
         // The `*` also matches no label.
-        (&acme, "add _acme-challenge.example.org 60 TXT a", true),
-        (&acme, "add _acme-challenge.www.example.org 60 TXT a", true),
-        (&acme, "delete _acme-challenge.www.example.org", true),
-        (&acme, "add _acme-challenge.www.example.org 60 CNAME x.", false),
+        (acme, "add _acme-challenge.example.org 60 TXT a", true),
+        (acme, "add _acme-challenge.www.example.org 60 TXT a", true),
+        (acme, "delete _acme-challenge.www.example.org", true),
+        (acme, "add _acme-challenge.www.example.org 60 CNAME x.", false),
         // This would delete an A record.
-        (&acme, "delete _acme-challenge.kept.example.org", false),
-        (&acme, "add www.example.org 60 TXT a", false),
-        (&zone_key, "add www.example.org 60 TXT a", false),
-        (&foreign_key, "add www.example.org 60 TXT a", false),
+        (acme, "delete _acme-challenge.kept.example.org", false),
+        (acme, "add www.example.org 60 TXT a", false),
+        (zone_key, "add www.example.org 60 TXT a", false),
+        (foreign_key, "add www.example.org 60 TXT a", false),
     ] {
         let output = fixture.update(key, &format!("zone example.org\nupdate {line}"));
         assert_eq!(
@@ -49,7 +56,7 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         );
     }
     assert_eq!(
-        fixture.update(&zone_key, "zone example.net\nupdate add www.example.net 60 TXT a"),
+        fixture.update(zone_key, "zone example.net\nupdate add www.example.net 60 TXT a"),
         ""
     );
     assert_eq!(fixture.send_query("_acme-challenge.example.org TXT"), "\"a\"");
@@ -57,15 +64,19 @@ async fn a_limited_key_changes_only_its_names_and_types() {
         fixture.send_query("_acme-challenge.kept.example.org A"),
         "192.0.2.1"
     );
+}
 
-    // RFC 2136, 3.4.2.3: the apex keeps its SOA and NS.
+/// RFC 2136, 3.4.2.3: the apex keeps its SOA and NS.
+fn check_apex_survives_deletion(fixture: &ZoneFixture, zone_key: &str) {
     assert_eq!(
-        fixture.update(&zone_key, "zone example.net\nupdate delete example.net"),
+        fixture.update(zone_key, "zone example.net\nupdate delete example.net"),
         ""
     );
     assert_eq!(fixture.send_query("example.net NS"), "ns.hearth.internal.");
+}
 
-    // A project's administrator manages the keys that are limited to that project.
+/// A project's administrator manages the keys that are limited to that project.
+async fn check_key_management(fixture: &ZoneFixture) {
     assert_eq!(
         fixture
             .call("p-admin", "GET /v1/keys/acme", Value::Null, 200)
@@ -84,8 +95,9 @@ async fn a_limited_key_changes_only_its_names_and_types() {
     ] {
         fixture.call("p-admin", "POST /v1/keys", limits, 400).await;
     }
+}
 
-    // The older algorithms work too.
+async fn check_older_algorithms(fixture: &ZoneFixture) {
     for algorithm in ["hmac-md5", "hmac-sha1", "hmac-sha224"] {
         let key = fixture
             .create_key("p-operator", json!({"name": algorithm, "algorithm": algorithm}))
@@ -100,5 +112,4 @@ async fn a_limited_key_changes_only_its_names_and_types() {
             "{algorithm}"
         );
     }
-    fixture.server.stop().await;
 }

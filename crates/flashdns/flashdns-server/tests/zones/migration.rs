@@ -126,7 +126,7 @@ impl Drop for Prober {
     }
 }
 
-fn run(dir: &Path, command: &str) -> String {
+fn run_command(dir: &Path, command: &str) -> String {
     let mut words = command.split(' ');
     let output = Command::new(words.next().unwrap())
         .args(words)
@@ -152,7 +152,7 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
                 .map(|extension| std::fs::read_to_string(path.with_extension(extension)).ok());
             let is_ksk = dnskey.as_ref().unwrap().contains("DNSKEY 257");
             if is_ksk {
-                ds = run(
+                ds = run_command(
                     dir,
                     &format!("dnssec-dsfromkey -2 {}", path.file_name().unwrap().display()),
                 );
@@ -168,7 +168,7 @@ fn read_key_files(dir: &Path) -> (Vec<Value>, String) {
 async fn start_bind(dir: &Path, commands: &[&str]) -> PeerServer {
     std::fs::write(dir.join(ZONE), ZONE_FILE).unwrap();
     for command in commands {
-        run(dir, command);
+        run_command(dir, command);
     }
     let zone = match commands {
         [] => format!("file \"{ZONE}\"; dnssec-policy default; inline-signing yes;"),
@@ -205,6 +205,15 @@ fn start_knot(dir: &Path, address: SocketAddr, primaries: [SocketAddr; 2]) -> Pe
     PeerServer::start_with_config(ServerKind::Knot, address, dir, config)
 }
 
+/// Returns the zone's DNSKEY records on `server`, without their names and TTLs.
+fn published_dnskeys(server: SocketAddr) -> Vec<String> {
+    records(server, ZONE, &[])
+        .into_iter()
+        .filter(|line| line.contains(" in dnskey "))
+        .map(|line| line.split_once(" in ").unwrap().1.to_owned())
+        .collect()
+}
+
 /// Waits until Knot has the current version of the zone, and checks that version with BIND's `dnssec-verify`.
 fn check_transfer(fixture: &ZoneFixture, knot: &PeerServer) {
     knot.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
@@ -214,7 +223,7 @@ fn check_transfer(fixture: &ZoneFixture, knot: &PeerServer) {
         dig(knot.address, &[ZONE, "AXFR", "+onesoa"]).text,
     )
     .unwrap();
-    run(dir, &format!("dnssec-verify -z -o {ZONE} transferred"));
+    run_command(dir, &format!("dnssec-verify -z -o {ZONE} transferred"));
 }
 
 /// Migrates a zone that `commands` sign, and then switches it to each denial-of-existence mode in `denials`.
@@ -268,13 +277,6 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
         .await;
 
     // Stop BIND and promote the zone. Its keys, DS and denial mode must stay the same.
-    let published_dnskeys = |server| {
-        records(server, ZONE, &[])
-            .into_iter()
-            .filter(|line| line.contains(" in dnskey "))
-            .map(|line| line.split_once(" in ").unwrap().1.to_owned())
-            .collect::<Vec<_>>()
-    };
     let original_dnskeys = published_dnskeys(bind.address);
     drop(bind);
     fixture
@@ -288,28 +290,41 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
     prober.wait_for_rounds("promoted").await;
     check_transfer(&fixture, &knot);
     assert_eq!(published_dnskeys(knot.address), original_dnskeys);
+    check_ds_and_denial_mode(&fixture, &ds, commands).await;
+    check_change_reaches_knot(&fixture, &knot).await;
+    prober.wait_for_rounds("changed").await;
+    switch_denial_modes(&fixture, &knot, &prober, denials).await;
+    drop(prober);
+    check_key_import(&fixture, &knot, &keys, &ds).await;
+    fixture.server.stop().await;
+}
+
+async fn check_ds_and_denial_mode(fixture: &ZoneFixture, ds: &str, commands: &[&str]) {
     let status = fixture
         .call("p-admin", "GET /v1/zones/moving.example/dnssec", Value::Null, 200)
         .await;
     assert!(
-        status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(&ds),
+        status["ds"][0].as_str().unwrap().eq_ignore_ascii_case(ds),
         "{status} {ds}"
     );
     let uses_nsec3 = commands.iter().any(|command| command.contains(" -3 "));
     assert_eq!(status["denial"]["mode"] == "nsec3", uses_nsec3);
+}
 
-    // A change on FlashDNS reaches Knot.
+/// A change on FlashDNS reaches Knot.
+async fn check_change_reaches_knot(fixture: &ZoneFixture, knot: &PeerServer) {
     fixture
         .set_records("p-operator", ZONE, &["www.moving.example A 192.0.2.9"], 200)
         .await;
-    check_transfer(&fixture, &knot);
+    check_transfer(fixture, knot);
     assert!(
         dig(knot.address, &["www.moving.example"])
             .text
             .contains("192.0.2.9")
     );
-    prober.wait_for_rounds("changed").await;
+}
 
+async fn switch_denial_modes(fixture: &ZoneFixture, knot: &PeerServer, prober: &Prober, denials: &[Value]) {
     for denial in denials {
         fixture
             .call(
@@ -319,13 +334,14 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
                 200,
             )
             .await;
-        check_transfer(&fixture, &knot);
+        check_transfer(fixture, knot);
         prober.wait_for_rounds(&denial.to_string()).await;
     }
-    drop(prober);
+}
 
-    // Keys can also be imported into an existing primary zone, without promoting a secondary. The import is
-    // idempotent.
+/// Keys can also be imported into an existing primary zone, without promoting a secondary. The import is
+/// idempotent.
+async fn check_key_import(fixture: &ZoneFixture, knot: &PeerServer, keys: &[Value], ds: &str) {
     fixture
         .call(
             "p-admin",
@@ -343,7 +359,15 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
         )
     };
     assert_eq!(import().await, import().await);
-    let resolver = Unbound::start(data, ZONE, &ds, &[flashdns], 1).await;
+    let max_ttl_s = 1;
+    let resolver = Unbound::start(
+        fixture.env.data.path(),
+        ZONE,
+        ds,
+        &[fixture.server.dns],
+        max_ttl_s,
+    )
+    .await;
     assert_eq!(
         resolver.send_query("missing.moving.example", Rtype::A),
         Resolution {
@@ -362,8 +386,7 @@ async fn migrate_zone(commands: &[&str], denials: &[Value]) {
             201,
         )
         .await;
-    check_transfer(&fixture, &knot);
-    fixture.server.stop().await;
+    check_transfer(fixture, knot);
 }
 
 #[tokio::test(flavor = "multi_thread")]

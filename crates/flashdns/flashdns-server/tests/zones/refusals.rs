@@ -13,6 +13,11 @@ use crate::secondary::serve_zones;
 
 /// The output of `nsupdate` for a refused update. On success it prints nothing.
 const REFUSED: &str = "update failed: REFUSED";
+const ACCEPTED: &str = "";
+
+/// The SOA values of the zones that the test's own primaries serve.
+const PRIMARY_SERIAL: u32 = 7;
+const PRIMARY_REFRESH_S: u32 = 3600;
 
 /// Sends `METHOD PATH` to the PowerDNS API. `key` is `ALGORITHM:NAME:SECRET`.
 async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> Response {
@@ -27,6 +32,14 @@ async fn call_powerdns(fixture: &ZoneFixture, key: &str, request: &str, body: &V
     }
 }
 
+async fn powerdns_status(fixture: &ZoneFixture, key: &str, request: &str, body: &Value) -> u16 {
+    call_powerdns(fixture, key, request, body).await.status
+}
+
+async fn powerdns_get(fixture: &ZoneFixture, key: &str, path: &str) -> Response {
+    call_powerdns(fixture, key, &format!("GET {path}"), &Value::Null).await
+}
+
 fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
     fixture
         .server
@@ -36,7 +49,7 @@ fn can_transfer(fixture: &ZoneFixture, key: &str, zone: &str) -> bool {
 }
 
 async fn add_secondary(fixture: &ZoneFixture, name: &str) {
-    let primary = serve_zones(7, 3600, &[(name, "www A 192.0.2.1")]);
+    let primary = serve_zones(PRIMARY_SERIAL, PRIMARY_REFRESH_S, &[(name, "www A 192.0.2.1")]);
     fixture
         .create_zone("root", json!({"name": name, "primaries": [primary]}))
         .await;
@@ -60,7 +73,11 @@ async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
             .call("p-admin", "POST /v1/zones", json!({"name": name}), status)
             .await;
     }
-    let primary = serve_zones(7, 3600, &[("a.example", "www A 192.0.2.1")]);
+    let primary = serve_zones(
+        PRIMARY_SERIAL,
+        PRIMARY_REFRESH_S,
+        &[("a.example", "www A 192.0.2.1")],
+    );
     for (name, status) in [
         ("a.example", 409),
         ("copy.deep.example", 409),
@@ -73,12 +90,12 @@ async fn check_overlap_with_secondaries(fixture: &ZoneFixture) {
 }
 
 /// Checks which options a promotion accepts. Requires `copy.deep.example` to be a secondary zone with serial
-/// 7.
+/// `PRIMARY_SERIAL`.
 async fn check_promotion_options(fixture: &ZoneFixture) {
     for (options, status) in [
-        (json!({"serial": 7}), 400),
+        (json!({"serial": PRIMARY_SERIAL}), 400),
         (json!({"producer": "project"}), 400),
-        (json!({"serial": 8}), 200),
+        (json!({"serial": PRIMARY_SERIAL + 1}), 200),
     ] {
         let body = json!({"project": "p", "options": options});
         fixture
@@ -93,7 +110,7 @@ async fn check_update_sources(fixture: &ZoneFixture, zone: &str, keys: &[&str]) 
     let request = format!("PATCH /v1/zones/{zone}");
     let cases = [
         (json!(["127.0.0.2"]), REFUSED),
-        (json!(["127.0.0.1"]), ""),
+        (json!(["127.0.0.1"]), ACCEPTED),
         (json!(["127.0.0.0/8", "!127.0.0.1"]), REFUSED),
     ];
     for (index, (sources, response)) in cases.into_iter().enumerate() {
@@ -154,45 +171,92 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
     let types_key = fixture
         .create_key("root", json!({"name": "types", "types": ["TXT"]}))
         .await;
-    let status = async |key: &str, request: &str, body: &Value| {
-        call_powerdns(&fixture, key, request, body).await.status
-    };
-    let read = async |key: &str, path: &str| {
-        call_powerdns(&fixture, key, &format!("GET {path}"), &Value::Null).await
-    };
+    check_visible_zones(&fixture, &unlimited_key, &project_key, &zones_key, &names_key).await;
+    check_record_limits(&fixture, &zones_key, &names_key, &types_key).await;
+    check_requests_for_unlimited_keys(&fixture, &unlimited_key, &project_key).await;
+    check_zone_management(&fixture, &project_key, &zones_key, &names_key, &types_key).await;
 
-    // A limited key sees only the zones and records within its limits.
+    // One key's secret does not authenticate another key.
+    let other_secret = secret_of(&project_key);
+    assert_eq!(
+        powerdns_get(
+            &fixture,
+            &format!("hmac-sha256:unlimited:{other_secret}"),
+            "zones"
+        )
+        .await
+        .status,
+        401
+    );
+    fixture.server.stop().await;
+}
+
+/// A limited key sees only the zones within its limits.
+async fn check_visible_zones(
+    fixture: &ZoneFixture,
+    unlimited_key: &str,
+    project_key: &str,
+    zones_key: &str,
+    names_key: &str,
+) {
     for (key, limit) in [
-        (&project_key, "project"),
-        (&zones_key, "zones"),
-        (&names_key, "names"),
+        (project_key, "project"),
+        (zones_key, "zones"),
+        (names_key, "names"),
     ] {
-        assert_eq!(read(key, "zones/a.example.").await.status, 200, "{limit}");
-        assert_eq!(read(key, "zones/b.example.").await.status, 404, "{limit}");
-        assert_eq!(read(key, "zones/copy.example.").await.status, 404, "{limit}");
-        let list = read(key, "zones").await.body;
+        assert_eq!(
+            powerdns_get(fixture, key, "zones/a.example.").await.status,
+            200,
+            "{limit}"
+        );
+        assert_eq!(
+            powerdns_get(fixture, key, "zones/b.example.").await.status,
+            404,
+            "{limit}"
+        );
+        assert_eq!(
+            powerdns_get(fixture, key, "zones/copy.example.").await.status,
+            404,
+            "{limit}"
+        );
+        let list = powerdns_get(fixture, key, "zones").await.body;
         assert!(
             !list.contains("b.example") && !list.contains("copy.example"),
             "{limit}: {list}"
         );
     }
-    assert_eq!(read(&unlimited_key, "zones/b.example.").await.status, 200);
-    assert_eq!(read(&unlimited_key, "zones/copy.example.").await.status, 200);
-    for (key, visible, hidden) in [
-        (&names_key, "192.0.2.1", "post"),
-        (&types_key, "post", "192.0.2.1"),
-    ] {
-        let zone = read(key, "zones/a.example.").await.body;
+    assert_eq!(
+        powerdns_get(fixture, unlimited_key, "zones/b.example.")
+            .await
+            .status,
+        200
+    );
+    assert_eq!(
+        powerdns_get(fixture, unlimited_key, "zones/copy.example.")
+            .await
+            .status,
+        200
+    );
+}
+
+async fn check_record_limits(fixture: &ZoneFixture, zones_key: &str, names_key: &str, types_key: &str) {
+    for (key, visible, hidden) in [(names_key, "192.0.2.1", "post"), (types_key, "post", "192.0.2.1")] {
+        let zone = powerdns_get(fixture, key, "zones/a.example.").await.body;
         assert!(zone.contains(visible) && !zone.contains(hidden), "{zone}");
     }
     let patch = json!({"rrsets": [{"name": "mail.a.example.", "type": "A", "ttl": 60, "changetype": "REPLACE",
         "records": [{"content": "192.0.2.2"}]}]});
-    for (key, expected) in [(&names_key, 403), (&types_key, 403), (&zones_key, 204)] {
-        assert_eq!(status(key, "PATCH zones/a.example.", &patch).await, expected);
+    for (key, expected) in [(names_key, 403), (types_key, 403), (zones_key, 204)] {
+        assert_eq!(
+            powerdns_status(fixture, key, "PATCH zones/a.example.", &patch).await,
+            expected
+        );
     }
+}
 
-    // These requests need a key without any limit.
-    let primary = serve_zones(7, 3600, &[("second.example", "")]);
+/// These requests need a key without any limit.
+async fn check_requests_for_unlimited_keys(fixture: &ZoneFixture, unlimited_key: &str, project_key: &str) {
+    let primary = serve_zones(PRIMARY_SERIAL, PRIMARY_REFRESH_S, &[("second.example", "")]);
     for (request, body, expected) in [
         ("GET tsigkeys", Value::Null, 200),
         ("GET tsigkeys/zones.", Value::Null, 200),
@@ -208,44 +272,67 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
         ),
         ("DELETE tsigkeys/child.", Value::Null, 204),
     ] {
-        assert_eq!(status(&project_key, request, &body).await, 403, "{request}");
         assert_eq!(
-            status(&unlimited_key, request, &body).await,
+            powerdns_status(fixture, project_key, request, &body).await,
+            403,
+            "{request}"
+        );
+        assert_eq!(
+            powerdns_status(fixture, unlimited_key, request, &body).await,
             expected,
             "{request}"
         );
     }
+}
 
-    // These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
-    // `Z` stands for the zone's path. `expected` is the status for the project's key, which passes that check.
+/// These requests manage a zone, which is forbidden for a key that is limited to zones, names or types.
+/// `expected` is the status for the project's key, which passes that check.
+async fn check_zone_management(
+    fixture: &ZoneFixture,
+    project_key: &str,
+    zones_key: &str,
+    names_key: &str,
+    types_key: &str,
+) {
     let note = json!({"kind": "X-NOTE", "metadata": ["a"]});
     for (request, body, expected) in [
         ("GET search-data?q=*", Value::Null, 200),
-        ("GET Z/export", Value::Null, 200),
-        ("PUT Z", json!({}), 204),
-        ("PUT Z/axfr-retrieve", Value::Null, 422),
-        ("GET Z/metadata", Value::Null, 200),
-        ("POST Z/metadata", note.clone(), 201),
-        ("GET Z/metadata/X-NOTE", Value::Null, 200),
-        ("PUT Z/metadata/X-NOTE", note, 200),
-        ("DELETE Z/metadata/X-NOTE", Value::Null, 200),
-        ("GET Z/cryptokeys", Value::Null, 200),
-        ("POST Z/cryptokeys", json!({"keytype": "junk"}), 422),
-        ("GET Z/cryptokeys/1", Value::Null, 404),
-        ("PUT Z/cryptokeys/1", json!({}), 404),
-        ("DELETE Z/cryptokeys/1", Value::Null, 404),
+        ("GET zones/a.example./export", Value::Null, 200),
+        ("PUT zones/a.example.", json!({}), 204),
+        ("PUT zones/a.example./axfr-retrieve", Value::Null, 422),
+        ("GET zones/a.example./metadata", Value::Null, 200),
+        ("POST zones/a.example./metadata", note.clone(), 201),
+        ("GET zones/a.example./metadata/X-NOTE", Value::Null, 200),
+        ("PUT zones/a.example./metadata/X-NOTE", note, 200),
+        ("DELETE zones/a.example./metadata/X-NOTE", Value::Null, 200),
+        ("GET zones/a.example./cryptokeys", Value::Null, 200),
+        (
+            "POST zones/a.example./cryptokeys",
+            json!({"keytype": "junk"}),
+            422,
+        ),
+        ("GET zones/a.example./cryptokeys/1", Value::Null, 404),
+        ("PUT zones/a.example./cryptokeys/1", json!({}), 404),
+        ("DELETE zones/a.example./cryptokeys/1", Value::Null, 404),
         (
             "POST zones",
             json!({"name": "new.example.", "kind": "Native"}),
             201,
         ),
-        ("DELETE Z", Value::Null, 204),
+        ("DELETE zones/a.example.", Value::Null, 204),
     ] {
-        let request = request.replace(" Z", " zones/a.example.");
-        for key in [&zones_key, &names_key, &types_key] {
-            assert_eq!(status(key, &request, &body).await, 403, "{request}");
+        for key in [zones_key, names_key, types_key] {
+            assert_eq!(
+                powerdns_status(fixture, key, request, &body).await,
+                403,
+                "{request}"
+            );
         }
-        assert_eq!(status(&project_key, &request, &body).await, expected, "{request}");
+        assert_eq!(
+            powerdns_status(fixture, project_key, request, &body).await,
+            expected,
+            "{request}"
+        );
     }
     assert_eq!(
         fixture
@@ -253,16 +340,6 @@ async fn the_powerdns_api_enforces_each_limit_of_a_key() {
             .await["project"],
         "p"
     );
-
-    // One key's secret does not authenticate another key.
-    let other_secret = secret_of(&project_key);
-    assert_eq!(
-        read(&format!("hmac-sha256:unlimited:{other_secret}"), "zones")
-            .await
-            .status,
-        401
-    );
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -270,21 +347,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     let Some(mut fixture) = ZoneFixture::new().await else {
         return;
     };
-    let project = fixture
-        .iam
-        .authorizer()
-        .project(&"p".parse().unwrap())
-        .unwrap()
-        .id;
-    let viewer = fixture.iam.user("viewer").unwrap();
-    fixture.iam.bind(
-        viewer,
-        iam_client::Role::Viewer,
-        iam_client::Node::Project(project),
-    );
-    fixture
-        .tokens
-        .push(("viewer", fixture.iam.dns_keys_token(viewer).unwrap()));
+    add_viewer_of_p(&mut fixture);
     let project_key = fixture
         .create_key("root", json!({"name": "project", "project": "p"}))
         .await;
@@ -303,7 +366,7 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     // The cluster's zone spans all projects, and a prerequisite reveals whether a name exists.
     let update = |key: &str, line: &str| fixture.update(key, &format!("zone hearth.internal\n{line}"));
     for key in [&project_key, &zones_key, &names_key, &tenant_key] {
-        for (name, response) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", "")] {
+        for (name, response) in [("x.q", REFUSED), ("top", REFUSED), ("x.p", ACCEPTED)] {
             for line in [
                 format!("prereq nxrrset {name}.hearth.internal A"),
                 format!("update add {name}.hearth.internal 60 TXT a"),
@@ -317,9 +380,9 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     for (key, line, response) in [
         (&viewer_key, "update add x.p.hearth.internal 60 TXT a", REFUSED),
         (&viewer_key, "update delete x.p.hearth.internal A", REFUSED),
-        (&viewer_key, "prereq yxdomain x.p.hearth.internal", ""),
+        (&viewer_key, "prereq yxdomain x.p.hearth.internal", ACCEPTED),
         (&types_key, "update delete x.p.hearth.internal A", REFUSED),
-        (&types_key, "update delete x.p.hearth.internal TXT", ""),
+        (&types_key, "update delete x.p.hearth.internal TXT", ACCEPTED),
     ] {
         assert_eq!(update(key, line), response, "{line}");
     }
@@ -335,7 +398,11 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     fixture
         .create_zone("p-admin", json!({"name": "a.example", "options": options}))
         .await;
-    for (key, response) in [(&unlisted_key, REFUSED), (&zones_key, REFUSED), (&listed_key, "")] {
+    for (key, response) in [
+        (&unlisted_key, REFUSED),
+        (&zones_key, REFUSED),
+        (&listed_key, ACCEPTED),
+    ] {
         assert_eq!(
             fixture.update(key, "zone a.example\nupdate add www.a.example 60 TXT a"),
             response
@@ -346,59 +413,63 @@ async fn an_update_stays_within_its_key_and_its_owners_permissions() {
     let private = json!({"name": "private.example", "options": {"visibility": "private"}});
     fixture.create_zone("p-admin", private).await;
     check_update_sources(&fixture, "private.example", &[tenant_key.as_str()]).await;
+    check_key_recreation(&fixture, &listed_key, &unlisted_key, &types_key).await;
+    check_contradictory_limits(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // A key can be created again only with the same owner, secret and settings (409 otherwise), and its
-    // limits must not contradict each other (400).
-    let recreate_request = |secret: &str| json!({"name": "listed", "listed_only": true, "secret": secret});
+fn add_viewer_of_p(fixture: &mut ZoneFixture) {
+    let project = fixture
+        .iam
+        .authorizer()
+        .project(&"p".parse().unwrap())
+        .unwrap()
+        .id;
+    let viewer = fixture.iam.user("viewer").unwrap();
+    fixture.iam.bind(
+        viewer,
+        iam_client::Role::Viewer,
+        iam_client::Node::Project(project),
+    );
+    fixture
+        .tokens
+        .push(("viewer", fixture.iam.dns_keys_token(viewer).unwrap()));
+}
+
+/// A key can be created again only with the same owner, secret and settings.
+async fn check_key_recreation(fixture: &ZoneFixture, listed_key: &str, unlisted_key: &str, types_key: &str) {
+    let request_with_secret = |secret: &str| json!({"name": "listed", "listed_only": true, "secret": secret});
+    let identical = request_with_secret(secret_of(listed_key));
+    let other_secret = request_with_secret(secret_of(unlisted_key));
+    let only_same_name = json!({"name": "listed"});
+    let other_limits = json!({"name": "types", "listed_only": true, "secret": secret_of(types_key)});
+    let mut other_algorithm = identical.clone();
+    other_algorithm["algorithm"] = json!("hmac-sha512");
     for (user, key, status) in [
-        ("p-admin", recreate_request(secret_of(&listed_key)), 409),
-        ("root", recreate_request(secret_of(&unlisted_key)), 409),
-        ("root", recreate_request(secret_of(&listed_key)), 201),
-        ("p-admin", json!({"name": "listed"}), 409),
-        (
-            "root",
-            json!({"name": "types", "listed_only": true, "secret": secret_of(&types_key)}),
-            409,
-        ),
-        (
-            "root",
-            json!({"name": "listed", "listed_only": true, "secret": secret_of(&listed_key), "algorithm": "hmac-sha512"}),
-            409,
-        ),
-        (
-            "root",
-            json!({"name": "k", "listed_only": true, "transfer": true}),
-            400,
-        ),
-        (
-            "root",
-            json!({"name": "k", "listed_only": true, "types": ["A"]}),
-            400,
-        ),
-        (
-            "root",
-            json!({"name": "k", "project": "q", "zones": ["a.example"]}),
-            400,
-        ),
-        (
-            "root",
-            json!({"name": "k", "transfer": true, "names": ["www.a.example"]}),
-            400,
-        ),
-        (
-            "root",
-            json!({"name": "k", "transfer": true, "types": ["A"]}),
-            400,
-        ),
-        (
-            "root",
-            json!({"name": "k", "project": "p", "zones": ["a.example"], "transfer": true}),
-            201,
-        ),
+        ("p-admin", identical.clone(), 409),
+        ("root", other_secret, 409),
+        ("root", identical, 201),
+        ("p-admin", only_same_name, 409),
+        ("root", other_limits, 409),
+        ("root", other_algorithm, 409),
     ] {
         fixture.call(user, "POST /v1/keys", key, status).await;
     }
-    fixture.server.stop().await;
+}
+
+async fn check_contradictory_limits(fixture: &ZoneFixture) {
+    for contradictory in [
+        json!({"name": "k", "listed_only": true, "transfer": true}),
+        json!({"name": "k", "listed_only": true, "types": ["A"]}),
+        // The zone belongs to `p`.
+        json!({"name": "k", "project": "q", "zones": ["a.example"]}),
+        json!({"name": "k", "transfer": true, "names": ["www.a.example"]}),
+        json!({"name": "k", "transfer": true, "types": ["A"]}),
+    ] {
+        fixture.call("root", "POST /v1/keys", contradictory, 400).await;
+    }
+    let consistent = json!({"name": "k", "project": "p", "zones": ["a.example"], "transfer": true});
+    fixture.call("root", "POST /v1/keys", consistent, 201).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -428,9 +499,16 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
         .call("p-admin", "PATCH /v1/zones/a.example", unrelated, 200)
         .await;
     assert!(!can_transfer(&fixture, &recreated_key, "a.example"));
+    check_transfers_of_a_secondary_zone(&mut fixture).await;
+    check_notify_keys(&fixture, &recreated_key, &sibling_key).await;
+    check_overlap_with_secondaries(&fixture).await;
+    check_promotion_options(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // A secondary zone needs a transfer key without limits, whose owner still has a role at the root.
-    add_secondary(&fixture, "copy.example").await;
+/// A secondary zone needs a transfer key without limits, whose owner still has a role at the root.
+async fn check_transfers_of_a_secondary_zone(fixture: &mut ZoneFixture) {
+    add_secondary(fixture, "copy.example").await;
     let owner = fixture.iam.user("owner").unwrap();
     let binding = fixture
         .iam
@@ -451,13 +529,15 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
     {
         key["name"] = json!(format!("limited-{index}"));
         let key = fixture.create_key("root", key).await;
-        assert!(!can_transfer(&fixture, &key, "copy.example"), "{index}");
+        assert!(!can_transfer(fixture, &key, "copy.example"), "{index}");
     }
-    assert!(can_transfer(&fixture, &unlimited_key, "copy.example"));
+    assert!(can_transfer(fixture, &unlimited_key, "copy.example"));
     fixture.iam.unbind(binding);
-    assert!(!can_transfer(&fixture, &unlimited_key, "copy.example"));
+    assert!(!can_transfer(fixture, &unlimited_key, "copy.example"));
+}
 
-    // A NOTIFY from an address other than the primary's needs the zone's own key.
+/// A NOTIFY from an address other than the primary's needs the zone's own key.
+async fn check_notify_keys(fixture: &ZoneFixture, recreated_key: &str, sibling_key: &str) {
     fixture
         .call(
             "root",
@@ -466,7 +546,7 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
             200,
         )
         .await;
-    for (key, status) in [(&recreated_key, "REFUSED"), (&sibling_key, "NOERROR")] {
+    for (key, status) in [(recreated_key, "REFUSED"), (sibling_key, "NOERROR")] {
         let notify = [
             "-b",
             "127.0.0.2",
@@ -479,9 +559,6 @@ async fn transfers_and_notifies_need_the_exact_key_configured_for_the_zone() {
         ];
         assert_eq!(fixture.server.dig(&notify).status, status);
     }
-    check_overlap_with_secondaries(&fixture).await;
-    check_promotion_options(&fixture).await;
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

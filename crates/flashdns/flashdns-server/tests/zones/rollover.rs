@@ -67,9 +67,10 @@ fn validate_until_settled(fixture: &ZoneFixture, secondaries: &[PeerServer], res
 /// Starts one resolver for each secondary, and one that queries both.
 async fn start_resolvers(fixture: &ZoneFixture, ds: &str, secondaries: &[PeerServer]) -> Vec<Unbound> {
     let addresses = Vec::from_iter(secondaries.iter().map(|secondary| secondary.address));
+    let max_ttl_s = 1;
     let mut resolvers = Vec::new();
     for servers in addresses.chunks(1).chain([&addresses[..]]) {
-        resolvers.push(Unbound::start(fixture.env.data.path(), ZONE, ds, servers, 1).await);
+        resolvers.push(Unbound::start(fixture.env.data.path(), ZONE, ds, servers, max_ttl_s).await);
     }
     resolvers
 }
@@ -169,27 +170,7 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     drop(stop);
     let codes = updates.join().unwrap();
     assert!(codes.iter().all(|code| *code == NOERROR), "{codes:?}");
-
-    // Only signatures with algorithm 15, Ed25519, remain, and the secondaries hold the same records.
-    let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
-    assert!(
-        primary_records
-            .iter()
-            .filter(|line| line.contains(" in rrsig "))
-            .all(|line| line.split(' ').nth(5) == Some("15"))
-    );
-    for secondary in &secondaries {
-        secondary.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
-        let log = secondary.log();
-        assert!(
-            records(secondary.address, ZONE, &["+time=60"]) == primary_records,
-            "{log}"
-        );
-        assert!(
-            !log.contains("not exact") && !log.contains("failed to apply"),
-            "{log}"
-        );
-    }
+    check_zone_after_rollover(&fixture, &secondaries);
     let incremental = fixture
         .server
         .metric(
@@ -205,7 +186,30 @@ async fn unbound_never_fails_under_updates_and_an_algorithm_rollover() {
     fixture.server.stop().await;
 }
 
-fn send(mut stream: &TcpStream, rtype: Rtype) {
+/// Only signatures with algorithm 15, Ed25519, remain, and the secondaries hold the same records.
+fn check_zone_after_rollover(fixture: &ZoneFixture, secondaries: &[PeerServer]) {
+    let primary_records = records(fixture.server.dns, ZONE, &["+time=60"]);
+    assert!(
+        primary_records
+            .iter()
+            .filter(|line| line.contains(" in rrsig "))
+            .all(|line| line.split(' ').nth(5) == Some("15"))
+    );
+    for secondary in secondaries {
+        secondary.wait_for_serial(ZONE, &fixture.serial(ZONE).to_string());
+        let log = secondary.log();
+        assert!(
+            records(secondary.address, ZONE, &["+time=60"]) == primary_records,
+            "{log}"
+        );
+        assert!(
+            !log.contains("not exact") && !log.contains("failed to apply"),
+            "{log}"
+        );
+    }
+}
+
+fn send_apex_query(mut stream: &TcpStream, rtype: Rtype) {
     let query = ForwardQuery::new(ZONE.parse().unwrap(), rtype).to_message([1, 2]);
     let mut framed = wire::framed(&query);
 
@@ -217,7 +221,7 @@ fn send(mut stream: &TcpStream, rtype: Rtype) {
 }
 
 /// Reads the next message and returns its number of answer records.
-fn receive(mut stream: &TcpStream) -> Option<usize> {
+fn read_answer_count(mut stream: &TcpStream) -> Option<usize> {
     let message = wire::read_framed(&mut stream).ok()?;
     Some(wire::answer_count(&message).into())
 }
@@ -237,20 +241,20 @@ async fn tcp_queries_are_answered_while_transfers_sign() {
     // Start two transfers, and count their records in the background.
     let transfers = [(); 2].map(|()| TcpStream::connect(fixture.server.dns).unwrap());
     for stream in &transfers {
-        send(stream, Rtype::AXFR);
+        send_apex_query(stream, Rtype::AXFR);
     }
     let readers = transfers.each_ref().map(|stream| {
         let stream = stream.try_clone().unwrap();
-        assert!(receive(&stream).unwrap() > 1);
-        std::thread::spawn(move || std::iter::from_fn(|| receive(&stream)).sum::<usize>())
+        assert!(read_answer_count(&stream).unwrap() > 1);
+        std::thread::spawn(move || std::iter::from_fn(|| read_answer_count(&stream)).sum::<usize>())
     });
 
     // The queries must finish well before the transfers do.
     let client = TcpStream::connect(fixture.server.dns).unwrap();
     let start = Instant::now();
     for _ in 0..50 {
-        send(&client, Rtype::SOA);
-        assert_eq!(receive(&client), Some(1));
+        send_apex_query(&client, Rtype::SOA);
+        assert_eq!(read_answer_count(&client), Some(1));
     }
     println!("50 queries in {:?}", start.elapsed());
     for stream in &transfers {

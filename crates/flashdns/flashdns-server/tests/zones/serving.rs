@@ -34,8 +34,13 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
         ),
         ""
     );
+    check_addresses_rotate(&fixture);
+    check_large_update_over_udp(&fixture);
+    fixture.server.stop().await;
+}
 
-    // The addresses appear in all three rotations, also behind a CNAME.
+/// The addresses appear in all three rotations, also behind a CNAME.
+fn check_addresses_rotate(fixture: &ZoneFixture) {
     for name in ["w.z.test", "c.z.test"] {
         let mut query = wire::query(0, name, Rtype::A);
         // Clear the RD flag.
@@ -50,7 +55,9 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
             BTreeSet::from([[1, 2, 3], [2, 3, 1], [3, 1, 2]])
         );
     }
+}
 
+fn check_large_update_over_udp(fixture: &ZoneFixture) {
     // An update that adds one TXT record of 100 strings. `x` is 120, so it also serves as each length byte.
     let mut update = vec![0, 1, wire::OPCODE_UPDATE << 3, 0];
     // After the ID and the opcode: one zone, no prerequisite, one update, and no additional record.
@@ -70,7 +77,6 @@ async fn addresses_rotate_and_a_large_update_fits_a_datagram() {
     let response = exchange(fixture.server.dns, &update);
     assert_eq!(wire::rcode(&response), NOERROR);
     assert_eq!(fixture.send_query("z.test TXT +tcp").matches('x').count(), 12_000);
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -111,13 +117,40 @@ async fn records_that_a_closer_zone_hides_are_reported() {
     fixture.server.stop().await;
 }
 
+/// The ways in which a zone can be transferred.
+#[derive(Debug, PartialEq)]
+struct TransferAccess {
+    from_other_address: bool,
+    /// From 127.0.0.2, which the test adds to `allow_transfer`.
+    from_listed_address: bool,
+    with_key: bool,
+}
+
+const NO_ACCESS: TransferAccess = TransferAccess {
+    from_other_address: false,
+    from_listed_address: false,
+    with_key: false,
+};
+
+fn transfer_access(fixture: &ZoneFixture, zone: &str, key: &str) -> TransferAccess {
+    let zone_size = 3; // The SOA, the NS and `www`.
+    let succeeds = |dig_args: &[&str]| records(fixture.server.dns, zone, dig_args).len() >= zone_size;
+    TransferAccess {
+        from_other_address: succeeds(&["-b", "127.0.0.1"]),
+        from_listed_address: succeeds(&["-b", "127.0.0.2"]),
+        with_key: succeeds(&["-y", key]),
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
     let zones = ["s.test", "lab.s.test"];
-    let primary = serve_zones(7, 3600, &zones.map(|zone| (zone, "www A 192.0.2.1")));
+    let serial = 7;
+    let refresh_s = 3600;
+    let primary = serve_zones(serial, refresh_s, &zones.map(|zone| (zone, "www A 192.0.2.1")));
     for name in zones {
         fixture
             .create_zone("root", json!({"name": name, "primaries": [primary]}))
@@ -128,27 +161,11 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
         fixture.server.dns,
         &zones.map(str::to_owned),
     );
-
-    // A cluster administrator may read the records, but a project's administrator may not.
-    for path in ["records", "records/www.s.test/A", "file"] {
-        let path = format!("/v1/zones/s.test/{path}");
-        let get = |user| {
-            fixture
-                .server
-                .call(&fixture.env.pki, "GET", &path, fixture.token(user), None)
-        };
-        assert!(get("root").await.body.contains("192.0.2.1"), "{path}");
-        assert!(matches!(get("p-admin").await.status, 403 | 404), "{path}");
-    }
-
+    check_read_access(&fixture).await;
     let key = fixture.create_key("root", json!({"name": "k"})).await;
 
-    // Returns whether a transfer works from 127.0.0.1, from 127.0.0.2, and with the key.
-    let access = |zone| {
-        [["-b", "127.0.0.1"], ["-b", "127.0.0.2"], ["-y", &key]]
-            .map(|dig_args| records(fixture.server.dns, zone, &dig_args).len() >= 3)
-    };
-    assert_eq!(access("s.test"), [false; 3]);
+    let access = |zone| transfer_access(&fixture, zone, &key);
+    assert_eq!(access("s.test"), NO_ACCESS);
     let options = json!({"allow_transfer": ["127.0.0.2"], "transfer_keys": ["k"]});
     fixture
         .call(
@@ -161,7 +178,13 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
     fixture
         .call("root", "PATCH /v1/zones/s.test", options.clone(), 200)
         .await;
-    assert_eq!(zones.map(access), [[false, true, true], [false; 3]]);
+    let granted = TransferAccess {
+        from_other_address: false,
+        from_listed_address: true,
+        with_key: true,
+    };
+    assert_eq!(access("s.test"), granted);
+    assert_eq!(access("lab.s.test"), NO_ACCESS);
     fixture
         .call(
             "root",
@@ -170,11 +193,7 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
             200,
         )
         .await;
-    assert_eq!(
-        access("s.test"),
-        [false, true, true],
-        "a promoted zone keeps its secondaries"
-    );
+    assert_eq!(access("s.test"), granted, "a promoted zone keeps its secondaries");
 
     // A zone that is deleted and created again does not inherit the old options.
     fixture
@@ -191,6 +210,20 @@ async fn a_secondary_zone_is_read_and_transferred_only_as_allowed() {
         fixture.server.dns,
         &zones.map(str::to_owned),
     );
-    assert_eq!(access("lab.s.test"), [false; 3]);
+    assert_eq!(access("lab.s.test"), NO_ACCESS);
     fixture.server.stop().await;
+}
+
+/// A cluster administrator may read the records, but a project's administrator may not.
+async fn check_read_access(fixture: &ZoneFixture) {
+    for path in ["records", "records/www.s.test/A", "file"] {
+        let path = format!("/v1/zones/s.test/{path}");
+        let get = |user| {
+            fixture
+                .server
+                .call(&fixture.env.pki, "GET", &path, fixture.token(user), None)
+        };
+        assert!(get("root").await.body.contains("192.0.2.1"), "{path}");
+        assert!(matches!(get("p-admin").await.status, 403 | 404), "{path}");
+    }
 }

@@ -52,8 +52,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     let Some(fixture) = ZoneFixture::new().await else {
         return;
     };
-    let private = json!({"name": "corp.example", "options": {"visibility": "private"}});
-    let www = || resolve_as_each_client(&fixture, "www.corp.example");
+
     fixture
         .create_zone("p-admin", json!({"name": "corp.example"}))
         .await;
@@ -61,7 +60,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         .set_records("p-admin", "corp.example", &["www.corp.example A 192.0.2.1"], 200)
         .await;
     assert_eq!(
-        www(),
+        resolve_as_each_client(&fixture, "www.corp.example"),
         Answers {
             p_guest: Some(1),
             q_guest: None,
@@ -69,8 +68,15 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             direct: Some(1)
         }
     );
+    check_unapproved_zone_captures_no_aliases(&fixture).await;
+    check_approval_and_sharing(&fixture).await;
+    check_private_zones_take_precedence(&fixture).await;
+    check_private_zones_outlive_the_public_one(&fixture).await;
+    fixture.server.stop().await;
+}
 
-    // An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
+/// An unapproved zone must not capture ALIAS and CNAME records of other zones that point at its names.
+async fn check_unapproved_zone_captures_no_aliases(fixture: &ZoneFixture) {
     let alias_records = [
         "alias.hearth.internal ALIAS www.corp.example.",
         "cname.hearth.internal CNAME www.corp.example.",
@@ -79,7 +85,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         .set_records("root", "hearth.internal", &alias_records, 200)
         .await;
     assert_eq!(
-        resolve_as_each_client(&fixture, "alias.hearth.internal"),
+        resolve_as_each_client(fixture, "alias.hearth.internal"),
         Answers {
             p_guest: Some(1),
             q_guest: None,
@@ -88,7 +94,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         }
     );
     assert_eq!(
-        resolve_as_each_client(&fixture, "cname.hearth.internal"),
+        resolve_as_each_client(fixture, "cname.hearth.internal"),
         Answers {
             p_guest: Some(1),
             q_guest: None,
@@ -96,8 +102,10 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             direct: None
         }
     );
+}
 
-    // Only a cluster administrator can extend the zone to the nodes and to other projects.
+/// Only a cluster administrator can extend the zone to the nodes and to other projects.
+async fn check_approval_and_sharing(fixture: &ZoneFixture) {
     for (change, expected) in [
         (
             json!({"approved": true}),
@@ -116,19 +124,22 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         fixture
             .call("root", "PATCH /v1/zones/corp.example", change, 200)
             .await;
-        assert_eq!(www(), expected);
+        assert_eq!(resolve_as_each_client(fixture, "www.corp.example"), expected);
     }
     fixture
         .call("q-admin", "GET /v1/zones/corp.example", Value::Null, 404)
         .await;
+}
 
-    // A private zone of the same name takes precedence, but only for its own project's guests.
+/// A private zone of the same name takes precedence, but only for its own project's guests.
+async fn check_private_zones_take_precedence(fixture: &ZoneFixture) {
+    let private = json!({"name": "corp.example", "options": {"visibility": "private"}});
     fixture.create_zone("q-admin", private.clone()).await;
     fixture
         .set_records("q-admin", "corp.example", &["www.corp.example A 192.0.2.2"], 200)
         .await;
     assert_eq!(
-        www(),
+        resolve_as_each_client(fixture, "www.corp.example"),
         Answers {
             p_guest: Some(1),
             q_guest: Some(2),
@@ -158,7 +169,7 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
         )
         .await;
     assert_eq!(
-        www(),
+        resolve_as_each_client(fixture, "www.corp.example"),
         Answers {
             p_guest: Some(3),
             q_guest: Some(2),
@@ -174,13 +185,15 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
             409,
         )
         .await;
+}
 
-    // Without the public zone, only the private ones answer, and the plain name is ambiguous.
+/// Without the public zone, only the private ones answer, and the plain name is ambiguous.
+async fn check_private_zones_outlive_the_public_one(fixture: &ZoneFixture) {
     fixture
         .call("p-admin", "DELETE /v1/zones/corp.example", Value::Null, 204)
         .await;
     assert_eq!(
-        www(),
+        resolve_as_each_client(fixture, "www.corp.example"),
         Answers {
             p_guest: Some(3),
             q_guest: Some(2),
@@ -191,7 +204,6 @@ async fn each_client_sees_only_the_zones_that_are_meant_for_it() {
     fixture
         .call("root", "GET /v1/zones/corp.example", Value::Null, 400)
         .await;
-    fixture.server.stop().await;
 }
 
 /// Checks that a project's administrator can set neither options that need a cluster administrator (403) nor
@@ -254,6 +266,21 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
             200,
         )
         .await;
+    check_which_zone_names_are_allowed(&fixture).await;
+    check_nested_zones(&fixture).await;
+
+    // A private zone can have any name, so the name is checked when the zone becomes public.
+    let private = json!({"name": "x.a.example.org", "options": {"visibility": "private"}});
+    fixture.create_zone("q-admin", private).await;
+    let public = json!({"visibility": "public"});
+    fixture
+        .call("q-admin", "PATCH /v1/zones/x.a.example.org", public, 403)
+        .await;
+    check_options_of_new_and_existing_zones(&fixture).await;
+    fixture.server.stop().await;
+}
+
+async fn check_which_zone_names_are_allowed(fixture: &ZoneFixture) {
     for (user, name, status) in [
         // At, below or above the zone of `p`.
         ("q-admin", "A.example.org.", 409),
@@ -287,8 +314,10 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
             )
             .await;
     }
+}
 
-    // The closest enclosing zone answers, except for the DS record, which the parent serves.
+/// The closest enclosing zone answers, except for the DS record, which the parent serves.
+async fn check_nested_zones(fixture: &ZoneFixture) {
     let ds = format!("1 13 2 {}", "AB".repeat(16) + " " + &"AB".repeat(16));
     let delegation = [
         "free.a.example.org NS ns.hearth.internal.",
@@ -308,14 +337,4 @@ async fn a_zone_cannot_shadow_names_of_other_tenants() {
             .send_query("77.10.in-addr.arpa SOA")
             .contains("hostmaster.hearth.internal.")
     );
-
-    // A private zone can have any name, so the name is checked when the zone becomes public.
-    let private = json!({"name": "x.a.example.org", "options": {"visibility": "private"}});
-    fixture.create_zone("q-admin", private).await;
-    let public = json!({"visibility": "public"});
-    fixture
-        .call("q-admin", "PATCH /v1/zones/x.a.example.org", public, 403)
-        .await;
-    check_options_of_new_and_existing_zones(&fixture).await;
-    fixture.server.stop().await;
 }

@@ -24,6 +24,8 @@ use crate::reissue::reissue_certificate;
 use crate::roles::Roles;
 use crate::store::ABSENT_REVISION;
 
+const ALL_ROLES: &[String] = &[];
+
 fn address(last_octet: u8) -> IpAddr {
     [127, 0, 0, last_octet].into()
 }
@@ -55,7 +57,10 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     let chainfire = Chainfire::start().await;
     let iam = TestWorld::new().unwrap();
     let app = app(&chainfire, &iam);
-    add_member(&app, "member", &[], address(2)).await;
+    let taken = address(2);
+    let free = address(3);
+    let other_source = address(4);
+    add_member(&app, "member", ALL_ROLES, taken).await;
     let ada = iam.user("ada").unwrap();
     let binding = iam.bind(ada, Role::Admin, Node::Root);
     let context = |actor| OpContext::new(actor, "test", Instant::now(), iam.authorizer());
@@ -84,7 +89,7 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
         json!({"process": role.join_name(), "csr": csr})
     });
     let requests: Vec<_> = requests.collect();
-    let join = async |claimed: IpAddr, source: IpAddr| {
+    let join_error = async |claimed: IpAddr, source: IpAddr| {
         let request =
             json!({"node": token.node, "secret": token.secret, "address": claimed, "requests": requests});
         app.join(&serde_json::from_value(request).unwrap(), source)
@@ -95,14 +100,14 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
     };
 
     // The claimed address must be the request's source, and must be free.
-    assert_eq!(join(address(3), address(4)).await, ErrorKind::InvalidArgument);
-    assert_eq!(join(address(2), address(2)).await, ErrorKind::AlreadyExists);
+    assert_eq!(join_error(free, other_source).await, ErrorKind::InvalidArgument);
+    assert_eq!(join_error(taken, taken).await, ErrorKind::AlreadyExists);
 
     // The token's creator must still have the permission.
     iam.unbind(binding);
-    assert_eq!(join(address(3), address(3)).await, ErrorKind::PermissionDenied);
+    assert_eq!(join_error(free, free).await, ErrorKind::PermissionDenied);
     iam.bind(ada, Role::Admin, Node::Root);
-    assert_eq!(join(address(3), address(3)).await, ErrorKind::Unavailable);
+    assert_eq!(join_error(free, free).await, ErrorKind::Unavailable);
 
     // The monitor may list machines, but a node may not.
     for (path, may_list) in [("service/monitor", true), ("node/member", false)] {
@@ -119,20 +124,12 @@ async fn a_join_needs_its_own_free_address_and_its_creators_permission() {
 async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
     let chainfire = Chainfire::start().await;
     let app = app(&chainfire, &TestWorld::new().unwrap());
-    add_member(&app, "control", &[], address(2)).await;
+    let control_address = address(2);
+    add_member(&app, "control", ALL_ROLES, control_address).await;
     add_member(&app, "compute", &["compute".to_owned()], address(3)).await;
 
-    // `client` is the machine in the TLS handshake, and `last_octet` selects the new address.
-    for (node, client, last_octet, expected) in [
-        // A control-plane node cannot move.
-        ("control", "control-1", 4, ErrorKind::PermissionDenied),
-        // Another machine asks.
-        ("compute", "control-1", 4, ErrorKind::PermissionDenied),
-        // The address belongs to `control`.
-        ("compute", "compute-1", 2, ErrorKind::AlreadyExists),
-        // All checks pass.
-        ("compute", "compute-1", 4, ErrorKind::Unavailable),
-    ] {
+    // Asks for the certificate of `node` from `new_address`. `client` is the machine in the TLS handshake.
+    let move_error = async |node: &str, client: &str, new_address: IpAddr| {
         let leaf = LeafRequest {
             trust_domain: DOMAIN.to_owned(),
             path: format!("node/{node}"),
@@ -152,12 +149,18 @@ async fn only_a_compute_node_can_change_its_address_and_only_to_a_free_one() {
             dns: vec![dns_name(client, DOMAIN)],
             ips: Vec::new(),
         };
-        let source = ConnectInfo(SocketAddr::new(address(last_octet), 1));
+        let source = ConnectInfo(SocketAddr::new(new_address, 1));
         let response = reissue_certificate(State(app.clone()), source, Some(Extension(names)), request).await;
-        assert_eq!(
-            response.err().unwrap().kind,
-            expected,
-            "{node} as {client} to {last_octet}"
-        );
-    }
+        response.err().unwrap().kind
+    };
+    let free_address = address(4);
+
+    let control_plane_moves = move_error("control", "control-1", free_address).await;
+    assert_eq!(control_plane_moves, ErrorKind::PermissionDenied);
+    let another_machine_asks = move_error("compute", "control-1", free_address).await;
+    assert_eq!(another_machine_asks, ErrorKind::PermissionDenied);
+    let address_is_taken = move_error("compute", "compute-1", control_address).await;
+    assert_eq!(address_is_taken, ErrorKind::AlreadyExists);
+    let all_checks_pass = move_error("compute", "compute-1", free_address).await;
+    assert_eq!(all_checks_pass, ErrorKind::Unavailable);
 }

@@ -100,7 +100,7 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
             .await
             .unwrap()
     );
-    let approve = async |machine: &Mac, node: &str| {
+    let approval_error = async |machine: &Mac, node: &str| {
         let approval = serde_json::from_value(json!({"node": node, "wipe": true})).unwrap();
         app.approve_metal(&ctx, machine.clone(), &approval)
             .await
@@ -108,7 +108,11 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
             .unwrap()
             .message
     };
-    assert!(approve(&other, "node07").await.contains("already approved as"));
+    assert!(
+        approval_error(&other, "node07")
+            .await
+            .contains("already approved as")
+    );
 
     // Simulate the machine's join.
     let node = app.claim_token(&claim(&machine, SECRET)).await.unwrap().node;
@@ -122,9 +126,13 @@ async fn the_disk_of_a_machine_that_has_used_its_token_is_not_touched() {
 
     // The final report never arrived, so the stored stage is still `Installing`.
     assert!(!app.starts_installer(&machine).await.unwrap());
-    assert!(approve(&other, "node07").await.contains("in the cluster already"));
+    assert!(
+        approval_error(&other, "node07")
+            .await
+            .contains("in the cluster already")
+    );
     for message in [
-        approve(&machine, "node08").await,
+        approval_error(&machine, "node08").await,
         app.wipe_metal(&ctx, machine.clone()).await.err().unwrap().message,
         app.forget_metal(&ctx, &machine).await.unwrap_err().message,
     ] {

@@ -16,7 +16,7 @@ struct Monitor {
 
 impl Monitor {
     /// Runs `checks` health checks 10 s apart, and returns the titles of the delivered messages.
-    fn run(&mut self, checks: usize, findings: &[Finding]) -> Vec<String> {
+    fn run_checks(&mut self, checks: usize, findings: &[Finding]) -> Vec<String> {
         (0..checks).filter_map(|_| self.check(findings)).collect()
     }
 
@@ -89,28 +89,28 @@ fn a_persistent_finding_is_sent_daily_and_then_resolved() {
     let one_failure = backup_failures(NO_PROJECT, 1);
 
     // A finding that is not seen twice in a row is not sent.
-    assert_eq!(monitor.run(1, &one_failure), NOTHING);
-    assert_eq!(monitor.run(1, &[]), NOTHING);
-    assert_eq!(monitor.run(1, &one_failure), NOTHING);
+    assert_eq!(monitor.run_checks(1, &one_failure), NOTHING);
+    assert_eq!(monitor.run_checks(1, &[]), NOTHING);
+    assert_eq!(monitor.run_checks(1, &one_failure), NOTHING);
 
     // A day has 8640 checks, so the reminder falls into the second long run.
-    assert_eq!(monitor.run(8000, &one_failure), FIRING);
-    assert_eq!(monitor.run(1, &[]), NOTHING);
-    assert_eq!(monitor.run(1000, &one_failure), FIRING);
-    assert_eq!(monitor.run(9, &backup_failures(NO_PROJECT, 2)), FIRING);
-    assert_eq!(monitor.run(9000, &[]), RESOLVED);
+    assert_eq!(monitor.run_checks(8000, &one_failure), FIRING);
+    assert_eq!(monitor.run_checks(1, &[]), NOTHING);
+    assert_eq!(monitor.run_checks(1000, &one_failure), FIRING);
+    assert_eq!(monitor.run_checks(9, &backup_failures(NO_PROJECT, 2)), FIRING);
+    assert_eq!(monitor.run_checks(9000, &[]), RESOLVED);
 }
 
 #[test]
 fn an_outage_does_not_resolve_what_it_hides() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
+    assert_eq!(monitor.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     assert_eq!(
-        monitor.run(9, &[NO_QUORUM.finding("", "", "")]),
+        monitor.run_checks(9, &[NO_QUORUM.finding("", "", "")]),
         ["[c] critical: chainfire-no-quorum"]
     );
     assert_eq!(
-        monitor.run(9, &backup_failures(NO_PROJECT, 1)),
+        monitor.run_checks(9, &backup_failures(NO_PROJECT, 1)),
         ["[c] resolved: chainfire-no-quorum"]
     );
 }
@@ -122,10 +122,10 @@ fn a_target_that_was_down_receives_missed_alerts() {
             target_is_down: true,
             ..Monitor::default()
         };
-        monitor.run(500, &backup_failures(NO_PROJECT, 1));
-        monitor.run(5, &later_findings);
+        monitor.run_checks(500, &backup_failures(NO_PROJECT, 1));
+        monitor.run_checks(5, &later_findings);
         monitor.target_is_down = false;
-        assert_eq!(monitor.run(30, &later_findings), expected);
+        assert_eq!(monitor.run_checks(30, &later_findings), expected);
     }
 }
 
@@ -139,18 +139,13 @@ fn tenant_alerts_are_rate_limited_and_do_not_delay_cluster_alerts() {
             project: "shop".into(),
             ..FailedJob::default()
         }];
-        sent.extend(
-            [
-                monitor.run(2, &backup_failures("shop", count)),
-                monitor.run(2, &[]),
-            ]
-            .concat(),
-        );
+        sent.extend(monitor.run_checks(2, &backup_failures("shop", count)));
+        sent.extend(monitor.run_checks(2, &[]));
     }
     // Within the hour, only the first failed job, the first finding and its resolution are sent.
     assert_eq!(sent.len(), 3, "{sent:?}");
     assert_eq!(
-        monitor.run(
+        monitor.run_checks(
             2,
             &[backup_failures("shop", 99), backup_failures(NO_PROJECT, 1)].concat()
         ),
@@ -165,13 +160,16 @@ fn another_monitor_takes_over_despite_clock_skew() {
         ..Monitor::default()
     };
     let mut second = Monitor::default();
-    assert_eq!(first.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
+    assert_eq!(first.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     second.ledger.merge(first.ledger.clone());
-    assert_eq!(second.run(9, &backup_failures(NO_PROJECT, 1)), NOTHING);
-    assert_eq!(second.run(2, &[]), RESOLVED);
+    assert_eq!(second.run_checks(9, &backup_failures(NO_PROJECT, 1)), NOTHING);
+    assert_eq!(second.run_checks(2, &[]), RESOLVED);
     second.ledger.merge(first.ledger.clone());
     first.ledger.merge(second.ledger.clone());
-    assert_eq!([first.run(9, &[]), second.run(9, &[])].concat(), NOTHING);
+    assert_eq!(
+        [first.run_checks(9, &[]), second.run_checks(9, &[])].concat(),
+        NOTHING
+    );
 }
 
 #[test]
@@ -185,25 +183,32 @@ fn each_ha_restart_is_sent_and_a_silence_drops_only_events() {
             ..HaRestart::default()
         }]
     };
-    for (at_ms, running, expected) in [
-        // This restart predates the target.
-        (0, true, ""),
-        // A restart fires, and is resolved when the VM runs.
-        (5, false, "[c] critical: ha-restart on b"),
-        (5, true, "[c] resolved: ha-restart on b"),
-        // The same restart does not fire again.
-        (5, false, ""),
-        // A new restart is sent even if it has already succeeded.
-        (6, true, "[c] resolved: ha-restart on b"),
-    ] {
-        monitor.compute.ha_restarts = restart(at_ms, running);
-        assert_eq!(monitor.run(3, &[]).concat(), expected);
-    }
+    let running = true;
+    let not_running = false;
+    let firing = ["[c] critical: ha-restart on b"];
+    let resolved = ["[c] resolved: ha-restart on b"];
+    let mut titles_after = |restarts: Vec<HaRestart>| {
+        monitor.compute.ha_restarts = restarts;
+        monitor.run_checks(3, &[])
+    };
+
+    // This restart predates the target.
+    assert_eq!(titles_after(restart(TARGET_CREATED_MS - 1, running)), NOTHING);
+    // A restart fires, and is resolved when the VM runs.
+    let at_ms = 5;
+    assert_eq!(titles_after(restart(at_ms, not_running)), firing);
+    assert_eq!(titles_after(restart(at_ms, running)), resolved);
+    // The same restart does not fire again.
+    assert_eq!(titles_after(restart(at_ms, not_running)), NOTHING);
+    // A new restart is sent even if it has already succeeded.
+    assert_eq!(titles_after(restart(at_ms + 1, running)), resolved);
+
+    // After a silence, the lasting finding is sent, but the restart is not.
     monitor.is_silenced = true;
-    monitor.compute.ha_restarts = restart(7, true);
-    assert_eq!(monitor.run(3, &backup_failures(NO_PROJECT, 1)), NOTHING);
+    monitor.compute.ha_restarts = restart(at_ms + 2, running);
+    assert_eq!(monitor.run_checks(3, &backup_failures(NO_PROJECT, 1)), NOTHING);
     monitor.is_silenced = false;
-    assert_eq!(monitor.run(3, &backup_failures(NO_PROJECT, 1)), FIRING);
+    assert_eq!(monitor.run_checks(3, &backup_failures(NO_PROJECT, 1)), FIRING);
 }
 
 #[test]
@@ -215,7 +220,9 @@ fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
         ("b is 5 s late: x", 1),
     ] {
         assert_eq!(
-            monitor.run(3, &[BACKUP_FAILED.finding("", cause, "")]).len(),
+            monitor
+                .run_checks(3, &[BACKUP_FAILED.finding("", cause, "")])
+                .len(),
             messages,
             "{cause}"
         );
@@ -224,20 +231,20 @@ fn a_new_subject_is_sent_but_a_new_measurement_or_retry_is_not() {
         running: true,
         ..BackupFacts::default()
     }];
-    assert_eq!(monitor.run(9, &[]), NOTHING);
+    assert_eq!(monitor.run_checks(9, &[]), NOTHING);
 }
 
 #[test]
 fn only_deleted_targets_are_pruned() {
     let mut monitor = Monitor::default();
-    assert_eq!(monitor.run(2, &backup_failures(NO_PROJECT, 1)), FIRING);
+    assert_eq!(monitor.run_checks(2, &backup_failures(NO_PROJECT, 1)), FIRING);
     monitor.ledger.prune(monitor.now_ms, |target| target == "ops");
     assert!(monitor.ledger.delivery("ops").delivered_ms.is_some());
-    assert_eq!(monitor.run(1, &backup_failures(NO_PROJECT, 1)), NOTHING);
+    assert_eq!(monitor.run_checks(1, &backup_failures(NO_PROJECT, 1)), NOTHING);
 
     monitor.ledger.prune(monitor.now_ms, |_| false);
     assert_eq!(monitor.ledger.delivery("ops"), Delivery::default());
-    assert_eq!(monitor.run(1, &backup_failures(NO_PROJECT, 1)), FIRING);
+    assert_eq!(monitor.run_checks(1, &backup_failures(NO_PROJECT, 1)), FIRING);
 }
 
 #[test]
@@ -250,7 +257,9 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
         };
         ledger.observe(&facts, findings);
     };
-    let mut findings = Vec::from_iter((0..5000).flat_map(|number| backup_failures(&format!("p{number}"), 1)));
+    let capacity = 5000;
+    let mut findings =
+        Vec::from_iter((0..capacity).flat_map(|number| backup_failures(&format!("p{number}"), 1)));
     observe(10_000, &findings);
     findings.extend(backup_failures("late", 1));
     findings.extend(backup_failures(NO_PROJECT, 1));
@@ -258,7 +267,7 @@ fn a_full_ledger_admits_only_the_clusters_own_alerts() {
     observe(30_000, &findings);
 
     let due = ledger.due("ops", TARGET_CREATED_MS, 30_000, |_| true);
-    assert_eq!(due.len(), 5001);
+    assert_eq!(due.len(), capacity + 1);
     assert!(due.iter().all(|alert| alert.project != "late"));
 }
 

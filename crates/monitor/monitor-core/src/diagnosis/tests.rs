@@ -13,6 +13,15 @@ const DAY_S: u64 = 86_400;
 const GIB: u64 = 1 << 30;
 const NODES: [&str; 3] = ["a", "b", "c"];
 
+// Indexes into `NODES`.
+const A: usize = 0;
+const B: usize = 1;
+const C: usize = 2;
+
+// Indexes into the certificates of `healthy_node`.
+const AEGIS_CERTIFICATE: usize = 0;
+const PUBLIC_CERTIFICATE: usize = 2;
+
 // Indexes into the processes of `healthy_node`.
 const CHAINFIRE: usize = 0;
 const AEGIS: usize = 1;
@@ -172,23 +181,23 @@ impl Cluster {
 
     /// Makes `image` missing on all nodes but the first.
     fn leave_single_copy(&mut self, image: &str) {
-        for index in [1, 2] {
+        for index in [B, C] {
             let compute = self.compute(index);
             compute.missing_images.push(image.to_owned());
         }
     }
 
     fn database(&mut self) -> &mut FlareDbFacts {
-        self.node(0).flaredb.as_mut().unwrap()
+        self.node(A).flaredb.as_mut().unwrap()
     }
 
-    fn skew(&mut self, index: usize, seconds: i64) {
+    fn set_clock_offset_s(&mut self, index: usize, seconds: i64) {
         if let Contact::Reported { clock_offset_ms, .. } = &mut self.facts.machines[index].contact {
             *clock_offset_ms = seconds * 1000;
         }
     }
 
-    fn stop(&mut self, index: usize, process: usize) -> &mut ProcessFacts {
+    fn stop_process(&mut self, index: usize, process: usize) -> &mut ProcessFacts {
         let process = &mut self.node(index).processes[process];
         process.health.ready = false;
         process.health.pid = None;
@@ -209,7 +218,7 @@ impl Cluster {
         let check = check.to_owned();
         let cause = "as the agent says".to_owned();
         let fix = "allow it".to_owned();
-        self.node(1).agents[0].network.push(NetworkProblem {
+        self.node(B).agents[0].network.push(NetworkProblem {
             check,
             cause,
             fix,
@@ -223,353 +232,380 @@ type Injection = fn(&mut Cluster);
 /// Each row holds the expected findings as `CHECK@NODE`, a substring of the first finding's cause, and the
 /// fault to inject.
 const FAULTS: &[(&str, &str, Injection)] = &[
-    ("node-down@b", "b (10.0.0.2) is down", |c| c.power_off(1)),
-    ("node-down@b", "TLS between a and b", |c| {
-        c.facts.machines[1].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
+    ("node-down@b", "b (10.0.0.2) is down", |cluster| {
+        cluster.power_off(B)
     }),
-    ("disk-slow@b", "700 ms for a sync: /data (sdb)", |c| {
-        c.node(1).sync_latencies.push(latency("chainfire", 700))
+    ("node-down@b", "TLS between a and b", |cluster| {
+        cluster.facts.machines[B].contact = Contact::Unmonitored("invalid peer certificate".to_owned());
     }),
-    ("no-backup@", "3 days", |c| {
-        c.each_compute(|compute| compute.unprotected_ms = Some(3 * DAY_S * 1000))
+    ("disk-slow@b", "700 ms for a sync: /data (sdb)", |cluster| {
+        cluster.node(B).sync_latencies.push(latency("chainfire", 700))
     }),
-    ("dns-zone-unserved@b", "example.org", |c| {
-        c.node(1).dns.get_or_insert_default().unserved.push(zone())
+    ("no-backup@", "3 days", |cluster| {
+        cluster.each_compute(|compute| compute.unprotected_ms = Some(3 * DAY_S * 1000))
     }),
-    ("dns-zone-stale@b", "example.org", |c| {
-        c.node(1).dns.get_or_insert_default().stale.push(zone())
+    ("dns-zone-unserved@b", "example.org", |cluster| {
+        cluster.node(B).dns.get_or_insert_default().unserved.push(zone())
     }),
-    ("dns-notify-rejected@b", "example.org", |c| {
-        c.node(1)
+    ("dns-zone-stale@b", "example.org", |cluster| {
+        cluster.node(B).dns.get_or_insert_default().stale.push(zone())
+    }),
+    ("dns-notify-rejected@b", "example.org", |cluster| {
+        cluster
+            .node(B)
             .dns
             .get_or_insert_default()
             .rejected_notifies
             .push(zone())
     }),
-    ("dns-ds-pending@", "example.org", |c| {
-        c.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
+    ("dns-ds-pending@", "example.org", |cluster| {
+        cluster.each_node(|node| node.dns.get_or_insert_default().awaiting_ds.push(zone()))
     }),
-    ("directory-unreachable@b", "corp", |c| {
-        c.node(1).failing_directories = Some(vec![("corp".into(), "refused".into())])
+    ("directory-unreachable@b", "corp", |cluster| {
+        cluster.node(B).failing_directories = Some(vec![("corp".into(), "refused".into())])
     }),
-    ("notification-failed@", "ops", |c| {
-        c.each_node(|node| node.failing_targets.push(("ops".into(), "refused".into())))
+    ("notification-failed@", "ops", |cluster| {
+        cluster.each_node(|node| node.failing_targets.push(("ops".into(), "refused".into())))
     }),
-    ("node-unmonitored@b", "monitor does not respond", |c| {
-        c.facts.machines[1].contact = Contact::Unmonitored("refused".to_owned());
+    ("node-unmonitored@b", "monitor does not respond", |cluster| {
+        cluster.facts.machines[B].contact = Contact::Unmonitored("refused".to_owned());
     }),
-    ("node-down@b node-down@c chainfire-no-quorum@", "is down", |c| {
-        c.power_off(1);
-        c.power_off(2);
-        c.node(0).chainfire.as_mut().unwrap().quorum = false;
-        c.node(0).processes[AEGIS].health.ready = false;
-        c.node(0).guards[0].lease_held = false;
-    }),
-    ("services-stopped@c", "no service runs", |c| {
+    (
+        "node-down@b node-down@c chainfire-no-quorum@",
+        "is down",
+        |cluster| {
+            cluster.power_off(B);
+            cluster.power_off(C);
+            cluster.node(A).chainfire.as_mut().unwrap().quorum = false;
+            cluster.node(A).processes[AEGIS].health.ready = false;
+            cluster.node(A).guards[0].lease_held = false;
+        },
+    ),
+    ("services-stopped@c", "no service runs", |cluster| {
         for process in 0..5 {
-            c.stop(2, process);
+            cluster.stop_process(C, process);
         }
-        c.update_member(2, |member| member.responding = false);
-        c.database().down_stores.push("flaredb-1-c".to_owned());
+        cluster.update_member(C, |member| member.responding = false);
+        cluster.database().down_stores.push("flaredb-1-c".to_owned());
     }),
     (
         "process-down@b",
         "aegis is not running; its log ends with: error: no key",
-        |c| {
-            c.stop(1, AEGIS).last_error = Some("error: no key".to_owned());
+        |cluster| {
+            cluster.stop_process(B, AEGIS).last_error = Some("error: no key".to_owned());
             let mut proxy = ProcessFacts {
                 role: "api".to_owned(),
                 ..ProcessFacts::default()
             };
             proxy.health.pid = Some(2);
             proxy.health.detail = "not ready: aegis: cannot connect".to_owned();
-            c.node(1).processes.push(proxy);
+            cluster.node(B).processes.push(proxy);
         },
     ),
-    ("process-not-ready@a", "aegis is not ready: starting", |c| {
-        let health = &mut c.node(0).processes[AEGIS].health;
+    ("process-not-ready@a", "aegis is not ready: starting", |cluster| {
+        let health = &mut cluster.node(A).processes[AEGIS].health;
         health.ready = false;
         health.detail = "not ready: starting".to_owned();
     }),
-    ("port-in-use@a", "port 8443, which aegis", |c| {
-        c.stop(0, AEGIS).taken_port = Some(8443)
+    ("port-in-use@a", "port 8443, which aegis", |cluster| {
+        cluster.stop_process(A, AEGIS).taken_port = Some(8443)
     }),
-    ("config-invalid@c", "line 3", |c| {
-        c.node(2).config_errors.push("line 3".to_owned())
+    ("config-invalid@c", "line 3", |cluster| {
+        cluster.node(C).config_errors.push("line 3".to_owned())
     }),
-    ("address-lost@a", "10.0.0.1", |c| {
-        c.power_off(1);
-        c.node(0).address_missing = true;
-        c.stop(0, AEGIS);
+    ("address-lost@a", "10.0.0.1", |cluster| {
+        cluster.power_off(B);
+        cluster.node(A).address_missing = true;
+        cluster.stop_process(A, AEGIS);
     }),
-    ("address-lost@b", "10.0.0.2", |c| {
-        c.node(1).address_missing = true;
-        c.add_network_problem("host-network-drift");
+    ("address-lost@b", "10.0.0.2", |cluster| {
+        cluster.node(B).address_missing = true;
+        cluster.add_network_problem("host-network-drift");
     }),
-    ("clock-skew@c", "20 min behind", |c| c.skew(2, -1201)),
-    ("clock-skew@a", "20 min behind", |c| {
-        c.skew(1, 1200);
-        c.skew(2, 1201);
+    ("clock-skew@c", "20 min behind", |cluster| {
+        cluster.set_clock_offset_s(C, -1201)
     }),
-    ("clock-drift@b", "ahead of that of a", |c| c.skew(1, 20)),
+    ("clock-skew@a", "20 min behind", |cluster| {
+        cluster.set_clock_offset_s(B, 1200);
+        cluster.set_clock_offset_s(C, 1201);
+    }),
+    ("clock-drift@b", "ahead of that of a", |cluster| {
+        cluster.set_clock_offset_s(B, 20)
+    }),
     (
         "certificate-expired@a",
         "aegis, monitor expired 10 days ago",
-        |c| {
-            c.power_off(1);
-            c.node(0).processes[AEGIS].health.ready = false;
-            for certificate in &mut c.node(0).certificates[..2] {
+        |cluster| {
+            cluster.power_off(B);
+            cluster.node(A).processes[AEGIS].health.ready = false;
+            for certificate in &mut cluster.node(A).certificates[..PUBLIC_CERTIFICATE] {
                 certificate.not_after_s = NOW_S - 10 * DAY_S;
             }
         },
     ),
-    ("certificate-expired@b", "public expired", |c| {
-        c.node(1).certificates[2].not_after_s = NOW_S - 1
+    ("certificate-expired@b", "public expired", |cluster| {
+        cluster.node(B).certificates[PUBLIC_CERTIFICATE].not_after_s = NOW_S - 1
     }),
-    ("certificate-not-yet-valid@b", "only in 3 days", |c| {
-        c.node(1).certificates[0].not_before_s = NOW_S + 3 * DAY_S;
+    ("certificate-not-yet-valid@b", "only in 3 days", |cluster| {
+        cluster.node(B).certificates[AEGIS_CERTIFICATE].not_before_s = NOW_S + 3 * DAY_S;
     }),
-    ("certificate-unreadable@b", "aegis: empty", |c| {
-        c.node(1).certificates[0].error = Some("empty".to_owned())
+    ("certificate-unreadable@b", "aegis: empty", |cluster| {
+        cluster.node(B).certificates[AEGIS_CERTIFICATE].error = Some("empty".to_owned())
     }),
-    ("certificate-expiring@b", "expires in 2 days", |c| {
-        c.node(1).certificates[0].not_after_s = NOW_S + 2 * DAY_S
+    ("certificate-expiring@b", "expires in 2 days", |cluster| {
+        cluster.node(B).certificates[AEGIS_CERTIFICATE].not_after_s = NOW_S + 2 * DAY_S
     }),
-    ("disk-full@b", "4 MiB of 1000 GiB", |c| {
-        c.node(1).disks[0].available_bytes = 4 << 20
+    ("disk-full@b", "4 MiB of 1000 GiB", |cluster| {
+        cluster.node(B).disks[0].available_bytes = 4 << 20
     }),
-    ("disk-full@b", "no inodes", |c| {
-        c.node(1).disks[0].out_of_inodes = true
+    ("disk-full@b", "no inodes", |cluster| {
+        cluster.node(B).disks[0].out_of_inodes = true
     }),
-    ("data-missing@b", "raft is missing", |c| {
-        c.node(1).missing_data.push(MissingData {
+    ("data-missing@b", "raft is missing", |cluster| {
+        cluster.node(B).missing_data.push(MissingData {
             process: "flaredb-1".to_owned(),
             cause: "/d/flaredb-1/raft is missing".to_owned(),
             fix: "mount its file system".to_owned(),
         })
     }),
-    ("raid-degraded@b", "/dev/md1 lacks 1 of its disks", |c| {
-        c.node(1).degraded_arrays.push(DegradedArray {
+    ("raid-degraded@b", "/dev/md1 lacks 1 of its disks", |cluster| {
+        cluster.node(B).degraded_arrays.push(DegradedArray {
             device: "/dev/md1".to_owned(),
             missing_disks: 1,
             rebuilding: false,
         })
     }),
-    ("disk-low@b", "almost full", |c| {
-        c.node(1).disks[0].available_bytes = GIB
+    ("disk-low@b", "almost full", |cluster| {
+        cluster.node(B).disks[0].available_bytes = GIB
     }),
-    ("forward-drop@b", "as the agent says", |c| {
-        c.add_network_problem("forward-drop")
+    ("forward-drop@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("forward-drop")
     }),
-    ("input-drop@b", "as the agent says", |c| {
-        c.add_network_problem("input-drop")
+    ("input-drop@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("input-drop")
     }),
-    ("network-overlap@b", "as the agent says", |c| {
-        c.add_network_problem("network-overlap")
+    ("network-overlap@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("network-overlap")
     }),
-    ("host-network-drift@b", "as the agent says", |c| {
-        c.add_network_problem("host-network-drift")
+    ("host-network-drift@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("host-network-drift")
     }),
-    ("firewall-fails-open@b", "as the agent says", |c| {
-        c.add_network_problem("firewall-fails-open")
+    ("firewall-fails-open@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("firewall-fails-open")
     }),
-    ("uplink-down@b", "as the agent says", |c| {
-        c.add_network_problem("uplink-down")
+    ("uplink-down@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("uplink-down")
     }),
-    ("address-unreachable@b", "as the agent says", |c| {
-        c.add_network_problem("address-unreachable")
+    ("address-unreachable@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("address-unreachable")
     }),
-    ("balancer-unhealthy@b", "as the agent says", |c| {
-        c.add_network_problem("balancer-unhealthy")
+    ("balancer-unhealthy@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("balancer-unhealthy")
     }),
     (
         "guests-unreachable@b",
         "cannot reach those on a, c in the shared network",
-        |c| {
-            for node in 0..3 {
-                c.node(node).agents[0].network_probes[0]
+        |cluster| {
+            for node in [A, B, C] {
+                cluster.node(node).agents[0].network_probes[0]
                     .replies
-                    .retain(|mac| node != 1 && mac != "b");
+                    .retain(|mac| node != B && mac != "b");
             }
         },
     ),
-    ("port-forward-suspended@b", "as the agent says", |c| {
-        c.add_network_problem("port-forward-suspended")
+    ("port-forward-suspended@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("port-forward-suspended")
     }),
-    ("guests-unreachable@b", "cannot reach those on a in", |c| {
-        for node in 0..3 {
-            let probe = &mut c.node(node).agents[0].network_probes[0];
+    ("guests-unreachable@b", "cannot reach those on a in", |cluster| {
+        for node in [A, B, C] {
+            let probe = &mut cluster.node(node).agents[0].network_probes[0];
             probe.previous_replies = Some(probe.replies.clone());
             probe.replies.retain(|mac| mac != "b");
         }
-        c.node(0).agents[0].network_probes[0].previous_replies = Some(vec![]);
+        cluster.node(A).agents[0].network_probes[0].previous_replies = Some(vec![]);
     }),
-    ("host-network@b", "as the agent says", |c| {
-        c.add_network_problem("of-a-later-release")
+    ("host-network@b", "as the agent says", |cluster| {
+        cluster.add_network_problem("of-a-later-release")
     }),
     (
         "chainfire-member-down@",
         "chainfire-c does not respond to a",
-        |c| {
-            c.node(0).chainfire.as_mut().unwrap().members[2].responding = false;
+        |cluster| {
+            cluster.node(A).chainfire.as_mut().unwrap().members[C].responding = false;
         },
     ),
-    ("chainfire-nospace@", "the disk of chainfire-b is full", |c| {
-        c.update_member(1, |member| {
-            member.errors = ["NOSPACE: the disk is full", "memberID:2 alarm:NOSPACE"]
-                .map(str::to_owned)
-                .into();
-        });
+    (
+        "chainfire-nospace@",
+        "the disk of chainfire-b is full",
+        |cluster| {
+            cluster.update_member(B, |member| {
+                member.errors = ["NOSPACE: the disk is full", "memberID:2 alarm:NOSPACE"]
+                    .map(str::to_owned)
+                    .into();
+            });
+        },
+    ),
+    (
+        "chainfire-nospace@",
+        "9216 MiB of its quota of 8192 MiB",
+        |cluster| {
+            cluster.update_member(B, |member| {
+                member.errors = vec!["memberID:2 alarm:NOSPACE".to_owned()];
+                member.used_bytes = 9 * GIB;
+            });
+        },
+    ),
+    ("chainfire-quota@", "soon", |cluster| {
+        cluster.update_member(A, |member| member.used_bytes = 7 * GIB)
     }),
-    ("chainfire-nospace@", "9216 MiB of its quota of 8192 MiB", |c| {
-        c.update_member(1, |member| {
-            member.errors = vec!["memberID:2 alarm:NOSPACE".to_owned()];
-            member.used_bytes = 9 * GIB;
-        });
-    }),
-    ("chainfire-quota@", "soon", |c| {
-        c.update_member(0, |member| member.used_bytes = 7 * GIB)
-    }),
-    ("chainfire-corrupt@", "CORRUPT", |c| {
-        c.update_member(0, |member| {
+    ("chainfire-corrupt@", "CORRUPT", |cluster| {
+        cluster.update_member(A, |member| {
             member.errors = vec!["memberID:1 alarm:CORRUPT".to_owned()]
         });
     }),
-    ("flaredb-no-leader@", "no placement driver", |c| {
-        c.node(0).flaredb = None
+    ("flaredb-no-leader@", "no placement driver", |cluster| {
+        cluster.node(A).flaredb = None
     }),
-    ("flaredb-leaderless-regions@", "4 of 11", |c| {
-        c.database().leaderless_regions = 4
+    ("flaredb-leaderless-regions@", "4 of 11", |cluster| {
+        cluster.database().leaderless_regions = 4
     }),
-    ("flaredb-store-down@", "flaredb-1-gone", |c| {
-        c.database().down_stores.push("flaredb-1-gone".to_owned())
+    ("flaredb-store-down@", "flaredb-1-gone", |cluster| {
+        cluster.database().down_stores.push("flaredb-1-gone".to_owned())
     }),
-    ("flaredb-under-replicated@", "1 of 11", |c| {
-        c.database().under_replicated_regions = 1
+    ("flaredb-under-replicated@", "1 of 11", |cluster| {
+        cluster.database().under_replicated_regions = 1
     }),
-    ("agent-disconnected@b", "agent of b", |c| {
-        c.each_compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
+    ("agent-disconnected@b", "agent of b", |cluster| {
+        cluster.each_compute(|compute| compute.disconnected_nodes.push("b".to_owned()))
     }),
-    ("fencing-lease-lost@b", "no lease", |c| {
-        c.node(1).guards[0].lease_held = false
+    ("fencing-lease-lost@b", "no lease", |cluster| {
+        cluster.node(B).guards[0].lease_held = false
     }),
-    ("fencing-lease-lost@b", "fenced", |c| {
-        c.node(1).guards[0].fenced = true
+    ("fencing-lease-lost@b", "fenced", |cluster| {
+        cluster.node(B).guards[0].fenced = true
     }),
-    ("image-missing@", "image debian", |c| {
-        c.each_compute(|compute| compute.missing_images.push("debian".to_owned()))
+    ("image-missing@", "image debian", |cluster| {
+        cluster.each_compute(|compute| compute.missing_images.push("debian".to_owned()))
     }),
-    ("image-under-replicated@", "images: debian", |c| {
-        c.leave_single_copy("debian")
+    ("image-under-replicated@", "images: debian", |cluster| {
+        cluster.leave_single_copy("debian")
     }),
-    ("volume-missing@b", "shop/on-b", |c| {
-        drop(c.node(1).agents[0].volumes.remove(0))
+    ("volume-missing@b", "shop/on-b", |cluster| {
+        drop(cluster.node(B).agents[0].volumes.remove(0))
     }),
-    ("volume-missing@", "shop/shared", |c| {
-        c.each_node(|node| {
+    ("volume-missing@", "shop/shared", |cluster| {
+        cluster.each_node(|node| {
             node.agents[0].volumes.pop();
             node.agents[0].shared_mounted = false;
         });
     }),
-    ("vm-failed@b", "shop/web has failed: no disk", |c| {
-        c.each_compute(|compute| {
+    ("vm-failed@b", "shop/web has failed: no disk", |cluster| {
+        cluster.each_compute(|compute| {
             let name = "shop/web".to_owned();
             let node = "b".to_owned();
             let reason = "no disk".to_owned();
             compute.failed_vms.push(FailedVm { name, node, reason });
         });
     }),
-    ("disk-missing@b", "shop/web lacks a disk: why", |c| {
-        c.each_compute(|compute| compute.missing_disks.push(web_on_b()))
+    ("disk-missing@b", "shop/web lacks a disk: why", |cluster| {
+        cluster.each_compute(|compute| compute.missing_disks.push(web_on_b()))
     }),
-    ("ha-waiting@b", "shop/web waits for its node: why", |c| {
-        c.each_compute(|compute| compute.waiting_vms.push(web_on_b()))
+    ("ha-waiting@b", "shop/web waits for its node: why", |cluster| {
+        cluster.each_compute(|compute| compute.waiting_vms.push(web_on_b()))
     }),
-    ("replication-lag@b", "shop/web lags: why", |c| {
-        c.each_compute(|compute| compute.lagging_replicas.push(web_on_b()))
+    ("replication-lag@b", "shop/web lags: why", |cluster| {
+        cluster.each_compute(|compute| compute.lagging_replicas.push(web_on_b()))
     }),
-    ("pool-unavailable@a", "cannot be used: why", |c| {
-        c.node(0).agents[0].pools = vec![PoolFacts {
+    ("pool-unavailable@a", "cannot be used: why", |cluster| {
+        cluster.node(A).agents[0].pools = vec![PoolFacts {
             error: "why".to_owned(),
             ..PoolFacts::default()
         }];
     }),
-    ("disk-full@a", "the storage pool", |c| {
-        c.node(0).agents[0].pools = vec![PoolFacts {
+    ("disk-full@a", "the storage pool", |cluster| {
+        cluster.node(A).agents[0].pools = vec![PoolFacts {
             total_bytes: 1 << 40,
             ..PoolFacts::default()
         }];
     }),
-    ("disk-superseded@b", "shop/web was restarted", |c| {
-        c.each_compute(|compute| compute.superseded_disks.push(disk_of_web()));
+    ("disk-superseded@b", "shop/web was restarted", |cluster| {
+        cluster.each_compute(|compute| compute.superseded_disks.push(disk_of_web()));
     }),
-    ("volume-missing@", "RBD image of the volume shop/web", |c| {
-        c.each_compute(|compute| compute.rbd_volumes.push(disk_of_web()));
-        c.node(0).agents[0].rbd_volumes = Some(Vec::new());
+    ("volume-missing@", "RBD image of the volume shop/web", |cluster| {
+        cluster.each_compute(|compute| compute.rbd_volumes.push(disk_of_web()));
+        cluster.node(A).agents[0].rbd_volumes = Some(Vec::new());
     }),
-    ("stranded-resources@", "`shop` still owns VMs (1)", |c| {
-        c.node(1).stranded.push(StrandedProject {
+    ("stranded-resources@", "`shop` still owns VMs (1)", |cluster| {
+        cluster.node(B).stranded.push(StrandedProject {
             id: "7".to_owned(),
             name: "shop".to_owned(),
             resources: "VMs (1)".to_owned(),
         });
     }),
-    ("orphans@", ": 2", |c| c.database().orphans = 2),
-    ("backup-overdue@", "shop/nightly was due 3 h ago", |c| {
-        c.each_compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
+    ("orphans@", ": 2", |cluster| cluster.database().orphans = 2),
+    ("backup-overdue@", "shop/nightly was due 3 h ago", |cluster| {
+        cluster.each_compute(|compute| compute.backups[0].due_ms = Some(NOW_MS - 3 * 3_600_000));
     }),
-    ("backup-overdue@", "the cluster backup was due 2 days ago", |c| {
-        c.each_compute(|compute| {
-            compute.backups[0] = BackupFacts {
-                due_ms: Some(NOW_MS - 2 * DAY_S * 1000),
-                next_due_ms: Some(NOW_MS - DAY_S * 1000),
-                running: true,
-                ..BackupFacts::default()
-            };
-        });
+    (
+        "backup-overdue@",
+        "the cluster backup was due 2 days ago",
+        |cluster| {
+            cluster.each_compute(|compute| {
+                compute.backups[0] = BackupFacts {
+                    due_ms: Some(NOW_MS - 2 * DAY_S * 1000),
+                    next_due_ms: Some(NOW_MS - DAY_S * 1000),
+                    running: true,
+                    ..BackupFacts::default()
+                };
+            });
+        },
+    ),
+    ("backup-failed@", "failed: no route", |cluster| {
+        cluster.each_compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
     }),
-    ("backup-failed@", "failed: no route", |c| {
-        c.each_compute(|compute| compute.backups[0].error = Some("no route".to_owned()))
-    }),
-    ("backup-repository-missing@b", "not mounted", |c| {
-        c.compute(1).backup_targets.push(BackupTargetFacts {
+    ("backup-repository-missing@b", "not mounted", |cluster| {
+        cluster.compute(B).backup_targets.push(BackupTargetFacts {
             missing: Some("not mounted".to_owned()),
             ..BackupTargetFacts::default()
         });
     }),
-    ("backup-target-unreachable@b", "no route", |c| {
-        c.compute(1).backup_targets.push(BackupTargetFacts {
+    ("backup-target-unreachable@b", "no route", |cluster| {
+        cluster.compute(B).backup_targets.push(BackupTargetFacts {
             unreachable: Some("no route".to_owned()),
             ..BackupTargetFacts::default()
         });
     }),
-    ("volatile-directory@b", "in memory", |c| {
-        c.compute(1).backup_targets.push(BackupTargetFacts {
+    ("volatile-directory@b", "in memory", |cluster| {
+        cluster.compute(B).backup_targets.push(BackupTargetFacts {
             volatility: Some("in memory".to_owned()),
             ..BackupTargetFacts::default()
         });
     }),
-    ("volatile-directory@a", "the shared directory is in memory", |c| {
-        c.node(0).agents[0].shared_volatility = Some("in memory".to_owned());
+    (
+        "volatile-directory@a",
+        "the shared directory is in memory",
+        |cluster| {
+            cluster.node(A).agents[0].shared_volatility = Some("in memory".to_owned());
+        },
+    ),
+    ("merge-blocked@a", "VM web: not enough space", |cluster| {
+        cluster.node(A).agents[0].blocked_merges = vec!["VM web: not enough space".to_owned()];
     }),
-    ("merge-blocked@a", "VM web: not enough space", |c| {
-        c.node(0).agents[0].blocked_merges = vec!["VM web: not enough space".to_owned()];
-    }),
-    ("keys-exposed@", "after the removal of d-1", |c| {
-        let keys = c.node(1).keys.get_or_insert_default();
+    ("keys-exposed@", "after the removal of d-1", |cluster| {
+        let keys = cluster.node(B).keys.get_or_insert_default();
         keys.phase = "idle".to_owned();
         keys.exposed_to = vec!["d-1".to_owned()];
     }),
-    ("key-rotation@", "waits for b-1", |c| {
-        let keys = c.node(0).keys.get_or_insert_default();
+    ("key-rotation@", "waits for b-1", |cluster| {
+        let keys = cluster.node(A).keys.get_or_insert_default();
         keys.phase = "replacing_ca".to_owned();
         keys.waiting_for = vec!["b-1".to_owned()];
     }),
     (
         "upgrade-not-finalized@",
         "at feature level 1, but its machines support level 2",
-        |c| {
-            let status = c.node(0).feature_level.get_or_insert_default();
+        |cluster| {
+            let status = cluster.node(A).feature_level.get_or_insert_default();
             status.level = 1;
             status.newest = 2;
         },
@@ -577,21 +613,27 @@ const FAULTS: &[(&str, &str, Injection)] = &[
     (
         "upgrade-not-finalized@",
         "has not reached b-1/node/b/agent",
-        |c| {
-            let status = c.node(0).feature_level.get_or_insert_default();
+        |cluster| {
+            let status = cluster.node(A).feature_level.get_or_insert_default();
             status.newest = 1;
             status.outdated = vec!["b-1/node/b/agent".to_owned()];
         },
     ),
-    ("build-outdated@", "the build of b-1/node/b/agent is older", |c| {
-        c.node(1).feature_level.get_or_insert_default().outdated = vec!["b-1/node/b/agent".to_owned()];
+    (
+        "build-outdated@",
+        "the build of b-1/node/b/agent is older",
+        |cluster| {
+            cluster.node(B).feature_level.get_or_insert_default().outdated =
+                vec!["b-1/node/b/agent".to_owned()];
+        },
+    ),
+    ("restore-drill@", "is a restore drill", |cluster| {
+        cluster.each_node(|node| node.drill = true)
     }),
-    ("restore-drill@", "is a restore drill", |c| {
-        c.each_node(|node| node.drill = true)
-    }),
-    ("check-failed@a", "cannot check flaredb-pd", |c| {
-        c.node(0).flaredb = None;
-        c.node(0)
+    ("check-failed@a", "cannot check flaredb-pd", |cluster| {
+        cluster.node(A).flaredb = None;
+        cluster
+            .node(A)
             .failed_probes
             .push(("flaredb-pd".to_owned(), "timed out".to_owned()));
     }),
@@ -601,39 +643,39 @@ const FAULTS: &[(&str, &str, Injection)] = &[
 const HARMLESS: &[Injection] = &[
     |_| {},
     // A clock offset, a sync latency and a time without backups that are below their thresholds.
-    |c| c.skew(1, 9),
-    |c| c.node(1).sync_latencies.push(latency("chainfire", 499)),
-    |c| c.each_compute(|compute| compute.unprotected_ms = Some(3_600_000)),
+    |cluster| cluster.set_clock_offset_s(B, 9),
+    |cluster| cluster.node(B).sync_latencies.push(latency("chainfire", 499)),
+    |cluster| cluster.each_compute(|compute| compute.unprotected_ms = Some(3_600_000)),
     // A backup that is late, but within its grace period.
-    |c| {
-        c.each_compute(|compute| {
+    |cluster| {
+        cluster.each_compute(|compute| {
             let late = &mut compute.backups[0];
             late.due_ms = Some(NOW_MS - 7_200_000);
             late.grace_ms = Some(7_200_000);
         });
     },
     // An image that two of the three servers have.
-    |c| c.compute(1).missing_images.push("being-copied".to_owned()),
-    |c| c.compute(0).missing_images.push("being-copied".to_owned()),
+    |cluster| cluster.compute(B).missing_images.push("being-copied".to_owned()),
+    |cluster| cluster.compute(A).missing_images.push("being-copied".to_owned()),
     // A learner that does not respond.
-    |c| {
-        c.update_member(2, |member| {
+    |cluster| {
+        cluster.update_member(C, |member| {
             member.learner = true;
             member.responding = false;
         })
     },
     // An agent that has not reported, which does not prove that its volumes are missing.
-    |c| c.node(1).agents.clear(),
+    |cluster| cluster.node(B).agents.clear(),
     // A long backup that is still running before the next one is due.
-    |c| {
-        c.each_compute(|compute| {
+    |cluster| {
+        cluster.each_compute(|compute| {
             compute.backups[0].due_ms = Some(NOW_MS - 7_200_000);
             compute.backups[0].running = true;
         })
     },
     // A small disk with few free bytes, but a large free share.
-    |c| {
-        let disk = &mut c.node(1).disks[0];
+    |cluster| {
+        let disk = &mut cluster.node(B).disks[0];
         disk.size_bytes = 8 * GIB;
         disk.available_bytes = 3 * GIB;
     },
@@ -674,9 +716,9 @@ fn each_fault_raises_exactly_its_expected_findings() {
 
 #[test]
 fn an_under_replicated_image_is_reported_in_its_project() {
-    let report = report(|c| {
+    let report = report(|cluster| {
         for image in ["debian", "shop/a", "shop/b"] {
-            c.leave_single_copy(image);
+            cluster.leave_single_copy(image);
         }
     });
     let projects: Vec<_> = report.findings.iter().map(|finding| &finding.project).collect();
@@ -699,13 +741,13 @@ fn every_check_is_tested_and_documented() {
 
 #[test]
 fn an_isolated_observer_does_not_report_others_as_down() {
-    let lost = report(|c| c.power_off(1));
-    let isolated = report(|c| {
-        c.power_off(1);
-        c.node(0).address_missing = true;
+    let lost = report(|cluster| cluster.power_off(B));
+    let isolated = report(|cluster| {
+        cluster.power_off(B);
+        cluster.node(A).address_missing = true;
     });
-    assert_eq!(lost.nodes[1].state, NodeState::Down);
-    assert_eq!(isolated.nodes[1].state, NodeState::Unknown);
+    assert_eq!(lost.nodes[B].state, NodeState::Down);
+    assert_eq!(isolated.nodes[B].state, NodeState::Unknown);
 }
 
 #[test]
@@ -742,6 +784,10 @@ fn a_client_without_a_report_diagnoses_the_api_addresses() {
         check(&[Err("certificate not valid yet: at")]),
         "certificate-not-yet-valid@"
     );
+}
+
+#[test]
+fn only_a_large_offset_of_the_clients_clock_is_reported() {
     assert_eq!(diagnose_client_clock(59_000), None);
     assert!(
         diagnose_client_clock(600_000)
@@ -767,20 +813,25 @@ fn only_lost_stores_get_advice_that_discards_data() {
             .iter()
             .any(|finding| finding.fix.contains("runbooks/lost-") || finding.fix.contains("store remove"))
     };
-    assert!(advises_data_loss(|c| c.database().leaderless_regions = 1));
-    assert!(!advises_data_loss(|c| {
-        c.database().leaderless_regions = 1;
-        c.database().down_stores.push("flaredb-1-b".into());
-        c.node(1).sync_latencies.push(latency("flaredb-server", 2000));
+    assert!(advises_data_loss(|cluster| {
+        cluster.database().leaderless_regions = 1;
     }));
-    assert!(!advises_data_loss(|c| {
+    assert!(!advises_data_loss(|cluster| {
+        cluster.database().leaderless_regions = 1;
+        cluster.database().down_stores.push("flaredb-1-b".into());
+        cluster
+            .node(B)
+            .sync_latencies
+            .push(latency("flaredb-server", 2000));
+    }));
+    assert!(!advises_data_loss(|cluster| {
         // All members still run.
-        c.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
+        cluster.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
     }));
-    assert!(advises_data_loss(|c| {
-        c.stop(1, CHAINFIRE);
-        c.stop(2, CHAINFIRE);
-        c.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
+    assert!(advises_data_loss(|cluster| {
+        cluster.stop_process(B, CHAINFIRE);
+        cluster.stop_process(C, CHAINFIRE);
+        cluster.each_node(|node| node.chainfire.as_mut().unwrap().quorum = false);
     }));
 }
 

@@ -108,6 +108,7 @@ async fn forwarding_and_firewalls_inside() {
     assert!(second_lan.is_cut_off_from(LAN_ADDRESS));
 
     check_firewall_detection(&guest, dir.path()).await;
+    check_firewalls_that_allow_guests().await;
 
     host.forward_for_guests().await.unwrap();
     restore_host(dir.path()).await.unwrap();
@@ -117,15 +118,22 @@ async fn forwarding_and_firewalls_inside() {
     );
 }
 
-/// Checks for each firewall that it blocks the guest, that it is reported, and that the suggested commands
-/// unblock the guest.
-async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
-    let traffic = |bridges: &[&str]| host_firewall::Traffic {
+/// Describes the traffic of the guest, and of guests on `bridges`.
+fn traffic(bridges: &[&str]) -> host_firewall::Traffic {
+    host_firewall::Traffic {
         guest: GUEST_ADDRESS.parse().ok(),
         bridges: bridges.iter().map(ToString::to_string).collect(),
         ..Default::default()
-    };
-    let findings = async || host_firewall::findings(&traffic(&[])).await.unwrap();
+    }
+}
+
+async fn findings() -> Vec<super::HostFinding> {
+    host_firewall::findings(&traffic(&[])).await.unwrap()
+}
+
+/// Checks for each firewall that it blocks the guest, that it is reported, and that the suggested commands
+/// unblock the guest.
+async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
     let docker =
         "iptables -N DOCKER-USER; iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
                   iptables -A FORWARD -i docker0 -j ACCEPT; iptables -P FORWARD DROP";
@@ -182,6 +190,10 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
         assert_eq!(findings().await, [], "{firewall}");
         sh("nft flush ruleset");
     }
+}
+
+/// A firewall that lets routed guests through is reported only for bridged ones.
+async fn check_firewalls_that_allow_guests() {
     sh(
         "iptables -P FORWARD DROP; iptables -A FORWARD -s 10.77.0.0/16 -j ACCEPT; iptables -A FORWARD -d 10.77.0.0/16 -j ACCEPT",
     );
@@ -190,7 +202,7 @@ async fn check_firewall_detection(guest: &Neighbor, dir: &Path) {
     let bridged = host_firewall::findings(&traffic(&["br0"])).await.unwrap();
     let remedies: Vec<&str> = bridged.iter().map(|finding| finding.remedy.as_str()).collect();
 
-    // The legacy table still has its policy from above.
+    // The legacy table still has its policy from `check_firewall_detection`.
     let expected = ["iptables", "iptables-legacy"];
     let expected = expected.map(|program| format!("run: {program} -I FORWARD -i hbf+ -j ACCEPT"));
     assert_eq!(remedies, expected);

@@ -22,6 +22,10 @@ use super::tests::packets::{
 use super::tests::{Node, TapEndpoint, Variant, WAIT_TIMEOUT, allow, group, open_group, shell, word_after};
 use crate::config::LanConfig;
 
+/// Two private networks that use the same addresses.
+const RED_NETWORK: u16 = 1;
+const BLUE_NETWORK: u16 = 2;
+
 const METADATA: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254));
 
 /// Runs the ignored test `net::{inner}` in its own network namespace.
@@ -40,7 +44,7 @@ fn ipv6_state(script: &str) -> String {
 
 /// Defines one test per variant, so that each is reported and scheduled separately.
 macro_rules! variants {
-    ($($name:ident: $ipv6:literal, $nic:literal;)*) => {$(
+    ($($name:ident: ipv6 = $ipv6:literal, nic = $nic:literal;)*) => {$(
         mod $name {
             const VARIANT: super::Variant = super::Variant { ipv6: $ipv6, nic: $nic };
 
@@ -57,12 +61,11 @@ macro_rules! variants {
     )*};
 }
 
-// Module name: whether it uses IPv6, and the NIC's index.
 variants! {
-    ipv4: false, 0;
-    ipv6: true, 0;
-    second_nic_ipv4: false, 1;
-    second_nic_ipv6: true, 1;
+    ipv4: ipv6 = false, nic = 0;
+    ipv6: ipv6 = true, nic = 0;
+    second_nic_ipv4: ipv6 = false, nic = 1;
+    second_nic_ipv6: ipv6 = true, nic = 1;
 }
 
 /// Attaches three guests to the shared network: Ann and Bob in one project, and Eve in another. `adapt`
@@ -282,10 +285,18 @@ async fn check_identical_flows_stay_separate([red5, red6, blue5, blue6]: [&TapEn
 async fn check_overlapping_networks(node: &Node, shared: &TapEndpoint) {
     let variant = Variant::current();
     node.set_groups(vec![open_group()]).await;
-    let red5 = node.plug(&variant.private_guest("red-5", 1, 5), "open").await;
-    let red6 = node.plug(&variant.private_guest("red-6", 1, 6), "open").await;
-    let blue5 = node.plug(&variant.private_guest("blue-5", 2, 5), "open").await;
-    let blue6 = node.plug(&variant.private_guest("blue-6", 2, 6), "open").await;
+    let red5 = node
+        .plug(&variant.private_guest("red-5", RED_NETWORK, 5), "open")
+        .await;
+    let red6 = node
+        .plug(&variant.private_guest("red-6", RED_NETWORK, 6), "open")
+        .await;
+    let blue5 = node
+        .plug(&variant.private_guest("blue-5", BLUE_NETWORK, 5), "open")
+        .await;
+    let blue6 = node
+        .plug(&variant.private_guest("blue-6", BLUE_NETWORK, 6), "open")
+        .await;
     check_identical_flows_stay_separate([&red5, &red6, &blue5, &blue6]).await;
 
     // An external host sees two distinct connections, and each guest receives its own reply.
@@ -427,10 +438,10 @@ async fn two_machines_inside() {
         let [red, blue, shared, closed] =
             ["red", "blue", "shared", "closed"].map(|name| format!("{name}-{last_octet}"));
         [
-            variant.private_guest(&red, 1, last_octet),
-            variant.private_guest(&blue, 2, last_octet),
+            variant.private_guest(&red, RED_NETWORK, last_octet),
+            variant.private_guest(&blue, BLUE_NETWORK, last_octet),
             variant.shared_guest(&shared, last_octet),
-            variant.private_guest(&closed, 1, last_octet + 10),
+            variant.private_guest(&closed, RED_NETWORK, last_octet + 10),
         ]
     };
     let first_guests = guests(5);
@@ -490,9 +501,19 @@ async fn two_machines_inside() {
         .await;
     let tunnel = run_on_second_host("ip -o link show hx2");
     check_private_network_isolation(&node, red5, [blue6, shared6], &tunnel).await;
+    check_neighbor_entry_is_refreshed(&node, shared5, run_on_second_host).await;
+    stop_tx.send(()).unwrap();
+    stop_and_check_cleanup(node, &first_guests).await;
+    second_host.join().unwrap();
+}
 
-    // A host that has cached another MAC address for a guest learns the new one when the guest is routed
-    // here.
+/// A host that has cached another MAC address for a guest learns the new one when the guest is routed
+/// here.
+async fn check_neighbor_entry_is_refreshed(
+    node: &Node,
+    shared5: &TapEndpoint,
+    run_on_second_host: impl Fn(&str) -> String,
+) {
     let address = shared5.address;
     run_on_second_host(&format!(
         "ip neigh replace {address} lladdr 02:00:00:00:00:99 dev lan0 nud stale"
@@ -511,9 +532,6 @@ async fn two_machines_inside() {
         },
     )
     .await;
-    stop_tx.send(()).unwrap();
-    stop_and_check_cleanup(node, &first_guests).await;
-    second_host.join().unwrap();
 }
 
 fn bring_up(machine: u8) {

@@ -221,29 +221,7 @@ async fn ranges_and_rate_limits_inside() {
         routed.count_now().await[&tap_name(&pod_host.guest.id)]["source"],
         1
     );
-
-    // At the lowest rate, the bucket passes a burst of 13 such packets, and 6 more per second.
-    for (to_guest, from_guest) in [(64_000, 0), (0, 64_000), (0, 0)] {
-        pod_host.guest.options.ingress_bits_per_second = to_guest;
-        pod_host.guest.options.egress_bits_per_second = from_guest;
-        routed.attach_port(&pod_host.guest, &[]).await.unwrap();
-        // The limit, if any, applies from `sender` to `receiver`.
-        let (sender, receiver) = if from_guest > 0 {
-            (&pod_host, &peer)
-        } else {
-            (&peer, &pod_host)
-        };
-        if to_guest + from_guest > 0 {
-            let passed = sender.burst_to(receiver);
-            assert!((1..40).contains(&passed), "{passed}");
-        } else {
-            wait_until("the limit is gone", || sender.burst_to(receiver) >= 60).await;
-        }
-        wait_until("the other direction is not limited", || {
-            receiver.burst_to(sender) >= 60
-        })
-        .await;
-    }
+    check_rate_limits(&routed, &mut pod_host, &peer).await;
 
     // A restarted agent removes the routes and limits that its predecessor set up.
     pod_host.guest.options.egress_bits_per_second = 1_000_000;
@@ -274,6 +252,37 @@ async fn ranges_and_rate_limits_inside() {
     assert!(!leftovers.contains("inet hearth"), "{leftovers}");
 }
 
+/// At the lowest rate, the bucket passes a burst of 13 large pings, and 6 more per second.
+async fn check_rate_limits(routed: &Routed, pod_host: &mut NamespaceGuest, peer: &NamespaceGuest) {
+    let lowest_rate = 64_000;
+    let unlimited = 0;
+    for (to_guest, from_guest) in [
+        (lowest_rate, unlimited),
+        (unlimited, lowest_rate),
+        (unlimited, unlimited),
+    ] {
+        pod_host.guest.options.ingress_bits_per_second = to_guest;
+        pod_host.guest.options.egress_bits_per_second = from_guest;
+        routed.attach_port(&pod_host.guest, &[]).await.unwrap();
+        // The limit, if any, applies from `sender` to `receiver`.
+        let (sender, receiver) = if from_guest == lowest_rate {
+            (&*pod_host, peer)
+        } else {
+            (peer, &*pod_host)
+        };
+        if to_guest == lowest_rate || from_guest == lowest_rate {
+            let passed = sender.burst_to(receiver);
+            assert!((1..40).contains(&passed), "{passed}");
+        } else {
+            wait_until("the limit is gone", || sender.burst_to(receiver) >= 60).await;
+        }
+        wait_until("the other direction is not limited", || {
+            receiver.burst_to(sender) >= 60
+        })
+        .await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `keepalived_moves_a_virtual_ip` in a network namespace of its own"]
 async fn keepalived_inside() {
@@ -283,9 +292,11 @@ async fn keepalived_inside() {
     let first = NamespaceGuest::start(&routed, 5, &["10.0.0.100/32"]).await;
     let second = NamespaceGuest::start(&routed, 6, &["10.0.0.100/32"]).await;
     let client = NamespaceGuest::start(&routed, 7, &[]).await;
+    let master_priority = 200;
+    let backup_priority = 100;
     let _daemons = [
-        first.keepalived(directory.path(), &second, 200),
-        second.keepalived(directory.path(), &first, 100),
+        first.keepalived(directory.path(), &second, master_priority),
+        second.keepalived(directory.path(), &first, backup_priority),
     ];
     let is_master = |master: &NamespaceGuest, backup: &NamespaceGuest| {
         let route = format!("10.0.0.100 dev {}", tap_name(&master.guest.id));

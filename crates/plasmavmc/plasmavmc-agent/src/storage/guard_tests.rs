@@ -19,7 +19,10 @@ use crate::volumes::{DISK_FILE, INCOMING_MARKER_FILE, VolumeError};
 const VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 const OTHER_VOLUME: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e";
 
-fn copy(epoch: u64) -> VolumeCopy {
+/// A discard order without a trash item destroys the copy.
+const DESTROY: &str = "";
+
+fn copy_in_epoch(epoch: u64) -> VolumeCopy {
     VolumeCopy {
         volume_id: VOLUME.to_owned(),
         class: "local".to_owned(),
@@ -30,16 +33,16 @@ fn copy(epoch: u64) -> VolumeCopy {
 }
 
 /// Creates the volume in this epoch, and returns its file.
-async fn create(node: &Node, epoch: u64) -> PathBuf {
+async fn create_in_epoch(node: &Node, epoch: u64) -> PathBuf {
     let new = Volume {
         exists: false,
-        ..copies::volume(&copy(epoch))
+        ..copies::volume(&copy_in_epoch(epoch))
     };
     node.volumes.prepare(&new, None).await.unwrap().disk.path
 }
 
 /// Returns the names of the entries in the volume trash.
-fn trash(data_dir: &Path) -> Vec<String> {
+fn trash_entries(data_dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(data_dir.join("volumes/.trash"))
         .into_iter()
         .flatten();
@@ -53,41 +56,71 @@ async fn a_discard_order_spares_a_later_copy_and_keeps_a_superseded_one() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let item = uuid::Uuid::now_v7().to_string();
-    // The copy has epoch 5, so an order in epoch 4 is stale. An order without a trash item destroys the copy.
-    for (epoch, trash_item, survives, entries) in [(4, "", true, 0), (6, "", false, 0), (6, &*item, false, 1)]
-    {
-        let file = create(&node, 5).await;
+    struct Case<'a> {
+        epoch: u64,
+        trash_item: &'a str,
+        survives: bool,
+        trash_entries: usize,
+    }
+    // The copy has epoch 5.
+    let stale = Case {
+        epoch: 4,
+        trash_item: DESTROY,
+        survives: true,
+        trash_entries: 0,
+    };
+    let destroying = Case {
+        epoch: 6,
+        trash_item: DESTROY,
+        survives: false,
+        trash_entries: 0,
+    };
+    let trashing = Case {
+        epoch: 6,
+        trash_item: &item,
+        survives: false,
+        trash_entries: 1,
+    };
+    for case in [stale, destroying, trashing] {
+        let file = create_in_epoch(&node, 5).await;
         let order = DiscardCopy {
-            copy: Some(copy(epoch)),
-            trash_item: trash_item.to_owned(),
+            copy: Some(copy_in_epoch(case.epoch)),
+            trash_item: case.trash_item.to_owned(),
         };
         copies::discard(&node, &order).await.unwrap();
-        assert_eq!(file.exists(), survives, "{order:?}");
-        assert_eq!(trash(dir.path()).len(), entries, "{order:?}");
+        assert_eq!(file.exists(), case.survives, "{order:?}");
+        assert_eq!(trash_entries(dir.path()).len(), case.trash_entries, "{order:?}");
     }
-    assert_eq!(trash(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
+    assert_eq!(trash_entries(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
 }
 
 #[tokio::test]
 async fn a_new_copy_destroys_only_an_unfinished_one() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let file = create(&node, 5).await;
+    let file = create_in_epoch(&node, 5).await;
     assert!(matches!(
-        copies::begin(&node, &copy(4)).await,
+        copies::begin(&node, &copy_in_epoch(4)).await,
         Err(VolumeError::Refused(_))
     ));
     assert!(file.exists());
 
     // Each case has the new copy's epoch, whether the control plane then records the copy, and the expected
     // number of trash entries after `begin`.
-    for (epoch, is_recorded, entries) in [(6, false, 1), (8, true, 1), (10, false, 2)] {
-        drop(copies::begin(&node, &copy(epoch)).await.unwrap());
-        assert_eq!(trash(dir.path()).len(), entries, "epoch {epoch}");
-        create(&node, epoch).await;
+    for (epoch, is_recorded, entries) in [
+        // The finished copy of epoch 5 goes to the trash.
+        (6, false, 1),
+        // The unfinished copy of epoch 6 is destroyed.
+        (8, true, 1),
+        // The copy of epoch 8 was recorded, so it goes to the trash too.
+        (10, false, 2),
+    ] {
+        drop(copies::begin(&node, &copy_in_epoch(epoch)).await.unwrap());
+        assert_eq!(trash_entries(dir.path()).len(), entries, "epoch {epoch}");
+        create_in_epoch(&node, epoch).await;
         if is_recorded {
             node.volumes
-                .confirm_copy(&copies::volume(&copy(epoch + 1)))
+                .confirm_copy(&copies::volume(&copy_in_epoch(epoch + 1)))
                 .await
                 .unwrap();
         }
@@ -99,8 +132,8 @@ async fn a_new_copy_destroys_only_an_unfinished_one() {
 async fn a_missing_or_damaged_volume_is_not_recreated() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let file = create(&node, 1).await;
-    let existing = copies::volume(&copy(1));
+    let file = create_in_epoch(&node, 1).await;
+    let existing = copies::volume(&copy_in_epoch(1));
     node.volumes.prepare(&existing, None).await.unwrap();
     fs::write(&file, "damaged").unwrap();
     assert!(matches!(
@@ -116,8 +149,11 @@ async fn a_missing_or_damaged_volume_is_not_recreated() {
 
     fs::write(file.with_file_name(crate::volumes::OWNER_FILE), "{").unwrap();
     node.volumes.claim_for_import(&existing).await.unwrap_err();
+}
 
-    // A pool is usable only while it has its marker file.
+#[tokio::test]
+async fn a_pool_is_usable_only_while_it_has_its_marker_file() {
+    let dir = tempfile::tempdir().unwrap();
     let pool = dir.path().join("pool");
     fs::create_dir(&pool).unwrap();
     let points = hearth_service::fail_points::FailPoints::in_process();
@@ -139,8 +175,8 @@ async fn a_volume_that_a_process_has_open_is_neither_removed_nor_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     let item = uuid::Uuid::now_v7().to_string();
-    let volume = copies::volume(&copy(1));
-    create(&node, 1).await;
+    let volume = copies::volume(&copy_in_epoch(1));
+    create_in_epoch(&node, 1).await;
     node.volumes
         .remove(&Volume {
             trash_item: item.clone(),
@@ -157,7 +193,7 @@ async fn a_volume_that_a_process_has_open_is_neither_removed_nor_replaced() {
         ..volume.clone()
     };
 
-    let file = create(&node, 1).await;
+    let file = create_in_epoch(&node, 1).await;
     // `qemu-io` holds the image lock. Its reply to a command shows that it has opened the file.
     let mut qemu_io = Command::new("qemu-io")
         .arg(&file)
@@ -236,19 +272,22 @@ async fn a_replica_applies_only_committed_runs_and_detects_damage() {
     replica.write(&record).unwrap();
 
     // A promotion moves this node's existing copy of the volume to the trash instead of destroying it.
-    create(&node, 1).await;
+    create_in_epoch(&node, 1).await;
     fs::remove_file(directories[0].join(DISK_FILE)).unwrap();
     assert!(!replica.is_intact(&record));
     replica
-        .promote(&[copy(2)], &dir.path().join("vms/vm-1"))
+        .promote(&[copy_in_epoch(2)], &dir.path().join("vms/vm-1"))
         .await
         .unwrap();
-    assert_eq!(trash(dir.path()).len(), 1);
+    assert_eq!(trash_entries(dir.path()).len(), 1);
     assert!(matches!(
-        node.volumes.claim(&copies::volume(&copy(1))).await,
+        node.volumes.claim(&copies::volume(&copy_in_epoch(1))).await,
         Err(VolumeError::Refused(_))
     ));
-    node.volumes.claim(&copies::volume(&copy(2))).await.unwrap();
+    node.volumes
+        .claim(&copies::volume(&copy_in_epoch(2)))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -259,7 +298,7 @@ async fn the_marker_of_an_unfinished_copy_survives_a_power_cut() {
     scenario.ignore("lock");
     let node = node_with_disks(scenario.dir()).await;
     scenario.assume_durable();
-    copies::begin(&node, &copy(1)).await.unwrap();
+    copies::begin(&node, &copy_in_epoch(1)).await.unwrap();
     scenario.acknowledge("begin a copy");
 }
 
@@ -278,26 +317,28 @@ fn add_order(node: &Node, task: &str, copy: VolumeCopy, trash_item: &str) {
 async fn a_finished_copy_that_no_order_names_goes_to_the_trash() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let file = create(&node, 5).await;
+    let file = create_in_epoch(&node, 5).await;
     fs::write(&file, "data").unwrap();
-    let mut other_volume = copy(5);
+    let mut other_volume = copy_in_epoch(5);
     other_volume.volume_id = OTHER_VOLUME.to_owned();
     let other_directory = dir.path().join("volumes").join(OTHER_VOLUME);
     fs::create_dir(&other_directory).unwrap();
-    add_order(&node, "volume", other_volume, "");
+    add_order(&node, "volume", other_volume, DESTROY);
     // This node has neither this class nor this pool, so carrying out either order would fail.
-    let mut other_class = copy(5);
+    let mut other_class = copy_in_epoch(5);
     other_class.class = "shared".to_owned();
-    add_order(&node, "class", other_class, "");
-    let mut other_pool = copy(5);
+    add_order(&node, "class", other_class, DESTROY);
+    let mut other_pool = copy_in_epoch(5);
     other_pool.pool = "ssd".to_owned();
-    add_order(&node, "pool", other_pool, "");
-    add_order(&node, "earlier copy", copy(4), "");
+    add_order(&node, "pool", other_pool, DESTROY);
+    add_order(&node, "earlier copy", copy_in_epoch(4), DESTROY);
 
-    copies::clear(&node, &copies::volume(&copy(6))).await.unwrap();
+    copies::clear(&node, &copies::volume(&copy_in_epoch(6)))
+        .await
+        .unwrap();
     assert!(!file.exists());
     assert!(other_directory.exists());
-    let entry = trash(dir.path()).pop().unwrap();
+    let entry = trash_entries(dir.path()).pop().unwrap();
     assert!(entry.ends_with(".replaced"), "{entry}");
     let trashed_disk = dir.path().join("volumes/.trash").join(entry).join(DISK_FILE);
     assert_eq!(fs::read_to_string(trashed_disk).unwrap(), "data");
@@ -307,28 +348,28 @@ async fn a_finished_copy_that_no_order_names_goes_to_the_trash() {
 async fn the_lowest_epoch_order_decides_how_an_existing_copy_is_retired() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let new = copies::volume(&copy(8));
-    let file = create(&node, 5).await;
-    add_order(&node, "a", copy(7), "");
+    let new = copies::volume(&copy_in_epoch(8));
+    let file = create_in_epoch(&node, 5).await;
+    add_order(&node, "a", copy_in_epoch(7), DESTROY);
     copies::clear(&node, &new).await.unwrap();
     assert!(!file.exists());
-    assert!(trash(dir.path()).is_empty());
+    assert!(trash_entries(dir.path()).is_empty());
 
-    create(&node, 5).await;
+    create_in_epoch(&node, 5).await;
     let item = uuid::Uuid::now_v7().to_string();
-    add_order(&node, "b", copy(6), &item);
+    add_order(&node, "b", copy_in_epoch(6), &item);
     copies::clear(&node, &new).await.unwrap();
-    assert_eq!(trash(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
+    assert_eq!(trash_entries(dir.path()), [format!("{item}.{VOLUME}.superseded")]);
 }
 
 #[tokio::test]
 async fn a_discard_order_fails_if_the_owner_record_is_unreadable() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let file = create(&node, 5).await;
+    let file = create_in_epoch(&node, 5).await;
     fs::write(file.with_file_name(crate::volumes::OWNER_FILE), "{").unwrap();
     let order = DiscardCopy {
-        copy: Some(copy(6)),
+        copy: Some(copy_in_epoch(6)),
         trash_item: String::new(),
     };
     copies::discard(&node, &order).await.unwrap_err();
@@ -339,14 +380,14 @@ async fn a_discard_order_fails_if_the_owner_record_is_unreadable() {
 async fn a_repeated_move_keeps_the_copy_that_it_has_completed() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
-    let file = create(&node, 5).await;
+    let file = create_in_epoch(&node, 5).await;
     fs::write(file.with_file_name(INCOMING_MARKER_FILE), "completed").unwrap();
     // The source does not exist, so a second attempt to copy it fails.
-    let mut source = copy(4);
+    let mut source = copy_in_epoch(4);
     source.volume_id = OTHER_VOLUME.to_owned();
     let task = MoveVolume {
         from: Some(source),
-        to: Some(copy(5)),
+        to: Some(copy_in_epoch(5)),
         ..MoveVolume::default()
     };
     let same_task = Reporter::new(&node.storage, "completed", "");
@@ -410,20 +451,20 @@ async fn a_promotion_replaces_no_volume_that_the_replica_lacks() {
     let node = node_with_disks(dir.path()).await;
     let replica = Replica::new(&node, "vm-1").unwrap();
     let vm_directory = dir.path().join("vms/vm-1");
-    let file = create(&node, 2).await;
+    let file = create_in_epoch(&node, 2).await;
     let root = replica.disk("root", "").unwrap();
     let empty = plasmavmc_hypervisor::DiskSpec::empty(1 << 20);
     root.create_root(&empty).await.unwrap();
     assert!(replica.is_intact(&record_of(&["root"])));
     assert!(!replica.is_intact(&record_of(&["root", VOLUME])));
 
-    replica.promote(&[copy(2)], &vm_directory).await.unwrap();
+    replica.promote(&[copy_in_epoch(2)], &vm_directory).await.unwrap();
     assert!(!vm_directory.exists(), "no run was committed");
 
     // Simulate a crash after the volume was already moved into place.
     root.create_root(&empty).await.unwrap();
     replica.write(&record_of(&["root", VOLUME])).unwrap();
-    replica.promote(&[copy(2)], &vm_directory).await.unwrap();
+    replica.promote(&[copy_in_epoch(2)], &vm_directory).await.unwrap();
     assert!(vm_directory.join(DISK_FILE).exists());
     assert!(file.exists());
 }
@@ -433,10 +474,16 @@ async fn a_complete_copy_that_is_not_confirmed_yet_goes_to_the_trash() {
     let dir = tempfile::tempdir().unwrap();
     let node = node_with_disks(dir.path()).await;
     for (completed_by, entries) in [("", 0), ("task", 1)] {
-        let file = create(&node, 5).await;
+        let file = create_in_epoch(&node, 5).await;
         fs::write(file.with_file_name(INCOMING_MARKER_FILE), completed_by).unwrap();
-        copies::clear(&node, &copies::volume(&copy(6))).await.unwrap();
+        copies::clear(&node, &copies::volume(&copy_in_epoch(6)))
+            .await
+            .unwrap();
         assert!(!file.exists());
-        assert_eq!(trash(dir.path()).len(), entries, "completed by `{completed_by}`");
+        assert_eq!(
+            trash_entries(dir.path()).len(),
+            entries,
+            "completed by `{completed_by}`"
+        );
     }
 }

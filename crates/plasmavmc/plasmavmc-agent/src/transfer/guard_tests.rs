@@ -9,11 +9,16 @@ use super::disks::Disk;
 use super::staging::{Staging, discard_volume_imports, staged_path};
 use crate::vm_tests::{AgentFixture, vm_assignment};
 
+// Whether an import also replaces the VM's firmware state.
+const REPLACE_STATE: bool = true;
+const KEEP_STATE: bool = false;
+
 #[tokio::test]
 async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
     for (field, value, expected) in [
         ("committed", true.into(), "new"),
         ("committed", false.into(), "old"),
+        // The import is committed, but its record has an unknown format.
         ("format", 2.into(), "old"),
     ] {
         let dir = tempfile::tempdir().unwrap();
@@ -23,7 +28,9 @@ async fn an_interrupted_import_is_applied_only_if_it_was_committed() {
         fs::create_dir(&vm_directory).unwrap();
         fs::write(disks[0].path(), "old").unwrap();
         // Simulate a crash of the agent: skip the cleanup in `Drop`.
-        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap());
+        std::mem::forget(
+            Staging::create(&node, "vm-1", Some((&vm_directory, REPLACE_STATE)), &disks).unwrap(),
+        );
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
         let path = dir.path().join("imports/vm-1/import.json");
         let mut record: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
@@ -55,7 +62,7 @@ async fn an_import_puts_the_replaced_root_disk_and_volume_into_the_trash() {
         Disk::Root(vm_directory.clone()),
         Disk::Volume(Box::new(ready), Box::new(volume)),
     ];
-    let staging = Staging::create(&node, "vm-1", Some((&vm_directory, true)), &disks).unwrap();
+    let staging = Staging::create(&node, "vm-1", Some((&vm_directory, REPLACE_STATE)), &disks).unwrap();
     for disk in &disks {
         fs::write(disk.path(), "old").unwrap();
         fs::write(staged_path(&node, disk), "new").unwrap();
@@ -80,13 +87,15 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
     let Some(fixture) = AgentFixture::new().await else {
         return;
     };
+    let current_epoch = vm_assignment(Power::On).epoch;
     let acquire_error = async |epoch| {
         let request = TransferRequest {
             vm_id: "vm-1".to_owned(),
             epoch,
             ..TransferRequest::default()
         };
-        Lease::acquire(&fixture.node, &request, true)
+        let importing = true;
+        Lease::acquire(&fixture.node, &request, importing)
             .await
             .err()
             .unwrap()
@@ -94,7 +103,7 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
     };
     fixture.assign(vm_assignment(Power::On)).unwrap();
     fixture.wait_for_state(VmState::Running).await;
-    assert!(acquire_error(5).await.contains("not stopped"));
+    assert!(acquire_error(current_epoch).await.contains("not stopped"));
     fixture
         .assign(Assignment {
             generation: 2,
@@ -103,12 +112,16 @@ async fn an_import_lease_requires_the_current_epoch_and_a_stopped_guest() {
         .unwrap();
     fixture.wait_for_state(VmState::Stopped).await;
     assert_eq!(
-        acquire_error(4).await,
+        acquire_error(current_epoch - 1).await,
         super::TransferError::Cancelled.to_string()
     );
 
     // Both checks pass now. The request fails only because the mock hypervisor has no disks.
-    assert!(acquire_error(5).await.contains("cannot be transferred"));
+    assert!(
+        acquire_error(current_epoch)
+            .await
+            .contains("cannot be transferred")
+    );
     fixture.stop_agent().await;
 }
 
@@ -128,7 +141,7 @@ async fn import_recovery_skips_a_volume_that_has_been_detached() {
         let ready = node.volumes.claim_for_import(&volume).await.unwrap();
         let file = ready.disk.path.clone();
         let disks = [Disk::Volume(Box::new(ready), Box::new(volume.clone()))];
-        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, false)), &disks).unwrap());
+        std::mem::forget(Staging::create(&node, "vm-1", Some((&vm_directory, KEEP_STATE)), &disks).unwrap());
         fs::write(&file, "old").unwrap();
         fs::write(staged_path(&node, &disks[0]), "new").unwrap();
         drop(disks);

@@ -48,6 +48,10 @@ async fn every_kind_of_guest_data_goes_to_the_trash() {
         let expected: &[&str] = if is_trashed { &["first", "second"] } else { &[] };
         assert_eq!(contents_in_trash(parent.path(), file), expected, "{file}");
     }
+}
+
+#[test]
+fn only_a_deletion_without_a_trash_item_destroys_the_disk() {
     assert_eq!(Disposal::of_deletion(""), Disposal::Destroy);
     assert!(matches!(
         Disposal::of_deletion("a later format"),

@@ -12,6 +12,11 @@ async fn create_and_retire(parent: &Path, disk: &str, disposal: Disposal) -> Pat
     directory
 }
 
+/// A check of the free space that no purge can satisfy.
+fn never_enough_space() -> std::io::Result<bool> {
+    Ok(false)
+}
+
 fn disks_with_data(trash: &Path) -> Vec<String> {
     let mut entries = files::list(trash).unwrap();
     entries.retain(|(_, path)| files::has_data(path).unwrap());
@@ -32,9 +37,10 @@ async fn the_oldest_entries_are_purged_first_and_superseded_ones_never() {
         create_and_retire(parent, disk, Disposal::Trash(Uuid::now_v7(), reason)).await;
     }
     let trashes = [trash.clone()];
-    assert!(space::purge_until(&trashes, parent, &|| Ok(disks_with_data(&trash).len() < 3)).unwrap());
+    let enough_after_one_purge = || Ok(disks_with_data(&trash).len() < 3);
+    assert!(space::purge_until(&trashes, parent, &enough_after_one_purge).unwrap());
     assert_eq!(disks_with_data(&trash), ["kept", "new"]);
-    assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
+    assert!(!space::purge_until(&trashes, parent, &never_enough_space).unwrap());
     assert_eq!(disks_with_data(&trash), ["kept"]);
 }
 
@@ -115,12 +121,14 @@ async fn nothing_is_purged_unless_space_is_known_to_be_short() {
     let unknown = trash.join("of-a-later-format");
     fs::create_dir(&unknown).unwrap();
     let trashes = [trash.clone()];
-    assert!(space::purge_until(&trashes, parent, &|| Ok(true)).unwrap());
-    space::purge_until(&trashes, parent, &|| Err(std::io::Error::other("unknown"))).unwrap_err();
-    assert!(!space::purge_until(&trashes, &parent.join("absent"), &|| Ok(false)).unwrap());
+    let enough_space = || Ok(true);
+    let unknown_space = || Err(std::io::Error::other("unknown"));
+    assert!(space::purge_until(&trashes, parent, &enough_space).unwrap());
+    space::purge_until(&trashes, parent, &unknown_space).unwrap_err();
+    assert!(!space::purge_until(&trashes, &parent.join("absent"), &never_enough_space).unwrap());
     assert_eq!(disks_with_data(&trash), ["one"]);
 
-    assert!(!space::purge_until(&trashes, parent, &|| Ok(false)).unwrap());
+    assert!(!space::purge_until(&trashes, parent, &never_enough_space).unwrap());
     assert!(disks_with_data(&trash).is_empty());
     assert!(unknown.exists());
 }

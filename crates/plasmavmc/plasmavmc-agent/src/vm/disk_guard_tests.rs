@@ -83,6 +83,11 @@ fn snapshot_status(observed: Observed) -> SnapshotStatus {
 
 #[tokio::test]
 async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
+    check_rollback_happens_once().await;
+    check_lost_root_disk_is_not_created_again().await;
+}
+
+async fn check_rollback_happens_once() {
     let (mut fixture, root) = with_root_disk().await;
     let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Keep, None)).await;
     assert_eq!(
@@ -94,8 +99,12 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
     let observed = apply(&fixture, with_snapshot(3, SnapshotGoal::Create, None)).await;
     assert_eq!(snapshot_status(observed), SnapshotStatus::Ready);
 
-    for (generation, rollback, is_replaced) in [(4, "first", true), (5, "first", false), (6, "second", true)]
-    {
+    for (generation, rollback, is_replaced) in [
+        (4, "first", true),
+        // The restarted agent is sent the same rollback again.
+        (5, "first", false),
+        (6, "second", true),
+    ] {
         // Keeping the file open prevents its inode number from being reused.
         let before = fs::File::open(&root).unwrap();
         fixture.stop_agent().await;
@@ -113,7 +122,9 @@ async fn a_rollback_happens_once_and_a_lost_root_disk_is_not_created_again() {
         );
     }
     fixture.stop_agent().await;
+}
 
+async fn check_lost_root_disk_is_not_created_again() {
     let (fixture, root) = with_root_disk().await;
     fs::remove_file(&root).unwrap();
     let observed = apply(&fixture, with_snapshot(1, SnapshotGoal::Create, None)).await;
@@ -236,18 +247,27 @@ async fn try_acquire_lease(
 #[tokio::test]
 async fn a_disk_lease_is_exclusive_and_requires_an_applied_assignment() {
     let (fixture, _) = with_root_disk().await;
-    apply(&fixture, stopped(1)).await;
-    for (epoch, generation) in [(6, 1), (5, 2)] {
+    let applied = stopped(1);
+    apply(&fixture, applied.clone()).await;
+    let later_epoch = (applied.epoch + 1, applied.generation);
+    let later_generation = (applied.epoch, applied.generation + 1);
+    for (epoch, generation) in [later_epoch, later_generation] {
         let too_early = try_acquire_lease(&fixture, epoch, generation).await;
         assert!(matches!(too_early, Err(TransferError::Busy(_))), "{too_early:?}");
     }
 
-    let grant = try_acquire_lease(&fixture, 5, 1).await.unwrap();
-    let second = try_acquire_lease(&fixture, 5, 1).await;
+    let grant = try_acquire_lease(&fixture, applied.epoch, applied.generation)
+        .await
+        .unwrap();
+    let second = try_acquire_lease(&fixture, applied.epoch, applied.generation).await;
     assert!(matches!(second, Err(TransferError::Busy(_))), "{second:?}");
     assert!(!grant.cancelled.is_cancelled());
 
     drop(grant);
-    drop(try_acquire_lease(&fixture, 5, 1).await.unwrap());
+    drop(
+        try_acquire_lease(&fixture, applied.epoch, applied.generation)
+            .await
+            .unwrap(),
+    );
     fixture.stop_agent().await;
 }

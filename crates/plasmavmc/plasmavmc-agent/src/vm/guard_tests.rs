@@ -11,43 +11,53 @@ use crate::trash::Disposal;
 
 const ITEM: &str = "0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2d";
 
-#[test]
-fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
-    let deletion = |name: &str, trash_item: &str, migrated| Assignment {
+/// Returns the deletion of a VM in epoch 4.
+fn deletion(name: &str, disks: DiskPlan) -> Assignment {
+    Assignment {
         epoch: 4,
         delete: true,
         spec: Some(VmSpec {
             name: name.to_owned(),
             ..VmSpec::default()
         }),
-        disks: Some(DiskPlan {
-            trash_item: trash_item.to_owned(),
-            migrated,
-            ..DiskPlan::default()
-        }),
+        disks: Some(disks),
         ..Assignment::default()
+    }
+}
+
+/// A deletion without the VM's name removes a VM that now belongs to another node.
+fn eviction(disks: DiskPlan) -> Assignment {
+    deletion("", disks)
+}
+
+#[test]
+fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
+    let with_trash_item = DiskPlan {
+        trash_item: ITEM.to_owned(),
+        ..DiskPlan::default()
     };
-    // A deletion without the VM's name removes a VM that now belongs to another node.
-    let evicted = deletion("", "", false);
-    let migrated = deletion("", "", true);
+    let purged = deletion("web", DiskPlan::default());
+    let deleted = deletion("web", with_trash_item.clone());
+    let evicted = eviction(DiskPlan::default());
+    let failed_over = eviction(with_trash_item);
+    let migrated = eviction(DiskPlan {
+        migrated: true,
+        ..DiskPlan::default()
+    });
     let arriving = Assignment {
         delete: false,
-        ..deletion("web", "", false)
+        ..purged.clone()
     };
+
     // Journaled progress in its stored form. `handed` is an outgoing migration and `came` an incoming one,
     // whose `stood_ms` is set once the guest has resumed here.
     let handed_over = json!({"handed": [5, {"sent_bytes": 0, "stood_ms": 0}]});
     let ran_in = |epoch: u64| json!({"came": {"epoch": epoch, "at_ms": 1, "stood_ms": 1}});
     let superseded = Some(TrashReason::Superseded);
-    // Without an expected trash reason, the directory is destroyed.
+    let destroyed = None;
     for (case, assignment, progress, expected_reason) in [
-        ("purged", &deletion("web", "", false), json!({}), None),
-        (
-            "deleted",
-            &deletion("web", ITEM, false),
-            json!({}),
-            Some(TrashReason::Deleted),
-        ),
+        ("purged", &purged, json!({}), destroyed),
+        ("deleted", &deleted, json!({}), Some(TrashReason::Deleted)),
         ("evicted", &evicted, json!({}), superseded),
         (
             "replaced by an incoming migration",
@@ -55,10 +65,10 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
             json!({}),
             superseded,
         ),
-        ("handed over", &evicted, handed_over.clone(), None),
+        ("handed over", &evicted, handed_over.clone(), destroyed),
         (
             "handed over, but a failover came first",
-            &deletion("", ITEM, false),
+            &failed_over,
             handed_over,
             superseded,
         ),
@@ -66,15 +76,15 @@ fn a_directory_is_destroyed_only_on_request_or_if_its_data_is_elsewhere() {
             "never resumed here",
             &evicted,
             json!({"came": {"epoch": 4}}),
-            None,
+            destroyed,
         ),
-        ("left by an aborted migration", &migrated, ran_in(4), None),
+        ("left by an aborted migration", &migrated, ran_in(4), destroyed),
         ("resumed here", &evicted, ran_in(4), superseded),
         ("left by an earlier migration", &migrated, ran_in(3), superseded),
     ] {
         let reason = match disposal(assignment, &serde_json::from_value(progress).unwrap()) {
             Disposal::Trash(_, reason) => Some(reason),
-            Disposal::Destroy => None,
+            Disposal::Destroy => destroyed,
             Disposal::Overwrite(_) => panic!("{case}"),
         };
         assert_eq!(reason, expected_reason, "{case}");

@@ -147,7 +147,7 @@ impl TestHub {
         result.unwrap_or_else(|_| panic!("no {description}; seen {:?}", self.state.lock().unwrap().history))
     }
 
-    pub(crate) async fn observed(&self, vm_id: &str, expected: VmState) -> Observed {
+    pub(crate) async fn wait_for_state(&self, vm_id: &str, expected: VmState) -> Observed {
         let description = format!("{expected:?} of {vm_id}");
         self.wait(&description, |state| {
             state
@@ -159,12 +159,12 @@ impl TestHub {
         .await
     }
 
-    pub(crate) async fn inventory(&self, index: usize) -> Inventory {
+    pub(crate) async fn wait_for_inventory(&self, index: usize) -> Inventory {
         self.wait("inventory", |state| state.inventories.get(index).cloned())
             .await
     }
 
-    pub(crate) async fn result(&self, action_id: &str, index: usize) -> ActionResult {
+    pub(crate) async fn wait_for_result(&self, action_id: &str, index: usize) -> ActionResult {
         let find_result = |state: &State| {
             state
                 .results
@@ -176,11 +176,11 @@ impl TestHub {
         self.wait("action result", find_result).await
     }
 
-    pub(crate) async fn status(&self) -> NodeStatus {
+    pub(crate) async fn wait_for_status(&self) -> NodeStatus {
         self.wait("status", |state| state.status.clone()).await
     }
 
-    pub(crate) async fn acked(&self) {
+    pub(crate) async fn wait_for_ack(&self) {
         self.wait("acknowledgement", |state| {
             (state.acked == state.revision).then_some(())
         })

@@ -13,11 +13,13 @@ const PORTS: u16 = 1000;
 /// Number of rules in the one group that all ports belong to.
 const RULES: u32 = 50;
 const CHANGES: u16 = 20;
+/// The UDP port that is open at first. Each change opens the next one instead.
+const FIRST_UDP_PORT: u16 = 1000;
 
 #[test]
 #[ignore = "a benchmark; run it with `cargo xtask bench firewall`"]
 fn run() {
-    Variant { ipv6: true, nic: 0 }.run("tests::bench::inside");
+    Variant { ipv6: true, nic: 0 }.run("tests::bench::measure_in_namespace");
 }
 
 fn guest(number: u16) -> Guest {
@@ -34,18 +36,19 @@ fn guest(number: u16) -> Guest {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by the benchmark above in a network namespace of its own"]
-async fn inside() {
+async fn measure_in_namespace() {
     let guests: Vec<Guest> = (0..PORTS).map(guest).collect();
+    // With this many ports, the default limit of open files may not suffice.
     let (_, hard_limit) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
     setrlimit(Resource::RLIMIT_NOFILE, hard_limit, hard_limit).unwrap();
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start("node01", dir.path()).await;
-    let with_port = |port: u16| {
-        let rules = (1..RULES).map(|port| allow("tcp", port, "all"));
+    let groups_allowing_udp = |port: u16| {
+        let rules = (1..RULES).map(|tcp_port| allow("tcp", tcp_port, "all"));
         let rules = rules.chain([allow("udp", port.into(), "all")]).collect();
         vec![group("all", rules, &Vec::from_iter(&guests))]
     };
-    node.set_groups(with_port(1000)).await;
+    node.set_groups(groups_allowing_udp(FIRST_UDP_PORT)).await;
     let started = Instant::now();
     node.routed.attach_at_once(&guests, &["all".to_owned()]).await;
     println!(
@@ -54,14 +57,16 @@ async fn inside() {
     );
     let sender = TapEndpoint::plug(&guests[0]);
     let receiver = TapEndpoint::plug(guests.last().unwrap());
-    sender.assert_udp_arrives(5000, &receiver, 1000, "before").await;
+    sender
+        .assert_udp_arrives(5000, &receiver, FIRST_UDP_PORT, "before")
+        .await;
 
     let mut times = Vec::new();
-    for port in 1001..=1000 + CHANGES {
+    for port in FIRST_UDP_PORT + 1..=FIRST_UDP_PORT + CHANGES {
         // The changes span several of the agent's periodic checks.
         tokio::time::sleep(Duration::from_millis(500)).await;
         let text = format!("port {port}");
-        let groups = with_port(port);
+        let groups = groups_allowing_udp(port);
         let frame = sender.udp_frame((sender.address, 5000), &receiver, port, &text);
         sender.send_frame(&frame);
         tokio::time::sleep(Duration::from_millis(50)).await;

@@ -19,6 +19,9 @@ use crate::net::isolation_tests::{
 use crate::net::{layout, restore_host};
 
 const NETWORK: u16 = 7;
+const UNTAGGED: u32 = 0;
+const DHCP_SERVER_PORT: u16 = 67;
+const DHCP_CLIENT_PORT: u16 = 68;
 const BROADCAST: [u8; 6] = [0xff; 6];
 const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 254);
 
@@ -168,21 +171,37 @@ async fn assert_ingress_refused(
         .await;
 }
 
-/// Builds a DHCP request from the client `mac` or, with `lease`, the server's acknowledgement to that client.
-fn dhcp(from: &TapEndpoint, mac: [u8; 6], lease: Option<(Ipv4Addr, u32)>) -> Vec<u8> {
+/// Builds a DHCP request that `from` sends in the name of the client `mac`.
+fn dhcp_request(from: &TapEndpoint, mac: [u8; 6]) -> Vec<u8> {
+    let source = (Ipv4Addr::UNSPECIFIED, DHCP_CLIENT_PORT);
+    broadcast_dhcp(from, source, DHCP_SERVER_PORT, &dhcp_message(mac))
+}
+
+/// Builds a server's acknowledgement, which leases `address` to the client `mac`.
+fn dhcp_ack(from: &TapEndpoint, mac: [u8; 6], address: Ipv4Addr, lease_s: u32) -> Vec<u8> {
+    let mut message = dhcp_message(mac);
+    message.set_opcode(Opcode::BootReply).set_yiaddr(address);
+    message
+        .opts_mut()
+        .insert(DhcpOption::MessageType(MessageType::Ack));
+    message.opts_mut().insert(DhcpOption::AddressLeaseTime(lease_s));
+    broadcast_dhcp(
+        from,
+        (from.guest.address, DHCP_SERVER_PORT),
+        DHCP_CLIENT_PORT,
+        &message,
+    )
+}
+
+/// The transaction ID spells `DHCP`, so that a receiver can recognize the frame.
+fn dhcp_message(mac: [u8; 6]) -> Message {
     let mut message = Message::default();
     message.set_chaddr(&mac).set_xid(u32::from_be_bytes(*b"DHCP"));
-    let mut source = (Ipv4Addr::UNSPECIFIED, 68);
-    let mut destination = (Ipv4Addr::BROADCAST, 67);
-    if let Some((address, seconds)) = lease {
-        message.set_opcode(Opcode::BootReply).set_yiaddr(address);
-        message
-            .opts_mut()
-            .insert(DhcpOption::MessageType(MessageType::Ack));
-        message.opts_mut().insert(DhcpOption::AddressLeaseTime(seconds));
-        source = (from.guest.address, 67);
-        destination = (Ipv4Addr::BROADCAST, 68);
-    }
+    message
+}
+
+fn broadcast_dhcp(from: &TapEndpoint, source: (Ipv4Addr, u16), port: u16, message: &Message) -> Vec<u8> {
+    let destination = (Ipv4Addr::BROADCAST, port);
     let mut bytes = Vec::new();
     message.encode(&mut Encoder::new(&mut bytes)).unwrap();
     datagram((from.guest.mac, BROADCAST), source, destination, bytes)
@@ -293,7 +312,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         ]
         .concat()
     };
-    let to = |address, (source_port, port)| {
+    let datagram_to = |address, (source_port, port)| {
         datagram(
             (eve_guest.mac, lan.guest.mac),
             (eve_guest.address, source_port),
@@ -301,7 +320,7 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
             "spoofed",
         )
     };
-    let mut tagged = to(ROUTER, (1, 7));
+    let mut tagged = datagram_to(ROUTER, (1, 7));
     // Insert a tag for VLAN 9 after the MAC addresses.
     tagged.splice(12..12, [0x81, 0, 0, 9]);
     let frames = [
@@ -309,12 +328,18 @@ async fn spoofing_is_dropped(node: &Node, ann: &TapEndpoint, eve: &TapEndpoint, 
         ("arp", claim(eve_guest.mac, ROUTER)),
         ("arp", claim(ann_guest.mac, eve_guest.address)),
         ("ethertype", tagged),
-        ("dhcp_server", to(ROUTER, (67, 68))),
-        ("metadata", to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80))),
-        ("egress", to(ROUTER, (7000, layout::TUNNEL_PORT))),
+        (
+            "dhcp_server",
+            datagram_to(ROUTER, (DHCP_SERVER_PORT, DHCP_CLIENT_PORT)),
+        ),
+        (
+            "metadata",
+            datagram_to(Ipv4Addr::new(169, 254, 169, 254), (7000, 80)),
+        ),
+        ("egress", datagram_to(ROUTER, (7000, layout::TUNNEL_PORT))),
         // Port 9 is the port of the nodes' name servers in this test.
-        ("egress", to(ROUTER, (7000, 9))),
-        ("egress", to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
+        ("egress", datagram_to(ROUTER, (7000, 9))),
+        ("egress", datagram_to(Ipv4Addr::new(10, 77, 0, 9), (7000, 7))),
     ];
     node.nft(node.flush_anti_spoofing, eve);
     for (_, sent) in &frames {
@@ -444,35 +469,37 @@ async fn only_the_lan_grants_leases(node: &Node, ann: &TapEndpoint, eve: &TapEnd
         status.leases.iter().map(|lease| lease.address.clone()).collect()
     };
     let mac = eve.guest.mac;
-    let old = eve.guest.address;
-    eve.assert_arrives(&dhcp(eve, mac, None), lan, b"DHCP").await;
-    let starvation_request = dhcp(eve, ann.guest.mac, None);
+    let original_address = eve.guest.address;
+    let hour_s = 3600;
+    eve.assert_arrives(&dhcp_request(eve, mac), lan, b"DHCP").await;
+    let starvation_request = dhcp_request(eve, ann.guest.mac);
     node.assert_dropped(eve, &starvation_request, eve, "dhcp_client", lan, b"DHCP")
         .await;
     for forger in [eve, ann] {
-        let forged = dhcp(forger, mac, Some((leased(66), 3600)));
+        let forged = dhcp_ack(forger, mac, leased(66), hour_s);
         node.assert_dropped(forger, &forged, forger, "dhcp_server", eve, b"DHCP")
             .await;
     }
     assert_eq!(reported(), [""; 0]);
 
     // A lease from the LAN replaces Eve's address until it expires.
-    lan.send_frame(&dhcp(lan, mac, Some((leased(50), 3600))));
+    lan.send_frame(&dhcp_ack(lan, mac, leased(50), hour_s));
     until("the lease is reported", || reported() == ["192.0.2.50"]).await;
-    let from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
-    eve.assert_arrives(&from(leased(50)), lan, b"leased").await;
-    node.assert_dropped(eve, &from(old), eve, "source", lan, b"leased")
+    let frame_from = |address: Ipv4Addr| eve.udp_frame((address.into(), 1), lan, 7, "leased");
+    eve.assert_arrives(&frame_from(leased(50)), lan, b"leased").await;
+    node.assert_dropped(eve, &frame_from(original_address), eve, "source", lan, b"leased")
         .await;
-    lan.send_frame(&dhcp(lan, mac, Some((leased(50), 0))));
+    let expires_at_once = 0;
+    lan.send_frame(&dhcp_ack(lan, mac, leased(50), expires_at_once));
     until("the lease expires", || reported() == ["0.0.0.0"]).await;
-    node.assert_dropped(eve, &from(leased(50)), eve, "source", lan, b"leased")
+    node.assert_dropped(eve, &frame_from(leased(50)), eve, "source", lan, b"leased")
         .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "run by `a_bridged_guest_gets_a_lease` in a network namespace of its own"]
 async fn lease_inside() {
-    get_leases(0).await;
+    get_leases(UNTAGGED).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -528,7 +555,7 @@ async fn get_leases(vlan: u32) {
          ip address add 192.0.2.254/24 dev lan0",
     );
     let mut subnet = "192.0.2";
-    if vlan > 0 {
+    if vlan != UNTAGGED {
         shell(&format!(
             "ip link add link lan0 name lan2 up type vlan id {vlan} && ip address add 198.51.100.254/24 dev lan2"
         ));
@@ -544,7 +571,7 @@ async fn get_leases(vlan: u32) {
         ..network("br0")
     };
     assert_eq!(apply_network(&node, lan.clone()).await, "");
-    if vlan > 0 {
+    if vlan != UNTAGGED {
         // In the first attempt, the LAN's side is a trunk port of a VLAN-aware bridge.
         shell(&format!(
             "ip link set br0 type bridge vlan_filtering 1 && bridge vlan add dev lan1 vid {vlan}"
@@ -557,7 +584,7 @@ async fn get_leases(vlan: u32) {
         ..bridged("first", 1)
     };
     let leased = format!("{subnet}.50 {subnet}.254 ");
-    let attempts = if vlan > 0 { 2 } else { 1 };
+    let attempts = if vlan != UNTAGGED { 2 } else { 1 };
     for attempt in 0..attempts {
         if attempt > 0 {
             shell("ip link set br0 type bridge vlan_filtering 0");

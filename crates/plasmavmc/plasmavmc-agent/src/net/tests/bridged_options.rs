@@ -64,19 +64,10 @@ const ROUTER: &str = "2001:db8::1";
 /// Returns the names of the test frames that pass from the guest to the LAN.
 fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
     let framed = |packet: Vec<u8>| vec![guest.frame_for(lan, &packet)];
-    let from = |source: &str| {
-        framed(udp(
-            (ip(source), 1),
-            (
-                if ip(source).is_ipv6() {
-                    ip(ROUTER)
-                } else {
-                    lan.address
-                },
-                7,
-            ),
-            "hello",
-        ))
+    let udp_from = |source: &str| {
+        let source = ip(source);
+        let destination = if source.is_ipv6() { ip(ROUTER) } else { lan.address };
+        framed(udp((source, 1), (destination, 7), "hello"))
     };
     let claim = |target: &str| {
         framed(ndp(
@@ -95,16 +86,16 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
         (lan.address, crate::net::layout::TUNNEL_PORT),
         "hello",
     ));
-    let mut other_mac = from("192.0.2.11");
+    let mut other_mac = udp_from("192.0.2.11");
     // Change the last byte of the source MAC address.
     other_mac[0][11] = 0x77;
     delivered_cases(
         guest,
         lan,
         &[
-            ("static4", from("192.0.2.11")),
-            ("slaac", from(SLAAC)),
-            ("static6", from("2001:db8::11")),
+            ("static4", udp_from("192.0.2.11")),
+            ("slaac", udp_from(SLAAC)),
+            ("static6", udp_from("2001:db8::11")),
             ("own-claim", claim(SLAAC)),
             (
                 "dad",
@@ -121,9 +112,9 @@ fn delivered_outbound(guest: &TapEndpoint, lan: &TapEndpoint) -> String {
             ("vlan0", tagged(other_mac[0].clone(), 0)),
             ("tunnel", tunnel.clone()),
             ("tagged-tunnel", tagged(tunnel[0].clone(), 10)),
-            ("forged4", from("192.0.2.66")),
-            ("forged6", from("2001:db8::66")),
-            ("other-prefix", from("2001:db9::848:ff:fe00:b")),
+            ("forged4", udp_from("192.0.2.66")),
+            ("forged6", udp_from("2001:db8::66")),
+            ("other-prefix", udp_from("2001:db9::848:ff:fe00:b")),
             ("other-mac", other_mac),
             ("routers-claim", claim(ROUTER)),
             ("ra", framed(advertisement)),
@@ -207,28 +198,30 @@ async fn inside() {
     delivered_cases(&guest, &lan, &[("rest", vec![vec![0; 14]])]);
 
     // An untrusted port gets its addresses, but no trunk, and stays filtered.
-    let delivered = || [delivered_outbound(&guest, &lan), delivered_inbound(&guest, &lan)];
+    let outbound = || delivered_outbound(&guest, &lan);
+    let inbound = || delivered_inbound(&guest, &lan);
     let legitimate = "static4 slaac static6 own-claim dad";
-    assert_eq!(delivered(), [legitimate, "ra open"]);
+    assert_eq!(outbound(), legitimate);
+    assert_eq!(inbound(), "ra open");
 
     // A trusted port is unfiltered, and gets the VLANs that are both requested and granted.
     network_with_grants.trusted_macs.push(port.mac_text());
     set_networks(&node, vec![network_with_grants]).await;
     let forged = "forged4 forged6 other-prefix other-mac routers-claim ra ra-behind-header ra-in-fragments ra-in-second-fragment dhcp6-server";
-    assert_eq!(
-        delivered(),
-        [&format!("{legitimate} vlan10 {forged}"), "ra open vlan10 closed"]
-    );
+    assert_eq!(outbound(), format!("{legitimate} vlan10 {forged}"));
+    assert_eq!(inbound(), "ra open vlan10 closed");
 
     port.options.bridged.unfiltered = false;
     node.routed.attach(&port, &["web".to_owned()]).await.unwrap();
-    assert_eq!(delivered(), [&format!("{legitimate} vlan10"), "ra open vlan10"]);
+    assert_eq!(outbound(), format!("{legitimate} vlan10"));
+    assert_eq!(inbound(), "ra open vlan10");
 
     // The ruleset must be loadable after an administrator has saved it.
     shell("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 
     // Without any grant, nothing passes.
     set_networks(&node, vec![network("br0")]).await;
-    assert_eq!(delivered(), ["", ""]);
+    assert_eq!(outbound(), "");
+    assert_eq!(inbound(), "");
     node.stop().await;
 }

@@ -22,6 +22,9 @@ use crate::net::routed::tap_name;
 const IPV6: Variant = Variant { ipv6: true, nic: 0 };
 /// The body of an options header that contains only padding.
 const PADDING: [u8; 6] = [1, 4, 0, 0, 0, 0];
+const IPV6_HEADER_BYTES: usize = 40;
+/// The protocol number of ICMPv6, as a firewall rule takes it.
+const ICMPV6: &str = "58";
 const ROUTING: u8 = 43;
 const DESTINATION_OPTIONS: u8 = 60;
 
@@ -85,7 +88,8 @@ async fn forgeries_inside() {
     // As a control, each forged packet arrives while Ann's rules are removed.
     node.nft(node.flush_anti_spoofing, &ann);
     for (_, packet) in &forgeries {
-        ann.assert_arrives(&ann.frame(packet), &bob, &packet[40..]).await;
+        ann.assert_arrives(&ann.frame(packet), &bob, &packet[IPV6_HEADER_BYTES..])
+            .await;
     }
     node.routed.rewrite_rules().await;
     let link_local = address("fe80::11");
@@ -109,8 +113,15 @@ async fn forgeries_inside() {
         ("host", udp((from, 1), (address("fd77::1"), 22), "forged")),
     ];
     for (reason, packet) in forgeries.iter().chain(&on_link) {
-        node.assert_dropped(&ann, &ann.frame(packet), &ann, reason, &bob, &packet[40..])
-            .await;
+        node.assert_dropped(
+            &ann,
+            &ann.frame(packet),
+            &ann,
+            reason,
+            &bob,
+            &packet[IPV6_HEADER_BYTES..],
+        )
+        .await;
     }
     ports_are_found_behind_headers(&node, &ann, &bob).await;
     node.stop().await;
@@ -120,18 +131,18 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     let rules = vec![allow("udp", 10, "p1/default")];
     node.set_groups(vec![group("p1/default", rules, &[&ann.guest, &bob.guest])])
         .await;
-    let hidden = |port, text: &str| {
+    let udp_behind_header = |port, text: &str| {
         with_header(
             &udp((ann.address, 2), (bob.address, port), text),
             DESTINATION_OPTIONS,
             PADDING,
         )
     };
-    ann.assert_arrives(&ann.frame(&hidden(10, "allowed")), bob, b"allowed")
+    ann.assert_arrives(&ann.frame(&udp_behind_header(10, "allowed")), bob, b"allowed")
         .await;
     node.assert_dropped(
         ann,
-        &ann.frame(&hidden(11, "denied")),
+        &ann.frame(&udp_behind_header(11, "denied")),
         bob,
         "ingress",
         bob,
@@ -140,18 +151,25 @@ async fn ports_are_found_behind_headers(node: &Node, ann: &TapEndpoint, bob: &Ta
     .await;
 
     // The first fragment ends with the UDP header.
-    let [first, second] = fragments(&hidden(10, "in pieces"), 16, 1);
+    let [first, second] = fragments(&udp_behind_header(10, "in pieces"), 16, 1);
     ann.send_frame(&ann.frame(&first));
     ann.assert_arrives(&ann.frame(&second), bob, b"in pieces").await;
-    let [first, second] = fragments(&hidden(11, "no pieces"), 16, 2);
+    let [first, second] = fragments(&udp_behind_header(11, "no pieces"), 16, 2);
     ann.send_frame(&ann.frame(&first));
     node.assert_dropped(ann, &ann.frame(&second), bob, "ingress", bob, b"no pieces")
         .await;
 
     // The first fragment has no UDP header, so no rule could see the ports.
-    let [first, _] = fragments(&hidden(11, "headless"), 8, 3);
-    node.assert_dropped(ann, &ann.frame(&first), ann, "ipv6", bob, &first[40..])
-        .await;
+    let [first, _] = fragments(&udp_behind_header(11, "headless"), 8, 3);
+    node.assert_dropped(
+        ann,
+        &ann.frame(&first),
+        ann,
+        "ipv6",
+        bob,
+        &first[IPV6_HEADER_BYTES..],
+    )
+    .await;
 }
 
 /// A child process that is killed when dropped.
@@ -200,8 +218,13 @@ impl Stack {
         Self(namespace_process)
     }
 
+    fn pid(&self) -> u32 {
+        let Self(Process(child)) = self;
+        child.id()
+    }
+
     fn run(&self, script: &str) -> String {
-        shell(&format!("nsenter -t {} -n sh -ec '{script}'", self.0.0.id()))
+        shell(&format!("nsenter -t {} -n sh -ec '{script}'", self.pid()))
     }
 
     /// Runs dhclient until it is bound, and returns the address, name servers and search domain. Its script
@@ -223,7 +246,7 @@ impl Stack {
         let client = Command::new("nsenter")
             .args([
                 "-t",
-                &self.0.0.id().to_string(),
+                &self.pid().to_string(),
                 "-n",
                 "dhclient",
                 "-6",
@@ -278,19 +301,24 @@ async fn dhclient_inside() {
     let second = Variant { nic: 1, ..variant }.private_guest("second", 1, 6);
 
     // Neighbor discovery, DHCPv6 and DNS need no rule.
-    let mut pings = group("pings", vec![allow("58", 0, "pings")], &[&first, &second]);
+    let mut pings = group("pings", vec![allow(ICMPV6, 0, "pings")], &[&first, &second]);
     pings.egress.clone_from(&pings.ingress);
     node.set_groups(vec![pings]).await;
     for guest in [&first, &second] {
         node.routed.attach(guest, &["pings".to_owned()]).await.unwrap();
     }
     let [first, second] = [&first, &second].map(Stack::plug);
+    check_autoconfiguration(&first, &second, dir.path()).await;
+    check_connectivity(&node, &first, &second).await;
+    node.stop().await;
+}
 
-    // The guests configure themselves through DHCPv6 and router advertisements.
-    let leases = tokio::join!(first.lease(dir.path()), second.lease(dir.path()));
+/// The guests configure themselves through DHCPv6 and router advertisements.
+async fn check_autoconfiguration(first: &Stack, second: &Stack, dir: &Path) {
+    let leases = tokio::join!(first.lease(dir), second.lease(dir));
     assert_eq!(leases.0, "fd10::a00:5 fd10::1 default.hearth.internal.\n");
     assert_eq!(leases.1, "fd10::a00:6 fd10::1 default.hearth.internal.\n");
-    for stack in [&first, &second] {
+    for stack in [first, second] {
         until("the router advertisement arrives", || {
             stack.run("ip -6 route").contains("fd10::/64")
         })
@@ -303,8 +331,10 @@ async fn dhclient_inside() {
         !second.run("ip -6 route").contains("default"),
         "only NIC 0 has a default route"
     );
+}
 
-    // They reach their gateway, each other and the resolver.
+async fn check_connectivity(node: &Node, first: &Stack, second: &Stack) {
+    // The guests reach their gateway, each other and the resolver.
     first.run("for to in fd10::1 fe80::1%eth0 fd10::a00:6; do ping -q -c 1 -w 30 $to; done");
 
     // A fragmented ping. The first try may fail, because the larger fragments exceed the other guest's MTU
@@ -319,7 +349,6 @@ async fn dhclient_inside() {
             "ordinary traffic was dropped: {drops:?}"
         );
     }
-    node.stop().await;
 }
 
 #[test]

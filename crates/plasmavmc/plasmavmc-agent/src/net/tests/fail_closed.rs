@@ -46,7 +46,40 @@ async fn assert_no_leak(from: &TapEndpoint, to: &TapEndpoint, case: &str) {
     }
 }
 
-async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &TapEndpoint) {
+struct Case {
+    /// A shell command that breaks the firewall.
+    fault: String,
+    /// Whether the agent is stopped while the command runs.
+    is_stopped: bool,
+}
+
+/// `saved` is the path of an outdated ruleset.
+fn cases(node: &Node, guest: &TapEndpoint, saved: &str) -> Vec<Case> {
+    let flush = "nft flush ruleset".to_owned();
+    let flush_and_load_outdated = format!("(echo flush ruleset; cat {saved}) | nft -f -");
+    let load_outdated = format!("nft -f {saved}");
+    let mut cases = Vec::new();
+    for fault in [flush, flush_and_load_outdated, load_outdated] {
+        for is_stopped in [false, true] {
+            cases.push(Case {
+                fault: fault.clone(),
+                is_stopped,
+            });
+        }
+    }
+
+    let mut delete_tables = format!("nft delete table inet {}", node.table);
+    if guest.bridged {
+        delete_tables += &format!("; nft delete table bridge {}", node.table);
+    }
+    cases.push(Case {
+        fault: delete_tables,
+        is_stopped: false,
+    });
+    cases
+}
+
+async fn check_port_fails_closed(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &TapEndpoint) {
     let variant = Variant::current();
     let (wildcard_address, forged) = if variant.ipv6 {
         ("[::]:9999", "2001:db8::66")
@@ -68,30 +101,8 @@ async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &Tap
         guest.send_frame(&to_host);
     };
 
-    // The faults: an empty ruleset, an outdated one loaded with and without a flush, and deleted tables.
     let saved = dir.join("saved.nft").display().to_string();
-    let faults = [
-        "nft flush ruleset".to_owned(),
-        format!("(echo flush ruleset; cat {saved}) | nft -f -"),
-        format!("nft -f {saved}"),
-    ];
-    let families = if guest.bridged {
-        &["inet", "bridge"][..]
-    } else {
-        &["inet"]
-    };
-    let deletion = Vec::from_iter(
-        families
-            .iter()
-            .map(|family| format!("nft delete table {family} {}", node.table)),
-    )
-    .join("; ");
-    let cases = faults
-        .iter()
-        .flat_map(|fault| [(fault, false), (fault, true)])
-        .chain([(&deletion, false)]);
-
-    for (fault, is_stopped) in cases {
+    for Case { fault, is_stopped } in cases(&node, guest, &saved) {
         // Save a ruleset in which port 8 is open, and then close that port.
         node.routed.disable_polling().await;
         open_ports(&node, &[7, 8]).await;
@@ -103,7 +114,7 @@ async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &Tap
         // Break the firewall and send the forbidden packets before the agent can repair it.
         if is_stopped {
             node.stop().await;
-            shell(fault);
+            shell(&fault);
             send_all();
             node = Node::start("node01", dir).await;
             node.routed.count_now().await;
@@ -114,7 +125,7 @@ async fn scenario(mut node: Node, dir: &Path, guest: &TapEndpoint, outside: &Tap
                 .unwrap();
         } else {
             let _reconciler_guard = node.routed.exclude_reconciler().await;
-            shell(fault);
+            shell(&fault);
             send_all();
         }
         let started = Instant::now();
@@ -155,7 +166,7 @@ async fn routed_inside() {
     let guest = node
         .plug(&Variant::current().shared_guest("web", 11), "web")
         .await;
-    scenario(node, dir.path(), &guest, &outside).await;
+    check_port_fails_closed(node, dir.path(), &guest, &outside).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -173,5 +184,5 @@ async fn bridged_inside() {
     let mut lan = TapEndpoint::plug_into("lan0", &bridged("lan", 254));
     guest.bridged = true;
     lan.bridged = true;
-    scenario(node, dir.path(), &guest, &lan).await;
+    check_port_fails_closed(node, dir.path(), &guest, &lan).await;
 }

@@ -233,7 +233,11 @@ fn cluster() -> ([TestHost; 3], Overlay) {
     (hosts, overlay)
 }
 
-/// Whether the router has seen unencrypted guest packets since the last call.
+fn reset_clear_text_counter() {
+    shell("nft reset counter ip router clear");
+}
+
+/// Whether the router has seen unencrypted guest packets since the last call or reset.
 fn saw_clear_text() -> bool {
     !shell("nft reset counter ip router clear").contains("packets 0 ")
 }
@@ -243,22 +247,7 @@ fn saw_clear_text() -> bool {
 fn routed_inside() {
     let (hosts, mut overlay) = cluster();
     let [first, second, third] = &hosts;
-    // Simulate an upgrade: like an older agent, the second node gets no overlay configuration and is not
-    // listed as a peer.
-    let upgrading = Overlay {
-        peers: vec![first.peer(), third.peer()],
-        multicast: true,
-        ..Default::default()
-    };
-    first.set_overlay(&upgrading);
-    third.set_overlay(&upgrading);
-    for (source, other, network) in [
-        (first, second, PRIVATE),
-        (second, first, SHARED),
-        (first, third, PRIVATE),
-    ] {
-        source.assert_guests_connect(other, network, "upgrading");
-    }
+    check_partly_upgraded_cluster(&hosts);
 
     // After the upgrade, all traffic uses unicast tunnels.
     first.allow_virtual_ip();
@@ -278,24 +267,7 @@ fn routed_inside() {
     assert_only_peers_are_accepted(first, &overlay);
 
     overlay.encrypted = true;
-    // Without WireGuard, requiring encryption must stop the traffic.
-    if first.status().public_key.is_empty() {
-        hosts.iter().for_each(|host| host.set_overlay(&overlay));
-        let status = first.status();
-        assert!(!status.encrypted, "{status:?}");
-        assert!(
-            status.overlay_error.starts_with("encryption is on, but"),
-            "{status:?}"
-        );
-        saw_clear_text();
-        for (local, remote) in first.endpoints.iter().zip(&third.endpoints) {
-            local.send_frame(&local.udp_frame((local.address, 5000), remote, 7, "secret"));
-            std::thread::sleep(Duration::from_millis(300));
-            assert!(!remote.has_received(b"secret"));
-            assert!(!saw_clear_text());
-        }
-    }
-
+    check_encryption_fails_closed(&hosts, &overlay);
     hosts.iter().for_each(|host| {
         host.set_overlay(&Overlay {
             peers: overlay.peers.clone(),
@@ -305,6 +277,47 @@ fn routed_inside() {
     assert!(shell("ip -n node01 route get 10.77.0.12").contains("eth0"));
     first.assert_guests_connect(second, SHARED, "on the link again");
     hosts.into_iter().for_each(TestHost::stop);
+}
+
+/// Simulates an upgrade: like an older agent, the second node gets no overlay configuration and is not
+/// listed as a peer.
+fn check_partly_upgraded_cluster(hosts: &[TestHost; 3]) {
+    let [first, second, third] = hosts;
+    let upgrading = Overlay {
+        peers: vec![first.peer(), third.peer()],
+        multicast: true,
+        ..Default::default()
+    };
+    first.set_overlay(&upgrading);
+    third.set_overlay(&upgrading);
+    for (source, other, network) in [
+        (first, second, PRIVATE),
+        (second, first, SHARED),
+        (first, third, PRIVATE),
+    ] {
+        source.assert_guests_connect(other, network, "upgrading");
+    }
+}
+
+/// Without WireGuard, requiring encryption must stop the traffic.
+fn check_encryption_fails_closed(hosts: &[TestHost; 3], overlay: &Overlay) {
+    let [first, _, third] = hosts;
+    if first.status().public_key.is_empty() {
+        hosts.iter().for_each(|host| host.set_overlay(overlay));
+        let status = first.status();
+        assert!(!status.encrypted, "{status:?}");
+        assert!(
+            status.overlay_error.starts_with("encryption is on, but"),
+            "{status:?}"
+        );
+        reset_clear_text_counter();
+        for (local, remote) in first.endpoints.iter().zip(&third.endpoints) {
+            local.send_frame(&local.udp_frame((local.address, 5000), remote, 7, "secret"));
+            std::thread::sleep(Duration::from_millis(300));
+            assert!(!remote.has_received(b"secret"));
+            assert!(!saw_clear_text());
+        }
+    }
 }
 
 /// Checks that a tunnel packet from the router arrives only while the router is listed as a peer.
@@ -354,7 +367,7 @@ fn encrypted_inside() {
         assert!(status.encrypted, "{status:?}");
         assert!(status.overlay_error.is_empty(), "{status:?}");
     }
-    saw_clear_text();
+    reset_clear_text_counter();
     for (source, other, network) in [
         (first, second, PRIVATE),
         (first, third, PRIVATE),

@@ -23,6 +23,18 @@ const IPV6_HEADER_BYTES: usize = 40;
 const IPV4: [u8; 2] = [8, 0];
 const IPV6: [u8; 2] = [0x86, 0xdd];
 
+// Offsets from the start of an Ethernet frame.
+const ETHERTYPE: std::ops::Range<usize> = 12..14;
+const ARP_OPCODE_OFFSET: usize = 21;
+const ARP_SENDER_OFFSET: usize = 28;
+const ARP_TARGET_OFFSET: usize = 38;
+const IPV4_SOURCE_OFFSET: usize = 26;
+const IPV4_PAYLOAD_OFFSET: usize = 34;
+const IPV6_NEXT_HEADER_OFFSET: usize = 20;
+const IPV6_SOURCE_OFFSET: usize = 22;
+const IPV6_PAYLOAD_OFFSET: usize = 54;
+const NDP_TARGET_OFFSET: usize = 62;
+
 /// An address and a port.
 pub(in crate::net) type Socket = (IpAddr, u16);
 
@@ -167,8 +179,9 @@ pub(in crate::net) fn with_header(packet: &[u8], kind: u8, rest: [u8; 6]) -> Vec
         &packet[IPV6_HEADER_BYTES..],
     ]
     .concat();
-    // Update the payload length (without the 40-byte header, plus 8) and the next-header field.
-    longer[4..6].copy_from_slice(&length(packet.len() - 32));
+    // Update the payload length and the next-header field.
+    let payload_length = length(longer.len() - IPV6_HEADER_BYTES);
+    longer[4..6].copy_from_slice(&payload_length);
     longer[6] = kind;
     longer
 }
@@ -198,10 +211,10 @@ fn ipv4_at(frame: &[u8], offset: usize) -> Ipv4Addr {
 
 /// Returns the source of the UDP datagram in a frame.
 pub(in crate::net) fn source(frame: &[u8]) -> SocketAddr {
-    let (address, offset) = if frame[12..14] == IPV6 {
-        (ipv6_at(frame, 22), 54)
+    let (address, offset) = if frame[ETHERTYPE] == IPV6 {
+        (ipv6_at(frame, IPV6_SOURCE_OFFSET), IPV6_PAYLOAD_OFFSET)
     } else {
-        (ipv4_at(frame, 26).into(), 34)
+        (ipv4_at(frame, IPV4_SOURCE_OFFSET).into(), IPV4_PAYLOAD_OFFSET)
     };
     SocketAddr::new(address, u16::from_be_bytes([frame[offset], frame[offset + 1]]))
 }
@@ -214,18 +227,31 @@ pub(in crate::net) fn neighbor_reply(
     ipv4: Ipv4Addr,
     ipv6: Option<Ipv6Addr>,
 ) -> Option<Vec<u8>> {
-    // Offsets in an ARP frame: opcode 21, sender 28, target 38. In an IPv6 frame: next header 20, source 22,
-    // ICMPv6 type 54, target 62.
     let requester_mac = *request[6..].first_chunk::<6>()?;
-    let reply = if request[12..14] == ARP && request[21] == ARP_REQUEST && ipv4_at(request, 38) == ipv4 {
-        arp(ARP_REPLY, mac, ipv4, requester_mac, ipv4_at(request, 28))
-    } else if request[12..14] == IPV6
-        && request[20] == ICMPV6
-        && request[54] == NEIGHBOR_SOLICITATION
-        && ipv6_at(request, 62) == ipv6?
+    let reply = if request[ETHERTYPE] == ARP
+        && request[ARP_OPCODE_OFFSET] == ARP_REQUEST
+        && ipv4_at(request, ARP_TARGET_OFFSET) == ipv4
     {
-        let target = ipv6_at(request, 62);
-        ndp(NEIGHBOR_ADVERTISEMENT, mac, target, ipv6_at(request, 22), target)
+        arp(
+            ARP_REPLY,
+            mac,
+            ipv4,
+            requester_mac,
+            ipv4_at(request, ARP_SENDER_OFFSET),
+        )
+    } else if request[ETHERTYPE] == IPV6
+        && request[IPV6_NEXT_HEADER_OFFSET] == ICMPV6
+        && request[IPV6_PAYLOAD_OFFSET] == NEIGHBOR_SOLICITATION
+        && ipv6_at(request, NDP_TARGET_OFFSET) == ipv6?
+    {
+        let target = ipv6_at(request, NDP_TARGET_OFFSET);
+        ndp(
+            NEIGHBOR_ADVERTISEMENT,
+            mac,
+            target,
+            ipv6_at(request, IPV6_SOURCE_OFFSET),
+            target,
+        )
     } else {
         return None;
     };

@@ -38,7 +38,7 @@ fn agents_of_one_machine_share_an_uplink() {
     in_namespace("tests::uplink::shared_inside");
 }
 
-fn uplink(generation: u64) -> BridgedNetwork {
+fn uplink_in_generation(generation: u64) -> BridgedNetwork {
     BridgedNetwork {
         uplink: true,
         generation,
@@ -64,67 +64,18 @@ async fn inside() {
     let before = host_network();
     let routes_before = routes();
 
-    assert_eq!(apply_network(&node, uplink(1)).await, "");
+    assert_eq!(apply_network(&node, uplink_in_generation(1)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     assert!(shell("ip link show hbr-eth0").contains("mtu 1400"));
     assert_host_reachable();
-
-    // The agent repairs a bridge that another program has broken.
-    for fault in [
-        "ip link set eth0 nomaster",
-        "ip link delete hbr-eth0",
-        "ip address add 192.0.2.1/24 broadcast + dev eth0; ip link set eth0 nomaster",
-    ] {
-        shell(fault);
-        until(fault, || {
-            shell("ip link").contains("Hearth uplink")
-                && shell("ip link show eth0").contains("master hbr-eth0")
-                && routes() == routes_before.replace("eth0", "hbr-eth0")
-        })
-        .await;
-        assert_host_reachable();
-    }
+    check_broken_bridge_is_repaired(&routes_before).await;
     set_networks(&node, Vec::new()).await;
     until("the deleted network is undone", || host_network() == before).await;
-
-    // Each obstacle makes the move fail, and leaves the host as it was.
-    for (generation, obstacle, reason, removal) in [
-        (
-            2,
-            "ip address add 192.0.2.3/24 dev eth0 valid_lft 600 preferred_lft 600",
-            "comes from a DHCP client",
-            "ip address delete 192.0.2.3/24 dev eth0",
-        ),
-        (
-            3,
-            "nft 'table ip host { chain input { iifname eth0 accept; }; }'",
-            "table ip host refers to it by name",
-            "nft delete table ip host",
-        ),
-        (
-            4,
-            BLOCK_BRIDGE_IPV4,
-            "was rolled back: the node no longer reached 192.0.2.254",
-            "nft delete table ip host",
-        ),
-        (
-            5,
-            &BLOCK_BRIDGE_IPV4.replace("table ip", "table ip6"),
-            "was rolled back: the node no longer reached 2001:db8::fe",
-            "nft delete table ip6 host",
-        ),
-    ] {
-        shell(obstacle);
-        let error = apply_network(&node, uplink(generation)).await;
-        assert!(error.contains(reason), "{error}");
-        shell(removal);
-        assert_eq!(host_network(), before);
-        assert_host_reachable();
-    }
+    check_failed_moves(&node, &before).await;
 
     // The agent stops between the move and its confirmation. The rollback must happen without a new agent.
     shell(BLOCK_BRIDGE_IPV4);
-    set_networks(&node, vec![uplink(6)]).await;
+    set_networks(&node, vec![uplink_in_generation(6)]).await;
     until("the routes have moved", || {
         routes().contains("via fe80::1 dev hbr-eth0")
     })
@@ -139,12 +90,70 @@ async fn inside() {
         "ip link add hbr-eth0 up type bridge && ip link set eth0 master hbr-eth0 && ip -4 address flush dev eth0",
     );
     let node = start(dir.path()).await;
-    assert_eq!(apply_network(&node, uplink(6)).await, "");
+    assert_eq!(apply_network(&node, uplink_in_generation(6)).await, "");
     assert_eq!(routes(), routes_before.replace("eth0", "hbr-eth0"));
     node.stop().await;
     restore_host(dir.path()).await.unwrap();
     assert_eq!(host_network(), initial_network);
     assert_host_reachable();
+}
+
+/// The agent repairs a bridge that another program has broken.
+async fn check_broken_bridge_is_repaired(routes_before: &str) {
+    for fault in [
+        "ip link set eth0 nomaster",
+        "ip link delete hbr-eth0",
+        "ip address add 192.0.2.1/24 broadcast + dev eth0; ip link set eth0 nomaster",
+    ] {
+        shell(fault);
+        until(fault, || {
+            shell("ip link").contains("Hearth uplink")
+                && shell("ip link show eth0").contains("master hbr-eth0")
+                && routes() == routes_before.replace("eth0", "hbr-eth0")
+        })
+        .await;
+        assert_host_reachable();
+    }
+}
+
+/// Each obstacle makes the move fail, and leaves the host as it was.
+async fn check_failed_moves(node: &Node, before: &str) {
+    struct Obstacle<'a> {
+        setup: &'a str,
+        reason: &'a str,
+        removal: &'a str,
+    }
+    let block_bridge_ipv6 = BLOCK_BRIDGE_IPV4.replace("table ip", "table ip6");
+    let obstacles = [
+        Obstacle {
+            setup: "ip address add 192.0.2.3/24 dev eth0 valid_lft 600 preferred_lft 600",
+            reason: "comes from a DHCP client",
+            removal: "ip address delete 192.0.2.3/24 dev eth0",
+        },
+        Obstacle {
+            setup: "nft 'table ip host { chain input { iifname eth0 accept; }; }'",
+            reason: "table ip host refers to it by name",
+            removal: "nft delete table ip host",
+        },
+        Obstacle {
+            setup: BLOCK_BRIDGE_IPV4,
+            reason: "was rolled back: the node no longer reached 192.0.2.254",
+            removal: "nft delete table ip host",
+        },
+        Obstacle {
+            setup: &block_bridge_ipv6,
+            reason: "was rolled back: the node no longer reached 2001:db8::fe",
+            removal: "nft delete table ip6 host",
+        },
+    ];
+    for (generation, obstacle) in (2..).zip(obstacles) {
+        shell(obstacle.setup);
+        let error = apply_network(node, uplink_in_generation(generation)).await;
+        assert!(error.contains(obstacle.reason), "{error}");
+        shell(obstacle.removal);
+        assert_eq!(host_network(), before);
+        assert_host_reachable();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,7 +168,7 @@ async fn shared_inside() {
     let before = host_network();
     let bridged_routes = routes().replace("eth0", "hbr-eth0");
     let offer_to_all = async |generation| {
-        let apply_to = |node| apply_network(node, uplink(generation));
+        let apply_to = |node| apply_network(node, uplink_in_generation(generation));
         let errors: [String; 3] = tokio::join!(apply_to(&node1), apply_to(&node2), apply_to(&node3)).into();
         assert_eq!(errors, ["", "", ""]);
         assert_eq!(routes(), bridged_routes);
@@ -178,10 +187,10 @@ async fn shared_inside() {
 
     // The same bridge device stays until its last user has released it.
     offer_to_all(2).await;
-    let index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
-    let first = index();
+    let bridge_index = || shell("ip -o link show hbr-eth0 | cut -d: -f1");
+    let original_index = bridge_index();
     for (node, dir) in [node1, node2, node3].into_iter().zip(&dirs) {
-        assert_eq!(index(), first.clone());
+        assert_eq!(bridge_index(), original_index);
         assert_eq!(routes(), bridged_routes.clone());
         node.stop().await;
         restore_host(dir.path()).await.unwrap();

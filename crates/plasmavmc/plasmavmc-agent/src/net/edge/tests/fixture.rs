@@ -25,6 +25,8 @@ use crate::net::resolvers::tests::loopback;
 use crate::net::routed::{Routed, tap_name};
 
 pub(super) const CLIENT: &str = "192.0.2.254";
+pub(super) const SHARED_NETWORK: u16 = 0;
+pub(super) const PRIVATE_NETWORK: u16 = 1;
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -166,8 +168,20 @@ fn greet(name: &str, mut stream: &TcpStream, peer: SocketAddr) {
 
 impl Vm {
     /// All private networks have the same subnet. `number` is the last byte of the address.
-    pub(super) fn new(name: &'static str, network: u16, number: u8, ipv6: Option<&str>) -> Self {
-        let (second_octet, prefix) = if network == 0 { (77, 16) } else { (0, 24) };
+    pub(super) fn new(name: &'static str, network: u16, number: u8) -> Self {
+        Self::start(name, network, number, None)
+    }
+
+    pub(super) fn dual_stack(name: &'static str, network: u16, number: u8, ipv6: &str) -> Self {
+        Self::start(name, network, number, Some(ipv6))
+    }
+
+    fn start(name: &'static str, network: u16, number: u8, ipv6: Option<&str>) -> Self {
+        let (second_octet, prefix) = if network == SHARED_NETWORK {
+            (77, 16)
+        } else {
+            (0, 24)
+        };
         let guest = Guest {
             mac: [2, 0, 0, 0, u8::try_from(network).unwrap(), number],
             gateway_mac: Some([2, 0, 0, 1, 0, 1]),
@@ -346,7 +360,7 @@ impl Node {
     }
 
     /// Runs a VM in the security group `all`, `outside` or `client`.
-    pub(super) fn run(&self, vm: &Vm, group: &str) {
+    pub(super) fn run_in_group(&self, vm: &Vm, group: &str) {
         self.attach(&vm.guest, group);
         vm.plug(self);
     }

@@ -1,9 +1,8 @@
 //! Tests of a node's own network: repairs, findings, and port forwards on the node's address.
 //!
-//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. `Vm::new`
-//! takes a name, a network (0 is the shared one), the address's last byte and an IPv6 address. A *greeting*
-//! is a server's name and the client address that it sees. A *finding* is a problem that `hearth status`
-//! shows. `count_now` runs one repair pass.
+//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. A guest's
+//! number is the last byte of its address. A *greeting* is a server's name and the client address that it
+//! sees. A *finding* is a problem that `hearth status` shows. `count_now` runs one repair pass.
 
 use std::net::TcpListener;
 use std::time::Instant;
@@ -11,7 +10,6 @@ use std::time::Instant;
 use plasmavmc_client::agent::{EdgePlan, HostNetworks, Overlay, OverlayPeer};
 use test_env::wait;
 
-use super::fixture::Namespace;
 use super::*;
 use crate::net::routed::tap_name;
 
@@ -83,12 +81,13 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
-    let mut private = Vm::new("private", 1, 5, Some("fd00:1::a00:5"));
-    let shared = Vm::new("shared", 0, 5, None);
-    let far_private = Vm::new("far", 1, 6, None);
-    let far_shared = Vm::new("far", 0, 6, None);
+    let mut private = Vm::dual_stack("private", PRIVATE_NETWORK, 5, "fd00:1::a00:5");
+    let shared = Vm::new("shared", SHARED_NETWORK, 5);
+    let far_private = Vm::new("far", PRIVATE_NETWORK, 6);
+    let far_shared = Vm::new("far", SHARED_NETWORK, 6);
     private.guest.options.ingress_bits_per_second = 100_000_000;
-    set_overlay([&node1, &node2], false);
+    let tunnel_shared = false;
+    set_overlay([&node1, &node2], tunnel_shared);
     node1.namespace.block_on(node1.routed.disable_polling());
     for (node, vm) in [
         (&node1, &private),
@@ -96,7 +95,7 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
         (&node2, &far_private),
         (&node2, &far_shared),
     ] {
-        node.run(vm, "all");
+        node.run_in_group(vm, "all");
     }
     node1.set_plan(&[attached(ADDRESS, &private)], &[]);
 
@@ -133,22 +132,30 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
             check_connectivity();
         }
         node1.wait_for_findings(&[]);
-        assert_eq!(reachable_networks(&node1), [0, 1]);
+        assert_eq!(reachable_networks(&node1), [SHARED_NETWORK, PRIVATE_NETWORK]);
     };
 
     check_repairs(FAULTS);
-    set_overlay([&node1, &node2], true);
+    let tunnel_shared = true;
+    set_overlay([&node1, &node2], tunnel_shared);
     check_repairs(&["ip link set hx0 down", "ip rule delete priority 999"]);
+    check_blocked_tunnel_is_detected(&node1, &node2, &private);
+    check_lost_carrier_is_reported(&lan, &node1);
+    check_deleted_tap_is_reported(&node1, &private, &tap);
+}
 
-    // The probes of both nodes detect a firewall that drops tunnel packets.
+/// The probes of both nodes detect a firewall that drops tunnel packets.
+fn check_blocked_tunnel_is_detected(node1: &Node, node2: &Node, private: &Vm) {
     node2
         .namespace
         .sh("nft 'table ip wall { chain c { type filter hook input priority 0; udp dport 14789 drop; }; }'");
     assert_eq!(private.namespace.greeting("10.0.0.6:80"), None);
-    assert_eq!(reachable_networks(&node1), Vec::<u16>::new());
-    assert_eq!(reachable_networks(&node2), Vec::<u16>::new());
+    assert_eq!(reachable_networks(node1), Vec::<u16>::new());
+    assert_eq!(reachable_networks(node2), Vec::<u16>::new());
+}
 
-    // An uplink without carrier is reported, even after it has lost its address.
+/// An uplink without carrier is reported, even after it has lost its address.
+fn check_lost_carrier_is_reported(lan: &Namespace, node1: &Node) {
     let unreachable = || node1.routed.edge.status().borrow().unreachable.clone();
     lan.sh("ip link set lan1 down");
     node1.wait_for_findings(&["uplink-down", "address-unreachable"]);
@@ -161,8 +168,10 @@ fn host_faults_are_repaired_on_kernel_events_or_reported() {
     lan.sh("ip link set lan1 up");
     node1.wait_for_findings(&[]);
     assert!(unreachable().is_empty());
+}
 
-    // A deleted tap cannot be repaired. It is reported until its port is detached.
+/// A deleted tap cannot be repaired. It is reported until its port is detached.
+fn check_deleted_tap_is_reported(node1: &Node, private: &Vm, tap: &str) {
     node1.namespace.sh(&format!("ip link delete {tap}"));
     node1.wait_for_findings(&["host-network-drift"]);
     node1
@@ -219,12 +228,12 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
-    let near = Vm::new("near", 1, 5, None);
-    let far = Vm::new("far", 0, 6, None);
-    let closed = Vm::new("closed", 0, 7, None);
-    node1.run(&near, "outside");
-    node1.run(&closed, "client");
-    node2.run(&far, "outside");
+    let near = Vm::new("near", PRIVATE_NETWORK, 5);
+    let far = Vm::new("far", SHARED_NETWORK, 6);
+    let closed = Vm::new("closed", SHARED_NETWORK, 7);
+    node1.run_in_group(&near, "outside");
+    node1.run_in_group(&closed, "client");
+    node2.run_in_group(&far, "outside");
     let own_service = node1.namespace.enter(|| TcpListener::bind("[::]:2222")).unwrap();
     let forward = |vm: &Vm, port, peer: &str| EdgeForward {
         udp: false,
@@ -234,7 +243,7 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
         nic: nic(vm),
         peer: peer.to_owned(),
     };
-    let plan = |node: &Node, announce_forwards, forwards| {
+    let set_forwards = |node: &Node, announce_forwards, forwards| {
         let node_addresses = vec![EdgeAddress {
             address: "192.0.2.1".to_owned(),
             forwards,
@@ -246,38 +255,20 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
             ..Default::default()
         }));
     };
-    plan(
+    let announced = true;
+    let unannounced = false;
+    set_forwards(
         &node1,
-        true,
+        announced,
         vec![
-            forward(&near, 80, ""),
+            forward(&near, 80, SAME_NODE),
             forward(&far, 81, "198.51.100.2"),
-            forward(&closed, 82, ""),
-            forward(&near, 2222, ""),
+            forward(&closed, 82, SAME_NODE),
+            forward(&near, 2222, SAME_NODE),
         ],
     );
-    plan(&node2, false, vec![forward(&far, 81, "")]);
-
-    // The forwards work from the LAN and from the node, subject to security groups.
-    for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
-        lan.wait_for_greeting(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
-    }
-    assert!(echoes(
-        &node1
-            .namespace
-            .wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")
-    ));
-    for client in [&node1, &node2] {
-        assert_eq!(client.namespace.greeting("192.0.2.1:82"), None);
-    }
-    node1
-        .namespace
-        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
-    near.namespace
-        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
-    node1
-        .namespace
-        .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
+    set_forwards(&node2, unannounced, vec![forward(&far, 81, SAME_NODE)]);
+    check_forwards_work(&lan, &node1, &node2, &near);
 
     // A port on which the node itself listens is not forwarded.
     let _client = lan
@@ -294,4 +285,27 @@ fn ports_of_a_nodes_own_address_are_forwarded_unless_the_node_listens() {
     lan.wait_for_greeting("192.0.2.1:2222", &format!("near {CLIENT}"));
     node1.set_plan(&[], &[]);
     assert_eq!(lan.greeting("192.0.2.1:80"), None);
+}
+
+/// The forwards work from the LAN and from the node, subject to security groups.
+fn check_forwards_work(lan: &Namespace, node1: &Node, node2: &Node, near: &Vm) {
+    for (port, name) in [(80, "near"), (81, "far"), (82, "closed")] {
+        lan.wait_for_greeting(&format!("192.0.2.1:{port}"), &format!("{name} {CLIENT}"));
+    }
+    assert!(echoes(
+        &node1
+            .namespace
+            .wait_for_greeting("192.0.2.1:80", "near 192.0.2.1")
+    ));
+    for client in [node1, node2] {
+        assert_eq!(client.namespace.greeting("192.0.2.1:82"), None);
+    }
+    node1
+        .namespace
+        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    near.namespace
+        .wait_for_greeting("192.0.2.254:80", "client 192.0.2.1");
+    node1
+        .namespace
+        .sh("(echo flush ruleset; nft list ruleset) | nft --check -f -");
 }

@@ -1,8 +1,7 @@
 //! Tests of external addresses against a real kernel.
 //!
-//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. `Vm::new`
-//! takes a name, a network (0 is the shared one), the address's last byte and an IPv6 address. `run` takes a
-//! security group. A *greeting* is a server's name and the client address that it sees.
+//! The client is 192.0.2.254. Node N is 192.0.2.N on the LAN, and 198.51.100.N on the cluster link. A guest's
+//! number is the last byte of its address. A *greeting* is a server's name and the client address that it sees.
 
 mod fixture;
 mod host;
@@ -15,10 +14,21 @@ use plasmavmc_client::agent::{
     EdgeAddress, EdgeBackend, EdgeBalancer, EdgeCheck, EdgeForward, EdgeListener, EdgeNic, EdgeRelay,
 };
 
-use fixture::{CLIENT, Node, Vm, cluster, echoes, eventually, query_guest_name, read_line};
+use fixture::{
+    CLIENT, Namespace, Node, PRIVATE_NETWORK, SHARED_NETWORK, Vm, cluster, echoes, eventually,
+    query_guest_name, read_line,
+};
 
 const ADDRESS: &str = "192.0.2.100";
 const WEB: &str = "192.0.2.100:80";
+
+/// The `peer` of a guest that runs on the node itself.
+const SAME_NODE: &str = "";
+/// The failure reason of a healthy backend.
+const HEALTHY: &str = "";
+// Each backend has three consecutive relay ports: for TCP 80, UDP 53 and the health check.
+const NEAR_RELAY_BASE: u32 = 61_000;
+const FAR_RELAY_BASE: u32 = 61_010;
 
 fn nic(vm: &Vm) -> Option<EdgeNic> {
     Some(EdgeNic {
@@ -50,12 +60,12 @@ fn assert_guest_can_send_first(vm: &Vm, stream: &std::net::TcpStream) {
 
 #[test]
 fn connections_of_a_floating_ip_survive_migrations_and_a_restart_of_the_agent() {
-    for network in [0, 1] {
+    for network in [SHARED_NETWORK, PRIVATE_NETWORK] {
         let Some((lan, mut node1, node2)) = cluster() else {
             return;
         };
-        let vm = Vm::new("web", network, 5, None);
-        node1.run(&vm, "outside");
+        let vm = Vm::new("web", network, 5);
+        node1.run_in_group(&vm, "outside");
         let before = node1.host_state();
         node1.set_plan(&[attached(ADDRESS, &vm)], &[]);
         let inbound = lan.wait_for_greeting(WEB, &format!("web {CLIENT}"));
@@ -93,14 +103,14 @@ fn a_floating_ip_obeys_security_groups_and_moves_with_its_flows() {
     };
 
     // The same address in two private networks.
-    let first = Vm::new("first", 1, 5, None);
-    let second = Vm::new("second", 2, 5, None);
-    let shared = Vm::new("shared", 0, 5, None);
-    let far = Vm::new("far", 0, 6, None);
-    node1.run(&first, "client");
-    node1.run(&second, "outside");
-    node1.run(&shared, "outside");
-    node2.run(&far, "outside");
+    let first = Vm::new("first", PRIVATE_NETWORK, 5);
+    let second = Vm::new("second", PRIVATE_NETWORK + 1, 5);
+    let shared = Vm::new("shared", SHARED_NETWORK, 5);
+    let far = Vm::new("far", SHARED_NETWORK, 6);
+    node1.run_in_group(&first, "client");
+    node1.run_in_group(&second, "outside");
+    node1.run_in_group(&shared, "outside");
+    node2.run_in_group(&far, "outside");
     node1.set_plan(&[attached(ADDRESS, &first)], &[]);
     lan.wait_for_greeting(WEB, &format!("first {CLIENT}"));
     for other in [&node2.namespace, &second.namespace] {
@@ -149,8 +159,8 @@ fn an_ipv6_floating_ip_is_announced_and_survives_a_migration() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
-    let vm = Vm::new("web", 1, 5, Some("fd00:1::a00:5"));
-    node1.run(&vm, "outside");
+    let vm = Vm::dual_stack("web", PRIVATE_NETWORK, 5, "fd00:1::a00:5");
+    node1.run_in_group(&vm, "outside");
     vm.namespace
         .sh("ip -6 route replace default via fd00:1::1 dev eth0 metric 1");
     for node in [&node1, &node2] {
@@ -171,10 +181,10 @@ fn a_node_without_its_lease_answers_until_another_node_announces_the_address() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
-    let old = Vm::new("old", 0, 5, None);
-    let new = Vm::new("new", 0, 6, None);
-    node1.run(&old, "outside");
-    node2.run(&new, "outside");
+    let old = Vm::new("old", SHARED_NETWORK, 5);
+    let new = Vm::new("new", SHARED_NETWORK, 6);
+    node1.run_in_group(&old, "outside");
+    node2.run_in_group(&new, "outside");
     node1.set_plan(&[attached(ADDRESS, &old)], &[]);
     node1.routed.edge.set_lease(false);
     lan.sh("ip neighbor flush all");
@@ -194,38 +204,40 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     let Some((lan, node1, node2)) = cluster() else {
         return;
     };
-    let near = Vm::new("near", 0, 5, None);
-    let far = Vm::new("far", 1, 5, None);
-    node1.run(&near, "outside");
-    node2.run(&far, "outside");
-    // `nodes` holds the numbers of the nodes that run the two guests.
-    let plan = |node: &Node, node_number: u8, nodes: [u8; 2]| {
-        let forward = |vm: &Vm, guest_node: u8, udp, (first_port, last_port), target_port| EdgeForward {
-            udp,
-            first_port,
-            last_port,
-            target_port,
-            nic: nic(vm),
-            peer: if guest_node == node_number {
-                String::new()
-            } else {
-                format!("198.51.100.{guest_node}")
-            },
-        };
-        let address = EdgeAddress {
-            address: ADDRESS.to_owned(),
-            forwards: vec![
-                forward(&near, nodes[0], false, (8001, 8001), 80),
-                forward(&far, nodes[1], false, (8002, 8002), 80),
-                forward(&far, nodes[1], true, (50, 60), 50),
-            ],
-            announce_forwards: node_number == 1,
-            ..EdgeAddress::default()
-        };
-        node.set_plan(&[address], &[]);
+    let near = Vm::new("near", SHARED_NETWORK, 5);
+    let far = Vm::new("far", PRIVATE_NETWORK, 5);
+    node1.run_in_group(&near, "outside");
+    node2.run_in_group(&far, "outside");
+    let web_forward = |vm: &Vm, port, peer: &str| EdgeForward {
+        udp: false,
+        first_port: port,
+        last_port: port,
+        target_port: 80,
+        nic: nic(vm),
+        peer: peer.to_owned(),
     };
-    plan(&node1, 1, [1, 2]);
-    plan(&node2, 2, [1, 2]);
+    let address_with_peers = |near_peer: &str, far_peer: &str| EdgeAddress {
+        address: ADDRESS.to_owned(),
+        forwards: vec![
+            web_forward(&near, 8001, near_peer),
+            web_forward(&far, 8002, far_peer),
+            EdgeForward {
+                udp: true,
+                first_port: 50,
+                last_port: 60,
+                target_port: 50,
+                nic: nic(&far),
+                peer: far_peer.to_owned(),
+            },
+        ],
+        ..EdgeAddress::default()
+    };
+    let announced = EdgeAddress {
+        announce_forwards: true,
+        ..address_with_peers(SAME_NODE, "198.51.100.2")
+    };
+    node1.set_plan(&[announced], &[]);
+    node2.set_plan(&[address_with_peers("198.51.100.1", SAME_NODE)], &[]);
     lan.wait_for_greeting("192.0.2.100:8001", &format!("near {CLIENT}"));
     near.namespace
         .wait_for_greeting("192.0.2.100:8002", "far 198.51.100.1");
@@ -245,72 +257,85 @@ fn port_forwards_reach_guests_on_both_nodes_with_the_clients_address() {
     assert!(echoes(&stream));
 }
 
-#[test]
-fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
-    let Some((lan, node1, node2)) = cluster() else {
-        return;
+fn relays(vm: &Vm, base: u32, peer: &str) -> [EdgeRelay; 3] {
+    let tcp_relay = |port, target_port| EdgeRelay {
+        balancer: ADDRESS.to_owned(),
+        peer: peer.to_owned(),
+        udp: false,
+        port,
+        vm_id: vm.id(),
+        target_port,
     };
-    let near = Vm::new("near", 0, 5, None);
-    let far = Vm::new("far", 1, 5, None);
-    node1.run(&near, "outside");
-    node2.run(&far, "outside");
-    // Each backend has three consecutive relay ports: for TCP 80, UDP 53 and the health check. An empty
-    // `peer` means the same node.
-    let relays = |vm: &Vm, base: u32, peer: &str| {
-        [(false, 0, 80), (true, 1, 53), (false, 2, 8080)].map(|(udp, offset, target_port)| EdgeRelay {
-            balancer: ADDRESS.to_owned(),
-            peer: peer.to_owned(),
-            udp,
-            port: base + offset,
-            vm_id: vm.id(),
-            target_port,
-        })
+    let web = tcp_relay(base, 80);
+    let dns = EdgeRelay {
+        udp: true,
+        ..tcp_relay(base + 1, 53)
     };
+    let health_check = tcp_relay(base + 2, 8080);
+    [web, dns, health_check]
+}
+
+/// Makes the first node balance `ADDRESS` over its own guest `near` and the second node's guest `far`.
+fn set_balancer_plan(node1: &Node, near: &Vm, far: &Vm, allowed_source: &str) {
     let backend = |vm: &Vm, base: u32, peer: &str| EdgeBackend {
         vm_id: vm.id(),
         peer: peer.to_owned(),
         relay_ports: vec![base, base + 1],
         check_relay_port: base + 2,
     };
-    let plan = |source: &str| {
-        let balancer = EdgeBalancer {
-            listeners: vec![
-                EdgeListener { udp: false, port: 80 },
-                EdgeListener { udp: true, port: 53 },
-            ],
-            backends: vec![backend(&near, 61_000, ""), backend(&far, 61_010, "198.51.100.2")],
-            check: Some(EdgeCheck {
-                http_path: "/".to_owned(),
-                interval_s: 1,
-                timeout_s: 1,
-                healthy_threshold: 1,
-                unhealthy_threshold: 2,
-            }),
-            allowed_sources: vec![source.to_owned()],
-        };
-        let address = EdgeAddress {
-            address: ADDRESS.to_owned(),
-            balancer: Some(balancer),
-            ..EdgeAddress::default()
-        };
-        node1.set_plan(&[address], &relays(&near, 61_000, ""));
+
+    let balancer = EdgeBalancer {
+        listeners: vec![
+            EdgeListener { udp: false, port: 80 },
+            EdgeListener { udp: true, port: 53 },
+        ],
+        backends: vec![
+            backend(near, NEAR_RELAY_BASE, SAME_NODE),
+            backend(far, FAR_RELAY_BASE, "198.51.100.2"),
+        ],
+        check: Some(EdgeCheck {
+            http_path: "/".to_owned(),
+            interval_s: 1,
+            timeout_s: 1,
+            healthy_threshold: 1,
+            unhealthy_threshold: 2,
+        }),
+        allowed_sources: vec![allowed_source.to_owned()],
     };
+    let address = EdgeAddress {
+        address: ADDRESS.to_owned(),
+        balancer: Some(balancer),
+        ..EdgeAddress::default()
+    };
+    node1.set_plan(&[address], &relays(near, NEAR_RELAY_BASE, SAME_NODE));
+}
+
+/// Waits until the backends `near` and `far`, in this order, have these failure reasons.
+fn wait_for_health(node: &Node, expected: [&str; 2]) {
+    eventually(&format!("the backends are {expected:?}"), || {
+        let status = node.routed.edge.status().borrow().clone();
+        status.addresses[0]
+            .backends
+            .iter()
+            .map(|backend| backend.reason.as_str())
+            .eq(expected)
+    });
+}
+
+#[test]
+fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
+    let Some((lan, node1, node2)) = cluster() else {
+        return;
+    };
+    let near = Vm::new("near", SHARED_NETWORK, 5);
+    let far = Vm::new("far", PRIVATE_NETWORK, 5);
+    node1.run_in_group(&near, "outside");
+    node2.run_in_group(&far, "outside");
 
     // Every client reaches both backends.
-    node2.set_plan(&[], &relays(&far, 61_010, "198.51.100.1"));
-    plan("192.0.2.0/24");
-    // `expected` has the failure reasons of `near` and `far`. A healthy backend has an empty reason.
-    let wait_for_health = |expected: [&str; 2]| {
-        eventually(&format!("the backends are {expected:?}"), || {
-            let status = node1.routed.edge.status().borrow().clone();
-            status.addresses[0]
-                .backends
-                .iter()
-                .map(|backend| backend.reason.as_str())
-                .eq(expected)
-        });
-    };
-    wait_for_health(["", ""]);
+    node2.set_plan(&[], &relays(&far, FAR_RELAY_BASE, "198.51.100.1"));
+    set_balancer_plan(&node1, &near, &far, "192.0.2.0/24");
+    wait_for_health(&node1, [HEALTHY, HEALTHY]);
     for client in [&lan, &near.namespace, &far.namespace, &node1.namespace] {
         client.wait_for_greeting(WEB, &format!("near {ADDRESS}"));
         client.wait_for_greeting(WEB, "far 198.51.100.1");
@@ -324,14 +349,17 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     assert!(balanced.iter().all(echoes));
     host::check_docker_firewall_is_reported(&lan, &node1);
     host::check_filtering_bridge_is_reported(&lan, &node1);
-    wait_for_health(["", ""]);
+    wait_for_health(&node1, [HEALTHY, HEALTHY]);
 
     // Only the load balancer may connect to the relays.
     assert_eq!(lan.greeting("192.0.2.100:61000"), None);
     for relay in ["192.0.2.100:61000", "198.51.100.2:61010"] {
         assert_eq!(near.namespace.greeting(relay), None);
     }
+    check_failing_backends_and_refused_clients(&lan, &node1, &near, &far);
+}
 
+fn check_failing_backends_and_refused_clients(lan: &Namespace, node1: &Node, near: &Vm, far: &Vm) {
     // When a backend becomes unhealthy, its UDP flows move, and its TCP connections may finish.
     let mut flows = std::iter::repeat_with(|| lan.udp("192.0.2.100:53")).take(8);
     let flow = flows
@@ -339,7 +367,7 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
         .unwrap();
     let draining = lan.wait_for_greeting(WEB, "far 198.51.100.1");
     far.http_status.store(503, Ordering::Relaxed);
-    wait_for_health(["", "HTTP status 503"]);
+    wait_for_health(node1, [HEALTHY, "HTTP status 503"]);
     assert_eq!(query_guest_name(&flow).as_deref(), Some("near"));
     assert!(echoes(&draining));
     for _ in 0..4 {
@@ -349,13 +377,13 @@ fn a_load_balancer_uses_the_healthy_backends_of_both_nodes() {
     // One backend recovers, and the other stops responding.
     far.http_status.store(204, Ordering::Relaxed);
     near.freeze();
-    wait_for_health(["no response within 1 s", ""]);
+    wait_for_health(node1, ["no response within 1 s", HEALTHY]);
     for _ in 0..4 {
         assert_eq!(lan.greeting(WEB).as_deref(), Some("far 198.51.100.1"));
     }
 
     // A client outside the allowed sources is refused.
-    plan("203.0.113.0/24");
+    set_balancer_plan(node1, near, far, "203.0.113.0/24");
     assert_eq!(lan.greeting(WEB), None);
     far.freeze();
     node1.wait_for_findings(&["balancer-unhealthy"]);
