@@ -151,6 +151,7 @@ impl PasswordHash {
                 salt: salt.into(),
                 hash: decode(hash)?,
             },
+            // PHC writes the cost as `i=1000`, and Passlib as a bare number.
             ["", name, cost, salt, hash] => Self::Pbkdf2 {
                 name: canonical(name),
                 iterations: parameter(cost, "i").or_else(|| cost.parse().ok())?,
@@ -209,6 +210,14 @@ impl fmt::Display for PasswordHash {
 /// Guesses whether a value in an imported password column is a hash of any scheme: it has a scheme prefix, or
 /// a run of hex or base64 as long as a digest.
 pub(crate) fn looks_like_hash(text: &str) -> bool {
+    let django_schemes = ["pbkdf2", "argon2$", "bcrypt$", "bcrypt_", "scrypt"];
+    has_delimited_scheme(text)
+        || contains_digest(text)
+        || django_schemes.iter().any(|name| text.starts_with(name))
+}
+
+/// Recognises `$SCHEME$DIGEST` and `{SCHEME}DIGEST`.
+fn has_delimited_scheme(text: &str) -> bool {
     let is_scheme = |name: &str| {
         !name.is_empty()
             && name
@@ -220,8 +229,10 @@ pub(crate) fn looks_like_hash(text: &str) -> bool {
         let parts = text.strip_prefix(open).and_then(|rest| rest.split_once(close));
         parts.is_some_and(|(name, digest)| is_scheme(name) && digest.len() >= min_digest_len)
     };
-    let has_prefix = has_scheme('$', '$', 22) || has_scheme('{', '}', 13);
+    has_scheme('$', '$', 22) || has_scheme('{', '}', 13)
+}
 
+fn contains_digest(text: &str) -> bool {
     // A 128-bit digest has 32 characters in hex, and 24 in padded base64.
     let has_hex = text
         .split(|c: char| !c.is_ascii_hexdigit())
@@ -235,12 +246,7 @@ pub(crate) fn looks_like_hash(text: &str) -> bool {
             let looks_random = run.len() >= 40 && capitals * 6 >= run.len();
             is_padded_digest || looks_random
         });
-    has_prefix
-        || has_hex
-        || has_base64
-        || ["pbkdf2", "argon2$", "bcrypt$", "bcrypt_", "scrypt"]
-            .iter()
-            .any(|name| text.starts_with(name))
+    has_hex || has_base64
 }
 
 /// Like [`password::verify`], but also accepts imported hashes. It always takes at least as long as for an

@@ -22,6 +22,8 @@ use crate::token::UNCOMPRESSED_POINT_TAG;
 pub const ALGORITHMS: [i32; 3] = [-7, -8, -257];
 /// Maximum length of a credential ID (section 4, "Credential ID").
 const MAX_CREDENTIAL_ID_BYTES: usize = 1023;
+/// 65537 in big-endian bytes.
+const RSA_EXPONENT: [u8; 3] = [1, 0, 1];
 
 /// The values that the server requires in a WebAuthn response.
 #[derive(Clone, Copy, Debug)]
@@ -89,6 +91,7 @@ struct ClientData {
 struct AuthenticatorData<'a> {
     flags: u8,
     counter: u32,
+    /// The attested credential data and the extensions, if any.
     rest: &'a [u8],
 }
 
@@ -147,8 +150,12 @@ fn parse_authenticator_data<'a>(
 
 /// The components of a COSE public key.
 enum CoseKey<'a> {
-    Es256 { x: &'a [u8], y: &'a [u8] },
+    Es256 {
+        x: &'a [u8],
+        y: &'a [u8],
+    },
     Ed25519(&'a [u8]),
+    /// The modulus.
     Rs256(&'a [u8]),
 }
 
@@ -185,7 +192,7 @@ impl<'a> CoseKey<'a> {
             Self::Rs256(n) => {
                 let key = RsaPublicKeyComponents {
                     n: *n,
-                    e: [1, 0, 1].as_slice(),
+                    e: RSA_EXPONENT.as_slice(),
                 };
                 key.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
             }
@@ -200,6 +207,14 @@ impl fmt::Debug for PasskeyKey {
     }
 }
 
+/// Splits attested credential data (section 6.5.1) into the credential ID and the bytes after it.
+fn split_credential_id(credential_data: &[u8]) -> Option<(&[u8], &[u8])> {
+    // The AAGUID identifies the authenticator's model.
+    let (_aaguid, rest) = credential_data.split_first_chunk::<16>()?;
+    let (length, rest) = rest.split_first_chunk::<2>()?;
+    rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))
+}
+
 /// Verifies a registration from the browser's `clientDataJSON` and the result of `getAuthenticatorData()`.
 pub fn register(
     expected: &Expectation<'_>,
@@ -211,12 +226,7 @@ pub fn register(
     if data.flags & HAS_CREDENTIAL_DATA == 0 {
         return Err(PasskeyError::Malformed);
     }
-    // Skip the 16-byte AAGUID, which identifies the authenticator's model (section 6.5.1).
-    let id_and_key = data.rest.split_first_chunk::<16>().and_then(|(_, rest)| {
-        let (length, rest) = rest.split_first_chunk::<2>()?;
-        rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))
-    });
-    let (id, rest) = id_and_key.ok_or(PasskeyError::Malformed)?;
+    let (id, rest) = split_credential_id(data.rest).ok_or(PasskeyError::Malformed)?;
     if !(1..=MAX_CREDENTIAL_ID_BYTES).contains(&id.len()) {
         return Err(PasskeyError::Malformed);
     }

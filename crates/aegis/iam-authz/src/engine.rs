@@ -277,28 +277,7 @@ impl Engine {
             types.insert(name, EntityTypeName::from_str(&format!("Iam::{name}"))?);
         }
         let action_type = EntityTypeName::from_str("Iam::Action")?;
-        let action_uid = |id: &str| EntityUid::from_type_name_and_id(action_type.clone(), EntityId::new(id));
-        let mut actions: HashMap<_, _> = ACTIONS
-            .iter()
-            .map(|action| {
-                let mut parents: HashSet<EntityUid> = Role::ALL
-                    .into_iter()
-                    .filter(|role| action.min_role <= *role)
-                    .map(|role| action_uid(&format!("role/{role}")))
-                    .collect();
-                if action.granted_to_everyone {
-                    parents.insert(action_uid("everyone"));
-                }
-                (
-                    action.name,
-                    Entity::new_no_attrs(action_uid(action.name), parents),
-                )
-            })
-            .collect();
-        // Of the built-in roles, only `admin` has the applications' permissions.
-        let admin = HashSet::from([action_uid(&format!("role/{}", Role::Admin))]);
-        let application_action = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
-        actions.insert(APPLICATION_ACTION, application_action);
+        let actions = action_entities(&action_type);
         Ok(Self {
             authorizer: Authorizer::new(),
             deny_all: Policy::parse(None, "forbid(principal, action, resource);")?,
@@ -488,7 +467,8 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
         |name: &'static str, value: i64| pairs.push((name, RestrictedExpression::new_long(value)));
     if let Some(time) = context.time_s.and_then(|time| i64::try_from(time).ok()) {
         push_number("time", time);
-        push_number("minute", time / 60 % (24 * 60));
+        let minute_of_day = time / 60 % (24 * 60);
+        push_number("minute", minute_of_day);
     }
     if let Some(age) = context.mfa_age_s.and_then(|age| i64::try_from(age).ok()) {
         push_number("mfa_age", age);
@@ -498,6 +478,7 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
         if source.is_ipv4() {
             push_number("ip4", i64::try_from(bits).ok()?);
         } else {
+            // Cedar's integers have only 64 bits.
             let (high, low) = ordered_halves(bits);
             push_number("ip6h", high);
             push_number("ip6l", low);
@@ -511,6 +492,32 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
         pairs.push(("tags", RestrictedExpression::new_set(tags)));
     }
     CedarContext::from_pairs(pairs.into_iter().map(|(name, value)| (name.to_owned(), value))).ok()
+}
+
+/// Builds the entity of each permission. Its parents are the action groups that include it.
+fn action_entities(action_type: &EntityTypeName) -> HashMap<&'static str, Entity> {
+    let action_uid = |id: &str| EntityUid::from_type_name_and_id(action_type.clone(), EntityId::new(id));
+    let mut actions = HashMap::new();
+    for action in ACTIONS {
+        let mut parents: HashSet<EntityUid> = Role::ALL
+            .into_iter()
+            .filter(|role| action.min_role <= *role)
+            .map(|role| action_uid(&format!("role/{role}")))
+            .collect();
+        if action.granted_to_everyone {
+            parents.insert(action_uid("everyone"));
+        }
+        actions.insert(
+            action.name,
+            Entity::new_no_attrs(action_uid(action.name), parents),
+        );
+    }
+
+    // Of the built-in roles, only `admin` has the applications' permissions.
+    let admin = HashSet::from([action_uid(&format!("role/{}", Role::Admin))]);
+    let application_action = Entity::new_no_attrs(action_uid(APPLICATION_ACTION), admin);
+    actions.insert(APPLICATION_ACTION, application_action);
+    actions
 }
 
 fn base_policies() -> Result<PolicySet, BuildError> {

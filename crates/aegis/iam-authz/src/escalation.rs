@@ -52,15 +52,13 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
         Change::PutPrincipal(id, principal) => permissions_for_principal(world.principal(*id), principal),
         Change::RemovePrincipal(id) => {
             let scope = world.principal(*id).map_or(Node::Root, principal_scope);
-            let is_user = scope == Node::Root;
-            vec![(
-                if is_user {
-                    "iam.user.delete"
-                } else {
-                    "iam.serviceaccount.delete"
-                },
-                scope,
-            )]
+            // Only service accounts belong to a project.
+            let action = if scope == Node::Root {
+                "iam.user.delete"
+            } else {
+                "iam.serviceaccount.delete"
+            };
+            vec![(action, scope)]
         }
         Change::PutGroup(id, _) if world.group(*id).is_some() => vec![("iam.group.update", Node::Root)],
         Change::PutGroup(..) => vec![("iam.group.create", Node::Root)],
@@ -137,9 +135,9 @@ fn permissions_for_principal(old: Option<&Principal>, new: &Principal) -> Vec<(&
     if old.boundary != new.boundary {
         required.push(("iam.boundary.set", principal_scope(old)));
     }
-    // Only a change of the boundary alone needs no update permission.
     let changes_other_fields = old.disabled != new.disabled || old.epoch != new.epoch || old.name != new.name;
-    if required.is_empty() || changes_other_fields {
+    let changes_only_boundary = old.boundary != new.boundary && !changes_other_fields;
+    if !changes_only_boundary {
         required.push((update, principal_scope(old)));
     }
     required
@@ -486,10 +484,25 @@ fn require_permission(
     if !has_binding {
         return not_held();
     }
-    // A deny policy that applies to the caller blocks the grant if it unconditionally covers all of `node`,
-    // or if it overlaps `node` and does not apply to every grantee.
+    if is_grant_denied(world, &subjects, grantees, action, node, &chain) {
+        return not_held();
+    }
+    Ok(())
+}
+
+/// Returns whether a deny policy that applies to the caller blocks the grant. It does so if it
+/// unconditionally covers all of `node`, or if it overlaps `node` and does not apply to every grantee.
+/// `chain` is `node` followed by its ancestors.
+fn is_grant_denied(
+    world: &World,
+    caller_and_groups: &[Subject],
+    grantees: &[Grantee],
+    action: &str,
+    node: Node,
+    chain: &[Node],
+) -> bool {
     for deny in world.denies() {
-        if !deny.covers(action) || !deny.applies_to(&subjects) {
+        if !deny.covers(action) || !deny.applies_to(caller_and_groups) {
             continue;
         }
         let covers_node = chain.contains(&deny.node);
@@ -503,8 +516,8 @@ fn require_permission(
         }
         let always_blocks_caller = covers_node && deny.unless.is_none();
         if always_blocks_caller || grantees.iter().any(|grantee| !deny.applies_to(grantee)) {
-            return not_held();
+            return true;
         }
     }
-    Ok(())
+    false
 }

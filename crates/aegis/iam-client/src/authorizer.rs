@@ -87,6 +87,13 @@ pub(crate) struct SyncProgress {
     pub(crate) verified: i64,
 }
 
+impl SyncProgress {
+    /// The newest revision that the snapshot is known to reflect.
+    fn revision(self) -> i64 {
+        self.applied.max(self.verified)
+    }
+}
+
 /// Authenticates callers and checks their permissions. Clones share the snapshot.
 #[derive(Clone, Debug)]
 pub struct Authorizer {
@@ -320,13 +327,15 @@ impl Authorizer {
         }
     }
 
-    /// Returns whether the snapshot is at most `limit` old. Also marks it as used, which keeps the freshness
-    /// checks at their full rate.
-    fn is_fresh(&self, limit: Duration) -> bool {
+    /// Records that a request needs the snapshot, which keeps the freshness checks at their full rate.
+    fn mark_used(&self) {
         // Load before storing: a write by every request would make the cores contend for the cache line.
         if !self.inner.used.load(Ordering::Relaxed) {
             self.inner.used.store(true, Ordering::Relaxed);
         }
+    }
+
+    fn is_fresh(&self, limit: Duration) -> bool {
         self.staleness().is_some_and(|age| age <= limit)
     }
 
@@ -340,7 +349,7 @@ impl Authorizer {
     #[must_use]
     pub fn revision(&self) -> i64 {
         let progress = *self.inner.progress.borrow();
-        progress.applied.max(progress.verified)
+        progress.revision()
     }
 
     /// Waits until decisions reflect at least `revision`, such as the `hearth-revision` header of a response
@@ -353,11 +362,11 @@ impl Authorizer {
         let mut progress = self.inner.progress.subscribe();
         // Borrow only once: a second borrow would deadlock behind a writer that is waiting for the first.
         let current = *progress.borrow();
-        if current.applied.max(current.verified) >= revision {
+        if current.revision() >= revision {
             return Ok(());
         }
         self.inner.check_now.notify_one();
-        let reached = progress.wait_for(|progress| progress.applied.max(progress.verified) >= revision);
+        let reached = progress.wait_for(|progress| progress.revision() >= revision);
         match tokio::time::timeout(timeout, reached).await {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(_)) | Err(_) => Err(Denied::Stale),
@@ -366,6 +375,7 @@ impl Authorizer {
 
     /// Authenticates a bearer token or an API key.
     pub fn authenticate(&self, bearer: &str, now: SystemTime) -> Result<Actor, AuthnError> {
+        self.mark_used();
         if !self.is_fresh(MAX_STALE_READ) {
             return Err(AuthnError::Stale);
         }
@@ -585,6 +595,7 @@ impl Authorizer {
         } else {
             MAX_STALE_READ
         };
+        self.mark_used();
         if !self.is_fresh(limit) {
             return Err(Denied::Stale);
         }

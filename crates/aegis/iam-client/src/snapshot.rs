@@ -35,6 +35,7 @@ pub struct Snapshot {
     api_keys: BTreeMap<Uuid, Arc<ApiKeyRecord>>,
     issuers: BTreeMap<String, Arc<IssuerRecord>>,
     applications: BTreeMap<String, Arc<ApplicationRecord>>,
+    /// Finds principals and groups by a hash of their name or other key. It is built on first use.
     index: OnceLock<Index>,
     profiles: imbl::OrdMap<PrincipalId, Arc<ProfileRecord>>,
     revocations: BTreeMap<PrincipalId, Arc<RevocationList>>,
@@ -183,27 +184,7 @@ impl Snapshot {
             index_entry = Some((id, index.hashes(self, id)));
         }
 
-        let applied = match kind {
-            "principals" => self.apply_principal(id, value),
-            "groups" => self.apply_group(id, value),
-            "organisations" => self.apply_organisation(id, value),
-            "projects" => self.apply_project(id, value),
-            "folders" => self.apply_folder(id, value),
-            "roles" => self.apply_role(id, value),
-            "bindings" | "conditional-bindings" => {
-                let conditional = kind == "conditional-bindings";
-                self.apply_binding(id, value, conditional)
-            }
-            "denies" => self.apply_deny(id, value),
-            "keys" => self.apply_signing_key(id, value),
-            "api-keys" => self.apply_api_key(id, value),
-            "applications" => self.apply_application(id, value),
-            "issuers" => self.apply_issuer(id, value),
-            "profiles" => self.apply_profile(id, value),
-            "revocations" => self.apply_revocations(id, value),
-            "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
-            _ => Ok(()),
-        };
+        let applied = self.apply_record(kind, id, value);
         // Deny policies apply to principals through groups, and to projects through folders and
         // organisations. Dropping an unreadable one could lift a deny policy, so deny everything until the
         // record is fixed. The deny policy that does so borrows the record's ID.
@@ -229,6 +210,31 @@ impl Snapshot {
                 key,
                 "an Aegis record cannot be read and grants nothing; is this server too old?"
             );
+        }
+    }
+
+    /// Each `apply_*` method first removes the old value, so that an unreadable record cannot leave it in force.
+    fn apply_record(&mut self, kind: &str, id: &str, value: Option<&[u8]>) -> Result<(), UnreadableRecord> {
+        match kind {
+            "principals" => self.apply_principal(id, value),
+            "groups" => self.apply_group(id, value),
+            "organisations" => self.apply_organisation(id, value),
+            "projects" => self.apply_project(id, value),
+            "folders" => self.apply_folder(id, value),
+            "roles" => self.apply_role(id, value),
+            "bindings" | "conditional-bindings" => {
+                let conditional = kind == "conditional-bindings";
+                self.apply_binding(id, value, conditional)
+            }
+            "denies" => self.apply_deny(id, value),
+            "keys" => self.apply_signing_key(id, value),
+            "api-keys" => self.apply_api_key(id, value),
+            "applications" => self.apply_application(id, value),
+            "issuers" => self.apply_issuer(id, value),
+            "profiles" => self.apply_profile(id, value),
+            "revocations" => self.apply_revocations(id, value),
+            "settings" if id == "sign-in" => self.apply_sign_in_settings(value),
+            _ => Ok(()),
         }
     }
 

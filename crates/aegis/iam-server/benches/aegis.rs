@@ -231,6 +231,26 @@ async fn bench_propagation() {
     tasks.stop("benchmark finished");
 }
 
+/// A way to take access away from a token.
+#[derive(Clone, Copy)]
+enum Revocation {
+    DisableUser,
+    RemoveBinding,
+    ReplaceKey,
+}
+
+impl Revocation {
+    const ALL: [Self; 3] = [Self::DisableUser, Self::RemoveBinding, Self::ReplaceKey];
+
+    const fn label(self) -> &'static str {
+        match self {
+            Self::DisableUser => "a user is disabled",
+            Self::RemoveBinding => "a binding is removed",
+            Self::ReplaceKey => "the key is replaced",
+        }
+    }
+}
+
 /// Measures the time from a revocation request until every server denies access, while one thread polls all
 /// of them continuously.
 async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
@@ -239,9 +259,9 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
         actor.is_ok_and(|actor| server.check(&actor, "iam.user.list", &ResourceRef::Root).is_ok())
     };
 
-    // The rounds cycle through three ways to revoke access, each with its own list of times.
-    let mut times = [const { Vec::new() }; 3];
+    let mut times_by_revocation = Revocation::ALL.map(|revocation| (revocation, Vec::new()));
     for n in 0..CHANGES {
+        let (revocation, times) = &mut times_by_revocation[n % Revocation::ALL.len()];
         // Grant a new user access, and wait until every server allows it.
         let root = server.sign_in("root").await;
         let name = format!("u{n}");
@@ -262,10 +282,10 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
         }
 
         // Start polling, then revoke the access.
-        let (method, path, body) = match n % 3 {
-            0 => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
-            1 => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
-            _ => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
+        let (method, path, body) = match revocation {
+            Revocation::DisableUser => ("PATCH", format!("/v1/users/{name}"), json!({"disabled": true})),
+            Revocation::RemoveBinding => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
+            Revocation::ReplaceKey => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
         };
         let servers = servers.to_vec();
         let started_at = Instant::now();
@@ -287,17 +307,11 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
                 body.to_string(),
             )
             .await;
-        times[n % 3].push(poller.await.unwrap());
+        times.push(poller.await.unwrap());
     }
 
-    for (label, times) in [
-        "a user is disabled",
-        "a binding is removed",
-        "the key is replaced",
-    ]
-    .into_iter()
-    .zip(times)
-    {
+    for (revocation, times) in times_by_revocation {
+        let label = revocation.label();
         print_percentiles(&format!("{label}, until the last allow"), times);
     }
 }

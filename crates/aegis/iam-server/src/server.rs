@@ -127,14 +127,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let identity = Identity::load(&config.tls)?;
         let settings = settings(&config, &identity)?;
         let listener = Listener::bind_with(config.aegis.listen, config.service.address).await?;
-        let secrets = Secrets {
-            sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
-            ca_cert: read_file(&config.tls.ca)?,
-            // Only the cluster's first start needs these two files. Setup reports an error if they are
-            // missing then.
-            ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
-            bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
-        };
+        let secrets = load_secrets(&config)?;
 
         // Open the store.
         let client = chainfire_client::Client::connect(&config.chainfire_client, Some(identity.clone()))?;
@@ -188,12 +181,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
             spawn_logout_task(&aegis, &tasks);
         }
         spawn_refresh_task(&aegis, revocation_snapshot, config.aegis.ca_key.clone(), &tasks);
-        // Aegis renews its certificate like any other service, by calling its own endpoint.
-        let url = local_url(config.aegis.listen);
-        certs::spawn_renewer(identity.clone(), &config.service.name, &url, &tasks);
-        if let Some(root_identity) = root_shell_identity(&config) {
-            certs::spawn_renewer(root_identity, "shell", &url, &tasks);
-        }
+        spawn_certificate_renewers(&config, &identity, &tasks);
 
         let router = api::router(aegis, requests, health::router(health));
         let options = ServeOptions::tls(identity, ClientAuth::Optional);
@@ -204,6 +192,26 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         });
         Ok(())
     })
+}
+
+fn load_secrets(config: &Config) -> Result<Secrets, RunError> {
+    Ok(Secrets {
+        sealer: Arc::new(Sealer::load(&config.aegis.seal_key_file)?),
+        ca_cert: read_file(&config.tls.ca)?,
+        // Only the cluster's first start needs these two files. Setup reports an error if they are
+        // missing then.
+        ca_key: std::fs::read_to_string(&config.aegis.ca_key).ok(),
+        bootstrap_token: std::fs::read_to_string(&config.aegis.bootstrap_token_file).ok(),
+    })
+}
+
+/// Aegis renews its certificate like any other service, by calling its own endpoint.
+fn spawn_certificate_renewers(config: &Config, identity: &Identity, tasks: &Tasks) {
+    let url = local_url(config.aegis.listen);
+    certs::spawn_renewer(identity.clone(), &config.service.name, &url, tasks);
+    if let Some(root_identity) = root_shell_identity(config) {
+        certs::spawn_renewer(root_identity, "shell", &url, tasks);
+    }
 }
 
 /// Returns this server's own URL. The public URL may lead to another replica, which may be down.

@@ -192,7 +192,7 @@ impl Prober<'_> {
         let item = format!("{} [{}]", self.name, path.join("."));
         // Serde lists all valid keys when it rejects an unknown one.
         let known_keys = expected_names(
-            self.try_with(path, UNKNOWN_NAME, Some(0.into()))?,
+            self.parse_error_with(path, UNKNOWN_NAME, Some(0.into()))?,
             "unknown field",
         );
         for key in &known_keys {
@@ -208,12 +208,12 @@ impl Prober<'_> {
             );
         }
         for (key, value) in table {
-            let error_without_key = self.try_with(path, key, None)?;
+            let error_without_key = self.parse_error_with(path, key, None)?;
             if error_without_key.is_none() {
                 facts.add(&item, format!("{key} is optional"));
             }
             if value.is_str() {
-                let error = self.try_with(path, key, Some(UNKNOWN_NAME.into()))?;
+                let error = self.parse_error_with(path, key, Some(UNKNOWN_NAME.into()))?;
                 for variant in expected_names(error, "unknown variant") {
                     facts.add(&item, format!("{key} = {variant}"));
                 }
@@ -228,7 +228,7 @@ impl Prober<'_> {
 
     /// Parses the sample with `key` set to `value`, or removed if that is `None`, and returns the parser's error
     /// message. In an array of tables, `path` selects the first element.
-    fn try_with(&self, path: &[&str], key: &str, value: Option<Value>) -> Result<Option<String>> {
+    fn parse_error_with(&self, path: &[&str], key: &str, value: Option<Value>) -> Result<Option<String>> {
         let mut file = self.sample.clone();
         let mut table = &mut file;
         for step in path {

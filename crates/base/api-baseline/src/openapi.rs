@@ -96,7 +96,14 @@ impl Documents<'_> {
             breaks.push(format!("{location}: operation id {} is gone", old["operationId"]));
         }
 
-        // Every parameter must remain, and none may become required.
+        breaks.extend(self.compare_parameters(location, old, new));
+        breaks.extend(self.compare_request_and_responses(location, old, new));
+        breaks
+    }
+
+    /// Every parameter of the operation must remain, and none may become required.
+    fn compare_parameters(&self, location: &str, old: &Value, new: &Value) -> Vec<String> {
+        let mut breaks = vec![];
         for parameter in items(&old["parameters"]) {
             let location = format!("{location} parameter {}", parameter["name"]);
             match find_parameter(new, parameter) {
@@ -121,7 +128,11 @@ impl Documents<'_> {
             }
         }
 
-        // Compare the request body, and then each response.
+        breaks
+    }
+
+    fn compare_request_and_responses(&self, location: &str, old: &Value, new: &Value) -> Vec<String> {
+        let mut breaks = vec![];
         let old_body = &old["requestBody"];
         let new_body = &new["requestBody"];
         if new_body["required"] == true && old_body["required"] != true {
@@ -214,6 +225,20 @@ impl Documents<'_> {
             return per_variant.min_by_key(Vec::len).unwrap_or_default();
         }
         let mut breaks = compare_constraints(location, old, new, direction);
+        breaks.extend(self.compare_children(location, old, new, direction, ancestors));
+        breaks
+    }
+
+    /// Compares the schemas that are nested in two resolved schemas.
+    fn compare_children(
+        &self,
+        location: &str,
+        old: &Value,
+        new: &Value,
+        direction: Direction,
+        ancestors: &[&Value],
+    ) -> Vec<String> {
+        let mut breaks = vec![];
         for (name, field) in entries(&old["properties"]) {
             let location = format!("{location} .{name}");
             match &new["properties"][name] {

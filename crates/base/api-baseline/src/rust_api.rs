@@ -127,39 +127,15 @@ impl Scanner<'_> {
                 format!("type {} = {}", alias.ident, tokens_to_string(&alias.ty)),
             ),
             Item::Struct(structure) if is_public(&structure.vis) => {
-                let item = self.record_derives(&structure.ident, &structure.attrs);
-                self.record_fields(&item, &structure.fields, &structure.attrs, FieldOwner::Struct);
-                // Callers may use such a struct's name as a constructor, which a type alias does not provide.
-                let is_tuple_or_unit = !matches!(structure.fields, Fields::Named(_));
-                if is_tuple_or_unit && structure.fields.iter().all(|field| is_public(&field.vis)) {
-                    self.aliases.require_reexport(&structure.ident);
-                }
+                self.record_struct(structure);
                 (&structure.ident, format!("struct {}", structure.ident))
             }
             Item::Enum(enumeration) if is_public(&enumeration.vis) => {
-                let item = self.record_derives(&enumeration.ident, &enumeration.attrs);
-                // Callers may import the variants, which does not work through a type alias.
-                self.aliases.require_reexport(&enumeration.ident);
-                for variant in &enumeration.variants {
-                    self.record_fields(
-                        &format!("{item}::{}", variant.ident),
-                        &variant.fields,
-                        &variant.attrs,
-                        FieldOwner::Variant,
-                    );
-                }
+                self.record_enum(enumeration);
                 (&enumeration.ident, format!("enum {}", enumeration.ident))
             }
             Item::Trait(definition) if is_public(&definition.vis) => {
-                let item = format!("{} {}", self.crate_name, definition.ident);
-                for member in &definition.items {
-                    let TraitItem::Fn(method) = member else { continue };
-                    self.definitions.add(&item, signature(&method.sig));
-                    // A new method without a default would break every implementation of the trait.
-                    if method.default.is_none() {
-                        self.definitions.require(&item, &[method.sig.ident.to_string()]);
-                    }
-                }
+                self.record_trait(definition);
                 (&definition.ident, format!("trait {}", definition.ident))
             }
             Item::Impl(block) => {
@@ -170,6 +146,42 @@ impl Scanner<'_> {
         };
         self.definitions.add(self.crate_name, fact);
         Some(name.to_string())
+    }
+
+    fn record_struct(&mut self, structure: &syn::ItemStruct) {
+        let item = self.record_derives(&structure.ident, &structure.attrs);
+        self.record_fields(&item, &structure.fields, &structure.attrs, FieldOwner::Struct);
+        // Callers may use such a struct's name as a constructor, which a type alias does not provide.
+        let is_tuple_or_unit = !matches!(structure.fields, Fields::Named(_));
+        if is_tuple_or_unit && structure.fields.iter().all(|field| is_public(&field.vis)) {
+            self.aliases.require_reexport(&structure.ident);
+        }
+    }
+
+    fn record_enum(&mut self, enumeration: &syn::ItemEnum) {
+        let item = self.record_derives(&enumeration.ident, &enumeration.attrs);
+        // Callers may import the variants, which does not work through a type alias.
+        self.aliases.require_reexport(&enumeration.ident);
+        for variant in &enumeration.variants {
+            self.record_fields(
+                &format!("{item}::{}", variant.ident),
+                &variant.fields,
+                &variant.attrs,
+                FieldOwner::Variant,
+            );
+        }
+    }
+
+    fn record_trait(&mut self, definition: &syn::ItemTrait) {
+        let item = format!("{} {}", self.crate_name, definition.ident);
+        for member in &definition.items {
+            let TraitItem::Fn(method) = member else { continue };
+            self.definitions.add(&item, signature(&method.sig));
+            // A new method without a default would break every implementation of the trait.
+            if method.default.is_none() {
+                self.definitions.require(&item, &[method.sig.ident.to_string()]);
+            }
+        }
     }
 
     /// Records the derived traits that callers rely on, and returns the item name under which the type's

@@ -257,7 +257,8 @@ impl Repository {
         backup: &Manifest,
         file: &str,
     ) -> Result<BoxStream<'static, Result<(u64, Bytes)>>> {
-        self.read_chunks(backup, file, 0..u64::MAX).await
+        let whole_file = 0..u64::MAX;
+        self.read_chunks(backup, file, whole_file).await
     }
 
     /// Like [`Self::read`], but streams only the bytes in `range`.
@@ -302,20 +303,22 @@ impl Repository {
                     .await
                     .ok_or_else(|| BackupError::internal("a read was lost"))?;
                 let data = Bytes::from(joined.map_err(BackupError::internal)??);
-                // Trim the chunk to the requested range.
-                let index_in_chunk = |file_offset: u64| {
-                    usize::try_from(file_offset.saturating_sub(offset))
-                        .unwrap_or(usize::MAX)
-                        .min(data.len())
-                };
-                Ok((
-                    offset.max(start),
-                    data.slice(index_in_chunk(start)..index_in_chunk(end)),
-                ))
+                Ok(trim_chunk(offset, &data, start..end))
             }
         });
         Ok(chunks.buffered(PARALLEL_CHUNKS).boxed())
     }
+}
+
+/// Returns the file offset and the bytes of the part of a chunk that lies within `range` of the file.
+fn trim_chunk(chunk_offset: u64, data: &Bytes, range: Range<u64>) -> (u64, Bytes) {
+    let index_in_chunk = |file_offset: u64| {
+        usize::try_from(file_offset.saturating_sub(chunk_offset))
+            .unwrap_or(usize::MAX)
+            .min(data.len())
+    };
+    let trimmed = data.slice(index_in_chunk(range.start)..index_in_chunk(range.end));
+    (chunk_offset.max(range.start), trimmed)
 }
 
 pub(crate) fn checked_object_name(namespace: &str, id: &str) -> Result<String> {

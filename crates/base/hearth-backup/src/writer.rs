@@ -131,6 +131,10 @@ impl Repository {
     }
 }
 
+fn incomplete_file() -> BackupError {
+    BackupError::Invalid("a file of the backup is incomplete; begin the backup again".to_owned())
+}
+
 impl BackupWriter {
     /// Checks that every chunk of an earlier backup exists and has the right size.
     ///
@@ -139,14 +143,14 @@ impl BackupWriter {
     #[hearth_service::boxed]
     pub async fn check_base(&self, base: &Manifest) -> Result<()> {
         for file in &base.files {
-            self.base_index(file).await?;
+            self.reuse_base(file).await?;
         }
         Ok(())
     }
 
     /// Reads the index of a base file, checks the stored size of each of its chunks, and marks them as intact.
     #[hearth_service::boxed]
-    async fn base_index(&self, base: &BackupFile) -> Result<Index> {
+    async fn reuse_base(&self, base: &BackupFile) -> Result<Index> {
         let Uploader {
             repository,
             namespace,
@@ -182,7 +186,7 @@ impl BackupWriter {
         }
         let index = match base {
             Some(base) if base.size_bytes > size_bytes => return invalid("it is smaller than its base"),
-            Some(base) => self.base_index(base).await?,
+            Some(base) => self.reuse_base(base).await?,
             None => Index::new(),
         };
         self.incomplete = true;
@@ -200,9 +204,7 @@ impl BackupWriter {
 
     fn ensure_complete(&self) -> Result<()> {
         if self.incomplete {
-            return Err(BackupError::Invalid(
-                "a file of the backup is incomplete; begin the backup again".to_owned(),
-            ));
+            return Err(incomplete_file());
         }
         Ok(())
     }
@@ -235,6 +237,14 @@ impl BackupWriter {
     }
 }
 
+/// A chunk that is being filled.
+#[derive(Debug)]
+struct OpenChunk {
+    /// The chunk's offset in the file, divided by the chunk size.
+    number: u32,
+    contents: Vec<u8>,
+}
+
 /// A file in progress. Ranges may have any size and alignment, but must be written in ascending order.
 #[derive(Debug)]
 pub struct FileWriter<'a> {
@@ -245,8 +255,8 @@ pub struct FileWriter<'a> {
     index: Index,
     /// The end of the last written range.
     position: u64,
-    /// The number and contents of the chunk that is being filled.
-    current_chunk: Option<(u32, Vec<u8>)>,
+    current_chunk: Option<OpenChunk>,
+    /// Each upload returns its entry for `index`.
     uploads: JoinSet<Result<(u32, ChunkRef)>>,
     /// Set if a write has failed or was cancelled.
     failed: bool,
@@ -289,7 +299,7 @@ impl FileWriter<'_> {
             if self
                 .current_chunk
                 .as_ref()
-                .is_some_and(|(current_number, _)| *current_number != number)
+                .is_some_and(|current| current.number != number)
             {
                 self.flush().await?;
             }
@@ -302,7 +312,7 @@ impl FileWriter<'_> {
                 continue;
             }
 
-            let range = &mut self.buffer(number).await?[start..start + count];
+            let range = &mut self.open_chunk(number).await?[start..start + count];
             match &mut data {
                 Some(rest) => {
                     range.copy_from_slice(&rest[..count]);
@@ -317,7 +327,7 @@ impl FileWriter<'_> {
 
     /// Returns the buffer of the current chunk. A new buffer starts with the base's contents for chunk
     /// `number`, or with zeroes.
-    async fn buffer(&mut self, number: u32) -> Result<&mut Vec<u8>> {
+    async fn open_chunk(&mut self, number: u32) -> Result<&mut Vec<u8>> {
         let current = match self.current_chunk.take() {
             Some(current) => current,
             None => {
@@ -331,17 +341,19 @@ impl FileWriter<'_> {
                     let base = repository.read_chunk(namespace, chunk.id).await?;
                     buffer[..base.len()].copy_from_slice(&base);
                 }
-                (number, buffer)
+                OpenChunk {
+                    number,
+                    contents: buffer,
+                }
             }
         };
-        let (_, buffer) = self.current_chunk.insert(current);
-        Ok(buffer)
+        Ok(&mut self.current_chunk.insert(current).contents)
     }
 
     /// Starts uploading the current chunk without its trailing zeroes. An all-zero chunk is not stored.
     #[hearth_service::boxed]
     async fn flush(&mut self) -> Result<()> {
-        let Some((number, mut contents)) = self.current_chunk.take() else {
+        let Some(OpenChunk { number, mut contents }) = self.current_chunk.take() else {
             return Ok(());
         };
         contents.truncate(chunk::used_length(&contents));
@@ -369,8 +381,7 @@ impl FileWriter<'_> {
 
     fn ensure_not_failed(&self) -> Result<()> {
         if self.failed {
-            // This always returns the "incomplete" error, because this file has not been finished.
-            return self.backup.ensure_complete();
+            return Err(incomplete_file());
         }
         Ok(())
     }

@@ -20,7 +20,9 @@ use crate::{Layout, NodeError, Process};
 /// to renew it.
 const MIN_REMAINING_VALIDITY: Duration = Duration::from_secs(3 * 24 * 3600);
 
-/// The identity in the certificate `root`, which local administration tools use.
+/// The name in `pki/` of the certificate that local administration tools use.
+const OPERATOR_CERTIFICATE: &str = "root";
+/// The identity in that certificate.
 const OPERATOR_IDENTITY: &str = "operator/root";
 /// The file in `pki/` that holds the incarnation on the nodes of a restored cluster.
 const INCARNATION_FILE: &str = "incarnation";
@@ -133,7 +135,7 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
     {
         ensure_process(layout, process)?;
     }
-    if needs_renewal("root") {
+    if needs_renewal(OPERATOR_CERTIFICATE) {
         ensure_operator(layout)?;
     }
     // A joined node has the incarnation only in its certificates at first. Record it for those issued later.
@@ -146,7 +148,7 @@ pub fn renew_lapsed(layout: &Layout) -> Result<(), NodeError> {
 /// Issues the operator certificate of a cluster's new first node with the given machine name. The node's
 /// other certificates then inherit that name.
 pub fn name_machine(layout: &Layout, machine: &str) -> Result<(), NodeError> {
-    issue(layout, machine, "root", OPERATOR_IDENTITY, None)
+    issue(layout, machine, OPERATOR_CERTIFICATE, OPERATOR_IDENTITY, None)
 }
 
 /// Issues a process's certificate with the CA key in `pki/`, unless it [`is_current`].
@@ -170,7 +172,7 @@ pub fn ensure_process(layout: &Layout, process: &Process) -> Result<(), NodeErro
 /// Issues the operator certificate, unless it is still valid.
 pub fn ensure_operator(layout: &Layout) -> Result<(), NodeError> {
     let _lock = layout.lock_exclusive()?;
-    if is_valid(layout, "root") {
+    if is_valid(layout, OPERATOR_CERTIFICATE) {
         return Ok(());
     }
     name_machine(layout, &machine_name(layout))

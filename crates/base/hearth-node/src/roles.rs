@@ -205,6 +205,10 @@ const FIRST_RELEASE_ROLE_COUNT: usize = 11;
 const POLICY_PREFIX: &str = "/aegis/v1/public/";
 /// Memory reserved for the host when several nodes share a machine, in MiB.
 const HOST_RESERVE_MIB: u64 = 1536;
+/// The nodes that share a machine split at least this much memory, even on a small host.
+const MIN_SHARED_MEMORY_MIB: u64 = 512;
+/// As `memory_mib` or `vcpus`, lets the agent derive the value from the host.
+const DETECT_FROM_HOST: u64 = 0;
 
 /// Default values for the entries of [`ROLES`].
 const ROLE_DEFAULTS: Role = Role {
@@ -553,12 +557,9 @@ fn aegis_settings(layout: &Layout, process: &Process) -> Value {
     })
 }
 
-fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
-    let spec = &layout.spec;
-    let external_listen = spec
-        .address
-        .map(|address| SocketAddr::new(address, layout.port(DNS)));
-    // Reverse zones end at octet boundaries.
+/// Returns one network per reverse DNS zone of the guests. IPv4 zones end at octet boundaries, so a /22
+/// becomes four /24s.
+fn reverse_networks(spec: &NodeSpec) -> Vec<String> {
     let zones = |network: Ipv4Net| {
         network
             .subnets(network.prefix_len().next_multiple_of(8))
@@ -566,8 +567,16 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
             .flatten()
     };
     let networks = [spec.networks.routed, spec.networks.user];
-    let reverse = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
-    let reverse6 = spec.networks.routed6.map(|network| network.to_string());
+    let ipv4 = networks.into_iter().flat_map(zones).map(|zone| zone.to_string());
+    let ipv6 = spec.networks.routed6.map(|network| network.to_string());
+    ipv4.chain(ipv6).collect()
+}
+
+fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
+    let spec = &layout.spec;
+    let external_listen = spec
+        .address
+        .map(|address| SocketAddr::new(address, layout.port(DNS)));
     // Guests' queries arrive on loopback, from their node's agent. A node without guests must not forward
     // loopback queries, or the clients of a local proxy would get recursion.
     let forward_networks = if spec.runs("plasmavmc") || spec.runs("agent") {
@@ -579,7 +588,7 @@ fn flashdns_settings(layout: &Layout, process: &Process) -> Value {
         "listen_dns": process.listen(1).into_iter().chain(external_listen).collect::<Vec<_>>(),
         "listen_api": process.listen(0),
         "domain": spec.domain,
-        "reverse_networks": reverse.chain(reverse6).collect::<Vec<_>>(),
+        "reverse_networks": reverse_networks(spec),
         "aegis_url": layout.issuer(),
         "seal_key_file": layout.pki("dns-seal.key"),
         "forward": { "networks": forward_networks },
@@ -723,10 +732,15 @@ fn guard_settings(layout: &Layout, process: &Process) -> Value {
 fn agent_settings(layout: &Layout, process: &Process) -> Value {
     let spec = &layout.spec;
     // Nodes on one machine split its memory; CPUs are time-shared anyway.
-    // For `memory_mib` and `vcpus`, 0 lets the agent derive the value from the host.
     let memory_mib = match spec.local_nodes {
-        0 | 1 => 0,
-        nodes => layout.memory_mib.saturating_sub(HOST_RESERVE_MIB).max(512) / u64::from(nodes),
+        0 | 1 => DETECT_FROM_HOST,
+        nodes => {
+            layout
+                .memory_mib
+                .saturating_sub(HOST_RESERVE_MIB)
+                .max(MIN_SHARED_MEMORY_MIB)
+                / u64::from(nodes)
+        }
     };
     let guests = spec.networks.routed;
     let has_dns = spec.runs("flashdns");
@@ -742,7 +756,7 @@ fn agent_settings(layout: &Layout, process: &Process) -> Value {
         "accelerator": "auto",
         "resolver": has_dns.then(|| SocketAddr::from((Ipv4Addr::LOCALHOST, layout.port(DNS)))),
         "resolvers": (!has_dns).then(|| remote_dns.collect::<Vec<_>>()),
-        "vcpus": 0,
+        "vcpus": DETECT_FROM_HOST,
         "memory_mib": memory_mib,
         "probe_image": layout.probe_image(),
         // The result of testing KVM, which the agents of one machine share.

@@ -106,7 +106,7 @@ impl Layout {
         let role = process.role;
         // Aegis renews its own certificate. On a node without Aegis, `hearth up` renews all certificates.
         let renews_via_aegis = role.name != "aegis" && (self.spec.joined || self.spec.runs("aegis"));
-        let is_client = matches!(role.store, StoreAccess::Node | StoreAccess::Prefixes { .. });
+        let is_client = is_chainfire_client(process);
         let config = json!({
             "service": {
                 "name": process.cluster_name,
@@ -148,11 +148,9 @@ impl Layout {
         let mut table = self.derived(process);
         let effective = self.config_from_spec(process);
         for key in process.role.newer_keys {
-            merge::put(
-                &mut table,
-                &[process.role.table.to_owned(), (*key).to_owned()],
-                None,
-            );
+            let path = [process.role.table.to_owned(), (*key).to_owned()];
+            let removed = None;
+            merge::put(&mut table, &path, removed);
         }
         // Apply overrides only to the remaining keys, so that none adds a key that release 0.1.0 would reject.
         for (key, _) in merge::leaves(&table) {
@@ -199,6 +197,14 @@ impl Layout {
     }
 }
 
+fn is_chainfire_client(process: &Process) -> bool {
+    // Only Chainfire itself has `Full` access, and it is not its own client.
+    matches!(
+        process.role.store,
+        StoreAccess::Node | StoreAccess::Prefixes { .. }
+    )
+}
+
 /// Formats a key of a process's file in the form that `hearth config set` takes.
 fn dotted(process: &Process, key: &[String]) -> String {
     let is_in_role_table = key.first().is_some_and(|table| table == process.role.table);
@@ -212,12 +218,10 @@ fn dotted(process: &Process, key: &[String]) -> String {
 /// apply to the process.
 pub(crate) fn file_key(process: &Process, target: &str, key: &[String]) -> Option<Key> {
     let first = key.first()?.as_str();
-    // Only Chainfire itself has full access, and it is not its own client.
-    let has_no_client = matches!(process.role.store, StoreAccess::None | StoreAccess::Full);
     if ![ALL_TARGET, process.role.name, &process.name].contains(&target) {
         return None;
     }
-    if target == ALL_TARGET && first == "chainfire_client" && has_no_client {
+    if target == ALL_TARGET && first == "chainfire_client" && !is_chainfire_client(process) {
         return None;
     }
     let mut path = key.to_vec();

@@ -279,6 +279,10 @@ impl NodeSpec {
         if let Some(issuer) = &self.issuer {
             validate_url("issuer", issuer)?;
         }
+        self.validate_override_targets()
+    }
+
+    fn validate_override_targets(&self) -> Result<(), NodeError> {
         for target in self.overrides.keys() {
             let matches_target =
                 |role: &Role| role.name == target || self.process_names(role).contains(target);
@@ -415,6 +419,11 @@ impl Networks {
             "networks.user",
             "use a range within 127.0.0.0/8 that does not contain 127.0.0.1",
         )?;
+        self.validate_routed6(address)?;
+        self.validate_routed4(address)
+    }
+
+    fn validate_routed6(self, address: Option<IpAddr>) -> Result<(), NodeError> {
         if let Some(network) = self.routed6 {
             // 2000::/3 or fd00::/8.
             let is_global_or_unique_local = matches!(network.addr().octets()[0], 0x20..=0x3f | 0xfd);
@@ -431,6 +440,10 @@ impl Networks {
                 format!("{network} contains this node's own address; use a separate range"),
             )?;
         }
+        Ok(())
+    }
+
+    fn validate_routed4(self, address: Option<IpAddr>) -> Result<(), NodeError> {
         let first = self.routed.addr();
         let is_unicast = (1..224).contains(&first.octets()[0]);
         require(
@@ -462,16 +475,8 @@ impl Public {
 
     fn validate(&self) -> Result<(), NodeError> {
         if let Some(name) = &self.name {
-            let is_label = |label: &str| {
-                (1..=63).contains(&label.len())
-                    && label
-                        .bytes()
-                        .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
-                    && !label.starts_with('-')
-                    && !label.ends_with('-')
-            };
             require(
-                name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err(),
+                is_lowercase_dns_name(name),
                 "public.name",
                 format!(
                     "`{name}` is not a lowercase DNS name such as `cloud.example.com`; for a URL, set `public.url`"
@@ -505,6 +510,19 @@ impl Public {
         }
         Ok(())
     }
+}
+
+/// Checks the syntax and length limits of a host name (RFC 1123). An IP address does not count.
+fn is_lowercase_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        (1..=63).contains(&label.len())
+            && label
+                .bytes()
+                .all(|b| matches!(b, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+            && !label.starts_with('-')
+            && !label.ends_with('-')
+    };
+    name.len() <= 253 && name.split('.').all(is_label) && name.parse::<IpAddr>().is_err()
 }
 
 fn validate_url(key: &str, text: &str) -> Result<(), NodeError> {

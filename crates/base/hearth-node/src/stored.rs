@@ -170,15 +170,20 @@ impl Layout {
 
     /// Returns whether the process is known to have created its store at some point.
     fn has_created_store(&self, process: &Process, dir: &Path) -> bool {
-        // Earlier releases kept no records, so look for signs that the node has run. A store that still has
-        // its identity file is left out, because its own files show whether it was complete.
-        let by_earlier_release = || {
-            !self.record_path(RECORDS_COMPLETE_FILE).exists()
-                && self.conf(&process.name).exists()
-                && EARLIER_RUN_PATHS.iter().any(|path| self.data.join(path).exists())
-                && !["member", "store"].iter().any(|file| dir.join(file).exists())
-        };
-        self.record_path(&process.name).exists() || by_earlier_release()
+        self.record_path(&process.name).exists() || self.was_created_by_earlier_release(process, dir)
+    }
+
+    /// Earlier releases kept no records, so this looks for signs that the process has run.
+    fn was_created_by_earlier_release(&self, process: &Process, dir: &Path) -> bool {
+        if self.record_path(RECORDS_COMPLETE_FILE).exists() {
+            return false;
+        }
+        let has_run = self.conf(&process.name).exists()
+            && EARLIER_RUN_PATHS.iter().any(|path| self.data.join(path).exists());
+        // A store that still has its identity file is left out, because its own files show whether it was
+        // complete.
+        let identity_files = ["member", "store"];
+        has_run && !identity_files.iter().any(|file| dir.join(file).exists())
     }
 
     /// Returns what is missing from a process's store, if anything.
@@ -263,11 +268,11 @@ impl Layout {
         let records = self.data.join(RECORDS_DIR);
         // The completion marker is written last, so that a crash cannot leave it in place while records are
         // missing.
-        for path in names
-            .chain([RECORDS_COMPLETE_FILE.to_owned()])
-            .map(|name| self.record_path(&name))
-            .filter(|path| !path.exists())
-        {
+        for name in names.chain([RECORDS_COMPLETE_FILE.to_owned()]) {
+            let path = self.record_path(&name);
+            if path.exists() {
+                continue;
+            }
             durable::create_dir_all(&records, durable::DEFAULT_DIR_MODE)
                 .and_then(|()| create_record(&path))
                 .map_err(NodeError::io("create", &path))?;

@@ -73,7 +73,13 @@ fn file_error(path: &Path, reason: impl ToString) -> ExternalTlsError {
 
 /// Loaded [`TlsSettings`]. Clones share the state.
 #[derive(Clone, Debug)]
-pub struct ExternalTls(Arc<(TlsSettings, Mutex<LoadedConfigs>)>);
+pub struct ExternalTls(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    settings: TlsSettings,
+    loaded: Mutex<LoadedConfigs>,
+}
 
 #[derive(Debug)]
 struct LoadedConfigs {
@@ -87,25 +93,25 @@ impl ExternalTls {
     /// Loads the files named in `settings`.
     pub fn load(settings: TlsSettings) -> Result<Self, ExternalTlsError> {
         let loaded = Mutex::new(settings.load()?);
-        Ok(Self(Arc::new((settings, loaded))))
+        Ok(Self(Arc::new(Shared { settings, loaded })))
     }
 
     /// Returns the current configuration for accepting a connection.
     #[must_use]
     pub fn server_config(&self) -> Arc<ServerConfig> {
-        self.current().server.clone()
+        self.reload_if_changed().server.clone()
     }
 
     /// Returns the current configuration for opening a connection.
     #[must_use]
     pub fn client_config(&self) -> Arc<ClientConfig> {
-        self.current().client.clone()
+        self.reload_if_changed().client.clone()
     }
 
     /// Returns the configurations, reloading them first if any file has changed. The files are checked at
     /// most once per [`RELOAD_CHECK_INTERVAL`].
-    fn current(&self) -> std::sync::MutexGuard<'_, LoadedConfigs> {
-        let (settings, loaded) = &*self.0;
+    fn reload_if_changed(&self) -> std::sync::MutexGuard<'_, LoadedConfigs> {
+        let Shared { settings, loaded } = &*self.0;
         let mut loaded = loaded.lock().unwrap_or_else(PoisonError::into_inner);
         if loaded.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
             loaded.checked_at = Instant::now();

@@ -253,8 +253,9 @@ impl RestClient {
     #[crate::boxed]
     pub async fn send(&self, request: RequestBuilder) -> Result<Response, RestError> {
         let mut request = request.build().map_err(|error| self.unreachable(error))?;
-        // A streamed body cannot be sent twice, so find a live endpoint first.
-        if request.try_clone().is_none() {
+        // A streamed body cannot be sent twice, so first make a live endpoint the current one.
+        let is_streamed = request.try_clone().is_none();
+        if is_streamed {
             self.reachable_url().await?;
         }
         // If the body sends back a resource that was read earlier, restore the fields that decoding dropped.
@@ -300,13 +301,7 @@ impl RestClient {
             // `None` for a streamed body, which is therefore never retried.
             let copy = request.try_clone();
             let outcome = self.http.execute(request).await;
-            let retry = match &outcome {
-                Ok(response) => {
-                    let status = response.status();
-                    repeatable && matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
-                }
-                Err(error) => repeatable || error.is_connect(),
-            };
+            let retry = should_retry(&outcome, repeatable);
             let next_index = (index + 1) % self.endpoints.len();
             let exhausted = next_index == first_index && round == self.rounds;
             let next_attempt = if retry && !exhausted { copy } else { None };
@@ -406,6 +401,17 @@ impl RestClient {
             server: self.server,
             status,
         }
+    }
+}
+
+/// A request that is not `repeatable` is retried only if it cannot have reached a server.
+fn should_retry(outcome: &reqwest::Result<Response>, repeatable: bool) -> bool {
+    match outcome {
+        Ok(response) => {
+            let status = response.status();
+            repeatable && matches!(status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
+        }
+        Err(error) => repeatable || error.is_connect(),
     }
 }
 

@@ -358,15 +358,11 @@ async fn handle_connection(
     };
     stream.set_nodelay(true)?;
     let plaintext_allowed = options.plaintext_loopback && remote.ip().to_canonical().is_loopback();
-    let encrypted = match (&options.tls, plaintext_allowed) {
-        (Some(_), false) => true,
-        (None, true) => false,
-        (None, false) => return Err(reject("plain text from another machine is refused")),
-        (Some(_), true) => {
-            let mut first_byte = [0_u8; 1];
-            let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await??;
-            read == 1 && first_byte == [TLS_HANDSHAKE_RECORD]
-        }
+    let encrypted = match &options.tls {
+        Some(_) if plaintext_allowed => starts_with_tls_handshake(&stream).await?,
+        Some(_) => true,
+        None if plaintext_allowed => false,
+        None => return Err(reject("plain text from another machine is refused")),
     };
 
     if !encrypted {
@@ -422,6 +418,13 @@ async fn handle_connection(
         result = serve_connection(stream, remote, peer, router, limits, shutdown) => result,
         () = wait_for_machine_removal(identity, &names) => Err("the client's machine was removed from the cluster".into()),
     }
+}
+
+/// Waits for the client's first byte, without consuming it.
+async fn starts_with_tls_handshake(stream: &TcpStream) -> Result<bool, ConnectionError> {
+    let mut first_byte = [0_u8; 1];
+    let read = tokio::time::timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first_byte)).await??;
+    Ok(read == 1 && first_byte == [TLS_HANDSHAKE_RECORD])
 }
 
 /// Identifies the client behind a verified certificate. The error is the reason for rejecting it.
@@ -504,6 +507,7 @@ async fn serve_connection(
     let linger = Arc::new(OnceLock::new());
     let stream = linger::LingeringStream::new(stream, linger.clone());
     let stream = authority::AuthorityRepairStream::new(Box::new(stream));
+    // Only inline dispatch has a driver, which polls the requests' futures along with the connection.
     let (mut driver, stream, executor) = match limits.dispatch {
         Dispatch::Spawned => (
             None,

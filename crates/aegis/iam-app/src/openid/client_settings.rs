@@ -113,20 +113,26 @@ impl Client {
                 .map(|claim| (claim.name.clone(), claim.source.clone()))
                 .collect();
         }
-        // An unchanged URL is validated again, because `allow_http` may have changed. An empty URL turns
-        // forward auth off.
-        if let Some(url) = settings
-            .forward_auth_url
-            .clone()
-            .or_else(|| tokens.forward_auth_url.clone())
-        {
-            if url.is_empty() {
-                tokens.forward_auth_url = None;
-            } else {
-                check_uri(&url, self.options.allow_http)?;
-                tokens.forward_auth_url = Some(checked_origin(&url)?);
+        Ok(())
+    }
+
+    /// Applies the forward auth URL; an empty one turns forward auth off. An unchanged URL is validated
+    /// again, because `allow_http` may have changed.
+    fn apply_forward_auth(&mut self, settings: &ClientSettings) -> Result<(), ApiError> {
+        let current_url = self.tokens.forward_auth_url.as_deref();
+        self.tokens.forward_auth_url = match settings.forward_auth_url.as_deref().or(current_url) {
+            None | Some("") => None,
+            Some(url) => {
+                check_uri(url, self.options.allow_http)?;
+                Some(checked_origin(url)?)
             }
-        }
+        };
+        Ok(())
+    }
+
+    /// Refuses the flows that depend on a client secret if the client is public.
+    fn check_confidential_flows(&self) -> Result<(), ApiError> {
+        let tokens = &self.tokens;
         if self.record.public && (tokens.client_credentials || tokens.forward_auth_url.is_some()) {
             return Err(invalid(
                 "a public client can use neither client credentials nor forward auth",
@@ -186,12 +192,19 @@ impl Client {
         // Older builds would ignore the access restrictions. This version makes them reject the record.
         record.v = RESTRICTED_VERSION;
 
+        self.check_uris()?;
+        self.apply_token_settings(snapshot, settings)?;
+        self.apply_forward_auth(settings)?;
+        self.check_confidential_flows()
+    }
+
+    fn check_uris(&self) -> Result<(), ApiError> {
+        let Self { record, options, .. } = self;
         check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
         check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
         let uris = record.redirect_uris.iter().chain(&record.logout_uris);
         uris.chain(&options.backchannel_logout_uri)
-            .try_for_each(|uri| check_uri(uri, options.allow_http))?;
-        self.apply_token_settings(snapshot, settings)
+            .try_for_each(|uri| check_uri(uri, options.allow_http))
     }
 
     pub(crate) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
@@ -251,7 +264,8 @@ impl Client {
     /// Returns the scopes to grant for a request. A request without any known scope gets a default set (RFC
     /// 6749 section 3.3).
     pub(super) fn scopes(&self, requested: &str) -> Scopes {
-        let requested = if Scopes::parse(requested) == Scopes::default() {
+        let has_no_known_scope = Scopes::parse(requested) == Scopes::default();
+        let requested = if has_no_known_scope {
             "profile email"
         } else {
             requested

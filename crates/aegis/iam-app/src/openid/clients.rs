@@ -37,8 +37,11 @@ const MAX_SECRETS: usize = 2;
 /// An OAuth client, assembled from its three stored records.
 #[derive(Clone, Debug)]
 pub struct Client {
+    /// The client's name, credentials, redirect URIs and access restrictions.
     pub(crate) record: ClientRecord,
+    /// Protocol options, such as PKCE and the signing algorithm.
     pub(crate) options: ClientOptionsRecord,
+    /// Which tokens the client gets, and what they contain.
     pub(crate) tokens: ClientTokensRecord,
     /// The store revision at which `record` was last written; 0 for a new client.
     revision: i64,
@@ -122,15 +125,16 @@ impl Client {
     /// because they may exist only to verify tokens.
     fn lacks_redirect_uri(&self) -> bool {
         let tokens = &self.tokens;
+        let is_imported_from_realm = tokens.realm.is_some();
         self.record.redirect_uris.is_empty()
             && !tokens.client_credentials
             && tokens.forward_auth_url.is_none()
-            && tokens.realm.is_none()
+            && !is_imported_from_realm
     }
 
     /// Builds the commit that writes the client's records. It fails if the client has changed since it was
     /// read.
-    fn save(&self) -> Commit {
+    fn to_commit(&self) -> Commit {
         let key = client_key(self.record.name.as_str());
         let commit = Commit::default()
             .guard(&key, self.revision)
@@ -167,6 +171,12 @@ impl std::fmt::Debug for ClientProof<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("ClientProof(..)")
     }
+}
+
+/// Drops all but the `count` newest secrets, which are the last ones.
+fn keep_newest_secrets(record: &mut ClientRecord, count: usize) {
+    let excess = record.secrets.len().saturating_sub(count);
+    record.secrets.drain(..excess);
 }
 
 fn no_redirect_uri() -> ApiError {
@@ -266,7 +276,7 @@ impl Aegis {
             context.check(action, &ResourceRef::Root)?;
             Ok(Plan {
                 value: client.view(snapshot),
-                commit: client.save(),
+                commit: client.to_commit(),
                 action,
                 target: format!("client/{}", client.record.id),
                 detail: detail.to_owned(),
@@ -375,8 +385,7 @@ impl Aegis {
             record.logout_uris.clone_from(uris);
         }
         if update.revoke_old_secret {
-            // The newest secret is the last one.
-            record.secrets.drain(..record.secrets.len().saturating_sub(1));
+            keep_newest_secrets(record, 1);
         }
         self.catch_up().await?;
         let old_token_contents = client.token_contents();
@@ -411,9 +420,7 @@ impl Aegis {
         }
         let secret = Secret::new(SecretKind::Client, record.name.as_str(), &random_bytes()?);
         let retained_count = if request.keep_old { MAX_SECRETS - 1 } else { 0 };
-        record
-            .secrets
-            .drain(..record.secrets.len().saturating_sub(retained_count));
+        keep_newest_secrets(record, retained_count);
         record.secrets.push(secret.hash());
         let detail = format!("a new secret; the old one is kept: {}", request.keep_old);
         let saved = self

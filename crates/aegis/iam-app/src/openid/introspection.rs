@@ -122,60 +122,78 @@ impl Aegis {
     /// issued to that client or has it as an audience.
     pub async fn introspect(&self, client: &Client, text: &str) -> Result<Introspection, GrantError> {
         let issuer = self.expected_issuer(text);
-        let name = |id| self.authorizer().snapshot().name_of(id).map(str::to_owned);
-        if let Some((mut claims, _)) = self.verify_live_access_token(text).await? {
-            if claims.aud.iter().all(|audience| audience != client.id()) && claims.client_id != client.id() {
-                claims.subject.clear();
-            }
-            // The field `aud` holds only one audience, so a list goes with the other claims.
-            if claims.aud.len() > 1 {
-                claims
-                    .subject
-                    .insert("aud".to_owned(), claims.aud.drain(..).collect());
-            }
-            return Ok(Introspection {
-                active: true,
-                sub: Some(claims.sub),
-                username: name(claims.sub),
-                client_id: Some(claims.client_id),
-                scope: Some(claims.scope),
-                aud: claims.aud.pop(),
-                claims: claims.subject,
-                iss: Some(issuer),
-                token_type: Some("Bearer"),
-                exp: Some(claims.exp),
-                iat: Some(claims.iat),
-            });
+        if let Some((claims, _)) = self.verify_live_access_token(text).await? {
+            return Ok(self.describe_client_token(client, claims, issuer));
         }
         if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             return self.introspect_refresh(client, &secret).await;
         }
+        Ok(self.introspect_cluster_token(text, &issuer))
+    }
 
-        // Otherwise it may be a cluster access token. The authorizer decides whether it is still valid.
+    /// Describes a verified access token of any OAuth client to the requesting `client`.
+    fn describe_client_token(
+        &self,
+        client: &Client,
+        mut claims: ResourceClaims,
+        issuer: String,
+    ) -> Introspection {
+        let is_audience = claims.aud.iter().any(|audience| audience == client.id());
+        let is_owner = claims.client_id == client.id();
+        if !is_audience && !is_owner {
+            claims.subject.clear();
+        }
+        // The field `aud` holds only one audience, so a list goes with the other claims.
+        if claims.aud.len() > 1 {
+            claims
+                .subject
+                .insert("aud".to_owned(), claims.aud.drain(..).collect());
+        }
+        Introspection {
+            active: true,
+            sub: Some(claims.sub),
+            username: self.token_subject_name(claims.sub),
+            client_id: Some(claims.client_id),
+            scope: Some(claims.scope),
+            aud: claims.aud.pop(),
+            claims: claims.subject,
+            iss: Some(issuer),
+            token_type: Some("Bearer"),
+            exp: Some(claims.exp),
+            iat: Some(claims.iat),
+        }
+    }
+
+    fn token_subject_name(&self, id: PrincipalId) -> Option<String> {
+        self.authorizer().snapshot().name_of(id).map(str::to_owned)
+    }
+
+    /// Introspects an access token for the cluster's own API. The authorizer decides whether it is still valid.
+    fn introspect_cluster_token(&self, text: &str, issuer: &str) -> Introspection {
         if self.authorizer().authenticate(text, SystemTime::now()).is_err() {
-            return Ok(Introspection::default());
+            return Introspection::default();
         }
         let expect = Expectation {
-            issuer: &issuer,
+            issuer,
             audience: DEFAULT_AUDIENCE,
         };
         let snapshot = self.authorizer().snapshot();
         let Ok(claims) = token::verify(text, snapshot.keys(), expect, now_s()) else {
-            return Ok(Introspection::default());
+            return Introspection::default();
         };
-        Ok(Introspection {
+        Introspection {
             active: true,
             sub: Some(claims.sub),
-            username: name(claims.sub),
+            username: self.token_subject_name(claims.sub),
             client_id: Some(claims.client_id),
             scope: claims.scope,
             aud: Some(claims.aud),
             claims: Claims::new(),
-            iss: Some(issuer.clone()),
+            iss: Some(issuer.to_owned()),
             token_type: Some("Bearer"),
             exp: Some(claims.exp),
             iat: Some(claims.iat),
-        })
+        }
     }
 
     /// Introspects a refresh token. It is reported as active only to the client that owns it.

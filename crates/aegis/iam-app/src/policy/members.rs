@@ -107,7 +107,7 @@ impl Commit {
         let present: HashSet<_> = members(world, id).collect();
         let mut added = group.members.iter().filter(|member| !present.contains(member));
         // Keeps a record's remaining members in place, and fills its free slots with new members.
-        let mut fill = |old: &[Subject]| {
+        let mut retain_and_fill = |old: &[Subject]| {
             let mut record_members: Vec<_> = old
                 .iter()
                 .filter(|member| desired.contains(member))
@@ -124,7 +124,7 @@ impl Commit {
         // `head` is the group's own record. It is filled first.
         let mut head = Group {
             name: group.name.clone(),
-            members: fill(stored_members(world, id)),
+            members: retain_and_fill(stored_members(world, id)),
         };
         let mut next_world = world.clone();
         let mut shards = Vec::new();
@@ -139,7 +139,7 @@ impl Commit {
                 next_world.remove_group(shard);
             }
 
-            let members = fill(stored_members(&next_world, shard));
+            let members = retain_and_fill(stored_members(&next_world, shard));
             if members.is_empty() {
                 self = self.delete_shard(world, shard);
             } else {
@@ -152,14 +152,25 @@ impl Commit {
             head.members.clone_from(&group.members);
         }
 
-        // Validate and write the records that change. Each shard is a stage with its own transaction.
         if world.group(id) != Some(&head) {
             next_world.check_group(id, &head).map_err(graph_error)?;
             next_world.put_group(id, head.clone());
             self = self.change(world, &Change::PutGroup(id, head));
         }
+        self.stage_shards(world, &next_world, group, shards)
+    }
+
+    /// Validates and writes the shards whose members change, each in a transaction of its own (a stage).
+    /// `next_world` is `world` with the group's new record and without its orphaned shards.
+    fn stage_shards(
+        mut self,
+        world: &World,
+        next_world: &World,
+        group: &Group,
+        shards: Vec<(PrincipalId, Vec<Subject>)>,
+    ) -> Result<Self, ApiError> {
         for (shard, members) in shards {
-            if stored_members(&next_world, shard) == members {
+            if stored_members(next_world, shard) == members {
                 continue;
             }
 

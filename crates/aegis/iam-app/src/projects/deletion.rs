@@ -111,25 +111,15 @@ impl Aegis {
         self.catch_up().await?;
         let id = self.authorize_project_deletion(context, &self.authorizer().snapshot(), name)?;
         let result = if force {
-            self.remove_project(context, name, id, Commit::default()).await
+            let no_guards = Commit::default();
+            self.remove_project(context, name, id, no_guards).await
         } else {
-            // Check first, so that a project in use is not closed needlessly. Check again after closing,
-            // because a resource may have been created in between. The guard makes the deletion fail if the
-            // project has been reopened since.
+            // Check first, so that a project in use is not closed needlessly.
             self.check_empty(name, id).await?;
             let closed_revision = self.store().commit(close(Commit::default(), id)).await?;
-            let result = match self.check_empty(name, id).await {
-                Ok(()) => {
-                    self.remove_project(
-                        context,
-                        name,
-                        id,
-                        Commit::default().guard(closed_key(id), closed_revision),
-                    )
-                    .await
-                }
-                Err(error) => Err(error),
-            };
+            let result = self
+                .remove_closed_project(context, name, id, closed_revision)
+                .await;
             if result.is_err() {
                 self.reopen(id, closed_revision).await?;
             }
@@ -141,6 +131,20 @@ impl Aegis {
             self.remove_dangling_bindings(context, id).await?;
         }
         result
+    }
+
+    /// Removes a project that was closed at `closed_revision`, unless it has been reopened since.
+    async fn remove_closed_project(
+        &self,
+        context: &OpContext,
+        name: &str,
+        id: ProjectId,
+        closed_revision: i64,
+    ) -> Result<WithRevision<()>, ApiError> {
+        // A resource may have been created between the first check and the closing.
+        self.check_empty(name, id).await?;
+        let still_closed = Commit::default().guard(closed_key(id), closed_revision);
+        self.remove_project(context, name, id, still_closed).await
     }
 
     /// Removes the bindings that did not fit into a deletion's transaction. They grant nothing while their project is deleted.
@@ -280,9 +284,12 @@ impl Aegis {
                 .key
                 .strip_prefix(CLOSED_PROJECTS)
                 .and_then(|id| id.parse().ok());
-            if let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some())
-                && now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms) > CLOSING_TIMEOUT_MS
-            {
+            let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some()) else {
+                // A deleted project stays closed.
+                continue;
+            };
+            let closed_for_ms = now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms);
+            if closed_for_ms > CLOSING_TIMEOUT_MS {
                 self.reopen(id, stored.mod_revision).await?;
             }
         }

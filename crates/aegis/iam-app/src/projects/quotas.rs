@@ -31,6 +31,36 @@ const UPGRADE_HEADROOM: u64 = 2;
 /// When a default is lowered, a project keeps only what it already uses.
 const NO_HEADROOM: u64 = 1;
 
+/// Why floors are being set.
+#[derive(Clone, Copy)]
+enum FloorReason<'a> {
+    /// The default quota is about to be lowered to these limits.
+    LoweredDefaults(&'a Limits),
+    /// The projects predate the default quota.
+    Upgrade,
+}
+
+impl FloorReason<'_> {
+    /// The multiple of its usage that a project may grow to.
+    fn headroom(self) -> u64 {
+        match self {
+            Self::LoweredDefaults(_) => NO_HEADROOM,
+            Self::Upgrade => UPGRADE_HEADROOM,
+        }
+    }
+
+    /// The default limit to compare the usage with, or `None` if the resource needs no floor.
+    fn default_limit(self, resource: &ResourceQuota) -> Option<u64> {
+        let kind = ResourceKind::named(&resource.kind)?;
+        match self {
+            Self::LoweredDefaults(defaults) => defaults.get(kind),
+            Self::Upgrade if resource.is_default => resource.limit,
+            // The project has a limit of its own.
+            Self::Upgrade => None,
+        }
+    }
+}
+
 /// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
 fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
     let node = Node::Project(project);
@@ -111,6 +141,7 @@ fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
 }
 
 impl Aegis {
+    /// Returns the record and its revision. A missing record reads as empty.
     async fn quota_record(&self, key: &str) -> Result<(QuotaRecord, i64), ApiError> {
         let stored = self.store().get(key).await?;
         let record = QuotaRecord::parse(stored.as_ref().map(|stored| &stored.value[..]))?;
@@ -218,14 +249,16 @@ impl Aegis {
         let id = project.map(find).transpose()?;
         let actor = AuditActor::from_context(context);
         let mut kinds = validate(update, project)?;
-        if id.is_none() {
+        let is_default_quota = id.is_none();
+        if is_default_quota {
             let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
             let old = Limits::new(record.clone(), QuotaRecord::default());
             apply(update, &mut record);
             let new = Limits::new(record, QuotaRecord::default());
             // For each lowered default, first protect the projects that already use more.
             kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
-            self.set_floors(&actor, Some(&new), &kinds, NO_HEADROOM).await?;
+            self.set_floors(&actor, FloorReason::LoweredDefaults(&new), &kinds)
+                .await?;
         }
         self.edit_quota(&actor, id, &|record| apply(update, record))
             .await?;
@@ -264,14 +297,12 @@ impl Aegis {
         Err(StoreError::Conflict.into())
     }
 
-    /// Sets a floor of `headroom` times the usage for every project whose default limit would be below that.
-    /// The limits come from `defaults`, or from the current default quota if it is `None`.
+    /// Sets a floor for every project whose usage, with headroom, exceeds the default limit.
     async fn set_floors(
         &self,
         actor: &AuditActor,
-        defaults: Option<&Limits>,
+        reason: FloorReason<'_>,
         kinds: &[ResourceKind],
-        headroom: u64,
     ) -> Result<(), ApiError> {
         if kinds.is_empty() {
             return Ok(());
@@ -288,13 +319,8 @@ impl Aegis {
             let mut floors = BTreeMap::new();
             let mut inventory = self.usage(project, kinds).await?.require_complete()?;
             for resource in inventory.remove(&project).unwrap_or_default() {
-                let default = ResourceKind::named(&resource.kind).and_then(|kind| match defaults {
-                    Some(defaults) => defaults.get(kind),
-                    None if resource.is_default => resource.limit,
-                    // The project has a limit of its own, so it needs no floor.
-                    None => None,
-                });
-                match resource.used.map(|used| used.saturating_mul(headroom)) {
+                let default = reason.default_limit(&resource);
+                match resource.used.map(|used| used.saturating_mul(reason.headroom())) {
                     Some(floor) if default.is_some_and(|default| floor > default) => {
                         floors.insert(resource.kind, floor);
                     }
@@ -305,8 +331,10 @@ impl Aegis {
             }
 
             // New defaults replace the earlier floors of their kinds.
-            let is_replaced =
-                |name: &String| defaults.is_some() && kinds.iter().any(|kind| kind.info().name == name);
+            let is_replaced = |name: &String| {
+                matches!(reason, FloorReason::LoweredDefaults(_))
+                    && kinds.iter().any(|kind| kind.info().name == name)
+            };
             if floors.is_empty() {
                 let (stored, _) = self.quota_record(&quota_key(project)).await?;
                 if !stored.floors.keys().any(is_replaced) {
@@ -343,7 +371,7 @@ impl Aegis {
         let mut kinds = self.offered_kinds();
         kinds.retain(|kind| *kind != ResourceKind::ImageBytes);
         match self
-            .set_floors(&AuditActor::system(), None, &kinds, UPGRADE_HEADROOM)
+            .set_floors(&AuditActor::system(), FloorReason::Upgrade, &kinds)
             .await
         {
             // A backup target may be permanently unreachable, which must not block the migration.

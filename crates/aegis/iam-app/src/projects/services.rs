@@ -31,10 +31,26 @@ pub(crate) struct Responses {
 impl Responses {
     /// Fails unless every service has responded.
     pub(crate) fn require_complete(mut self) -> Result<Inventory, ApiError> {
-        self.errors.pop().map_or(Ok(self.inventory), Err)
+        match self.errors.pop() {
+            Some(error) => Err(error),
+            None => Ok(self.inventory),
+        }
     }
 }
 
+fn concerns_service(call: &Call, role: &str) -> bool {
+    match call {
+        Call::Usage(_, kind_names) => kind_names
+            .iter()
+            .filter_map(|name| ResourceKind::named(name))
+            .any(|kind| kind.info().service.role() == role),
+        // Databases are not stored under their project's name.
+        Call::SyncNames(_) => role != Service::Database.role(),
+        _ => true,
+    }
+}
+
+/// Calls one service. A failed precondition is passed on; every other failure becomes a 503.
 async fn send(
     identity: &Identity,
     role: &str,
@@ -110,16 +126,7 @@ impl Aegis {
         };
         let mut calls = Vec::new();
         for (role, endpoints) in roles {
-            let is_relevant = match &request.call {
-                Call::Usage(_, names) => names
-                    .iter()
-                    .filter_map(|name| ResourceKind::named(name))
-                    .any(|kind| kind.info().service.role() == role),
-                // Databases are not stored under their project's name.
-                Call::SyncNames(_) => role != Service::Database.role(),
-                _ => true,
-            };
-            if is_relevant {
+            if concerns_service(&request.call, role) {
                 calls.push(send(identity, role, endpoints, &request));
             }
         }

@@ -34,6 +34,41 @@ fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
         "itemsPerPage": resources.len(), "Resources": resources})
 }
 
+/// Returns the resources that may match `filter`, sorted by ID.
+fn search_candidates(
+    snapshot: &Snapshot,
+    kinds: &[Kind],
+    filter: Option<&Filter>,
+) -> Vec<(hearth_types::PrincipalId, Kind)> {
+    // Clients look up every user and group before creating it, so use an index for these filters instead
+    // of rendering every resource.
+    let indexed_ids = match filter.and_then(Filter::equality) {
+        Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
+        Some((attribute, Value::String(name)))
+            if attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group]) =>
+        {
+            Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
+        }
+        _ => None,
+    };
+
+    let mut candidates = Vec::new();
+    for &kind in kinds {
+        let ids: Vec<_> = match (&indexed_ids, kind) {
+            (Some(ids), _) => ids
+                .iter()
+                .copied()
+                .filter(|id| kind.exists(snapshot, *id))
+                .collect(),
+            (None, Kind::User) => user_ids(snapshot).collect(),
+            (None, Kind::Group) => group_ids(snapshot.world()).collect(),
+        };
+        candidates.extend(ids.into_iter().map(|id| (id, kind)));
+    }
+    candidates.sort_by_key(|(id, _)| *id);
+    candidates
+}
+
 /// Serves the cluster's users and groups as SCIM resources.
 #[derive(Clone, Copy)]
 pub struct ScimProvider<'a> {
@@ -89,31 +124,7 @@ impl<'a> ScimProvider<'a> {
         self.aegis.catch_up().await?;
         let snapshot = self.aegis.authorizer().snapshot();
         let base = self.base_url();
-        let mut results = Vec::new();
-        // Clients look up every user and group before creating it, so use an index for these filters instead
-        // of rendering every resource.
-        let candidates = match filter.as_ref().and_then(Filter::equality) {
-            Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
-            Some((attribute, Value::String(name)))
-                if attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group]) =>
-            {
-                Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
-            }
-            _ => None,
-        };
-        for &kind in kinds {
-            let ids: Vec<_> = match (&candidates, kind) {
-                (Some(ids), _) => ids
-                    .iter()
-                    .copied()
-                    .filter(|id| kind.exists(&snapshot, *id))
-                    .collect(),
-                (None, Kind::User) => user_ids(&snapshot).collect(),
-                (None, Kind::Group) => group_ids(snapshot.world()).collect(),
-            };
-            results.extend(ids.into_iter().map(|id| (id, kind)));
-        }
-        results.sort_by_key(|(id, _)| *id);
+        let mut results = search_candidates(&snapshot, kinds, filter.as_ref());
         if let Some(filter) = &filter {
             results.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
         }

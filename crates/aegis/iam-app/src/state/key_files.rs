@@ -148,17 +148,18 @@ impl KeyFiles {
             let removed = self.removed_machines()?;
             // If this machine lacks the key, fetch it from one that has reported it.
             for (other_machine, holder) in &holders {
+                if find_key(&keyring, id).is_some() {
+                    break;
+                }
                 let is_source = *other_machine != machine
                     && !removed.contains(other_machine)
                     && rotation.is_stored_by(holder);
-                if is_source
-                    && find_key(&keyring, id).is_none()
-                    && let Some(url) = &holder.url
-                {
+                if is_source && let Some(url) = &holder.url {
                     keyring = self.fetch(url).await.unwrap_or(keyring);
                 }
             }
 
+            // No machine encrypts with the key while it is being distributed, because others could not decrypt yet.
             let is_active = rotation.phase != RotationPhase::DistributingSealKey;
             if let Some(key) = find_key(&keyring, id) {
                 if is_active {

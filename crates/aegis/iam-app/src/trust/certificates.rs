@@ -63,7 +63,7 @@ impl Aegis {
         } else {
             names
         };
-        self.sign(
+        self.sign_and_audit(
             context,
             "certificate.renew",
             workload.to_string(),
@@ -118,7 +118,7 @@ impl Aegis {
         if let Some(incarnation) = &self.settings().incarnation {
             names.dns.push(incarnation.dns_name(&self.settings().domain));
         }
-        self.sign(
+        self.sign_and_audit(
             context,
             "certificate.issue",
             workload.to_string(),
@@ -178,11 +178,11 @@ impl Aegis {
         }
         let project = project.map(|id| id.to_string());
         let path = client_identity(project.as_deref(), request.database.as_str(), request.generation);
-        self.sign(context, ACTION, path, names, lifetime, &request.csr)
+        self.sign_and_audit(context, ACTION, path, names, lifetime, &request.csr)
             .await
     }
 
-    async fn sign(
+    async fn sign_and_audit(
         &self,
         context: &OpContext,
         action: &str,

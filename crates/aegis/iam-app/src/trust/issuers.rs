@@ -139,8 +139,8 @@ impl Aegis {
         let mut has_others = false;
         let stored_issuers = self.store().list(ISSUERS).await?;
         // A new cluster is at its first generation, and has never had another issuer.
-        let previous =
-            previous.filter(|url| stored_issuers.is_empty() && generation > 1 && *url != own_record.url);
+        let is_first_start_after_upgrade = stored_issuers.is_empty() && generation > 1;
+        let previous = previous.filter(|url| is_first_start_after_upgrade && *url != own_record.url);
         for stored in stored_issuers {
             let record: IssuerRecord = stored.read()?;
             if stored.key == key {
@@ -152,23 +152,8 @@ impl Aegis {
             }
         }
 
-        // An additional issuer changes which tokens are valid, so it is an audited policy change.
         if published.is_none() && (has_others || previous.is_some()) {
-            let mut commit = Commit::default().put(&key, &own_record);
-            if let Some(url) = previous {
-                commit = commit.put(issuer_key(url), &renewed_record(url, now_s));
-            }
-            let plan = |_: &Snapshot| {
-                Ok(Plan {
-                    value: (),
-                    commit: commit.clone(),
-                    action: "issuer.publish",
-                    target: "root".to_owned(),
-                    detail: own_record.url.clone(),
-                })
-            };
-            self.mutate_as(&AuditActor::system(), plan).await?;
-            return Ok(());
+            return self.publish_additional_issuer(&own_record, previous, now_s).await;
         }
 
         // Renew at most once a day.
@@ -191,6 +176,31 @@ impl Aegis {
             .authorizer()
             .wait_for_revision(revision, CATCH_UP_TIMEOUT)
             .await?)
+    }
+
+    /// Publishes this server's issuer, and `previous` if given. An additional issuer changes which tokens
+    /// are valid, so this is an audited policy change.
+    async fn publish_additional_issuer(
+        &self,
+        own_record: &IssuerRecord,
+        previous: Option<&str>,
+        now_s: u64,
+    ) -> Result<(), ApiError> {
+        let mut commit = Commit::default().put(issuer_key(&own_record.url), own_record);
+        if let Some(url) = previous {
+            commit = commit.put(issuer_key(url), &renewed_record(url, now_s));
+        }
+        let plan = |_: &Snapshot| {
+            Ok(Plan {
+                value: (),
+                commit: commit.clone(),
+                action: "issuer.publish",
+                target: "root".to_owned(),
+                detail: own_record.url.clone(),
+            })
+        };
+        self.mutate_as(&AuditActor::system(), plan).await?;
+        Ok(())
     }
 
     fn issuer_view(&self, record: &IssuerRecord) -> IssuerView {

@@ -114,23 +114,17 @@ pub(crate) fn set_if_present(field: &mut Option<String>, value: Option<&String>)
     }
 }
 
-/// Checks that the caller may bring a user into this state, and plans the writes.
-pub(crate) fn plan_user(
+/// Refuses the changes from `old` to `spec` for which the permission to create or update users is not enough.
+fn check_sensitive_changes(
     context: &OpContext,
     snapshot: &Snapshot,
     id: PrincipalId,
-    mut spec: UserSpec,
+    old: &UserSpec,
+    spec: &UserSpec,
     password_hash: Option<&str>,
-) -> Result<Plan<()>, ApiError> {
-    let old = UserSpec::current(snapshot, id);
+) -> Result<(), ApiError> {
     let subject = Subject::User(id);
     let is_new = snapshot.world().principal(id).is_none();
-    let action = if is_new {
-        "iam.user.create"
-    } else {
-        "iam.user.update"
-    };
-    context.check(action, &ResourceRef::Root)?;
     let old_profile = &old.profile;
     let new_profile = &spec.profile;
     let has_verified_email = new_profile.email_verified && new_profile.email.is_some();
@@ -160,6 +154,28 @@ pub(crate) fn plan_user(
         );
     }
 
+    Ok(())
+}
+
+/// Checks that the caller may bring a user into this state, and plans the writes.
+pub(crate) fn plan_user(
+    context: &OpContext,
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    mut spec: UserSpec,
+    password_hash: Option<&str>,
+) -> Result<Plan<()>, ApiError> {
+    let old = UserSpec::current(snapshot, id);
+    let subject = Subject::User(id);
+    let is_new = snapshot.world().principal(id).is_none();
+    let action = if is_new {
+        "iam.user.create"
+    } else {
+        "iam.user.update"
+    };
+    context.check(action, &ResourceRef::Root)?;
+    check_sensitive_changes(context, snapshot, id, &old, &spec, password_hash)?;
+
     let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
     if sets_status {
         // The administrator's decision stands: an LDAP sync must not enable the user again.
@@ -176,10 +192,12 @@ pub(crate) fn plan_user(
     let (commit, user) = commit.put_and_return_user(snapshot, id, &spec)?;
     // Enabling a user restores the permissions that are bound to the user.
     refuse_escalation(context, snapshot, &Change::PutPrincipal(id, user))?;
-    let detail = match (is_new, sets_status, password_hash) {
-        (false, _, Some(_)) => format!("password of {}", spec.name),
-        (false, true, None) => format!("disabled: {}", spec.disabled),
-        _ => spec.name,
+    let detail = if !is_new && password_hash.is_some() {
+        format!("password of {}", spec.name)
+    } else if !is_new && sets_status {
+        format!("disabled: {}", spec.disabled)
+    } else {
+        spec.name
     };
     Ok(Plan {
         value: (),
@@ -348,7 +366,7 @@ impl Aegis {
         target: Target<'_>,
     ) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.user.delete", &ResourceRef::Root)?;
-        let identities = self.store().list(LINKS).await?;
+        let federated_identities = self.store().list(LINKS).await?;
         self.mutate(context, |snapshot| {
             context.check("iam.user.delete", &ResourceRef::Root)?;
             let id = target.user(snapshot)?;
@@ -373,7 +391,7 @@ impl Aegis {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }
 
-            for stored in &identities {
+            for stored in &federated_identities {
                 if stored.read::<LinkRecord>()?.principal == id {
                     commit = commit.delete(&stored.key);
                 }

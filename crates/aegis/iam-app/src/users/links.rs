@@ -96,6 +96,15 @@ impl NewLink {
         })
     }
 
+    fn lifetime_in_words(&self) -> String {
+        let hours = (self.record.end_ms - self.record.created_ms).div_ceil(HOUR_S * 1000);
+        match hours {
+            1 => "an hour".to_owned(),
+            2..48 => format!("{hours} hours"),
+            _ => format!("{} days", hours / 24),
+        }
+    }
+
     fn url(&self, base: &str) -> String {
         format!("{base}{}?token={}", self.purpose.path(), self.token.reveal())
     }
@@ -165,6 +174,15 @@ struct LinkMessage {
     /// The first sentence of the body, which says why the email was sent.
     reason: &'static str,
 }
+
+const INVITATION_MESSAGE: LinkMessage = LinkMessage {
+    subject: "Set up your account",
+    reason: "An account was created for you.",
+};
+const ADMINISTRATOR_RESET_MESSAGE: LinkMessage = LinkMessage {
+    subject: "Reset your password",
+    reason: "An administrator asks you to choose a new password.",
+};
 
 impl Commit {
     pub(crate) fn delete_user_links(mut self, user: PrincipalId) -> Self {
@@ -240,18 +258,10 @@ impl Aegis {
 
         let mut link = NewLink::new(id, user.epoch, Purpose::Administrator, email, lifetime_s)?;
         link.record.creator = self.authorizer().creator_of(context.actor());
-        let (action, subject, reason) = if is_invitation {
-            (
-                "user.invite",
-                "Set up your account",
-                "An account was created for you.",
-            )
+        let (action, message) = if is_invitation {
+            ("user.invite", INVITATION_MESSAGE)
         } else {
-            (
-                "user.reset-link",
-                "Reset your password",
-                "An administrator asks you to choose a new password.",
-            )
+            ("user.reset-link", ADMINISTRATOR_RESET_MESSAGE)
         };
         self.issue_link(
             &link,
@@ -259,7 +269,7 @@ impl Aegis {
             Commit::default(),
             &AuditActor::from_context(context),
             action,
-            LinkMessage { subject, reason },
+            message,
         )
         .await?;
         Ok(link.view(self.link_origin(self.issuer())))
@@ -293,12 +303,7 @@ impl Aegis {
         let Some((to, mailer)) = recipient else {
             return Ok(());
         };
-        let hours = (link.record.end_ms - link.record.created_ms).div_ceil(HOUR_S * 1000);
-        let lifetime = match hours {
-            1 => "an hour".to_owned(),
-            2..48 => format!("{hours} hours"),
-            _ => format!("{} days", hours / 24),
-        };
+        let lifetime = link.lifetime_in_words();
         // Use the configured URL, so that the request's Host header cannot choose where the token is sent.
         let url = link.url(self.link_origin(&self.settings().public_url));
         let body = format!(
@@ -516,6 +521,8 @@ impl Aegis {
         .await
     }
 
+    /// Changes the link's user. `edit` also returns the writes to commit with the change, which must include
+    /// [`VerifiedLink::consume`].
     async fn apply_link(
         &self,
         link: &VerifiedLink,

@@ -56,6 +56,16 @@ fn write(path: &Path, contents: &[u8], mode: u32) -> Result<()> {
         .map_err(io_error("write", path))
 }
 
+/// Sets the sticky bit if `path` is a regular file.
+fn make_sticky(path: &Path) -> io::Result<()> {
+    let metadata = path.symlink_metadata()?;
+    let mode = metadata.permissions().mode();
+    if metadata.is_file() && mode & STICKY_BIT == 0 {
+        fs::set_permissions(path, Permissions::from_mode(mode | STICKY_BIT))?;
+    }
+    Ok(())
+}
+
 impl Directory {
     pub(super) fn new(path: &Path) -> Result<Self> {
         if !path.is_absolute() {
@@ -141,15 +151,7 @@ impl Directory {
         }
         let set_sticky_bit = |name: &str| {
             let path = self.0.join(name);
-            let result = path
-                .symlink_metadata()
-                .and_then(|metadata| match metadata.permissions().mode() {
-                    mode if metadata.is_file() && mode & STICKY_BIT == 0 => {
-                        fs::set_permissions(&path, Permissions::from_mode(mode | STICKY_BIT))
-                    }
-                    _ => Ok(()),
-                });
-            none_if_not_found(result)
+            none_if_not_found(make_sticky(&path))
                 .map(drop)
                 .map_err(io_error("set the sticky bit of", &path))
         };
@@ -181,10 +183,10 @@ impl Directory {
             for entry in none_if_not_found(fs::read_dir(&path))?.into_iter().flatten() {
                 let entry = entry?;
                 // A temporary file may have been renamed since the directory was read.
-                if let (Ok(name), Some(metadata)) = (
-                    entry.file_name().into_string(),
-                    none_if_not_found(entry.metadata())?,
-                ) {
+                let Some(metadata) = none_if_not_found(entry.metadata())? else {
+                    continue;
+                };
+                if let Ok(name) = entry.file_name().into_string() {
                     entries.push((name, metadata));
                 }
             }

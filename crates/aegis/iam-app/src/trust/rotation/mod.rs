@@ -37,6 +37,15 @@ use crate::store::{Commit, StoreError};
 /// The service identity of the Aegis servers, which hold the keys.
 pub(crate) const AEGIS_IDENTITY: &str = "service/aegis";
 
+/// Returns the machine in a certificate report's key (`MACHINE/IDENTITY/PROCESS`), if the identity is Aegis's.
+fn aegis_machine(report_key: &str) -> Option<&str> {
+    let (machine, rest) = report_key
+        .trim_start_matches(CERTIFICATE_HOLDERS)
+        .split_once('/')?;
+    let after_identity = rest.strip_prefix(AEGIS_IDENTITY)?;
+    after_identity.starts_with('/').then_some(machine)
+}
+
 impl Aegis {
     /// Sets the location of this node's key files.
     pub fn set_key_files(&self, files: KeyFiles) {
@@ -78,12 +87,7 @@ impl Aegis {
     async fn key_holders(&self) -> Result<BTreeMap<String, KeyHolderRecord>, StoreError> {
         let mut holders = KeyHolderRecord::list(self.store()).await?;
         for stored in self.store().list(CERTIFICATE_HOLDERS).await? {
-            if let Some((machine, process)) =
-                stored.key.trim_start_matches(CERTIFICATE_HOLDERS).split_once('/')
-                && process
-                    .strip_prefix(AEGIS_IDENTITY)
-                    .is_some_and(|name| name.starts_with('/'))
-            {
+            if let Some(machine) = aegis_machine(&stored.key) {
                 holders.entry(machine.to_owned()).or_default();
             }
         }

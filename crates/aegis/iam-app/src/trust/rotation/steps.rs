@@ -24,6 +24,8 @@ use crate::trust::authorities::ROTATE_ACTION;
 
 /// How long a forced step still waits. This is ample time for every running process to catch up.
 const FORCE_AFTER_MS: u64 = 120_000;
+/// Number of secrets that are read and decrypted at a time.
+const RESEAL_PAGE_RECORDS: usize = MAX_PAGE_RECORDS / 10;
 
 /// Returns the next step of the CA replacement, or `None` if it is complete. A replacement that was started
 /// manually is finished first, and its CA counts as old.
@@ -109,7 +111,8 @@ impl Aegis {
                 .any(|holder| rotation.is_stored_by(holder));
         // A machine that is removed during the rotation may already have the new keys, so the rotation
         // restarts.
-        if is_key_missing || !removed.is_subset(&rotation.removed) {
+        let has_newly_removed_machine = !removed.is_subset(&rotation.removed);
+        if is_key_missing || has_newly_removed_machine {
             rotation.removed.extend(removed);
             self.create_seal_key(files, rotation, revision).await?;
         } else if rotation.phase == RotationPhase::ReplacingCa {
@@ -158,17 +161,16 @@ impl Aegis {
     }
 
     async fn finish_seal_phase(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
-        let (phase, commit, description) = match rotation.phase {
-            RotationPhase::DistributingSealKey => (
-                RotationPhase::ActivatingSealKey,
-                Commit::default(),
-                "distributed the seal key",
-            ),
-            RotationPhase::ActivatingSealKey => (
-                RotationPhase::Resealing,
-                Commit::default(),
-                "activated the seal key",
-            ),
+        let mut commit = Commit::default();
+        let description = match rotation.phase {
+            RotationPhase::DistributingSealKey => {
+                rotation.phase = RotationPhase::ActivatingSealKey;
+                "distributed the seal key"
+            }
+            RotationPhase::ActivatingSealKey => {
+                rotation.phase = RotationPhase::Resealing;
+                "activated the seal key"
+            }
             // `Resealing`. The caller handles the other phases.
             _ => {
                 self.reseal(revision).await?;
@@ -177,18 +179,20 @@ impl Aegis {
                     .all()
                     .map(|authority| authority.name.clone())
                     .collect();
-                let (stored, root) = self.root_record().await?;
-                let at_once = true;
-                let (_, commit) = self.plan_signing_key(stored.mod_revision, root, at_once)?;
-                (
-                    RotationPhase::ReplacingCa,
-                    commit,
-                    "replaced the token signing key",
-                )
+                commit = self.plan_immediate_signing_key().await?;
+                rotation.phase = RotationPhase::ReplacingCa;
+                "replaced the token signing key"
             }
         };
-        rotation.phase = phase;
         self.record_step(commit, &rotation, revision, description).await
+    }
+
+    /// Returns the writes that replace the token signing key with no grace period for the old one.
+    async fn plan_immediate_signing_key(&self) -> Result<Commit, ApiError> {
+        let (stored, root) = self.root_record().await?;
+        let at_once = true;
+        let (_, commit) = self.plan_signing_key(stored.mod_revision, root, at_once)?;
+        Ok(commit)
     }
 
     /// Rewrites the sealed records that are older than `revision`, the point from which every server seals
@@ -199,7 +203,7 @@ impl Aegis {
         loop {
             let mut page = self
                 .store()
-                .list_from(SECRET_PREFIX, &start_key, MAX_PAGE_RECORDS / 10)
+                .list_from(SECRET_PREFIX, &start_key, RESEAL_PAGE_RECORDS)
                 .await?;
             let Some(last) = page.last() else { return Ok(()) };
             // The smallest key after the last one.
