@@ -139,7 +139,8 @@ impl KeyspaceCursor {
         }
     }
 
-    /// Reads a page. Returns a lock of a running transaction that has to be waited for.
+    /// Buffers the page that starts at `from`, and advances the cursor. Returns the lock of a running
+    /// transaction that has to be waited for, if there is one.
     async fn read_page(&mut self, mode: Mode, from: &Bytes) -> Result<Option<BlockingLock>> {
         let bypassed_txns: Vec<u64> = self.bypassed_txns.iter().copied().collect();
         let (reply, route) = self
@@ -166,12 +167,11 @@ impl KeyspaceCursor {
             })
             .await?;
 
-        // Buffer the entries that are within the range.
-        let key_prefix = prefix(mode, self.keyspace);
         let end = self.end.clone().unwrap_or_else(|| {
             let (_, keyspace_end) = bounds(mode, self.keyspace);
             keyspace_end
         });
+        let key_prefix = prefix(mode, self.keyspace);
         for entry in reply.entries {
             if !entry.key.starts_with(&key_prefix) {
                 return Err(Error::Invalid(
@@ -189,21 +189,27 @@ impl KeyspaceCursor {
             });
         }
 
-        // Continue in this region, in the next one, or after the last raw key with the transactional keys.
-        let resume_key = if reply.next.is_empty() {
+        let is_region_exhausted = reply.next.is_empty();
+        let resume_key = if is_region_exhausted {
             next_start(&route)
         } else {
             Some(reply.next)
         };
         self.next = match resume_key.filter(|next| *next < end) {
             Some(next) => Some((mode, next)),
-            None if mode == Mode::Raw && self.end.is_none() => {
-                let (txn_start, _) = bounds(Mode::Txn, self.keyspace);
-                Some((Mode::Txn, txn_start))
-            }
-            None => None,
+            None => self.start_of_next_mode(mode),
         };
         self.resolve_locks(reply.obstacles).await
+    }
+
+    /// Returns where to continue after the last key of `finished`. A range scan stays within one mode.
+    fn start_of_next_mode(&self, finished: Mode) -> Option<(Mode, Bytes)> {
+        let is_range_scan = self.end.is_some();
+        if is_range_scan || finished == Mode::Txn {
+            return None;
+        }
+        let (txn_start, _) = bounds(Mode::Txn, self.keyspace);
+        Some((Mode::Txn, txn_start))
     }
 
     /// Resolves the locks that block the read. Returns the lock of a transaction that is still running, if
@@ -240,6 +246,7 @@ impl KeyspaceCursor {
                         .resolve_locks_in_region(&lock.key, lock.start_ts, commit_ts)
                         .await?;
                 }
+                // `None` stands for a running transaction that will commit after `ts`.
                 Some(TxnStatus::Committed(_) | TxnStatus::RolledBack) | None => {
                     self.bypassed_txns.insert(lock.start_ts);
                 }

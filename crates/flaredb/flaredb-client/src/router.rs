@@ -97,6 +97,24 @@ pub(crate) fn stub(connection: Channel) -> TikvClient<Channel> {
     TikvClient::new(connection).max_decoding_message_size(MAX_RESPONSE_BYTES)
 }
 
+/// Addresses the replica of `region` on `store`. In FlareDB, a replica has the ID of its store.
+fn request_context(region: &Region, store: u64) -> kv::Context {
+    kv::Context {
+        region_id: region.id,
+        region_epoch: Some(metapb::RegionEpoch {
+            conf_ver: region.epoch.conf_ver,
+            version: region.epoch.version,
+        }),
+        peer: Some(metapb::Peer {
+            id: store,
+            store_id: store,
+            ..Default::default()
+        }),
+        api_version: kv::ApiVersion::V2.into(),
+        ..Default::default()
+    }
+}
+
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -156,7 +174,7 @@ impl Router {
         let deadline = Instant::now() + CALL_TIMEOUT;
         let mut backoff = RETRY_BACKOFF;
         loop {
-            let reason = match self.attempt(key, &attempt).await {
+            let reason = match self.send_once(key, &attempt).await {
                 Ok(response) => return Ok(response),
                 Err(AttemptError::Permanent(error)) => return Err(error),
                 Err(AttemptError::OutcomeUnknown(reason)) if kind == CallKind::AtMostOnce => {
@@ -173,7 +191,7 @@ impl Router {
     }
 
     /// Sends the request once, and evicts what a failure shows to be stale from the caches.
-    async fn attempt<T, F>(
+    async fn send_once<T, F>(
         &self,
         key: &Bytes,
         attempt: &impl Fn(RequestTarget) -> F,
@@ -192,26 +210,15 @@ impl Router {
             return Err(AttemptError::NotApplied("the region has no replicas".to_owned()));
         };
         // A cached route may name a store that has been removed since.
-        let store_result = self.store(store).await.inspect_err(|_| self.invalidate(&route));
+        let store_result = self
+            .connect_to_store(store)
+            .await
+            .inspect_err(|_| self.invalidate(&route));
         let (connection, batcher) = store_result.map_err(routing_error)?;
-        let context = kv::Context {
-            region_id: route.region.id,
-            region_epoch: Some(metapb::RegionEpoch {
-                conf_ver: route.region.epoch.conf_ver,
-                version: route.region.epoch.version,
-            }),
-            peer: Some(metapb::Peer {
-                id: store,
-                store_id: store,
-                ..Default::default()
-            }),
-            api_version: kv::ApiVersion::V2.into(),
-            ..Default::default()
-        };
         let target = RequestTarget {
             connection,
             batcher,
-            context,
+            context: request_context(&route.region, store),
             region: route.region.clone(),
         };
         let outcome = timeout(ATTEMPT_TIMEOUT, attempt(target)).await;
@@ -293,7 +300,7 @@ impl Router {
     }
 
     /// Returns the cached connection to a store, or creates it.
-    async fn store(&self, id: u64) -> Result<(Channel, Batcher)> {
+    async fn connect_to_store(&self, id: u64) -> Result<(Channel, Batcher)> {
         let cached = lock(&self.0.stores).get(&id).cloned();
         if let Some(connection) = cached {
             return Ok(connection);

@@ -230,10 +230,14 @@ impl LockResolver {
         if !lock.use_async_commit || expires_at_ms >= physical_ms(now) {
             return Ok(TxnStatus::Running);
         }
-        // An async-commit transaction counts as committed once all its keys are prewritten. Its commit
-        // timestamp is the largest `min_commit_ts` of their locks.
-        let mut commit_ts = lock.min_commit_ts;
-        for key in &lock.secondaries {
+        self.async_commit_status(&lock, start_ts).await
+    }
+
+    /// Determines the status of an async-commit transaction from its secondary keys. It counts as committed
+    /// once all its keys are prewritten, at the largest `min_commit_ts` of their locks.
+    async fn async_commit_status(&self, primary_lock: &kv::LockInfo, start_ts: u64) -> Result<TxnStatus> {
+        let mut commit_ts = primary_lock.min_commit_ts;
+        for key in &primary_lock.secondaries {
             let reply = self.check_secondary_lock(key, start_ts).await?;
             match (reply.locks.first(), reply.commit_ts) {
                 // In TiKV, this means that the transaction fell back to two-phase commit, so its secondary

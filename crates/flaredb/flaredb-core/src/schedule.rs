@@ -244,8 +244,8 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
     for entry in regions.iter().filter(is_schedulable) {
         let merge_pair = merges
             .iter()
-            .find(|(source, _)| source.region.id == entry.region.id);
-        let merge_target = merge_pair.map(|(_, target)| &target.region);
+            .find(|pair| pair.source.region.id == entry.region.id);
+        let merge_target = merge_pair.map(|pair| &pair.target.region);
         if let Some(step) = repair_step(entry, merge_target, options.replicas, &loads) {
             // Count the planned replica, so that this pass does not send every repair to the same store.
             if let Step::AddLearner(store) = step
@@ -262,7 +262,7 @@ pub fn schedule(stores: &[StoreView], regions: &[&Entry], options: &ScheduleOpti
     }
 
     // Merge the pairs of which neither region is being repaired.
-    for (source, target) in &merges {
+    for MergePair { source, target } in &merges {
         if repaired.contains(&source.region.id) || repaired.contains(&target.region.id) {
             continue;
         }
@@ -342,28 +342,38 @@ fn repair_step(
         return loads.removal_step(&voters, leader, surplus);
     }
 
-    // The replica count is right. Add a learner if moving a voter there would even out the zones.
+    store_in_sparser_zone(region, &voters, loads).map(Step::AddLearner)
+}
+
+/// Returns a store to which moving one of `voters` would even out the zones.
+fn store_in_sparser_zone(region: &Region, voters: &[u64], loads: &StoreLoads) -> Option<u64> {
     if !loads.has_zones {
         return None;
     }
     let max_per_zone = voters
         .iter()
-        .map(|voter| loads.voters_in_zone(&voters, *voter))
-        .max()
-        .filter(|max_per_zone| *max_per_zone > 1)?;
-    let better_store = loads
-        .pick_store_to_add(region, &voters)
-        .filter(|store| loads.voters_in_zone(&voters, *store) + 1 < max_per_zone);
-    better_store.map(Step::AddLearner)
+        .map(|voter| loads.voters_in_zone(voters, *voter))
+        .max()?;
+    if max_per_zone <= 1 {
+        return None;
+    }
+    let store = loads.pick_store_to_add(region, voters)?;
+    let voters_after_move = loads.voters_in_zone(voters, store) + 1;
+    (voters_after_move < max_per_zone).then_some(store)
 }
 
-/// Returns the neighbours to merge, as pairs of source and target. The smaller region is the source, and no
-/// region is in two pairs.
+/// Two neighbours to merge. The target absorbs the source, which is the smaller region.
+struct MergePair<'a> {
+    source: &'a Entry,
+    target: &'a Entry,
+}
+
+/// Returns the neighbours to merge. No region is in two pairs.
 fn merge_candidates<'a>(
     stores: &[StoreView],
     regions: &[&'a Entry],
     options: &ScheduleOptions,
-) -> Vec<(&'a Entry, &'a Entry)> {
+) -> Vec<MergePair<'a>> {
     let Some(thresholds) = options.merge else {
         return Vec::new();
     };
@@ -384,7 +394,7 @@ fn merge_candidates<'a>(
             && entry.load < BUSY_REQUESTS_PER_S
             && entry.leader != NO_LEADER
     };
-    let mut pairs: Vec<(&Entry, &Entry)> = Vec::new();
+    let mut pairs = Vec::new();
     let mut last_paired_id = 0;
     for (low, high) in regions.iter().zip(regions.iter().skip(1)) {
         let neighbours = low.region.merged_range(&high.region).is_some();
@@ -396,9 +406,15 @@ fn merge_candidates<'a>(
         }
         last_paired_id = high.region.id;
         pairs.push(if (low.bytes, low.keys) < (high.bytes, high.keys) {
-            (low, high)
+            MergePair {
+                source: low,
+                target: high,
+            }
         } else {
-            (high, low)
+            MergePair {
+                source: high,
+                target: low,
+            }
         });
         if pairs.len() >= MAX_MERGES {
             break;
@@ -483,25 +499,36 @@ fn balance_by_size(regions: &[&Entry], loads: &StoreLoads) -> Option<Operator> {
 
     // Take the first of these stores to which some region is worth moving.
     emptiest.into_iter().find_map(|(target_weight, store)| {
-        let movable = regions
-            .iter()
-            .filter(|entry| entry.region.replica(store).is_none());
-        let candidates = movable.filter_map(|entry| {
-            let mut voters = loads.remaining_voters(&entry.region);
-            voters.push(store);
-            let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
-            let store_weight = *loads.replica_weights.get(&source_store)?;
-            // Skip a move that would leave the target fuller than the source.
-            if store_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
-                return None;
-            }
-            // Prefer the fullest source store, then the largest region, then a follower's replica.
-            let rank = (store_weight, weight(entry), source_store != entry.leader);
-            Some((rank, *entry))
-        });
-        let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;
+        let entry = pick_region_to_move(regions, loads, store, target_weight)?;
         Some(operator(entry, Step::AddLearner(store)))
     })
+}
+
+/// Picks the region to move to `store`, whose replicas weigh `target_weight` now.
+fn pick_region_to_move<'a>(
+    regions: &[&'a Entry],
+    loads: &StoreLoads,
+    store: u64,
+    target_weight: usize,
+) -> Option<&'a Entry> {
+    let movable = regions
+        .iter()
+        .filter(|entry| entry.region.replica(store).is_none());
+    let candidates = movable.filter_map(|entry| {
+        let mut voters = loads.remaining_voters(&entry.region);
+        voters.push(store);
+        let source_store = loads.pick_voter_to_remove(&voters, entry.leader, None)?;
+        let store_weight = *loads.replica_weights.get(&source_store)?;
+        // Skip a move that would leave the target fuller than the source.
+        if store_weight < target_weight + IMBALANCE_THRESHOLD * weight(entry) {
+            return None;
+        }
+        // Prefer the fullest source store, then the largest region, then a follower's replica.
+        let rank = (store_weight, weight(entry), source_store != entry.leader);
+        Some((rank, *entry))
+    });
+    let (_, entry) = candidates.max_by_key(|(rank, _)| *rank)?;
+    Some(entry)
 }
 
 #[cfg(test)]

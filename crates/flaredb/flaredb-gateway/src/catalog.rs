@@ -31,14 +31,18 @@ struct CatalogSnapshot {
     v1_raw_port: u32,
 }
 
-type Entries = Arc<CatalogSnapshot>;
+#[derive(Default)]
+struct Cache {
+    /// When `snapshot` was requested from the placement driver. `None` until a request has succeeded.
+    requested_at: Option<Instant>,
+    snapshot: Arc<CatalogSnapshot>,
+}
 
 /// A cache of the placement driver's list of databases.
 pub(crate) struct Catalog {
     connections: Raw,
-    /// The list, and the time at which it was requested. The lock is held during a refresh, so that waiting
-    /// callers can share one request.
-    cache: Mutex<(Option<Instant>, Entries)>,
+    /// The lock is held during a refresh, so that waiting callers can share one request.
+    cache: Mutex<Cache>,
 }
 
 /// Access to a database's keys for one authorized request. It holds one of the database's concurrency slots.
@@ -68,7 +72,7 @@ fn check_permission(ctx: &OpContext, action: &'static str, database: &Database) 
 fn find_authorized<'a>(
     ctx: &OpContext,
     actions: &[&'static str],
-    entries: &'a Entries,
+    snapshot: &'a CatalogSnapshot,
     name: &str,
 ) -> Result<&'a Entry, ApiError> {
     let not_found = || {
@@ -78,7 +82,7 @@ fn find_authorized<'a>(
         )
         .hint("list your databases with `hearth db list`")
     };
-    let entry = entries.databases.get(name).ok_or_else(not_found)?;
+    let entry = snapshot.databases.get(name).ok_or_else(not_found)?;
     let decision = actions
         .iter()
         .try_for_each(|action| check_permission(ctx, action, &entry.database));
@@ -103,47 +107,54 @@ impl Catalog {
 
     /// The placement drivers' ports for transactional and for raw API V1 clients.
     pub(crate) async fn v1_ports(&self, ctx: &OpContext) -> Result<(u32, u32), ApiError> {
-        let entries = self.entries(ctx, MAX_CACHE_AGE).await?;
-        Ok((entries.v1_txn_port, entries.v1_raw_port))
+        let snapshot = self.snapshot(ctx, MAX_CACHE_AGE).await?;
+        Ok((snapshot.v1_txn_port, snapshot.v1_raw_port))
     }
 
     /// Returns the list, refreshing it if it was requested more than `max_age` before this call.
-    async fn entries(&self, ctx: &OpContext, max_age: Duration) -> Result<Entries, ApiError> {
+    async fn snapshot(&self, ctx: &OpContext, max_age: Duration) -> Result<Arc<CatalogSnapshot>, ApiError> {
         let called_at = Instant::now();
         let guard = tokio::time::timeout_at(ctx.deadline().into(), self.cache.lock()).await;
         let timeout_error =
             |_| flaredb_client::Error::Unavailable("the placement driver is not responding".to_owned());
-        let (requested_at, entries) = &mut *guard.map_err(timeout_error)?;
+        let Cache {
+            requested_at,
+            snapshot,
+        } = &mut *guard.map_err(timeout_error)?;
         if requested_at.is_none_or(|requested_at| requested_at + max_age < called_at) {
             let now = Instant::now();
-            let list = self.connections.pd().database_list().await?;
-            let mut databases = list.databases;
-            databases.retain(|database| database.state() != DatabaseState::Deleting);
-            let entry = |database: Database| {
-                let database = crate::projects::with_current_name(ctx.authorizer(), database);
-                // Keep the semaphore across refreshes, so that requests in progress still count.
-                let existing_slots = entries
-                    .databases
-                    .get(&database.name)
-                    .map(|entry| entry.slots.clone());
-                let slots =
-                    existing_slots.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)));
-                (database.name.clone(), Entry { database, slots })
-            };
-            *entries = Arc::new(CatalogSnapshot {
-                databases: databases.into_iter().map(entry).collect(),
-                v1_txn_port: list.v1_txn_port,
-                v1_raw_port: list.v1_raw_port,
-            });
+            *snapshot = Arc::new(self.fetch(ctx, snapshot).await?);
             *requested_at = Some(now);
         }
-        Ok(entries.clone())
+        Ok(snapshot.clone())
+    }
+
+    /// Requests the list from the placement driver, leaving out databases that are being deleted.
+    async fn fetch(&self, ctx: &OpContext, previous: &CatalogSnapshot) -> Result<CatalogSnapshot, ApiError> {
+        let list = self.connections.pd().database_list().await?;
+        let mut databases = list.databases;
+        databases.retain(|database| database.state() != DatabaseState::Deleting);
+        let entry = |database: Database| {
+            let database = crate::projects::with_current_name(ctx.authorizer(), database);
+            // Keep the semaphore across refreshes, so that requests in progress still count.
+            let existing_slots = previous
+                .databases
+                .get(&database.name)
+                .map(|entry| entry.slots.clone());
+            let slots = existing_slots.unwrap_or_else(|| Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)));
+            (database.name.clone(), Entry { database, slots })
+        };
+        Ok(CatalogSnapshot {
+            databases: databases.into_iter().map(entry).collect(),
+            v1_txn_port: list.v1_txn_port,
+            v1_raw_port: list.v1_raw_port,
+        })
     }
 
     /// Returns the databases that the caller may see, from a freshly fetched list.
     pub(crate) async fn list(&self, ctx: &OpContext) -> Result<Vec<Database>, ApiError> {
-        let entries = self.entries(ctx, Duration::ZERO).await?;
-        let databases = entries.databases.values().map(|entry| &entry.database);
+        let snapshot = self.snapshot(ctx, Duration::ZERO).await?;
+        let databases = snapshot.databases.values().map(|entry| &entry.database);
         Ok(databases
             .filter(|database| check_permission(ctx, GET_PERMISSION, database).is_ok())
             .cloned()
@@ -157,15 +168,15 @@ impl Catalog {
         name: &str,
         pd: &[String],
     ) -> Result<DatabaseDescription, ApiError> {
-        let entries = self.entries(ctx, Duration::ZERO).await?;
-        let database = find_authorized(ctx, &[GET_PERMISSION], &entries, name)?
+        let snapshot = self.snapshot(ctx, Duration::ZERO).await?;
+        let database = find_authorized(ctx, &[GET_PERMISSION], &snapshot, name)?
             .database
             .clone();
         Ok(DatabaseDescription::new(
             database,
             pd.to_vec(),
-            entries.v1_txn_port,
-            entries.v1_raw_port,
+            snapshot.v1_txn_port,
+            snapshot.v1_raw_port,
         ))
     }
 
@@ -176,13 +187,13 @@ impl Catalog {
         actions: &[&'static str],
         name: &str,
     ) -> Result<DatabaseHandle, ApiError> {
-        let mut entries = self.entries(ctx, MAX_CACHE_AGE).await?;
-        if find_authorized(ctx, actions, &entries, name).is_err() {
+        let mut snapshot = self.snapshot(ctx, MAX_CACHE_AGE).await?;
+        if find_authorized(ctx, actions, &snapshot, name).is_err() {
             // The cache may be stale: the database may have just been created or moved to the caller's
             // project.
-            entries = self.entries(ctx, Duration::ZERO).await?;
+            snapshot = self.snapshot(ctx, Duration::ZERO).await?;
         }
-        let entry = find_authorized(ctx, actions, &entries, name)?;
+        let entry = find_authorized(ctx, actions, &snapshot, name)?;
         let slot = entry.slots.clone().try_acquire_owned().map_err(|_| {
             let message =
                 format!("the database `{name}` already has {MAX_CONCURRENT_REQUESTS} requests in progress");

@@ -32,6 +32,13 @@ const MIN_FREE_BYTES: u64 = 128 << 20;
 /// one.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(3_600);
 
+/// One metric's samples from all processes in one scrape.
+struct ScrapedMetric {
+    metadata: MetricMetadata,
+    /// The labels and the value of each series.
+    samples: Vec<(String, f64)>,
+}
+
 /// Holds the connections to the scrape targets, and the blocks that are being filled.
 pub(crate) struct Recorder {
     node_name: String,
@@ -45,6 +52,7 @@ pub(crate) struct Recorder {
     /// Type and help text of the metrics, where not yet written in this block period.
     pending_metadata: BTreeMap<String, MetricMetadata>,
     begin_ms: u64,
+    /// Limits the series that are recorded, to stay within `max_size_mib`.
     budget: Budget,
     /// Whether the warning about the size limit has been logged.
     over_budget: bool,
@@ -131,9 +139,20 @@ impl Recorder {
             self.budget.start_block();
         }
 
-        // Group the samples of all processes by metric.
-        let mut metrics: BTreeMap<&str, (MetricMetadata, Vec<_>)> = BTreeMap::new();
-        for ((process, _), text) in self.processes.iter().zip(&texts) {
+        let mut metrics: Vec<_> = self.group_by_metric(&texts).into_iter().collect();
+        // Add the smallest metrics first, so that the size limit drops the series of the largest.
+        metrics.sort_by_key(|(_, scraped)| scraped.samples.len());
+        for (metric, ScrapedMetric { metadata, samples }) in metrics {
+            for (labels, value) in samples {
+                self.add(metric, &metadata, &labels, now_ms, value);
+            }
+        }
+    }
+
+    /// Parses the responses, given in the order of `self.processes`, and labels each sample with its process.
+    fn group_by_metric<'a>(&self, texts: &'a [Option<String>]) -> BTreeMap<&'a str, ScrapedMetric> {
+        let mut metrics: BTreeMap<&str, ScrapedMetric> = BTreeMap::new();
+        for ((process, _), text) in self.processes.iter().zip(texts) {
             let Some(text) = text else {
                 tracing::debug!(process, "does not show its metrics");
                 continue;
@@ -147,22 +166,18 @@ impl Recorder {
                     Line::Sample(_, labels, 0.0) if !labels.is_empty() && metadata.kind == "counter" => {}
                     Line::Sample(metric, labels, value) => {
                         let comma = if labels.is_empty() { "" } else { "," };
-                        let (_, samples) = metrics
-                            .entry(metric)
-                            .or_insert_with(|| (metadata.clone(), vec![]));
-                        samples.push((format!("process=\"{process}\"{comma}{labels}"), value));
+                        let scraped = metrics.entry(metric).or_insert_with(|| ScrapedMetric {
+                            metadata: metadata.clone(),
+                            samples: Vec::new(),
+                        });
+                        scraped
+                            .samples
+                            .push((format!("process=\"{process}\"{comma}{labels}"), value));
                     }
                 }
             }
         }
-        let mut metrics: Vec<_> = metrics.into_iter().collect();
-        // Add the smallest metrics first, so that the size limit drops the series of the largest.
-        metrics.sort_by_key(|(_, (_, samples))| samples.len());
-        for (metric, (metadata, samples)) in metrics {
-            for (labels, value) in samples {
-                self.add(metric, &metadata, &labels, now_ms, value);
-            }
-        }
+        metrics
     }
 
     fn add(&mut self, metric: &str, metadata: &MetricMetadata, labels: &str, at_ms: u64, value: f64) {

@@ -190,6 +190,14 @@ impl Store {
     }
 }
 
+/// A report that no transaction that started at or before `until` holds a lock in a region.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct SettledReport {
+    /// The region's epoch version, which identifies the boundaries that the report covers.
+    version: u64,
+    until: u64,
+}
+
 /// The leader's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Cluster {
@@ -202,9 +210,8 @@ pub(crate) struct Cluster {
     pub(crate) gc_safe_points: BTreeMap<KeyspaceId, u64>,
     /// Barriers that hold back the safe points, by their key in Chainfire (without the prefix).
     pub(crate) barriers: BTreeMap<String, BarrierRecord>,
-    /// For each region, the `(version, timestamp)` up to which its leader reported it as settled: no
-    /// transaction that started at or before the timestamp holds a lock there.
-    pub(crate) settled: BTreeMap<u64, (u64, u64)>,
+    /// How far each region is settled (free of old locks), by region ID.
+    pub(crate) settled: BTreeMap<u64, SettledReport>,
     /// Regions whose scheduling is suspended, and until when. This is not persisted, so a new leader resumes
     /// scheduling them.
     pub(crate) suspended_regions: BTreeMap<u64, Instant>,
@@ -277,8 +284,8 @@ impl Cluster {
             let report = self
                 .settled
                 .get(&region)
-                .filter(|(version, _)| Some(*version) == current_version);
-            report.map_or(0, |(_, until)| *until)
+                .filter(|report| Some(report.version) == current_version);
+            report.map_or(0, |report| report.until)
         };
         safepoint::collectable_ts(&self.regions, keyspace, settled)
     }
@@ -290,12 +297,11 @@ impl Cluster {
     pub(crate) fn settle(&mut self, region: u64, version: u64, until: u64) {
         let current_version = self.regions.get(region).map(|entry| entry.region.epoch.version);
         if current_version == Some(version) {
-            let (settled_version, settled_until) = self.settled.entry(region).or_default();
-            if *settled_version == version {
-                *settled_until = until.max(*settled_until);
+            let report = self.settled.entry(region).or_default();
+            if report.version == version {
+                report.until = until.max(report.until);
             } else {
-                *settled_version = version;
-                *settled_until = until;
+                *report = SettledReport { version, until };
             }
         }
     }

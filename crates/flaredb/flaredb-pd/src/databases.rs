@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use flaredb_client::wire::own::databases_server::Databases;
 use flaredb_client::wire::own::operator::Act;
 use flaredb_client::wire::own::{
@@ -21,6 +22,7 @@ use flaredb_client::wire::own::{
 use flaredb_client::{Eraser, Pd, gateway};
 use flaredb_core::access::{Access, Grants};
 use flaredb_core::keys::{BUILT_IN, KeyspaceId, MAX_KEYSPACE_ID, Mode, bounds};
+use flaredb_core::region::Region;
 use hearth_service::clock::{next_tick, now_ms};
 use hearth_service::tls::{Identity, PeerIdentity};
 use hearth_types::{Name, ProjectId};
@@ -102,6 +104,11 @@ impl DatabaseService {
     }
 }
 
+/// The condition for a request that waits only for the rules to reach the stores.
+fn in_any_state(_: &Database) -> bool {
+    true
+}
+
 pub(crate) fn deleted_concurrently() -> Status {
     Status::aborted("the database was deleted meanwhile")
 }
@@ -138,7 +145,7 @@ impl Databases for DatabaseService {
             .shared
             .submit(|reply| Event::ChangeDatabase(request, reply))
             .await?;
-        let view = self.wait_for_stores(id, Instant::now(), |_| true).await?;
+        let view = self.wait_for_stores(id, Instant::now(), in_any_state).await?;
         view.map(Response::new).ok_or_else(deleted_concurrently)
     }
 
@@ -164,7 +171,7 @@ impl Databases for DatabaseService {
             .shared
             .submit(|reply| Event::DeleteDatabase(name, reply))
             .await?;
-        let view = self.wait_for_stores(id, Instant::now(), |_| true).await?;
+        let view = self.wait_for_stores(id, Instant::now(), in_any_state).await?;
         // The database has no view if it was erased during the wait.
         let placeholder = Database {
             keyspace: id.0,
@@ -273,6 +280,27 @@ impl Cluster {
             .collect();
         self.rules_revision += newly_ready.len() as u64;
         self.ready.extend(newly_ready);
+    }
+
+    /// Returns up to `limit` regions that `store` leads and that must be split, each with its split key.
+    fn splits_for_new_databases(&self, store: u64, limit: usize) -> Vec<(Region, Bytes)> {
+        let mut splits = Vec::new();
+        for (id, _) in self.enabled_databases() {
+            if self.ready.contains(id) {
+                continue;
+            }
+            for (region, split_key) in self.regions.missing_splits(*id) {
+                if let Some(entry) = self.regions.get(region).filter(|entry| entry.leader == store) {
+                    splits.push((entry.region.clone(), split_key));
+                }
+            }
+        }
+        // A split changes the region's epoch, which makes its other splits stale. They are sent with a later
+        // heartbeat.
+        splits.sort_by_key(|(region, _)| region.id);
+        splits.dedup_by_key(|(region, _)| region.id);
+        splits.truncate(limit);
+        splits
     }
 
     pub(crate) fn usage(&self, id: KeyspaceId) -> Usage {
@@ -571,23 +599,7 @@ impl StateOwner {
         let splits = {
             let mut cluster = self.term.cluster();
             cluster.update_ready_databases();
-            let mut splits = Vec::new();
-            for (id, record) in &cluster.databases {
-                if record.stage() != Stage::Enabled || cluster.ready.contains(id) {
-                    continue;
-                }
-                for (region, split_key) in cluster.regions.missing_splits(*id) {
-                    if let Some(entry) = cluster.regions.get(region).filter(|entry| entry.leader == store) {
-                        splits.push((entry.region.clone(), split_key));
-                    }
-                }
-            }
-            // A split changes the region's epoch, which makes its other splits stale. They are sent with a
-            // later heartbeat.
-            splits.sort_by_key(|(region, _)| region.id);
-            splits.dedup_by_key(|(region, _)| region.id);
-            splits.truncate(limit);
-            splits
+            cluster.splits_for_new_databases(store, limit)
         };
         let mut operators = Vec::new();
         for (region, split_key) in splits {
@@ -651,7 +663,10 @@ pub(crate) async fn erase_deleted_databases(shared: &Shared, own_address: &str, 
         }
         for id in deleting {
             match eraser.erase(id).await {
-                Ok(()) => drop(shared.submit(|reply| Event::Erased(id, reply)).await),
+                Ok(()) => {
+                    // If this fails, the database stays in `Deleting` and is erased again.
+                    let _ = shared.submit(|reply| Event::Erased(id, reply)).await;
+                }
                 Err(error) => tracing::info!(keyspace = id.0, %error, "a deleted database is not empty yet"),
             }
         }

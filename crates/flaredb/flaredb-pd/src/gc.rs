@@ -132,8 +132,7 @@ impl StateOwner {
         let ttl_ms = u64::try_from(service.ttl_s).unwrap_or(0).saturating_mul(1_000);
         if ttl_ms == 0 {
             if self.term.cluster().barriers.contains_key(&name) {
-                self.storage.save_barrier(&name, None).await?;
-                self.term.cluster().barriers.remove(&name);
+                self.delete_barrier(&name).await?;
             }
             return Ok(Ok(current_safe_point));
         }
@@ -168,9 +167,14 @@ impl StateOwner {
             expired.map(|(name, _)| name.clone()).collect()
         };
         for name in expired {
-            self.storage.save_barrier(&name, None).await?;
-            self.term.cluster().barriers.remove(&name);
+            self.delete_barrier(&name).await?;
         }
+        Ok(())
+    }
+
+    async fn delete_barrier(&self, name: &str) -> Result<(), TermError> {
+        self.storage.save_barrier(name, None).await?;
+        self.term.cluster().barriers.remove(name);
         Ok(())
     }
 

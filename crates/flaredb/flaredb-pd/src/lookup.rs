@@ -30,6 +30,22 @@ pub(crate) struct Lookup<'a> {
     pub(crate) codec: Codec,
 }
 
+/// The result of one read of the region map.
+struct MapRead<T> {
+    result: T,
+    /// False if the read met a gap in the map, which a later read may find filled.
+    is_complete: bool,
+}
+
+impl MapRead<Option<Entry>> {
+    fn complete_if_found(entry: Option<&Entry>) -> Self {
+        MapRead {
+            result: entry.cloned(),
+            is_complete: entry.is_some(),
+        }
+    }
+}
+
 /// Converts a request's `limit` to a number of regions. Zero or a negative value means the maximum.
 pub(crate) fn limit(requested: i32) -> usize {
     let limit = usize::try_from(requested).ok().filter(|limit| *limit > 0);
@@ -113,13 +129,13 @@ impl<'a> Lookup<'a> {
 
     /// Calls `read` until it reports its result as complete, or until the timeout. A newly split region
     /// appears in the map only once it has a leader, and clients treat a gap in the map as an error.
-    async fn read_when_complete<T>(&self, read: impl Fn(&RegionMap) -> (T, bool)) -> Result<T, Status> {
+    async fn read_when_complete<T>(&self, read: impl Fn(&RegionMap) -> MapRead<T>) -> Result<T, Status> {
         let deadline = Instant::now() + GAP_TIMEOUT;
         loop {
             let term = self.shared.term()?;
             {
                 let cluster = term.cluster();
-                let (result, is_complete) = read(&cluster.regions);
+                let MapRead { result, is_complete } = read(&cluster.regions);
                 if is_complete || !cluster.record.bootstrapped || Instant::now() >= deadline {
                     return Ok(result);
                 }
@@ -131,11 +147,7 @@ impl<'a> Lookup<'a> {
     /// Returns the region that contains `key`.
     pub(crate) async fn region(&self, key: &[u8]) -> Result<Option<Entry>, Status> {
         let key = self.key(key)?;
-        let read = |map: &RegionMap| {
-            let region_entry = map.find(&key).cloned();
-            let is_complete = region_entry.is_some();
-            (region_entry, is_complete)
-        };
+        let read = |map: &RegionMap| MapRead::complete_if_found(map.find(&key));
         self.check_access(self.read_when_complete(read).await?)
     }
 
@@ -149,12 +161,12 @@ impl<'a> Lookup<'a> {
         let read = |map: &RegionMap| {
             if map.find(&key).is_some_and(|entry| entry.region.start == first) {
                 // The caller's first region has no predecessor to wait for.
-                let is_complete = true;
-                return (None, is_complete);
+                return MapRead {
+                    result: None,
+                    is_complete: true,
+                };
             }
-            let region_entry = map.find_before(&key).cloned();
-            let is_complete = region_entry.is_some();
-            (region_entry, is_complete)
+            MapRead::complete_if_found(map.find_before(&key))
         };
         self.check_access(self.read_when_complete(read).await?)
     }
@@ -198,14 +210,20 @@ impl<'a> Lookup<'a> {
                     entries.push(entry.clone());
                 }
                 if entries.len() >= limit {
-                    return (entries, is_complete);
+                    return MapRead {
+                        result: entries,
+                        is_complete,
+                    };
                 }
             }
             let reaches_end = match covered_until {
                 Some(key) => !end.is_empty() && end <= *key,
                 None => true,
             };
-            (entries, is_complete && reaches_end)
+            MapRead {
+                result: entries,
+                is_complete: is_complete && reaches_end,
+            }
         };
         self.read_when_complete(read).await
     }

@@ -91,6 +91,15 @@ impl PdService {
         self.header().map(|header| pb::ResponseHeader { error, ..header })
     }
 
+    /// Fails unless the caller has a certificate or uses the plaintext listener. It needs no keyspace.
+    fn check_authenticated<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        access(&self.shared, &self.grants, request).map(drop)
+    }
+
+    fn check_is_leader(&self) -> Result<(), Status> {
+        self.shared.term().map(drop)
+    }
+
     fn check_full_access<T>(&self, request: &Request<T>) -> Result<(), Status> {
         match access(&self.shared, &self.grants, request)? {
             Access::All => Ok(()),
@@ -104,7 +113,7 @@ impl PdService {
     /// keyspace.
     pub(crate) fn access(&self, caller: &Extensions) -> Result<Access, Status> {
         // Only the leader knows the databases.
-        self.shared.term()?;
+        self.check_is_leader()?;
         let access = access_of(&self.shared, &self.grants, caller)?;
         if !matches!(self.api, Api::V1(_)) {
             return Ok(access);
@@ -195,7 +204,7 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::GetMembersRequest>,
     ) -> RpcResult<pb::GetMembersResponse> {
-        access(&self.shared, &self.grants, &request)?;
+        self.check_authenticated(&request)?;
         if self.shared.term().is_ok() {
             // Make a V1 client without a database fail when it connects, not after the retries of its first
             // request.
@@ -233,8 +242,8 @@ impl PdApi for PdService {
     }
 
     async fn tso(&self, request: Request<Streaming<pb::TsoRequest>>) -> RpcResult<Self::TsoStream> {
-        access(&self.shared, &self.grants, &request)?;
-        self.shared.term()?;
+        self.check_authenticated(&request)?;
+        self.check_is_leader()?;
         let service = self.clone();
         let responses = request.into_inner().then(move |tso_request| {
             let service = service.clone();
@@ -279,7 +288,7 @@ impl PdApi for PdService {
     }
 
     async fn get_store(&self, request: Request<pb::GetStoreRequest>) -> RpcResult<pb::GetStoreResponse> {
-        access(&self.shared, &self.grants, &request)?;
+        self.check_authenticated(&request)?;
         let id = request.into_inner().store_id;
         let store = self
             .shared
@@ -303,7 +312,7 @@ impl PdApi for PdService {
         &self,
         request: Request<pb::GetAllStoresRequest>,
     ) -> RpcResult<pb::GetAllStoresResponse> {
-        access(&self.shared, &self.grants, &request)?;
+        self.check_authenticated(&request)?;
         let stores = self
             .shared
             .term()?

@@ -104,8 +104,19 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
         .filter(|region| leaving.iter().any(|id| region.replica(*id).is_some()))
         .collect();
     let region_count = affected_regions.len() + cluster.unreported_regions();
+    let action = action_for_regions(term, &cluster, leaving, affected_regions)?;
+    Ok((action, region_count))
+}
+
+/// Chooses the next step, given the regions that have a replica on one of the `leaving` stores.
+fn action_for_regions(
+    term: &Term,
+    cluster: &Cluster,
+    leaving: &BTreeSet<u64>,
+    affected_regions: Vec<&Region>,
+) -> Result<Action, String> {
     if affected_regions.is_empty() {
-        return Ok((Action::Drain, region_count));
+        return Ok(Action::Drain);
     }
     let down_stores: Vec<&Store> = cluster
         .stores
@@ -114,7 +125,7 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
         .collect();
     // Early in a term, running stores may not have sent their first heartbeat yet.
     if !down_stores.is_empty() && term.started_at.elapsed() < HEARTBEAT_TIMEOUT {
-        return Ok((Action::Wait, region_count));
+        return Ok(Action::Wait);
     }
     // Wait before refusing or recovering: a silent store may only be restarting.
     let all_down_are_lost = down_stores
@@ -124,6 +135,7 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
     let down_names = Vec::from_iter(down_stores.iter().map(|store| store.record.name.as_str())).join(", ");
 
     // A region without a quorum cannot move its replicas, so it must be recovered from a complete copy.
+    // With two voters, each has every acknowledged write.
     let has_full_copy = |region: &&Region| {
         let voters = || region.replicas.iter().filter(|replica| !replica.learner);
         voters().count() == 2 && voters().any(|voter| !down_ids.contains(&voter.store))
@@ -135,7 +147,7 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
     let leaving_are_down = leaving.is_subset(&down_ids);
     if !without_quorum.is_empty() {
         if !all_down_are_lost {
-            return Ok((Action::Wait, region_count));
+            return Ok(Action::Wait);
         }
         let can_recover = leaving_are_down && without_quorum.iter().all(has_full_copy);
         if !can_recover {
@@ -145,7 +157,7 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
                 without_quorum.len()
             ));
         }
-        return Ok((Action::Recover, region_count));
+        return Ok(Action::Recover);
     }
 
     // Every region has a quorum. Drain if enough live stores remain for the replicas.
@@ -159,14 +171,14 @@ fn decide_action(term: &Term, leaving: &BTreeSet<u64>) -> Result<(Action, usize)
     let live_stores = remaining_stores().filter(|store| store.is_alive()).count();
     if live_stores < stores_needed {
         if !all_down_are_lost {
-            return Ok((Action::Wait, region_count));
+            return Ok(Action::Wait);
         }
         return Err(format!(
             "its regions need {stores_needed} other stores, but {live_stores} are available; start or undrain the others in \
              `hearth db status`, or drain those that are gone with `hearth db store drain`"
         ));
     }
-    Ok((Action::Drain, region_count))
+    Ok(Action::Drain)
 }
 
 impl StateOwner {

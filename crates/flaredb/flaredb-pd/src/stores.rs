@@ -68,14 +68,8 @@ impl StateOwner {
             cluster: cluster.record.id,
             store: id,
             bootstrapped: cluster.record.bootstrapped,
-            // Only initial and rebuilt regions, which a store must create itself. It receives all other
-            // replicas as snapshots.
             regions: store_regions
-                .filter(|entry| {
-                    let epoch = entry.region.epoch;
-                    let is_initial = epoch.version == 1 && epoch.conf_ver == 1;
-                    is_initial || epoch.conf_ver == REBUILT_CONF_VER
-                })
+                .filter(|entry| is_created_by_store(&entry.region))
                 .map(|entry| Bytes::from(entry.region.encode_to_vec()))
                 .collect(),
             stores: addresses(&cluster),
@@ -115,6 +109,29 @@ impl StateOwner {
         Ok(())
     }
 
+    /// Updates the region map. A changed region is persisted before lookups can see it.
+    async fn apply_region_report(&self, entry: Entry) -> Result<(), TermError> {
+        let outcome = self.term.cluster().regions.classify_report(&entry);
+        if let ReportOutcome::Changed { replaced: gone } = &outcome {
+            if !gone.is_empty() {
+                tracing::info!(
+                    region = entry.region.id,
+                    ?gone,
+                    "a region absorbed the key ranges of others"
+                );
+            }
+            self.storage
+                .save_regions(std::slice::from_ref(&entry.region), gone)
+                .await?;
+        }
+        // After Chainfire was restored from a backup, a region's keyspace may have no database record.
+        if let Some((_, keyspace)) = entry.region.keyspace() {
+            self.record_if_orphan(keyspace).await?;
+        }
+        self.term.cluster().regions.apply_report(entry);
+        Ok(())
+    }
+
     pub(crate) async fn heartbeat(
         &mut self,
         request: HeartbeatRequest,
@@ -137,28 +154,11 @@ impl StateOwner {
             store.region_max_keys = request.region_max_keys;
         }
 
-        // Update the region map. A changed region is persisted before lookups can see it.
         for report in request.regions {
             let Some(entry) = entry_from_report(request.store, report, self.term.now_ms()) else {
                 return Ok(Err(Status::invalid_argument("cannot decode a region report")));
             };
-            let outcome = self.term.cluster().regions.classify_report(&entry);
-            if let ReportOutcome::Changed { replaced: gone } = &outcome {
-                if !gone.is_empty() {
-                    tracing::info!(
-                        region = entry.region.id,
-                        ?gone,
-                        "a region absorbed the key ranges of others"
-                    );
-                }
-                self.storage
-                    .save_regions(std::slice::from_ref(&entry.region), gone)
-                    .await?;
-            }
-            if let Some((_, keyspace)) = entry.region.keyspace() {
-                self.record_if_orphan(keyspace).await?;
-            }
-            self.term.cluster().regions.apply_report(entry);
+            self.apply_region_report(entry).await?;
         }
 
         // Tell the store what to do next.
@@ -175,6 +175,13 @@ impl StateOwner {
             rules: rules_are_stale.then(|| cluster.rules()),
         }))
     }
+}
+
+/// A store creates its own replicas of the initial regions, and of those rebuilt after a loss of quorum. Its
+/// other replicas come from splits and snapshots.
+fn is_created_by_store(region: &Region) -> bool {
+    let is_initial = region.epoch.version == 1 && region.epoch.conf_ver == 1;
+    is_initial || region.epoch.conf_ver == REBUILT_CONF_VER
 }
 
 fn entry_from_report(store: u64, report: RegionReport, now_ms: u64) -> Option<Entry> {

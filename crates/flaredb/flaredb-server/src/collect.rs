@@ -43,6 +43,11 @@ const MAX_LOCK_SCANS: usize = 64;
 /// for client requests.
 const SLEEP_FACTOR: u32 = 2;
 
+/// The settled timestamp of a region whose locks could not be checked.
+const NOT_SETTLED: u64 = 0;
+/// The commit timestamp that means a rollback in kvproto.
+const ROLLBACK_TS: u64 = 0;
+
 /// The garbage collection state of one region.
 #[derive(Debug, Default)]
 struct RegionProgress {
@@ -99,12 +104,18 @@ struct ScannedChunk {
     next_garbage_ts: u64,
 }
 
+#[derive(Debug, PartialEq, Eq)]
+struct OldLock {
+    key: Bytes,
+    primary: Bytes,
+    start_ts: u64,
+}
+
 /// The locks of transactions that started at or before the safe point.
 #[derive(Default)]
 struct OldLocks {
-    /// Up to [`MAX_LOCKS_PER_COMMAND`] locks of transactions that are not known to be running, as key, primary key and
-    /// start timestamp.
-    locks: Vec<(Bytes, Bytes, u64)>,
+    /// Up to [`MAX_LOCKS_PER_COMMAND`] locks of transactions that are not known to be running.
+    locks: Vec<OldLock>,
     /// The lowest start timestamp of all old locks, including those of running transactions.
     oldest: Option<u64>,
 }
@@ -144,23 +155,8 @@ impl Collector {
         // Settle each region up to its keyspace's safe point.
         let mut has_advanced = false;
         for (region, keyspace) in &led_regions {
-            // A new version can mean other keys, so the progress is no longer valid.
-            let progress = self.regions.entry(region.id).or_default();
-            if progress.version != region.epoch.version {
-                *progress = RegionProgress {
-                    version: region.epoch.version,
-                    ..RegionProgress::default()
-                };
-            }
             let safe_point = points.get(keyspace).map_or(0, |point| point.safe_point);
-            let previous_ts = progress.settled_ts;
-            if previous_ts < safe_point {
-                let settled = self.settle(region, safe_point).await?;
-                if settled > previous_ts {
-                    self.regions.entry(region.id).or_default().settled_ts = settled;
-                    has_advanced = true;
-                }
-            }
+            has_advanced |= self.advance_settled_ts(region, safe_point).await?;
         }
         // Report the progress at once, so that this round can already collect further.
         if has_advanced && let Some(newer) = self.exchange_safe_points().await {
@@ -175,6 +171,28 @@ impl Collector {
             self.collect(region, settled, &mut command_budget).await?;
         }
         Ok(())
+    }
+
+    /// Settles the region up to `safe_point` as far as possible. Returns whether it got further than before.
+    async fn advance_settled_ts(&mut self, region: &Region, safe_point: u64) -> Result<bool, StorageError> {
+        // A new version can mean other keys, so the progress is no longer valid.
+        let progress = self.regions.entry(region.id).or_default();
+        if progress.version != region.epoch.version {
+            *progress = RegionProgress {
+                version: region.epoch.version,
+                ..RegionProgress::default()
+            };
+        }
+        let previous_ts = progress.settled_ts;
+        if previous_ts >= safe_point {
+            return Ok(false);
+        }
+        let settled_ts = self.settle(region, safe_point).await?;
+        if settled_ts <= previous_ts {
+            return Ok(false);
+        }
+        self.regions.entry(region.id).or_default().settled_ts = settled_ts;
+        Ok(true)
     }
 
     /// Reports each region's settled timestamp to the placement driver and returns the keyspaces' safe
@@ -217,18 +235,17 @@ impl Collector {
     }
 
     /// Resolves the locks of finished transactions that started at or before `safe_point`. Returns a
-    /// timestamp up to which no transaction holds a lock in the region, or 0 if that cannot be established
-    /// now.
+    /// timestamp up to which no transaction holds a lock in the region, or [`NOT_SETTLED`].
     async fn settle(&self, region: &Region, safe_point: u64) -> Result<u64, StorageError> {
         let mut running = BTreeSet::new();
         for _ in 0..MAX_LOCK_SCANS {
             // The read index guarantees that the scan sees every lock that was written before the safe point
             // was set, even if this store has lost the leadership.
             if self.store.raft.read_index(region.id).await.is_err() {
-                return Ok(0);
+                return Ok(NOT_SETTLED);
             }
             let Some(scan) = self.find_old_locks(region, safe_point, &running).await? else {
-                return Ok(0);
+                return Ok(NOT_SETTLED);
             };
             if scan.locks.is_empty() {
                 // Any remaining lock belongs to a running transaction. Stop just before the oldest.
@@ -236,10 +253,10 @@ impl Collector {
             }
             let is_resolved = self.resolve_locks(region, scan.locks, &mut running).await;
             if !is_resolved {
-                return Ok(0);
+                return Ok(NOT_SETTLED);
             }
         }
-        Ok(0)
+        Ok(NOT_SETTLED)
     }
 
     async fn find_old_locks(
@@ -258,20 +275,20 @@ impl Collector {
 
     /// Looks up the status of the locks' transactions and resolves the locks of those that have ended.
     /// Running transactions are added to `running`. Returns false if the work must be retried later.
-    async fn resolve_locks(
-        &self,
-        region: &Region,
-        locks: Vec<(Bytes, Bytes, u64)>,
-        running: &mut BTreeSet<u64>,
-    ) -> bool {
+    async fn resolve_locks(&self, region: &Region, locks: Vec<OldLock>, running: &mut BTreeSet<u64>) -> bool {
         let Ok(now) = self.store.pd.timestamp().await else {
             return false;
         };
 
-        // Commit timestamps by start timestamp. As in kvproto, 0 stands for a rollback.
+        // Commit timestamps by start timestamp.
         let mut outcomes: BTreeMap<u64, u64> = BTreeMap::new();
         let mut resolved_keys = Vec::new();
-        for (key, primary, start_ts) in locks {
+        for OldLock {
+            key,
+            primary,
+            start_ts,
+        } in locks
+        {
             if !outcomes.contains_key(&start_ts) && !running.contains(&start_ts) {
                 match self.txn_status(region, &primary, start_ts, now).await {
                     TxnStatus::Running => {
@@ -281,7 +298,7 @@ impl Collector {
                         outcomes.insert(start_ts, committed_ts);
                     }
                     TxnStatus::RolledBack => {
-                        outcomes.insert(start_ts, 0);
+                        outcomes.insert(start_ts, ROLLBACK_TS);
                     }
                 }
             }
@@ -417,7 +434,11 @@ fn scan_old_locks(
         if lock.start_ts <= safe_point {
             result.oldest = Some(result.oldest.unwrap_or(u64::MAX).min(lock.start_ts));
             if result.locks.len() < MAX_LOCKS_PER_COMMAND && !running.contains(&lock.start_ts) {
-                result.locks.push((key, lock.primary, lock.start_ts));
+                result.locks.push(OldLock {
+                    key,
+                    primary: lock.primary,
+                    start_ts: lock.start_ts,
+                });
             }
         }
         true
@@ -644,7 +665,14 @@ mod tests {
         let running = BTreeSet::from([5]);
         let result = scan_old_locks(&tables, &region, 10, &running).unwrap().unwrap();
         assert_eq!(result.oldest, Some(5), "a running transaction counts");
-        assert_eq!(result.locks, [(Bytes::from("b"), Bytes::new(), 10)]);
+        assert_eq!(
+            result.locks,
+            [OldLock {
+                key: Bytes::from("b"),
+                primary: Bytes::new(),
+                start_ts: 10
+            }]
+        );
 
         let mut other_version = region.clone();
         other_version.epoch.version += 1;

@@ -68,11 +68,21 @@ struct SentReports {
     last_repeated: u64,
 }
 
+/// The state that one heartbeat leaves for the next.
+#[derive(Default)]
+struct HeartbeatState {
+    is_registered: bool,
+    sent: SentReports,
+    /// The last heartbeat's error, so that a repeated one is logged once. Empty after a success.
+    last_error: String,
+}
+
 pub(crate) struct HeartbeatTask {
     pub(crate) store: Store,
     pub(crate) pd: Pd,
     pub(crate) addresses: Addresses,
     pub(crate) identity: Identity,
+    /// The request with which this store registers at the placement driver.
     pub(crate) join: JoinRequest,
     /// The cluster that this store belongs to.
     pub(crate) cluster: u64,
@@ -98,10 +108,8 @@ impl HeartbeatTask {
     }
 
     async fn heartbeat_loop(&self) -> Result<(), StorageError> {
-        let mut last_error = String::new();
+        let mut state = HeartbeatState::default();
         let mut fast_heartbeats_left = 0;
-        let mut is_registered = false;
-        let mut sent = SentReports::default();
         loop {
             let sleeping = i64::try_from(self.store.raft.sleeping_groups());
             self.store
@@ -109,19 +117,7 @@ impl HeartbeatTask {
                 .sleeping_regions
                 .set(sleeping.unwrap_or(i64::MAX));
             let interval = if self.store.tables.is_bootstrapped()? {
-                if let Err(error) = self.send_heartbeat(&mut is_registered, &mut sent).await {
-                    sent.regions.clear();
-                    // Register again, because the placement driver may be restored from a backup that does
-                    // not know this store.
-                    is_registered = false;
-                    let error = error.to_string();
-                    if last_error != error {
-                        tracing::warn!(%error, "cannot send a heartbeat to the placement driver");
-                    }
-                    last_error = error;
-                } else {
-                    last_error.clear();
-                }
+                self.send_heartbeat_or_reset(&mut state).await;
                 if fast_heartbeats_left > 0 {
                     FAST_HEARTBEAT_INTERVAL
                 } else {
@@ -173,6 +169,25 @@ impl HeartbeatTask {
         Ok(())
     }
 
+    /// Sends a heartbeat. After a failure, the next one registers the store and reports its regions again,
+    /// because the placement driver may be restored from a backup that does not know this store.
+    async fn send_heartbeat_or_reset(&self, state: &mut HeartbeatState) {
+        let result = self
+            .send_heartbeat(&mut state.is_registered, &mut state.sent)
+            .await;
+        let Err(error) = result else {
+            state.last_error.clear();
+            return;
+        };
+        state.sent.regions.clear();
+        state.is_registered = false;
+        let error = error.to_string();
+        if state.last_error != error {
+            tracing::warn!(%error, "cannot send a heartbeat to the placement driver");
+        }
+        state.last_error = error;
+    }
+
     async fn send_heartbeat(
         &self,
         is_registered: &mut bool,
@@ -184,7 +199,7 @@ impl HeartbeatTask {
             self.pd.join(&self.join).await?;
             *is_registered = true;
         }
-        let request = self.request(self.reports(sent));
+        let request = self.request(self.build_reports_and_share_rates(sent));
         let reply = self.pd.heartbeat(&request).await?;
         if reply.rules.is_some() {
             // A newly elected placement driver always sends new rules. It does not know the regions' leaders
@@ -224,7 +239,7 @@ impl HeartbeatTask {
 
     /// Builds reports for the regions that this store leads: those that have changed, plus the next
     /// `REPEATED_REPORTS` in rotation. Also updates this store's share of each keyspace's rate limits.
-    fn reports(&self, sent: &mut SentReports) -> Vec<RegionReport> {
+    fn build_reports_and_share_rates(&self, sent: &mut SentReports) -> Vec<RegionReport> {
         let now = Instant::now();
         let led = self.store.raft.led_groups();
         // `led` is sorted by region ID. Start after the last repeated region and wrap around.

@@ -212,9 +212,10 @@ pub(crate) struct RegionMachine {
 #[derive(Default)]
 struct PendingChanges {
     batch: Batch,
-    bytes: u64,
-    keys: u64,
-    deleted: u64,
+    // What the batch adds to the counters of the same names in `RegionEntry`.
+    written_bytes: u64,
+    written_keys: u64,
+    deleted_keys: u64,
     region_event: Option<RegionEvent>,
 }
 
@@ -310,9 +311,13 @@ impl RegionMachine {
         self.tables.put_applied(&mut changes.batch, self.id, index);
         self.tables.engine.write(changes.batch)?;
         self.applied = index;
-        if changes.keys > 0 || changes.deleted > 0 {
-            self.registry
-                .record_writes(self.id, changes.bytes, changes.keys, changes.deleted);
+        if changes.written_keys > 0 || changes.deleted_keys > 0 {
+            self.registry.record_writes(
+                self.id,
+                changes.written_bytes,
+                changes.written_keys,
+                changes.deleted_keys,
+            );
         }
         Ok(())
     }
@@ -392,18 +397,18 @@ impl RegionMachine {
             let encoded = false;
             let range = Tables::table_bounds(&range.start, &range.end, encoded);
             pending.batch.delete_range(&self.tables.raw, as_slices(&range));
-            pending.keys += 1;
+            pending.written_keys += 1;
             // The number of deleted keys is unknown.
-            pending.deleted = UNMEASURED;
+            pending.deleted_keys = UNMEASURED;
         }
         for key in write.deletes {
             pending.batch.delete(&self.tables.raw, key);
-            pending.keys += 1;
-            pending.deleted = pending.deleted.saturating_add(1);
+            pending.written_keys += 1;
+            pending.deleted_keys = pending.deleted_keys.saturating_add(1);
         }
         for put in write.puts {
-            pending.bytes += (put.key.len() + put.value.len()) as u64;
-            pending.keys += 1;
+            pending.written_bytes += (put.key.len() + put.value.len()) as u64;
+            pending.written_keys += 1;
             // Copy key and value: the engine may retain them, and they are slices of the whole request.
             pending
                 .batch
@@ -431,10 +436,10 @@ impl RegionMachine {
         };
         let swapped = cas_succeeds(current.as_ref(), cas.expected.as_ref());
         if swapped {
-            pending.keys += 1;
+            pending.written_keys += 1;
             match cas.value {
                 Some(value) => {
-                    pending.bytes += (cas.key.len() + value.len()) as u64;
+                    pending.written_bytes += (cas.key.len() + value.len()) as u64;
                     pending
                         .batch
                         .put(&self.tables.raw, cas.key.to_vec(), value.to_vec());
@@ -463,8 +468,8 @@ impl RegionMachine {
             if let Some(stored) = self.tables.engine.get(&self.tables.raw, &key)? {
                 let value = RawValue::decode(stored).ok_or(StorageError::Corrupt("raw value"))?;
                 if !value.is_alive(now_s) {
-                    pending.keys += 1;
-                    pending.deleted += 1;
+                    pending.written_keys += 1;
+                    pending.deleted_keys += 1;
                     pending.batch.delete(&self.tables.raw, key.to_vec());
                 }
             }
@@ -491,9 +496,9 @@ impl RegionMachine {
                 return Ok(Outcome::stale());
             }
             mvcc::destroy(&self.tables, &mut pending.batch, &range.start, &range.end);
-            pending.keys += 1;
+            pending.written_keys += 1;
             // The number of deleted keys is unknown.
-            pending.deleted = UNMEASURED;
+            pending.deleted_keys = UNMEASURED;
             return Ok(Outcome {
                 txn: Some(TxnOutcome::default()),
                 ..Outcome::default()
@@ -505,8 +510,8 @@ impl RegionMachine {
             return Ok(Outcome::stale());
         };
         let (bytes, keys) = mvcc::stage(&self.tables, &mut pending.batch, changes);
-        pending.bytes += bytes;
-        pending.keys += keys;
+        pending.written_bytes += bytes;
+        pending.written_keys += keys;
         Ok(Outcome {
             txn: Some(outcome),
             ..Outcome::default()
@@ -535,7 +540,7 @@ impl RegionMachine {
             self.registry.set(region);
         }
         let removed = request.limit as usize - remaining;
-        pending.deleted = pending.deleted.saturating_add(removed as u64);
+        pending.deleted_keys = pending.deleted_keys.saturating_add(removed as u64);
         Ok(Outcome {
             txn: Some(TxnOutcome {
                 number: removed as u64,

@@ -127,7 +127,7 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
                 () = stop.stopping() => break,
             };
             if let Ok(reply) = reply {
-                begin(&store, &reply, &directory)?;
+                create_or_restart(&store, &reply, &directory)?;
                 handled_revision = revision;
             }
         }
@@ -137,7 +137,7 @@ pub(crate) fn spawn(tasks: &Tasks, store: Store, join: JoinRequest, directory: P
 
 /// Creates the replacement regions. If they overlap old replicas, saves the reply instead and requests a
 /// restart, after which [`finish`] creates them.
-fn begin(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), RebuildError> {
+fn create_or_restart(store: &Store, reply: &JoinReply, directory: &Path) -> Result<(), RebuildError> {
     if reply.regions.is_empty() {
         return Ok(());
     }

@@ -45,6 +45,7 @@ pub(crate) struct RegionSnapshotSource {
     finished: bool,
     /// For a planted bug: omits every n-th pair.
     skip_every: Option<u64>,
+    /// Number of pairs read so far, for `skip_every`.
     pairs: u64,
 }
 
@@ -74,34 +75,37 @@ impl RegionSnapshotSource {
             self.next_table = Some(0);
         }
         while out.len() < max && !self.finished {
-            if let Some((kind, range)) = &mut self.current_table {
-                match range.next() {
-                    Some(pair) => {
-                        let (key, value) = pair?;
-                        self.pairs += 1;
-                        if self.skip_every.is_some_and(|n| self.pairs.is_multiple_of(n)) {
-                            continue;
-                        }
-                        write_frame(out, *kind, &key, &value);
-                        continue;
-                    }
-                    None => self.current_table = None,
-                }
+            let Some((kind, range)) = &mut self.current_table else {
+                self.open_next_table_or_finish(out)?;
+                continue;
+            };
+            let Some(pair) = range.next() else {
+                self.current_table = None;
+                continue;
+            };
+            let (key, value) = pair?;
+            self.pairs += 1;
+            let is_skipped = self.skip_every.is_some_and(|n| self.pairs.is_multiple_of(n));
+            if !is_skipped {
+                write_frame(out, *kind, &key, &value);
             }
-            // No table is being read. Open the next one, or end the snapshot.
-            let table_index = self.next_table.unwrap_or(0);
-            match self.tables.data_tables().get(table_index) {
-                None => {
-                    write_frame(out, KIND_END, &[], &[]);
-                    self.finished = true;
-                }
-                Some((keyspace, encoded)) => {
-                    let range = Tables::table_bounds(&self.region.start, &self.region.end, *encoded);
-                    let range = self.snapshot.range(keyspace, as_slices(&range))?;
-                    let frame_kind = u8::try_from(table_index + 1).unwrap_or(KIND_END);
-                    self.current_table = Some((frame_kind, range));
-                    self.next_table = Some(table_index + 1);
-                }
+        }
+        Ok(())
+    }
+
+    fn open_next_table_or_finish(&mut self, out: &mut BytesMut) -> Result<(), StorageError> {
+        let table_index = self.next_table.unwrap_or(0);
+        match self.tables.data_tables().get(table_index) {
+            None => {
+                write_frame(out, KIND_END, &[], &[]);
+                self.finished = true;
+            }
+            Some((keyspace, encoded)) => {
+                let range = Tables::table_bounds(&self.region.start, &self.region.end, *encoded);
+                let range = self.snapshot.range(keyspace, as_slices(&range))?;
+                let frame_kind = u8::try_from(table_index + 1).unwrap_or(KIND_END);
+                self.current_table = Some((frame_kind, range));
+                self.next_table = Some(table_index + 1);
             }
         }
         Ok(())
@@ -140,13 +144,13 @@ impl RegionSnapshotSink {
             chunk_count: 0,
         };
         let mut batch = Batch::new();
-        sink.clear(&mut batch);
+        sink.delete_staged_chunks(&mut batch);
         sink.tables.engine.write(batch)?;
         Ok(sink)
     }
 
     /// Adds the deletion of this region's staged chunks to `batch`.
-    fn clear(&self, batch: &mut Batch) {
+    fn delete_staged_chunks(&self, batch: &mut Batch) {
         let from = chunk_key(self.region, 0);
         let to = chunk_key(self.region, u64::MAX);
         batch.delete_range(
@@ -176,7 +180,7 @@ impl RegionSnapshotSink {
     /// it; that region must be updated or removed before the snapshot can be installed.
     fn absorbed_regions(&self, description: &Region) -> Result<Option<Vec<Region>>, StorageError> {
         let others = self.tables.regions()?.into_iter();
-        let (merged, others): (Vec<Region>, Vec<Region>) = others
+        let (absorbed, others): (Vec<Region>, Vec<Region>) = others
             .filter(|other| other.id != description.id)
             .partition(|other| {
                 let is_frozen_for_target = other
@@ -190,7 +194,7 @@ impl RegionSnapshotSink {
         if blocked {
             return Ok(None);
         }
-        Ok(Some(merged))
+        Ok(Some(absorbed))
     }
 
     /// Stages the deletion of everything that the snapshot of `description` replaces: the data in the region's
@@ -230,7 +234,7 @@ impl RegionSnapshotSink {
         let prefix = self.region.to_be_bytes();
         let mut batch = Batch::new();
         let mut region: Option<Region> = None;
-        let mut merged = Vec::new();
+        let mut absorbed = Vec::new();
         let mut saw_end = false;
         let mut buffer = BytesMut::new();
         for chunk in snapshot.prefix(&self.tables.incoming, &prefix)? {
@@ -244,7 +248,7 @@ impl RegionSnapshotSink {
                         if description.id != self.region {
                             return Err(damaged());
                         }
-                        merged = self.delete_replaced(&mut batch, previous, &description)?;
+                        absorbed = self.delete_replaced(&mut batch, previous, &description)?;
                         region = Some(description);
                     }
                     (KIND_END, Some(_)) => saw_end = true,
@@ -266,12 +270,12 @@ impl RegionSnapshotSink {
         self.tables.put_region(&mut batch, &region);
         self.tables.put_applied(&mut batch, region.id, index);
         self.tables.clear_tombstone(&mut batch, region.id);
-        self.clear(&mut batch);
+        self.delete_staged_chunks(&mut batch);
         self.tables.engine.write(batch)?;
         if sync {
             self.tables.engine.persist()?;
         }
-        Ok((region, merged))
+        Ok((region, absorbed))
     }
 }
 

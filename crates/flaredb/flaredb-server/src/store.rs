@@ -81,11 +81,14 @@ pub(crate) struct StoreInner {
     pub(crate) tables: Tables,
     pub(crate) registry: Arc<RegionRegistry>,
     pub(crate) raft: HostHandle,
+    /// Each database's access and quotas.
     pub(crate) rules: Rules,
     pub(crate) pd: Pd,
     pub(crate) txn_resolver: LockResolver,
     pub(crate) metrics: Metrics,
+    /// The requests that wait for another transaction's lock.
     pub(crate) waiters: Waiters,
+    /// Tracks the writes in flight, and refuses new ones at shutdown.
     pub(crate) writes: WriteGate,
     /// Number of keys seen in requests, which drives the sampling.
     pub(crate) checked_keys: AtomicU64,
@@ -194,7 +197,7 @@ impl Store {
         convert::epoch_not_match(&regions).into()
     }
 
-    /// Fails unless all keys are valid and within the region.
+    /// Fails unless all keys are valid and within the region. Also samples them for load-based splitting.
     pub(crate) fn check_keys<'a>(
         &self,
         region: &Region,
@@ -205,15 +208,19 @@ impl Store {
                 return Err(convert::key_not_in_region(key, region).into());
             }
             flaredb_core::keys::keyspace_of(key).map_err(|e| Status::invalid_argument(e.to_string()))?;
-            // Sample keys to find the median for load-based splitting.
-            let keys_seen = self.checked_keys.fetch_add(1, Ordering::Relaxed);
-            if keys_seen.is_multiple_of(SAMPLE_EVERY)
-                && let Some(entry) = self.registry.lock().get_mut(&region.id)
-            {
-                entry.load.sample(key);
-            }
+            self.sample_key(region, key);
         }
         Ok(())
+    }
+
+    /// Records one in [`SAMPLE_EVERY`] keys. A busy region is split at the median of its samples.
+    fn sample_key(&self, region: &Region, key: &Bytes) {
+        let keys_seen = self.checked_keys.fetch_add(1, Ordering::Relaxed);
+        if keys_seen.is_multiple_of(SAMPLE_EVERY)
+            && let Some(entry) = self.registry.lock().get_mut(&region.id)
+        {
+            entry.load.sample(key);
+        }
     }
 
     /// Returns a linearizable view of the region: it includes every write acknowledged before the call. Fails

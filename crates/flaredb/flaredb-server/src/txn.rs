@@ -206,6 +206,7 @@ pub(crate) async fn check_secondaries(
     request: kv::CheckSecondaryLocksRequest,
 ) -> Result<TxnOutcome, Refusal> {
     let region = admit_keys(store, access, request.context.as_ref(), &request.keys)?;
+    // The check shares the `Rollback` message. It rolls back only a key that is not validly locked or committed.
     let action = TxnAction::Secondaries(Rollback {
         keys: request.keys,
         start_ts: request.start_version,
@@ -284,12 +285,17 @@ pub(crate) async fn destroy_range(
         return Err(Status::invalid_argument("the range goes beyond the keyspace").into());
     }
 
+    destroy_in_local_regions(store, &request.start_key, &end).await
+}
+
+/// Empties `start..end` in passes over the local regions, which may split or merge meanwhile.
+async fn destroy_in_local_regions(store: &Store, start: &[u8], end: &[u8]) -> Result<(), Refusal> {
     // The ID and version of each emptied region. A new version can mean other keys, so it is emptied again.
     let mut completed = BTreeSet::new();
     for _ in 0..MAX_DESTROY_PASSES {
         let regions = store.registry.all().into_iter();
         let remaining: Vec<Region> = regions
-            .filter(|r| r.overlaps(&request.start_key, &end) && !completed.contains(&(r.id, r.epoch.version)))
+            .filter(|r| r.overlaps(start, end) && !completed.contains(&(r.id, r.epoch.version)))
             .collect();
         if remaining.is_empty() {
             return Ok(());
@@ -297,7 +303,7 @@ pub(crate) async fn destroy_range(
         // Concurrent proposals share log writes. That matters because clients wait only two seconds for the
         // whole request.
         let destroy = |region: Region| {
-            let (start, end) = region.clip(&request.start_key, &end);
+            let (start, end) = region.clip(start, end);
             async move {
                 let result = propose_txn(store, &region, TxnAction::Destroy(KeyRange { start, end })).await;
                 (region, result)

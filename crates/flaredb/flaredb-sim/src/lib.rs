@@ -136,19 +136,14 @@ fn encode_store_command(command: Command) -> Vec<u8> {
     }
 }
 
-impl StateMachine for JournaledMachine {
-    fn applied_index(&self) -> u64 {
-        self.inner.applied_index()
-    }
-
-    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
-        let mut commands = Vec::new();
-        for entry in entries {
-            commands.push(match entry.payload {
-                Payload::Command(bytes) => Some(Command::decode(bytes)?),
-                Payload::Noop | Payload::Membership(_) => None,
-            });
-        }
+impl JournaledMachine {
+    /// Applies `entries` in the store's own format. `commands` has each entry's decoded command, if it has one.
+    fn apply_translated(
+        &mut self,
+        entries: &[Committed<'_>],
+        commands: &[Option<Command>],
+    ) -> Result<Vec<Bytes>, MachineError> {
+        // An entry borrows its payload, so the encoded commands need a list of their own.
         let encoded_commands: Vec<Vec<u8>> = commands
             .iter()
             .map(|command| command.map(encode_store_command).unwrap_or_default())
@@ -164,7 +159,24 @@ impl StateMachine for JournaledMachine {
                 ..*entry
             })
             .collect();
-        let store_responses = self.inner.apply(&translated)?;
+        self.inner.apply(&translated)
+    }
+}
+
+impl StateMachine for JournaledMachine {
+    fn applied_index(&self) -> u64 {
+        self.inner.applied_index()
+    }
+
+    fn apply(&mut self, entries: &[Committed<'_>]) -> Result<Vec<Bytes>, MachineError> {
+        let mut commands = Vec::new();
+        for entry in entries {
+            commands.push(match entry.payload {
+                Payload::Command(bytes) => Some(Command::decode(bytes)?),
+                Payload::Noop | Payload::Membership(_) => None,
+            });
+        }
+        let store_responses = self.apply_translated(entries, &commands)?;
 
         // Record what this replica applied, so that the simulator can compare the replicas.
         let shared_journal = self.journal.clone();

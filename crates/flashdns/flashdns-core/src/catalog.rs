@@ -337,20 +337,25 @@ impl Catalog {
         let old_networks = sources.private_networks();
         change(&mut sources);
 
-        // A private network that the name has left gets an empty list, which removes its override.
         for network in &old_networks | &sources.private_networks() {
-            let generated = sources.generated_records(network, &sources.stored);
-            let sets = if generated.is_empty() {
-                generated
-            } else {
-                merge_records(generated, &sources.stored)
-            };
-            self.tree.put_private(network, name, &sets);
+            self.tree
+                .put_private(network, name, &sources.private_records(network));
         }
 
         let sets = sources.records();
 
-        // The serial in a stored SOA is an offset to the serial of the snapshot (see `add_zone`).
+        self.update_serial_offset(name, &sources);
+
+        // Keep the entry only if it cannot be rebuilt from the tree.
+        if !sources.has_only_stored() || sets != sources.stored {
+            self.sources.insert(name.clone(), sources);
+        }
+        self.put(name, &sets);
+    }
+
+    /// At the apex of a zone from [`Self::add_zone`], takes the serial of a stored SOA as the zone's offset to
+    /// the snapshot's serial.
+    fn update_serial_offset(&mut self, name: &DnsName, sources: &RecordSources) {
         if sources.defaults.iter().any(|set| set.rtype() == Rtype::SOA) {
             let offsets = Arc::make_mut(&mut self.tree.serial_offsets);
             match sources.stored.iter().find_map(serial::of_soa) {
@@ -358,12 +363,6 @@ impl Catalog {
                 Some(offset) => offsets.insert(name.wire().into(), offset),
             };
         }
-
-        // Keep the entry only if it cannot be rebuilt from the tree.
-        if !sources.has_only_stored() || sets != sources.stored {
-            self.sources.insert(name.clone(), sources);
-        }
-        self.put(name, &sets);
     }
 
     /// Returns the records that [`Catalog::set_records`] stored at a name.
@@ -459,6 +458,15 @@ impl RecordSources {
     /// Returns the records served outside private networks, by the precedence in the module documentation.
     fn records(&self) -> Vec<RrSet> {
         merge_records(self.generated_records(SHARED_NETWORK, &self.stored), &self.stored)
+    }
+
+    /// Returns the records that override [`Self::records`] in a private network. An empty list means no override.
+    fn private_records(&self, network: u16) -> Vec<RrSet> {
+        let generated = self.generated_records(network, &self.stored);
+        if generated.is_empty() {
+            return generated;
+        }
+        merge_records(generated, &self.stored)
     }
 
     /// Returns the private networks in which a host has this name, or the address that it is the reverse name

@@ -55,9 +55,11 @@ pub fn encode_query(zone: &DnsName, id: [u8; 2], kind: Query) -> Vec<u8> {
         message.extend(message::QUESTION_NAME_POINTER);
         message.extend(Rtype::SOA.0.to_be_bytes());
         message.extend(CLASS_IN.to_be_bytes());
-        message.extend([0, 0, 0, 0, 0, 22, 0, 0]);
+        message.extend(0_u32.to_be_bytes()); // TTL
+        message.extend(22_u16.to_be_bytes()); // RDLENGTH
+        message.extend([0, 0]); // MNAME and RNAME
         message.extend(serial.to_be_bytes());
-        message.extend([0; 16]);
+        message.extend([0; 16]); // REFRESH, RETRY, EXPIRE and MINIMUM
     }
     message
 }
@@ -425,8 +427,13 @@ impl InboundTransfer {
     }
 }
 
-/// The TTL and RDATA of each type. Records are keyed by their [`comparison_key`].
-type SetsByType = BTreeMap<Rtype, (u32, BTreeMap<Vec<u8>, Box<[u8]>>)>;
+/// A record set while edits are applied to it.
+#[derive(Default)]
+struct EditedSet {
+    ttl_s: u32,
+    /// Each record's RDATA, by its [`comparison_key`].
+    rdatas: BTreeMap<Vec<u8>, Box<[u8]>>,
+}
 
 /// Returns a name's current record sets without the SOA, sorted by type.
 fn current_sets(snapshot: &Snapshot, name: &DnsName) -> Vec<RrSet> {
@@ -446,22 +453,29 @@ fn apply_edits(
     let to_entry = |set: &RrSet| {
         let rdatas = set.rdatas().iter();
         let keyed = rdatas.map(|rdata| (comparison_key(set.rtype(), rdata), rdata.clone()));
-        (set.rtype(), (set.ttl_s(), keyed.collect()))
+        let edited = EditedSet {
+            ttl_s: set.ttl_s(),
+            rdatas: keyed.collect(),
+        };
+        (set.rtype(), edited)
     };
-    let mut sets: SetsByType = before.iter().map(to_entry).collect();
+    let mut sets: BTreeMap<Rtype, EditedSet> = before.iter().map(to_entry).collect();
     for edit in edits {
-        let (ttl_s, rdatas) = sets.entry(edit.rtype).or_default();
+        let EditedSet { ttl_s, rdatas } = sets.entry(edit.rtype).or_default();
         let key = comparison_key(edit.rtype, edit.rdata(bytes));
-        if edit.kind == EditKind::Add {
-            *ttl_s = edit.ttl_s;
-            rdatas.insert(key, edit.rdata(bytes).into());
-        } else if rdatas.remove(&key).is_none() {
-            return Err(IncomingError::Diverged);
+        match edit.kind {
+            EditKind::Add => {
+                *ttl_s = edit.ttl_s;
+                rdatas.insert(key, edit.rdata(bytes).into());
+            }
+            EditKind::Remove => {
+                rdatas.remove(&key).ok_or(IncomingError::Diverged)?;
+            }
         }
     }
 
     let mut after = Vec::new();
-    for (rtype, (ttl_s, rdatas)) in sets {
+    for (rtype, EditedSet { ttl_s, rdatas }) in sets {
         if rdatas.is_empty() {
             continue;
         }

@@ -25,6 +25,10 @@ const RECORD_COUNTS: std::ops::Range<usize> = 6..HEADER_LEN;
 const DNSSEC_OK: u8 = 0x80;
 const COMPACT_OK: u8 = 0x40;
 
+/// Only names that start before this offset become compression targets. A pointer has 14 bits, and must be
+/// able to reach every label of a 255-byte name.
+const COMPRESSION_OFFSET_LIMIT: u16 = 0x3f00;
+
 /// A compression pointer to the question's name, which follows the header.
 pub(crate) const QUESTION_NAME_POINTER: [u8; 2] = [0xc0, HEADER_LEN as u8];
 
@@ -488,10 +492,10 @@ impl<'o, 'a> Writer<'o, 'a> {
         if suffix.len() <= 1 {
             self.out.push(0);
         }
-        // A pointer has 14 bits, and must be able to reach every label of the name.
+        let has_written_labels = suffix.len() < name.len();
         if let Ok(start) = u16::try_from(start)
-            && start < 0x3f00
-            && suffix.len() < name.len()
+            && start < COMPRESSION_OFFSET_LIMIT
+            && has_written_labels
         {
             self.remember(start, name);
         }
@@ -536,28 +540,34 @@ impl<'o, 'a> Writer<'o, 'a> {
     pub(crate) fn finish(mut self, rcode: u16) {
         self.set_rcode(rcode);
         if let Some(edns) = self.edns {
-            let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
-            let extended = (rcode >> 4).to_be_bytes()[1];
-            let flags = if edns.dnssec_ok { DNSSEC_OK } else { 0 };
-            let cookie = self.cookie.zip(edns.cookie);
-            let [length, option_len] = match cookie {
-                // The RDATA length and the option length both fit into one byte.
-                Some(_) => [28, 24],
-                None => [0, 0],
-            };
-
-            // Root owner, type OPT, UDP payload size, extended response code, version 0, flags and RDATA
-            // length.
-            self.out
-                .extend([0, 0, 41, size_high, size_low, extended, 0, flags, 0, 0, length]);
-            if let Some((server, cookie_option)) = cookie {
-                // Option code 10 (COOKIE) and the length of the option.
-                self.out.extend([0, 10, 0, option_len]);
-                self.out.extend_from_slice(cookie_option.client);
-                self.out.extend_from_slice(&server);
-            }
-            self.add_to_count(Section::Additional as usize, 1);
+            self.put_opt(edns, rcode);
         }
+    }
+
+    /// Appends the OPT record, for which `new` and `with_cookie` have reserved space.
+    fn put_opt(&mut self, edns: Edns<'_>, rcode: u16) {
+        let [.., size_high, size_low] = MAX_UDP_REPLY.to_be_bytes();
+        let extended = (rcode >> 4).to_be_bytes()[1];
+        let flags = if edns.dnssec_ok { DNSSEC_OK } else { 0 };
+        let cookie = self.cookie.zip(edns.cookie);
+        let length = if cookie.is_some() {
+            COOKIE_OPTION_LEN as u8
+        } else {
+            0
+        };
+
+        // Root owner, type OPT, UDP payload size, extended response code, version 0, flags and RDATA
+        // length.
+        self.out
+            .extend([0, 0, 41, size_high, size_low, extended, 0, flags, 0, 0, length]);
+        if let Some((server, cookie_option)) = cookie {
+            // Option code 10 (COOKIE) and the length of the option.
+            let option_len = (CLIENT_COOKIE_LEN + SERVER_COOKIE_LEN) as u8;
+            self.out.extend([0, 10, 0, option_len]);
+            self.out.extend_from_slice(cookie_option.client);
+            self.out.extend_from_slice(&server);
+        }
+        self.add_to_count(Section::Additional as usize, 1);
     }
 }
 

@@ -94,19 +94,11 @@ impl SecondaryTree {
         }
         tree.put(apex, &merge_records(vec![transfer.soa.clone()], &tree.sets(apex)));
 
-        // Retain the newest deltas that fit. If this transfer has no delta, the older ones no longer lead to
-        // the current serial, and all are dropped.
-        let mut deltas = VecDeque::new();
-        if let Some(newest) = self.delta(transfer, &tree) {
-            let mut budget_bytes = tree.bytes() + DELTA_SLACK_BYTES;
-            for delta in self.deltas.iter().chain([&newest]).rev().take(MAX_DELTAS) {
-                let Some(remaining) = budget_bytes.checked_sub(delta.bytes) else {
-                    break;
-                };
-                budget_bytes = remaining;
-                deltas.push_front(delta.clone());
-            }
-        }
+        let deltas = match self.delta(transfer, &tree) {
+            Some(newest) => self.retained_deltas(&newest, tree.bytes() + DELTA_SLACK_BYTES),
+            // Without this transfer's delta, the older ones no longer lead to the current serial.
+            None => VecDeque::new(),
+        };
 
         // If the primary signs the zone, keep the index of its NSEC or NSEC3 records up to date.
         let chain = match tree.presigned.get(apex.wire()) {
@@ -118,6 +110,19 @@ impl SecondaryTree {
             None => Chain::from_tree(&tree, apex.wire()),
         };
         Self::new(apex, tree, chain, Some(transfer.soa.clone()), deltas)
+    }
+
+    /// Returns the most recent deltas, ending with `newest`, that fit into `budget_bytes`.
+    fn retained_deltas(&self, newest: &Delta, mut budget_bytes: usize) -> VecDeque<Delta> {
+        let mut deltas = VecDeque::new();
+        for delta in self.deltas.iter().chain([newest]).rev().take(MAX_DELTAS) {
+            let Some(remaining) = budget_bytes.checked_sub(delta.bytes) else {
+                break;
+            };
+            budget_bytes = remaining;
+            deltas.push_front(delta.clone());
+        }
+        deltas
     }
 
     /// Returns the changes of a transfer. Returns `None` if there are too many, if the serial has not

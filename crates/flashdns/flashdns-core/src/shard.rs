@@ -25,6 +25,17 @@ struct Slot {
     row_ref: u32,
 }
 
+impl Slot {
+    fn is_occupied(self) -> bool {
+        self.row_ref != 0
+    }
+
+    /// Returns the row's offset in the arena, or `None` if the slot is empty.
+    fn row_offset(self) -> Option<usize> {
+        self.row_ref.checked_sub(1).map(to_usize)
+    }
+}
+
 #[derive(Default)]
 pub(crate) struct Shard {
     arena: Vec<u8>,
@@ -70,7 +81,7 @@ impl Shard {
     /// Prefetches the first two cache lines of a tag's row. The result means nothing; the caller uses it only so
     /// that the compiler keeps the loads.
     pub(crate) fn touch_row(&self, tag: u32) -> u8 {
-        let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.row_ref != 0);
+        let mut occupied = self.slots_from(tag).iter().take_while(|slot| slot.is_occupied());
         occupied.find(|slot| slot.tag == tag).map_or(0, |slot| {
             let byte = |offset| {
                 self.arena
@@ -83,7 +94,7 @@ impl Shard {
     }
 
     fn node(&self, slot: Slot) -> Option<Node<'_>> {
-        let offset = to_usize(slot.row_ref.checked_sub(1)?);
+        let offset = slot.row_offset()?;
         self.arena.get(offset..).map(Node::from_row)
     }
 
@@ -162,8 +173,8 @@ impl Shard {
         let slot = self
             .position(tag, name)
             .and_then(|slot_index| self.slots.get(slot_index));
-        if let Some(offset) = slot.and_then(|slot| slot.row_ref.checked_sub(1))
-            && let Some(row) = self.arena.get_mut(to_usize(offset)..)
+        if let Some(offset) = slot.and_then(|slot| slot.row_offset())
+            && let Some(row) = self.arena.get_mut(offset..)
         {
             node::set_children(row, children);
         }
@@ -195,7 +206,7 @@ impl Shard {
         loop {
             slot_index = (slot_index + 1) & mask;
             let slot = self.slots.get(slot_index).copied().unwrap_or_default();
-            if slot.row_ref == 0 {
+            if !slot.is_occupied() {
                 break;
             }
             let home = to_usize(slot.tag) & mask;
@@ -220,7 +231,11 @@ impl Shard {
     fn insert_slot(&mut self, slot: Slot) {
         let mask = self.slots.len() - 1;
         let mut slot_index = to_usize(slot.tag) & mask;
-        while self.slots.get(slot_index).is_some_and(|entry| entry.row_ref != 0) {
+        while self
+            .slots
+            .get(slot_index)
+            .is_some_and(|entry| entry.is_occupied())
+        {
             slot_index = (slot_index + 1) & mask;
         }
         self.set_slot(slot_index, slot);
@@ -229,7 +244,7 @@ impl Shard {
     fn grow(&mut self) {
         let size = (self.slots.len() * 2).max(MIN_SLOTS);
         let old = std::mem::replace(&mut self.slots, vec![Slot::default(); size]);
-        for slot in old.into_iter().filter(|slot| slot.row_ref != 0) {
+        for slot in old.into_iter().filter(|slot| slot.is_occupied()) {
             self.insert_slot(slot);
         }
     }
@@ -240,7 +255,7 @@ impl Shard {
             return;
         }
         let mut arena = Vec::with_capacity(self.arena.len() - self.dead_bytes + MIN_COMPACTION_BYTES);
-        for slot in self.slots.iter_mut().filter(|slot| slot.row_ref != 0) {
+        for slot in self.slots.iter_mut().filter(|slot| slot.is_occupied()) {
             let row = self.arena.get(to_usize(slot.row_ref - 1)..).unwrap_or(&[]);
             let row = row.get(..Node::from_row(row).len()).unwrap_or(&[]);
             // Cannot overflow: the new arena is smaller than the old one, whose offsets fit.

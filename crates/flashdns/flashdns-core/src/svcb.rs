@@ -265,30 +265,7 @@ fn format_param(key: u16, value: &[u8]) -> Option<String> {
             }
             keys.into_iter().map(format_key).collect::<Vec<_>>().join(",")
         }
-        ALPN => {
-            let mut joined = Vec::new();
-            let mut rest = value;
-            while let Some((&length, tail)) = rest.split_first() {
-                let (item, tail) = tail.split_at_checked(length.into())?;
-                if item.is_empty() {
-                    return None;
-                }
-                if !joined.is_empty() {
-                    joined.push(b',');
-                }
-                for &byte in item {
-                    if matches!(byte, b',' | b'\\') {
-                        joined.push(b'\\');
-                    }
-                    joined.push(byte);
-                }
-                rest = tail;
-            }
-            if joined.is_empty() {
-                return None;
-            }
-            quoted(&joined)
-        }
+        ALPN => format_alpn(value)?,
         PORT => u16::from_be_bytes(value.try_into().ok()?).to_string(),
         V4_HINT => format_addresses(value, |bytes: [u8; 4]| Ipv4Addr::from(bytes).to_string())?,
         V6_HINT => format_addresses(value, |bytes: [u8; 16]| Ipv6Addr::from(bytes).to_string())?,
@@ -297,6 +274,33 @@ fn format_param(key: u16, value: &[u8]) -> Option<String> {
         _ => quoted(value),
     };
     Some(format!("{name}={text}"))
+}
+
+/// Joins length-prefixed protocol IDs into the list that [`split_list`] reads. Returns `None` if the list or
+/// an ID is empty, or an ID is truncated.
+fn format_alpn(value: &[u8]) -> Option<String> {
+    let mut joined = Vec::new();
+    let mut rest = value;
+    while let Some((&length, tail)) = rest.split_first() {
+        let (item, tail) = tail.split_at_checked(length.into())?;
+        if item.is_empty() {
+            return None;
+        }
+        if !joined.is_empty() {
+            joined.push(b',');
+        }
+        for &byte in item {
+            if matches!(byte, b',' | b'\\') {
+                joined.push(b'\\');
+            }
+            joined.push(byte);
+        }
+        rest = tail;
+    }
+    if joined.is_empty() {
+        return None;
+    }
+    Some(quoted(&joined))
 }
 
 fn format_addresses<const N: usize>(

@@ -209,7 +209,11 @@ pub(crate) fn tokenize(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
             Some(body) => (body, true),
             None => (rest, false),
         };
-        let (bytes, consumed, is_pair) = read_token(body, quoted)?;
+        let DecodedToken {
+            bytes,
+            consumed,
+            is_pair,
+        } = read_token(body, quoted)?;
         let (raw, tail) = body
             .split_at_checked(consumed)
             .ok_or("it is cut inside a character")?;
@@ -233,21 +237,44 @@ pub(crate) fn tokenize(data: &str) -> Result<Vec<Token<'_>>, &'static str> {
     Ok(tokens)
 }
 
-/// Reads one token. Returns its decoded bytes, its length in the input, and whether it is a key with a quoted
-/// value (see [`Token`]).
-fn read_token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'static str> {
+struct DecodedToken {
+    bytes: Vec<u8>,
+    /// The token's length in the input, without any quotes around the whole token.
+    consumed: usize,
+    /// Whether the token is a key with a quoted value (see [`Token`]).
+    is_pair: bool,
+}
+
+impl DecodedToken {
+    fn plain(bytes: Vec<u8>, consumed: usize) -> Self {
+        Self {
+            bytes,
+            consumed,
+            is_pair: false,
+        }
+    }
+}
+
+/// Reads one token. If it is `quoted`, `body` starts after the opening quote.
+fn read_token(body: &str, quoted: bool) -> Result<DecodedToken, &'static str> {
     let text = body.as_bytes();
     let mut bytes = Vec::new();
     let mut offset = 0;
     let byte_before = |offset: usize| offset.checked_sub(1).and_then(|index| text.get(index)).copied();
     while let Some(&byte) = text.get(offset) {
         match byte {
-            b'"' if quoted => return Ok((bytes, offset, false)),
-            b' ' | b'\t' if !quoted => return Ok((bytes, offset, false)),
+            b'"' if quoted => return Ok(DecodedToken::plain(bytes, offset)),
+            b' ' | b'\t' if !quoted => return Ok(DecodedToken::plain(bytes, offset)),
             b'"' if byte_before(offset) == Some(b'=') => {
-                let (value, consumed, _) = read_token(body.get(offset + 1..).unwrap_or(""), true)?;
-                bytes.extend(value);
-                return Ok((bytes, offset + consumed + 2, true));
+                let is_value_quoted = true;
+                let value = read_token(body.get(offset + 1..).unwrap_or(""), is_value_quoted)?;
+                bytes.extend(value.bytes);
+                let quote_count = 2;
+                return Ok(DecodedToken {
+                    bytes,
+                    consumed: offset + value.consumed + quote_count,
+                    is_pair: true,
+                });
             }
             0..=31 | 127 if byte != b'\t' => return Err("it must be one line without control characters"),
             b'(' | b')' | b';' | b'"' if !quoted => {
@@ -268,7 +295,7 @@ fn read_token(body: &str, quoted: bool) -> Result<(Vec<u8>, usize, bool), &'stat
     if quoted {
         Err("a quote is not closed")
     } else {
-        Ok((bytes, offset, false))
+        Ok(DecodedToken::plain(bytes, offset))
     }
 }
 

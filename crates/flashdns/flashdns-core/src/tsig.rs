@@ -31,6 +31,8 @@ const MAX_UNSIGNED: u32 = 99;
 const CLASS_ANY: u16 = 255;
 const TSIG: Rtype = Rtype(250);
 const NOTAUTH: u16 = 9;
+/// The error field of a TSIG record that reports no error.
+const NO_ERROR: u16 = 0;
 /// Length of a TSIG timestamp, which has 48 bits.
 const TIME_LEN: usize = 6;
 /// A MAC that is shorter than this, or than half of its full length, is malformed (RFC 8945, 5.2.2.1).
@@ -164,6 +166,7 @@ pub struct TsigRecord<'m> {
     mac: &'m [u8],
     original_id: [u8; 2],
     error: u16,
+    /// The Other Data field, which holds the server's time in a BADTIME error.
     other: &'m [u8],
 }
 
@@ -393,7 +396,7 @@ impl ReplyVerifier {
             self.digest.update(message);
             return Ok(());
         };
-        if signature.error != 0 {
+        if signature.error != NO_ERROR {
             return Err(ReplyError::Refused(signature.error));
         }
         let key_matches = signature.key == self.key.name
@@ -409,7 +412,13 @@ impl ReplyVerifier {
         let time_s = signature.time_s;
         let fudge_s = signature.fudge_s;
         if self.is_first {
-            digest.update(&encode_variables(&self.key, time_s, fudge_s, 0, signature.other));
+            digest.update(&encode_variables(
+                &self.key,
+                time_s,
+                fudge_s,
+                NO_ERROR,
+                signature.other,
+            ));
         } else {
             digest.update(&encode_timers(time_s, fudge_s));
         }
@@ -464,6 +473,7 @@ pub struct Signer {
     key: Arc<Key>,
     /// The previous MAC: that of the request or of the last reply. Empty when signing a request.
     prior: Vec<u8>,
+    /// The first signature covers all TSIG variables, and later ones only the timers (RFC 8945, 5.3.1).
     is_first: bool,
 }
 
@@ -491,7 +501,7 @@ impl Signer {
 
     /// Signs the next message by appending a TSIG record.
     pub fn sign(&mut self, message: &mut Vec<u8>, now_s: u64) {
-        self.sign_with(message, now_s, 0, &[]);
+        self.sign_with(message, now_s, NO_ERROR, &[]);
     }
 
     fn sign_with(&mut self, message: &mut Vec<u8>, time_s: u64, error: u16, other: &[u8]) {

@@ -109,7 +109,7 @@ impl KeyspaceHandle {
             ttl_s,
         };
         let readable_from = self.pd.set_gc_hold(&request).await?;
-        if ttl_s > 0 && readable_from > ts {
+        if ttl_s != RELEASE_TTL_S && readable_from > ts {
             let message =
                 "the required versions were garbage-collected; raise the placement driver's gc_life_time_s";
             return Err(Error::Invalid(message.to_owned()));
@@ -243,27 +243,30 @@ impl<R: Read + Seek> Backup<R> {
         let mut existing_count = 0;
         if let Some(first) = existing.next().await? {
             let no_writer = None;
-            existing_count = self.merge(existing, Some(first), no_writer, &mut |_| {}).await?;
+            let mut ignore_progress = |_: Totals| {};
+            existing_count = self
+                .compare_and_fill(existing, Some(first), no_writer, &mut ignore_progress)
+                .await?;
         }
 
         // The second pass writes the missing pairs.
         let mut existing = handle.content(handle.pd.timestamp().await?);
         let first = existing.next().await?;
         let mut writer = BulkWriter::new(&handle.pd, handle.identity.clone(), handle.keyspace);
-        self.merge(existing, first, Some(&mut writer), &mut progress)
+        self.compare_and_fill(existing, first, Some(&mut writer), &mut progress)
             .await?;
         writer.flush().await?;
         Ok(existing_count)
     }
 
     /// Walks the file and the database in key order, and passes the pairs that are only in the file to
-    /// `missing`. Fails at the first pair of the database that is not in the file. Returns the number of
+    /// `writer`. Fails at the first pair of the database that is not in the file. Returns the number of
     /// pairs that are in both. `first` is the pair that the caller has already taken from `existing`.
-    async fn merge(
+    async fn compare_and_fill(
         &mut self,
         mut existing: KeyspaceCursor,
         first: Option<Item>,
-        mut missing: Option<&mut BulkWriter>,
+        mut writer: Option<&mut BulkWriter>,
         progress: &mut impl FnMut(Totals),
     ) -> Result<u64, BackupError> {
         self.input.rewind()?;
@@ -284,7 +287,7 @@ impl<R: Read + Seek> Backup<R> {
                 // The database lacks this pair. Keep its next pair, if any, for the next comparison.
                 later => {
                     next = later;
-                    if let Some(writer) = missing.as_deref_mut() {
+                    if let Some(writer) = writer.as_deref_mut() {
                         writer.add(item).await?;
                     }
                 }

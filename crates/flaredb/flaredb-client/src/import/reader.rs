@@ -35,6 +35,26 @@ const SAFE_POINT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The state of the source that transactional keys are read from.
+#[derive(Clone, Copy)]
+struct Snapshot {
+    ts: u64,
+    safe_point_renewed_at: Instant,
+}
+
+impl Snapshot {
+    fn new(ts: u64) -> Snapshot {
+        Snapshot {
+            ts,
+            safe_point_renewed_at: Instant::now(),
+        }
+    }
+
+    fn needs_renewal(self) -> bool {
+        self.safe_point_renewed_at.elapsed() >= SAFE_POINT_RENEW_INTERVAL
+    }
+}
+
 /// A cursor over the keys to import.
 pub(super) struct Reader {
     remote: RemoteCluster,
@@ -45,8 +65,8 @@ pub(super) struct Reader {
     start: Bytes,
     /// Exclusive end key. Empty means unbounded.
     end: Bytes,
-    /// The snapshot's timestamp, and when its service safe point was last renewed. `None` for raw keys.
-    snapshot: Option<(u64, Instant)>,
+    /// `None` for raw keys, and before [`Reader::begin`] is called.
+    snapshot: Option<Snapshot>,
     /// Start timestamps of the transactions that commit after the snapshot, whose locks can be ignored.
     bypassed_txns: Vec<u64>,
     page: VecDeque<Item>,
@@ -86,13 +106,13 @@ impl Reader {
     /// Takes the snapshot and protects it from garbage collection.
     pub(super) async fn begin(&mut self) -> Result<()> {
         if self.mode == Mode::Txn {
-            self.snapshot = Some((self.remote.timestamp().await?, Instant::now()));
+            self.snapshot = Some(Snapshot::new(self.remote.timestamp().await?));
         }
         self.renew_safe_point().await
     }
 
     pub(super) fn timestamp(&self) -> Option<u64> {
-        self.snapshot.map(|(ts, _)| ts)
+        self.snapshot.map(|snapshot| snapshot.ts)
     }
 
     /// Renews the service safe point. TiKV serves a garbage-collected snapshot without an error, so a
@@ -108,7 +128,7 @@ impl Reader {
                 "the snapshot was garbage-collected during the import".to_owned(),
             ));
         }
-        self.snapshot = Some((ts, Instant::now()));
+        self.snapshot = Some(Snapshot::new(ts));
         Ok(())
     }
 
@@ -135,10 +155,7 @@ impl Reader {
     pub(super) async fn next(&mut self) -> Result<Option<Item>> {
         let started_at = Instant::now();
         loop {
-            if self
-                .snapshot
-                .is_some_and(|(_, renewed_at)| renewed_at.elapsed() >= SAFE_POINT_RENEW_INTERVAL)
-            {
+            if self.snapshot.is_some_and(Snapshot::needs_renewal) {
                 self.renew_safe_point().await?;
             }
             if let Some(item) = self.page.pop_front() {
@@ -147,7 +164,8 @@ impl Reader {
             let Some(from) = self.next.clone() else {
                 return Ok(None);
             };
-            let Some(lock) = Box::pin(self.read_page(&from)).await? else {
+            let blocking_lock = Box::pin(self.read_page(&from)).await?;
+            let Some(lock) = blocking_lock else {
                 continue;
             };
             // The items before the lock are returned first. The next page then starts at the lock.

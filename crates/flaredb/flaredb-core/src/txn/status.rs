@@ -103,7 +103,7 @@ pub fn check_status<R: Reader>(
 ) -> Result<Result<PrimaryStatus, KeyError>, R::Error> {
     let key = &request.primary;
     let primary_lock = reader.lock(key)?.filter(|lock| lock.start_ts == request.start_ts);
-    let Some(mut lock) = primary_lock else {
+    let Some(lock) = primary_lock else {
         return status_without_lock(reader, request);
     };
     if request.verify_primary && lock.primary != *key {
@@ -120,23 +120,32 @@ pub fn check_status<R: Reader>(
         }));
     }
     if lock.is_expired(request.now_ts) {
-        let mut changes = Vec::new();
-        // A pessimistic lock holds no data, so it can go without a rollback record.
-        if request.for_pessimistic && lock.kind() == LockKind::Pessimistic {
-            changes.push(Change::DeleteLock(key.clone()));
-            return Ok(Ok(PrimaryStatus::without_lock(
-                StatusAction::ExpiredPessimisticLockRemoved,
-                NOT_COMMITTED,
-                changes,
-            )));
-        }
-        roll_back_lock(reader, key, &lock, &mut changes)?;
-        return Ok(Ok(PrimaryStatus::without_lock(
-            StatusAction::ExpiredRolledBack,
-            NOT_COMMITTED,
-            changes,
-        )));
+        return Ok(Ok(remove_expired_lock(reader, request, &lock)?));
     }
+    Ok(Ok(push_min_commit_ts(request, lock)))
+}
+
+fn remove_expired_lock<R: Reader>(
+    reader: &R,
+    request: &CheckStatus,
+    lock: &Lock,
+) -> Result<PrimaryStatus, R::Error> {
+    let key = &request.primary;
+    let mut changes = Vec::new();
+    let action = if request.for_pessimistic && lock.kind() == LockKind::Pessimistic {
+        // A pessimistic lock holds no data, so it can go without a rollback record.
+        changes.push(Change::DeleteLock(key.clone()));
+        StatusAction::ExpiredPessimisticLockRemoved
+    } else {
+        roll_back_lock(reader, key, lock, &mut changes)?;
+        StatusAction::ExpiredRolledBack
+    };
+    Ok(PrimaryStatus::without_lock(action, NOT_COMMITTED, changes))
+}
+
+/// Makes a running transaction commit after the caller's read if possible, so that the read need not wait.
+fn push_min_commit_ts(request: &CheckStatus, mut lock: Lock) -> PrimaryStatus {
+    let key = &request.primary;
     let mut changes = Vec::new();
     let mut action = StatusAction::None;
     let caller_ts = request.caller_start_ts;
@@ -153,12 +162,12 @@ pub fn check_status<R: Reader>(
         }
         action = StatusAction::MinCommitTsPushed;
     }
-    Ok(Ok(PrimaryStatus {
+    PrimaryStatus {
         action,
         lock: Some(lock.view()),
         commit_ts: NOT_COMMITTED,
         changes,
-    }))
+    }
 }
 
 /// Determines the status of a transaction that holds no lock on its primary key.

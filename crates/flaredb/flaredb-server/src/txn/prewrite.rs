@@ -100,7 +100,7 @@ pub(crate) async fn prewrite(
     if !outcome.errors.is_empty() {
         return Ok(outcome);
     }
-    if let Some(violation) = verify_conditions(store, &region, &request).await? {
+    if let Some(violation) = roll_back_on_violation(store, &region, &request).await? {
         outcome.errors.push(violation);
         return Ok(outcome);
     }
@@ -212,6 +212,14 @@ async fn write_locks(
     Ok(failure)
 }
 
+/// What a request requires of one key.
+enum Condition {
+    /// A `for_update_ts` constraint: no transaction has committed the key after this timestamp.
+    UnchangedAfter(u64),
+    /// The key exists, or does not exist, as its mutation asserts.
+    Assertion,
+}
+
 /// Returns the first assertion or `for_update_ts` constraint that does not hold. The keys are locked, so
 /// every attempt gets the same result.
 fn find_violation(
@@ -224,14 +232,15 @@ fn find_violation(
         checks_assertions && m.assertion() != kv::Assertion::None && m.op() != kv::Op::CheckNotExists
     });
 
-    // A constraint requires that its key is unchanged after a timestamp. An assertion, which has no timestamp,
-    // requires that its key exists or does not exist.
     let constrained = request.for_update_ts_constraints.iter().filter_map(|constraint| {
         let mutation = request.mutations.get(constraint.index as usize)?;
-        Some((mutation, Some(constraint.expected_for_update_ts)))
+        Some((
+            mutation,
+            Condition::UnchangedAfter(constraint.expected_for_update_ts),
+        ))
     });
-    let conditions = constrained.chain(asserted.map(|mutation| (mutation, None)));
-    for (mutation, unchanged_after) in conditions {
+    let conditions = constrained.chain(asserted.map(|mutation| (mutation, Condition::Assertion)));
+    for (mutation, condition) in conditions {
         let key = mutation.key.clone();
         if mvcc.lock(&key)?.is_none_or(|lock| lock.start_ts != start_ts) {
             // The lock was resolved in the meantime, so the transaction's outcome is already decided.
@@ -240,7 +249,7 @@ fn find_violation(
             }
             return Ok(Some(error_to_wire(&KeyError::NoLock(key, start_ts))));
         }
-        if let Some(ts) = unchanged_after {
+        if let Condition::UnchangedAfter(ts) = condition {
             if txn::changed_since(mvcc, &key, ts.saturating_add(1))? {
                 return Ok(Some(error_to_wire(&KeyError::PessimisticLockGone(key, start_ts))));
             }
@@ -271,7 +280,7 @@ fn find_violation(
 }
 
 /// Checks the request's conditions in the region's current state, and rolls its keys back if one does not hold.
-async fn verify_conditions(
+async fn roll_back_on_violation(
     store: &Store,
     region: &Region,
     request: &kv::PrewriteRequest,

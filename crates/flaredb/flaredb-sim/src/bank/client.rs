@@ -23,6 +23,8 @@ const MAX_ATTEMPTS: usize = 8;
 const RETRY_DELAY_MS: u64 = 100;
 /// The read timestamp that a writer passes when it resolves a lock.
 const NO_READ_TS: u64 = 0;
+/// The commit timestamp of a transaction that is running or was rolled back.
+const NOT_COMMITTED: u64 = 0;
 /// Maximum lock TTL. It is short, so that many locks expire while their clients are still running.
 const MAX_TTL_MS: u64 = 800;
 
@@ -185,6 +187,7 @@ impl<'a, D: Database> Client<'a, D> {
             // The transaction has ended. A commit timestamp of 0 means that it was rolled back.
             None if status.error.is_none() => status.commit_ts,
             Some(primary) if primary.use_async_commit && is_expired => self.async_commit_ts(&primary).await?,
+            // The transaction is still running, or its status could not be determined.
             _ => {
                 self.database.pause(RETRY_DELAY_MS).await;
                 return Some(LockAction::Retry);
@@ -192,7 +195,7 @@ impl<'a, D: Database> Client<'a, D> {
         };
         self.call(&lock.key, TxnCall::Resolve(start_ts, commit_ts))
             .await?;
-        self.count_event(if commit_ts == 0 {
+        self.count_event(if commit_ts == NOT_COMMITTED {
             "LockRolledBack"
         } else {
             "LockCommitted"
@@ -274,6 +277,15 @@ impl<'a, D: Database> Client<'a, D> {
         None
     }
 
+    /// Picks a protocol at random. Async commit replaces a one-phase commit whose keys are in two regions.
+    async fn choose_protocol(&mut self, primary: &Bytes, secondary: &Bytes) -> CommitProtocol {
+        match self.rng.below(5) {
+            0 if self.database.in_same_region(primary, secondary).await => CommitProtocol::OnePhase,
+            0..=2 => CommitProtocol::Asynchronous,
+            _ => CommitProtocol::TwoPhases,
+        }
+    }
+
     async fn commit(&mut self, transfer: &Transfer) -> Option<TxnOutcome> {
         let Prewrite {
             primary,
@@ -281,11 +293,7 @@ impl<'a, D: Database> Client<'a, D> {
             start_ts,
             ..
         } = &transfer.prewrite;
-        let protocol = match self.rng.below(5) {
-            0 if self.database.in_same_region(primary, &secondaries[0]).await => CommitProtocol::OnePhase,
-            0..=2 => CommitProtocol::Asynchronous,
-            _ => CommitProtocol::TwoPhases,
-        };
+        let protocol = self.choose_protocol(primary, &secondaries[0]).await;
 
         // The limit is often so close that the commit misses it.
         let now_ts = self.timestamp().await;
@@ -313,7 +321,7 @@ impl<'a, D: Database> Client<'a, D> {
             if let Some(error) = response.error {
                 return self.abort(transfer, &batch[0].key, error.locked).await;
             }
-            if response.commit_ts != 0 {
+            if response.commit_ts != NOT_COMMITTED {
                 self.count_event("OnePhase");
                 return Some(TxnOutcome::Committed(response.commit_ts));
             }
@@ -353,7 +361,7 @@ impl<'a, D: Database> Client<'a, D> {
         let start_ts = transfer.prewrite.start_ts;
         // This check rolls the key back unless it is validly locked or committed.
         let status = self.call(refused_key, TxnCall::Secondary(start_ts)).await?;
-        if status.lock.is_some() || status.commit_ts != 0 {
+        if status.lock.is_some() || status.commit_ts != NOT_COMMITTED {
             return None;
         }
         for other in transfer.mutations.iter().filter(|other| other.key != refused_key) {

@@ -26,8 +26,7 @@ const DRIVER_ROUTE_PER_MILLE: u64 = 700;
 enum RawRequest {
     Put(u64),
     Get,
-    /// The expected value and the new one.
-    Cas(u64, u64),
+    Cas { old: u64, new: u64 },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -37,8 +36,9 @@ struct PendingOp {
     key: u64,
     request: RawRequest,
     called_at: u64,
-    /// ID and version of the region that the operation was sent to.
-    region: (u64, u64),
+    /// The region that the operation was sent to.
+    region_id: u64,
+    region_version: u64,
 }
 
 #[derive(Debug)]
@@ -79,7 +79,7 @@ impl Clients {
     fn record_unknown(&mut self, client: u32, pending: PendingOp) -> bool {
         let op = match pending.request {
             RawRequest::Put(value) => Op::Put(value),
-            RawRequest::Cas(old, new) => Op::Cas(old, new, None),
+            RawRequest::Cas { old, new } => Op::Cas(old, new, None),
             RawRequest::Get => return false,
         };
         self.records.push(Record {
@@ -104,6 +104,7 @@ impl Clients {
 
 /// Returns the raw key of a register. Consecutive registers are scattered over the key range.
 fn raw_key(key: u64) -> Bytes {
+    // 97 and 251 are coprime, so 251 consecutive registers get distinct bytes.
     let scatter_byte = u8::try_from(key * 97 % 251).unwrap_or(0);
     let mut bytes = prefix(Mode::Raw, DEFAULT).to_vec();
     bytes.push(scatter_byte);
@@ -164,9 +165,12 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     let request = match clients.rng.below(10) {
         0..=3 => RawRequest::Put(op),
         4..=7 => RawRequest::Get,
-        _ => RawRequest::Cas(last_written.as_ref().map_or(0, |r| **r), op),
+        _ => RawRequest::Cas {
+            old: last_written.as_deref().copied().unwrap_or(0),
+            new: op,
+        },
     };
-    if let (Some(last_written), RawRequest::Put(_) | RawRequest::Cas(..)) = (last_written, request) {
+    if let (Some(last_written), RawRequest::Put(_) | RawRequest::Cas { .. }) = (last_written, request) {
         *last_written = op;
     }
     if let Some(pending) = clients.pending.get_mut(client as usize) {
@@ -175,7 +179,8 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
             key,
             request,
             called_at: world.now,
-            region: (region.id, region.epoch.version),
+            region_id: region.id,
+            region_version: region.epoch.version,
         });
     }
     world.schedule(world.now + OPERATION_TIMEOUT_US, Event::ClientTimeout(client, op));
@@ -184,7 +189,9 @@ pub(super) fn start_operation(world: &mut World<'_, Stores>, client: u32) {
     let command = match request {
         RawRequest::Get => None,
         RawRequest::Put(value) => Some(RegionCommand::Put(bytes, encode_value(value))),
-        RawRequest::Cas(old, new) => Some(RegionCommand::Swap(bytes, encode_value(old), encode_value(new))),
+        RawRequest::Cas { old, new } => {
+            Some(RegionCommand::Swap(bytes, encode_value(old), encode_value(new)))
+        }
     };
     let group = region.id;
     let version = region.epoch.version;
@@ -223,7 +230,8 @@ fn read(world: &World<'_, Stores>, node: NodeId, pending: &PendingOp) -> Result<
     let Some(view) = world.view(node) else {
         return Ok(None);
     };
-    let (region, mut version) = pending.region;
+    let region = pending.region_id;
+    let mut version = pending.region_version;
     if world.service.bug == Some(Bug::StaleBorders) {
         version = view
             .store
@@ -262,7 +270,7 @@ pub(super) fn handle_reply(
         },
         (Reply::Proposed(_, Ok(applied)), request) => match (decode_result(&applied.response), request) {
             (Ok(ApplyResult::Done(_)), RawRequest::Put(value)) => Some(Op::Put(value)),
-            (Ok(ApplyResult::Done(swapped)), RawRequest::Cas(old, new)) => {
+            (Ok(ApplyResult::Done(swapped)), RawRequest::Cas { old, new }) => {
                 Some(Op::Cas(old, new, Some(swapped)))
             }
             // The region changed before the command was applied, so the command had no effect.

@@ -18,7 +18,9 @@ use flaredb_server::simulation::{ApplyResult, RegionCommand, decode_result};
 use raft_host::{ConfChange, GroupConfig, GroupId, Input, NodeId, Reply};
 use testkit::sim::{MS, World};
 
-use super::{Bug, Event, REPLICAS, Requester, Stores, leadership, peer, set_group_running};
+use super::{
+    Bug, Event, REPLICAS, Requester, Stores, leadership, mark_group_running, mark_group_stopped, peer,
+};
 
 /// A store that is silent for this long gets no new replicas or leaders.
 const STORE_SILENT_AFTER_US: u64 = 1_500 * MS;
@@ -194,7 +196,7 @@ fn remove_stale_replicas(world: &mut World<'_, Stores>, node: NodeId) {
         }
         let is_removed = world.remove_group(node, id);
         if is_removed {
-            set_group_running(world, node, id, false);
+            mark_group_stopped(world, node, id);
             world.faults.add_service_event("LeftoverRemoved", 1);
         }
     }
@@ -223,7 +225,7 @@ pub(super) fn join_region(world: &mut World<'_, Stores>, node: NodeId, group: Gr
                 machine,
             };
             if world.add_group(node, joining) {
-                set_group_running(world, node, group, true);
+                mark_group_running(world, node, group);
             }
         }
         Err(error) => world.fail(format!("store {node} cannot join region {group}: {error}")),
@@ -342,6 +344,39 @@ fn query_region(world: &World<'_, Stores>, node: NodeId, remote: NodeId, region:
     view.store.durable_region(region).ok()?
 }
 
+/// Returns a store's copy of the merge target that shows how the merge of `source` has ended.
+fn find_deciding_copy(
+    world: &World<'_, Stores>,
+    node: NodeId,
+    source: &Region,
+    target_id: GroupId,
+) -> Option<Region> {
+    (1..=world.options().members)
+        .filter_map(|store_id| query_region(world, node, store_id, target_id))
+        .find(|copy| merge::merge_status(source, copy) != MergeStatus::Undecided)
+}
+
+/// Returns those stores of `target` that have both the region `target_id` and a frozen copy of `source`.
+/// `target` has another ID if it is a region that has absorbed the merge target.
+fn stores_ready_to_absorb(
+    world: &World<'_, Stores>,
+    node: NodeId,
+    source: &Region,
+    target_id: GroupId,
+    target: &Region,
+) -> BTreeSet<NodeId> {
+    let has_target = |store_id: &NodeId| {
+        query_region(world, node, *store_id, target_id).is_some_and(|copy| copy.id == target_id)
+    };
+    let has_frozen_source = |store_id: &NodeId| {
+        let source_copy = query_region(world, node, *store_id, source.id);
+        world.service.bug == Some(Bug::AbsorbUnfrozen)
+            || source_copy.is_some_and(|copy| copy.merging == source.merging)
+    };
+    let stores = target.replicas.iter().map(|replica| replica.store);
+    stores.filter(has_target).filter(has_frozen_source).collect()
+}
+
 /// Chooses the next merge step for each frozen region that `node` leads, and schedules it after a random
 /// delay.
 pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
@@ -369,24 +404,11 @@ pub(super) fn plan_merge_steps(world: &mut World<'_, Stores>, node: NodeId) {
             .map(|(view, _)| *view.frozen_since.entry(source.id).or_insert(now));
         let overdue = frozen_since.is_some_and(|frozen_since| now - frozen_since >= MERGE_TIMEOUT_US);
         let local_target = store.region(merging.target);
-        // Without a local replica of the target, use another store's copy, but only one that already decides
-        // the outcome of the merge.
-        let target = local_target.or_else(|| {
-            let mut remote_copies = (1..=world.options().members)
-                .filter_map(|store_id| query_region(world, node, store_id, merging.target));
-            remote_copies.find(|copy| merge::merge_status(&source, copy) != MergeStatus::Undecided)
-        });
-        // Find the stores that have both the target and a frozen copy of the source.
-        let stores = target.iter().flat_map(|target| &target.replicas).map(|r| r.store);
-        let stores = stores.filter(|store_id| {
-            query_region(world, node, *store_id, merging.target).is_some_and(|copy| copy.id == merging.target)
-        });
-        let is_frozen = |store_id: &NodeId| {
-            let source_copy = query_region(world, node, *store_id, source.id);
-            world.service.bug == Some(Bug::AbsorbUnfrozen)
-                || source_copy.is_some_and(|copy| copy.merging == source.merging)
+        let target = local_target.or_else(|| find_deciding_copy(world, node, &source, merging.target));
+        let ready_stores = match &target {
+            Some(target) => stores_ready_to_absorb(world, node, &source, merging.target, target),
+            None => BTreeSet::new(),
         };
-        let ready_stores: BTreeSet<NodeId> = stores.filter(is_frozen).collect();
 
         // Choose the step, and delay it so that it can race with other changes.
         let mut action = merge::next_action(&source, target.as_ref(), &ready_stores, overdue);

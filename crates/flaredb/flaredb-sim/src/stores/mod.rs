@@ -255,7 +255,7 @@ fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
         if !world.add_group(node, group) {
             return;
         }
-        set_group_running(world, node, region.id, true);
+        mark_group_running(world, node, region.id);
         // After a split, the leader of the parent region campaigns for the new region at once.
         let parent = store.regions().into_iter().find(|r| r.end == region.start);
         if parent.is_some_and(|parent| leadership(world, node, parent.id).is_some()) {
@@ -264,7 +264,7 @@ fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
     }
     for id in removed_regions {
         if world.remove_group(node, id) {
-            set_group_running(world, node, id, false);
+            mark_group_stopped(world, node, id);
         }
     }
     if let Some((view, _)) = world.view_mut(node) {
@@ -272,13 +272,15 @@ fn sync_raft_groups(world: &mut World<'_, Stores>, node: NodeId) {
     }
 }
 
-fn set_group_running(world: &mut World<'_, Stores>, node: NodeId, region: GroupId, is_running: bool) {
+fn mark_group_running(world: &mut World<'_, Stores>, node: NodeId, region: GroupId) {
     if let Some((view, _)) = world.view_mut(node) {
-        if is_running {
-            view.running_groups.insert(region);
-        } else {
-            view.running_groups.remove(&region);
-        }
+        view.running_groups.insert(region);
+    }
+}
+
+fn mark_group_stopped(world: &mut World<'_, Stores>, node: NodeId, region: GroupId) {
+    if let Some((view, _)) = world.view_mut(node) {
+        view.running_groups.remove(&region);
     }
 }
 
@@ -324,7 +326,12 @@ fn find_divergence(world: &World<'_, Stores>) -> Option<String> {
         }
     }
 
-    // No store may still run a region that it does not belong to.
+    find_leftover_replicas(world)
+}
+
+/// Describes the first store that still runs regions that it does not belong to.
+fn find_leftover_replicas(world: &World<'_, Stores>) -> Option<String> {
+    let driver = &world.service.driver;
     world.running_nodes().into_iter().find_map(|store| {
         let view = world.view(store)?;
         let leftovers = view.running_groups.iter().copied().filter(|id| {

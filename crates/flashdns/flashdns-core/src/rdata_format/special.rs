@@ -84,6 +84,16 @@ const SERVICES: &str = "echo=7 discard=9 systat=11 daytime=13 netstat=15 qotd=17
     smtps=465 submissions=465 isakmp=500 exec=512 biff=512 login=513 who=513 shell=514 syslog=514 printer=515 talk=517 \
     ntalk=518 route=520 timed=525 uucp=540 klogin=543 kshell=544 rtsp=554 nntps=563 ipp=631 ldaps=636 domain-s=853 \
     rsync=873 ftps=990 telnets=992 socks=1080 nfs=2049";
+// The gateway types of IPSECKEY (RFC 4025, 2.3), which AMTRELAY uses too.
+const GATEWAY_NONE: u8 = 0;
+const GATEWAY_IPV4: u8 = 1;
+const GATEWAY_IPV6: u8 = 2;
+const GATEWAY_NAME: u8 = 3;
+// The address formats of ATMA.
+const AESA_FORMAT: u8 = 0;
+const E164_FORMAT: u8 = 1;
+/// The bit that negates an APL item. The rest of its byte is the length of the address.
+const APL_NEGATION: u8 = 0x80;
 const BASE32_RADIX: u32 = 32;
 const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[year][month][day][hour][minute][second]");
@@ -189,7 +199,7 @@ impl Special {
                 let kind = parse_decimal(next_word(words)?)?;
                 wire.push(optional << 7 | kind);
                 // BIND omits the `.` of type 0.
-                if kind != 0 || !words.is_empty() {
+                if kind != GATEWAY_NONE || !words.is_empty() {
                     parse_gateway(kind, next_token(words)?, names, wire)?;
                 }
             }
@@ -239,7 +249,7 @@ impl Special {
             Self::Locator => words.push(Vec::from_iter(take_rest(data).chunks(2).map(encode_hex)).join(":")),
             Self::Nsap => words.push(format!("0x{}", encode_hex(take_rest(data)))),
             Self::Atma => words.push(match take_byte(data)? {
-                0 => encode_hex(take_rest(data)),
+                AESA_FORMAT => encode_hex(take_rest(data)),
                 _ => format!("+{}", String::from_utf8_lossy(take_rest(data))),
             }),
             Self::Prefixes => {
@@ -378,8 +388,6 @@ fn parse_groups(word: &str, separator: char, count: usize, width: usize) -> Opti
 }
 
 fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
-    const AESA_FORMAT: u8 = 0;
-    const E164_FORMAT: u8 = 1;
     let (format, address) = match word.strip_prefix('+') {
         Some(e164) if e164.bytes().all(|digit| digit.is_ascii_digit()) => (E164_FORMAT, e164.into()),
         Some(_) => return None,
@@ -395,7 +403,9 @@ fn parse_atma(word: &str, wire: &mut Vec<u8>) -> Option<()> {
 
 /// Parses one APL item, `[!]FAMILY:ADDRESS/LENGTH`. The address is stored without its trailing zero bytes.
 fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
-    let (negation, word) = word.strip_prefix('!').map_or((0, word), |rest| (0x80, rest));
+    let (negation, word) = word
+        .strip_prefix('!')
+        .map_or((0, word), |rest| (APL_NEGATION, rest));
     let (family, network) = word.split_once(':')?;
     let (address, length) = network.split_once('/')?;
     let (family, mut octets) = match (family, address.parse().ok()?) {
@@ -414,21 +424,20 @@ fn parse_prefix(word: &str, wire: &mut Vec<u8>) -> Option<()> {
 
 fn format_prefix(data: &mut &[u8]) -> Option<String> {
     let [_, family, length, flags] = take_array(data)?;
-    let mut octets = take_bytes(data, usize::from(flags & 127))?.to_vec();
+    let mut octets = take_bytes(data, usize::from(flags & !APL_NEGATION))?.to_vec();
     octets.resize(16, 0);
-    let negation = if flags & 0x80 == 0 { "" } else { "!" };
+    let negation = if flags & APL_NEGATION == 0 { "" } else { "!" };
     // Families 1 and 2 are numbered like the gateway types.
     let address = format_gateway(family, &mut octets.as_slice())?;
     Some(format!("{negation}{family}:{address}/{length}"))
 }
 
-/// Parses a gateway of the given type (RFC 4025, 2.3): 0 is none, 1 IPv4, 2 IPv6 and 3 a domain name.
 fn parse_gateway(kind: u8, token: &Token<'_>, names: NameSyntax<'_>, wire: &mut Vec<u8>) -> Option<()> {
     match kind {
-        0 if token.raw == "." => {}
-        1 => wire.extend(token.raw.parse::<Ipv4Addr>().ok()?.octets()),
-        2 => wire.extend(token.raw.parse::<Ipv6Addr>().ok()?.octets()),
-        3 => wire.extend(names.read(token).ok()?),
+        GATEWAY_NONE if token.raw == "." => {}
+        GATEWAY_IPV4 => wire.extend(token.raw.parse::<Ipv4Addr>().ok()?.octets()),
+        GATEWAY_IPV6 => wire.extend(token.raw.parse::<Ipv6Addr>().ok()?.octets()),
+        GATEWAY_NAME => wire.extend(names.read(token).ok()?),
         _ => return None,
     }
     Some(())
@@ -436,10 +445,10 @@ fn parse_gateway(kind: u8, token: &Token<'_>, names: NameSyntax<'_>, wire: &mut 
 
 fn format_gateway(kind: u8, data: &mut &[u8]) -> Option<String> {
     match kind {
-        0 => Some(".".to_owned()),
-        1 => Some(Ipv4Addr::from(take_array::<4>(data)?).to_string()),
-        2 => Some(Ipv6Addr::from(take_array::<16>(data)?).to_string()),
-        3 => format_name(data),
+        GATEWAY_NONE => Some(".".to_owned()),
+        GATEWAY_IPV4 => Some(Ipv4Addr::from(take_array::<4>(data)?).to_string()),
+        GATEWAY_IPV6 => Some(Ipv6Addr::from(take_array::<16>(data)?).to_string()),
+        GATEWAY_NAME => format_name(data),
         _ => None,
     }
 }

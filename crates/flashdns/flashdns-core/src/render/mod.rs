@@ -152,23 +152,8 @@ impl RenderedZone {
             names.extend(to_owned_names(self.chain.names().filter(is_renewed)));
         }
 
-        // Adding or removing a chain entry changes the "next" field of its predecessor, which must be signed
-        // again too.
-        let mut changed_positions = Vec::new();
-        for name in &names {
-            let position = self.chain.position(name.wire());
-            let is_link = self.is_in_chain(name);
-            let chain_changed = self.chain.set(position.clone(), is_link.then(|| name.wire()));
-            // In the first rendering, `names` already has every name.
-            if chain_changed && old.names() > 0 {
-                changed_positions.push(position);
-            }
-        }
-        names.extend(to_owned_names(
-            changed_positions
-                .iter()
-                .filter_map(|position| self.chain.before(position)),
-        ));
+        let is_first_rendering = old.names() == 0;
+        self.update_chain(&mut names, is_first_rendering);
         self.pending.extend(names.iter().cloned());
 
         let first_address = |name| tree.inputs()?.targets.get(&name)?.first();
@@ -177,6 +162,25 @@ impl RenderedZone {
             .into_iter()
             .all(|name| first_address(name).is_some());
         names
+    }
+
+    /// Adds or removes the chain entries of `names`. That changes the "next" field of each entry's predecessor,
+    /// which is therefore added to `names`, to be signed again too.
+    fn update_chain(&mut self, names: &mut BTreeSet<DnsName>, is_first_rendering: bool) {
+        let mut changed_positions = Vec::new();
+        for name in names.iter() {
+            let position = self.chain.position(name.wire());
+            let is_link = self.is_in_chain(name);
+            let chain_changed = self.chain.set(position.clone(), is_link.then(|| name.wire()));
+            // In the first rendering, `names` already has every name.
+            if chain_changed && !is_first_rendering {
+                changed_positions.push(position);
+            }
+        }
+        let predecessors = changed_positions
+            .iter()
+            .filter_map(|position| self.chain.before(position));
+        names.extend(to_owned_names(predecessors));
     }
 
     /// Signs pending names into the row cache, until none is left or `should_pause` returns true.
