@@ -283,40 +283,36 @@ impl TransfersConfig {
     }
 }
 
+/// Leaves out each address that a wildcard address in the same list covers.
+fn without_covered(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
+    let is_covered = |address: &SocketAddr| addresses.iter().any(|wildcard| covers(*wildcard, *address));
+    addresses
+        .iter()
+        .copied()
+        .filter(|address| !is_covered(address))
+        .collect()
+}
+
 impl FlashDnsConfig {
     /// Returns the listen addresses for plain DNS, DNS over TLS and DNS over HTTPS, in that order. Addresses
     /// that a wildcard listener already covers are omitted.
     pub fn listeners(&self) -> [Vec<SocketAddr>; 3] {
-        let public = |port| {
+        let public_on = |port| {
             self.public_addresses
                 .iter()
                 .map(move |address| SocketAddr::new(*address, port))
         };
-        let encrypted = |listed: &[SocketAddr], port| {
-            let is_implied =
-                self.tls_certificate.is_some() && self.listen_dot.is_empty() && self.listen_doh.is_empty();
-            if is_implied {
-                public(port).collect()
-            } else {
-                listed.to_vec()
-            }
-        };
         let mut plain = self.listen_dns.clone();
-        plain.extend(public(53).filter(|address| !self.listen_dns.contains(address)));
-        [
-            plain,
-            encrypted(&self.listen_dot, 853),
-            encrypted(&self.listen_doh, 443),
-        ]
-        .map(|addresses| {
-            let is_covered =
-                |address: &SocketAddr| addresses.iter().any(|wildcard| covers(*wildcard, *address));
-            addresses
-                .iter()
-                .copied()
-                .filter(|address| !is_covered(address))
-                .collect()
-        })
+        plain.extend(public_on(53).filter(|address| !self.listen_dns.contains(address)));
+
+        let encrypts_on_public_addresses =
+            self.tls_certificate.is_some() && self.listen_dot.is_empty() && self.listen_doh.is_empty();
+        let listeners = if encrypts_on_public_addresses {
+            [plain, public_on(853).collect(), public_on(443).collect()]
+        } else {
+            [plain, self.listen_dot.clone(), self.listen_doh.clone()]
+        };
+        listeners.map(|addresses| without_covered(&addresses))
     }
 
     /// Returns the number of UDP threads per address. A server that only resolves for its node's guests uses
@@ -347,8 +343,7 @@ impl FlashDnsConfig {
         servers
     }
 
-    /// Validates the configuration and returns the built-in zones that it defines.
-    pub fn zones(&self) -> Result<Zones, SettingsError> {
+    fn check_listeners(&self) -> Result<(), SettingsError> {
         if self.listen_dns.is_empty() {
             return Err(SettingsError::NoListener);
         }
@@ -362,6 +357,13 @@ impl FlashDnsConfig {
         if self.tls_key.is_some() && self.tls_certificate.is_none() {
             return Err(SettingsError::KeyWithoutCertificate);
         }
+        Ok(())
+    }
+
+    /// Validates the configuration and returns the built-in zones that it defines.
+    pub fn zones(&self) -> Result<Zones, SettingsError> {
+        self.check_listeners()?;
+
         let bad_domain = |source| SettingsError::Domain {
             domain: self.domain.clone(),
             source,

@@ -107,14 +107,14 @@ pub struct Server {
     addresses: Vec<SocketAddr>,
     state: State,
     zones: Arc<Zones>,
-    policy: AuthorizerConfig,
+    authorizer_config: AuthorizerConfig,
     data_dir: std::path::PathBuf,
     shared: SyncArc<ServerContext>,
     health: Health,
     sealer: Option<Arc<Sealer>>,
     update_jobs: mpsc::Receiver<UpdateJob>,
     forward_jobs: mpsc::Receiver<forward::Job>,
-    dnstap_receiver: Option<TapWriter>,
+    dnstap_writer: Option<TapWriter>,
     transfers: TransfersConfig,
     timing: Timing,
     keys_need_credentials_token: bool,
@@ -141,7 +141,7 @@ impl Server {
         let networks = config.flashdns.transfers.networks();
         let transfer_networks = networks.map_err(SettingsError::from)?;
         let mut state = State::new(zones.clone(), metrics.clone(), sealer.clone())?;
-        let policy = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
+        let authorizer_config = AuthorizerConfig::new(&config.flashdns.aegis_url, &config.flashdns.domain);
         restore_saved_state(&mut state, &data_dir, &zones);
 
         // Bind the ports: plain DNS, DNS over TLS and over HTTPS, and the API.
@@ -190,10 +190,10 @@ impl Server {
             metrics.clone(),
         )?;
         let tap = config.flashdns.dnstap_socket.clone().map(|socket| {
-            let identity = config.service.name.clone();
-            Tap::new(socket, identity, metrics.dnstap_dropped.clone())
+            let server_name = config.service.name.clone();
+            Tap::new(socket, server_name, metrics.dnstap_dropped.clone())
         });
-        let (tap, dnstap_receiver) = tap.unzip();
+        let (tap, dnstap_writer) = tap.unzip();
         let shared = SyncArc::new(ServerContext {
             notifies: Default::default(),
             remotes: Default::default(),
@@ -232,14 +232,14 @@ impl Server {
             addresses,
             state,
             zones,
-            policy,
+            authorizer_config,
             data_dir,
             shared,
             health,
             sealer,
             update_jobs,
             forward_jobs,
-            dnstap_receiver,
+            dnstap_writer,
             transfers: config.flashdns.transfers.clone(),
             timing: config.flashdns.dnssec.timing(),
             keys_need_credentials_token: config.flashdns.keys_need_credentials_token,
@@ -341,8 +341,8 @@ impl Server {
         }
         let run = deferred::run(self.shared.clone(), self.forward_jobs, tasks.clone());
         tasks.spawn("forward", Kind::Critical, run);
-        if let Some(receiver) = self.dnstap_receiver {
-            tasks.spawn("dnstap", Kind::Critical, dnstap::run(receiver, tasks.clone()));
+        if let Some(writer) = self.dnstap_writer {
+            tasks.spawn("dnstap", Kind::Critical, dnstap::run(writer, tasks.clone()));
         }
         let task = history::run_trimming(self.client.clone(), tasks.clone());
         tasks.spawn("history", Kind::Critical, task);
@@ -415,7 +415,7 @@ impl Server {
             shared: self.shared,
             update_jobs: self.update_jobs,
             authorizer,
-            policy: self.policy,
+            authorizer_config: self.authorizer_config,
             listener: self.api,
             identity: self.identity,
             health: self.health,
@@ -439,13 +439,14 @@ struct ApiTask {
     shared: SyncArc<ServerContext>,
     update_jobs: mpsc::Receiver<UpdateJob>,
     authorizer: Option<Authorizer>,
-    policy: AuthorizerConfig,
+    authorizer_config: AuthorizerConfig,
     listener: Listener,
     identity: Identity,
     health: Health,
     timing: Timing,
     keys_need_credentials_token: bool,
     notify_requests: mpsc::Sender<ZoneId>,
+    /// The built-in zones' serial. The background tasks use it only as a signal that something has changed.
     changes: watch::Receiver<u32>,
 }
 
@@ -453,7 +454,7 @@ impl ApiTask {
     async fn run(self, tasks: Tasks) -> Result<(), TaskError> {
         let authorizer = match self.authorizer {
             Some(injected) => injected,
-            None => Authorizer::start(self.client.clone(), self.policy, &tasks).await?,
+            None => Authorizer::start(self.client.clone(), self.authorizer_config, &tasks).await?,
         };
         self.shared.authorizer.get_or_init(|| authorizer.clone());
         let app = App {

@@ -144,7 +144,9 @@ async fn process_job(
     job.signer.sign(&mut reply, now_s());
     match job.reply_to {
         // The send fails only if the client has disconnected.
-        ReplyTo::Stream(reply_to) => drop(reply_to.send(reply)),
+        ReplyTo::Stream(reply_to) => {
+            let _ = reply_to.send(reply);
+        }
         ReplyTo::Datagram(socket, client) => {
             if socket.send_to(&reply, client).is_err() {
                 shared.metrics.send_failures.inc();
@@ -229,6 +231,22 @@ fn key_scoped_to(zone: &ZoneRef, key: &KnownKey) -> KnownKey {
     key
 }
 
+/// Checks the client's address against the zone's options, and the changed types against the key's scope.
+fn check_source_and_types(job: &UpdateJob, update: &Update, zone: &ZoneRef) -> Result<(), String> {
+    if let Some(primary) = zone.primary()
+        && !update_sources::allows_source(primary.options(), job.client)
+    {
+        return Err(format!(
+            "the client's address is not in the zone's {UPDATE_SOURCES}"
+        ));
+    }
+    let mut types = update.changes().iter().filter_map(|change| change.rtype());
+    if !types.all(|rtype| job.key.scope.allows_type(rtype)) {
+        return Err("the key may not change records of this type".to_owned());
+    }
+    Ok(())
+}
+
 impl App {
     /// Applies an update. The error is the response code.
     async fn update(&self, limits: &KeyLimits, job: &UpdateJob) -> Result<(), u16> {
@@ -255,18 +273,7 @@ impl App {
         let zone = self.zone_of_update(&ctx, job, update.zone());
         describe_for_audit(job, &update, zone.as_ref().ok().and_then(|zone| self.owner(zone)));
         let zone = zone?;
-        if zone
-            .primary()
-            .is_some_and(|zone| !update_sources::allows_source(zone.options(), job.client))
-        {
-            return Err(refused(format!(
-                "the client's address is not in the zone's {UPDATE_SOURCES}"
-            )));
-        }
-        let mut types = update.changes().iter().filter_map(|change| change.rtype());
-        if !types.all(|rtype| job.key.scope.allows_type(rtype)) {
-            return Err(refused("the key may not change records of this type".to_owned()));
-        }
+        check_source_and_types(job, &update, &zone).map_err(refused)?;
 
         let mut editor = Editor::new(&ctx, "updated by message").with_key(&key_scoped_to(&zone, &job.key));
         editor.required_permissions = required_permissions(&update);
@@ -349,7 +356,7 @@ impl App {
             [only] => Ok(only.clone()),
             [] if project.is_none() && !has_public => Err(rcode::NOTAUTH),
             [] => Err(refused("the key has no permission in the zone")),
-            _ => Err(refused(
+            [_, _, ..] => Err(refused(
                 "several private zones have this name; limit the key to one with `--zone`",
             )),
         }

@@ -170,7 +170,9 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     };
     println!("hearth: partitioning");
     system::unmount_all()?;
-    storage.partition(None)?;
+    // Only a network installation saves a secret, to resume its approval after an interruption.
+    let installer_secret = None;
+    storage.partition(installer_secret)?;
     storage.format()?;
     println!("hearth: copying");
     system.unpack()?;
@@ -178,6 +180,14 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
     // `BEGIN=yes` makes the first boot create a cluster instead of joining one.
     let no_dhcp_lease = "";
     system.configure(no_dhcp_lease, &format!("BEGIN=yes\nDOMAIN={}\n", args.domain))?;
+    copy_artifacts_for_publishing(&system)?;
+
+    let kernel_args = without_iso_arguments(command_line);
+    println!("{}", system.make_bootable(&kernel_args, host.is_uefi())?);
+    system::unmount_all()
+}
+
+fn copy_artifacts_for_publishing(system: &System<'_>) -> Result<()> {
     let publish_dir = Path::new(system::SLOTS_DIR).join(&system.image).join(PUBLISH_DIR);
     fs::create_dir_all(&publish_dir)?;
     for name in ARTIFACTS {
@@ -185,7 +195,11 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
             .with_context(|| format!("cannot copy `{name}`"))?;
     }
 
-    // The installed system inherits the kernel arguments, except those that are specific to booting the ISO.
+    Ok(())
+}
+
+/// Returns the kernel arguments that the installed system inherits: all but those for booting the ISO.
+fn without_iso_arguments(command_line: &str) -> String {
     let is_iso_argument = |word: &str| {
         ["hearth.iso=", "initrd=", "BOOT_IMAGE="]
             .iter()
@@ -195,6 +209,5 @@ fn install(host: &Host, args: &Install, command_line: &str) -> Result<()> {
         .split_whitespace()
         .filter(|word| !is_iso_argument(word))
         .collect();
-    println!("{}", system.make_bootable(&arguments.join(" "), host.is_uefi())?);
-    system::unmount_all()
+    arguments.join(" ")
 }

@@ -136,7 +136,7 @@ async fn run(command_line: &Path) -> Result<()> {
     let mut last_status = String::new();
     loop {
         let (status, delay) = match run_next_action(&installer).await {
-            Ok(Some(status)) => {
+            Ok(NextStep::Poll { status }) => {
                 // There is no installation to resume. Replace a secret that came from a disk, because a
                 // previous user of the machine may know it.
                 if saved_secret.is_some() {
@@ -146,7 +146,7 @@ async fn run(command_line: &Path) -> Result<()> {
                 }
                 (status, POLL_INTERVAL)
             }
-            Ok(None) => return restart(),
+            Ok(NextStep::Reboot) => return restart(),
             Err(error) => (format!("{error:#}; retrying"), RETRY_DELAY),
         };
         if status != last_status {
@@ -157,17 +157,27 @@ async fn run(command_line: &Path) -> Result<()> {
     }
 }
 
-/// Registers with Kindling and performs the action that it returns. Returns a status line for the console, or
-/// `None` if the machine must reboot.
-async fn run_next_action(installer: &Installer<'_>) -> Result<Option<String>> {
+/// What the installer does after an action.
+enum NextStep {
+    /// Show `status` on the console, and register again.
+    Poll {
+        status: String,
+    },
+    Reboot,
+}
+
+/// Registers with Kindling and performs the action that it returns.
+async fn run_next_action(installer: &Installer<'_>) -> Result<NextStep> {
     match register(installer).await? {
-        Action::Wait => Ok(Some(format!(
-            "waiting for `hearth metal approve {} --as NODE`",
-            installer.claim.machine
-        ))),
+        Action::Wait => Ok(NextStep::Poll {
+            status: format!(
+                "waiting for `hearth metal approve {} --as NODE`",
+                installer.claim.machine
+            ),
+        }),
         Action::Leave => {
             println!("hearth: booting from the local disk");
-            Ok(None)
+            Ok(NextStep::Reboot)
         }
         Action::Erase(serials) => {
             installer.erase(&serials).await?;
@@ -175,11 +185,13 @@ async fn run_next_action(installer: &Installer<'_>) -> Result<Option<String>> {
                 .iter()
                 .map(|serial| format!("disk {serial} is erased"))
                 .collect();
-            Ok(Some(lines.join("; ")))
+            Ok(NextStep::Poll {
+                status: lines.join("; "),
+            })
         }
-        Action::Install(Installation { order, layout }) => {
-            installer.install(&order, &layout).await?;
-            Ok(None)
+        Action::Install(Installation { order: plan, layout }) => {
+            installer.install(&plan, &layout).await?;
+            Ok(NextStep::Reboot)
         }
     }
 }
@@ -193,19 +205,19 @@ async fn register(installer: &Installer<'_>) -> Result<Action> {
     };
     match installer.kindling.register(&registration).await {
         // The server is an older one, or the machine has more devices than it can store. Fall back to
-        // `hello`, which still allows an installation without a layout.
+        // a basic registration, which still allows an installation without a layout.
         Err(error)
             if matches!(
                 error.kind(),
                 Some(ErrorKind::NotFound | ErrorKind::InvalidArgument)
             ) =>
         {
-            let hello = BasicRegistration {
+            let basic = BasicRegistration {
                 machine: registration.claim.machine,
                 secret: registration.claim.secret,
                 facts: registration.facts,
             };
-            Ok(installer.kindling.register_basic(&hello).await?.into())
+            Ok(installer.kindling.register_basic(&basic).await?.into())
         }
         action => Ok(action?),
     }

@@ -57,6 +57,12 @@ fn machine_name(node: &Name) -> String {
     )
 }
 
+/// Returns a machine name without its random suffix.
+fn node_of_machine(machine: &str) -> Option<&str> {
+    let (node, _suffix) = machine.rsplit_once('-')?;
+    Some(node)
+}
+
 /// Returns the settings that a joining node inherits from this one.
 fn cluster_settings(node_dir: &Path) -> Result<ClusterSettings, ApiError> {
     let layout =
@@ -128,11 +134,9 @@ impl App {
             // caller requests it.
             let revoked = self.store.revoked().await?;
             let was_used = |name: &Name| {
-                revoked.iter().any(|machine| {
-                    machine
-                        .rsplit_once('-')
-                        .is_some_and(|(node, _)| node == name.as_str())
-                })
+                revoked
+                    .iter()
+                    .any(|machine| node_of_machine(machine) == Some(name.as_str()))
             };
             let node = match name {
                 Some(node) => node.clone(),
@@ -142,7 +146,9 @@ impl App {
                     .ok_or_else(|| invalid("all numbered node names are taken; choose one with --name"))?,
             };
             let existing = machines.get(&node);
-            if existing.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. })) {
+            let has_joined =
+                existing.is_some_and(|stored| !matches!(stored.value.stage, Stage::Invited { .. }));
+            if has_joined {
                 return Err(already_joined(&node));
             }
 

@@ -78,7 +78,7 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let authorizer_config = AuthorizerConfig::new(&config.kindling.aegis_url, &config.kindling.domain);
         let authorizer = Authorizer::start(client.clone(), authorizer_config, &tasks).await?;
         let store = Store::new(&client);
-        // Stored idempotency records are encrypted with this key, because responses contain join tokens.
+        // This key encrypts BMC passwords, and idempotency records, whose responses contain join tokens.
         let sealer = Sealer::load(&config.kindling.seal_key_file).map_err(RunError::SealKey)?;
         let scope_authorizer = authorizer.clone();
         let requests = RequestStore::new(&client, REQUESTS_PREFIX, &tasks, move |parts| {
@@ -104,8 +104,8 @@ pub fn run(config: Config, tasks: Tasks) -> RoleFuture<RunError> {
         let revoked_file = refused_file(&config.tls.ca);
         let task_health = health.clone();
         let roster_file = config.service.data_dir.join(crate::roster::FILE);
-        // Remove the machines of a lost cluster before serving, so that no client can list them and connect
-        // to their addresses.
+        // A restored backup lists the machines of the cluster that it was taken from. Remove them before
+        // serving, so that no client can list them and connect to their addresses.
         tokio::select! {
             () = crate::restore::remove_lost_machines(&store, restore_marker, &machine) => {}
             () = tasks.stopping() => return Ok(()),
@@ -165,6 +165,7 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
         secret: None,
         roles: roles.clone().unwrap_or_default(),
         stage: Stage::Joined {
+            // This machine sent no signing requests, so there are no keys or certificates to remember.
             keys: String::new(),
             address,
             certificates: vec![],
@@ -173,6 +174,7 @@ async fn register(store: &Store, node: &Name, machine: String, address: IpAddr, 
     loop {
         match try_register(store, node, &initial_record, address, roles.as_ref()).await {
             Ok(true) => return,
+            // The record changed after it was read.
             Ok(false) => {}
             Err(error) => tracing::warn!(%error, "cannot register this machine; retrying"),
         }

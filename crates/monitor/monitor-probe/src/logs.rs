@@ -30,7 +30,9 @@ const ERROR_LINES: usize = 10;
 struct Selection<'a> {
     node: &'a str,
     process: &'a str,
+    /// The earliest time, from [`format_timestamp`]. Empty for no limit.
     since: &'a str,
+    /// Text that a line must contain. Empty for any line.
     contains: &'a str,
     limit: usize,
 }
@@ -170,13 +172,19 @@ pub(crate) fn last_error(layout: &Layout, name: &str) -> Option<String> {
     Some(format!("{error:.500}"))
 }
 
+/// Whether the process runs with a stderr that is not a file, which is taken to be the journal.
+fn logs_to_journal(layout: &Layout, process: &str) -> bool {
+    let Some(handle) = ProcessHandle::from_file(&layout.pid_file(process)) else {
+        return false;
+    };
+    // The link of a file is an absolute path. That of a socket reads `socket:[N]`.
+    std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).is_ok_and(|target| target.is_relative())
+}
+
 fn read_log(layout: &Layout, selection: &Selection<'_>) -> io::Result<Vec<LogEntry>> {
     let current = layout.log(selection.process);
-    // A log file may be left over from when the supervisor ran the process. If the process's stderr is not a
-    // file (the link then reads like `socket:[N]`), its log is in the journal.
-    let stderr = ProcessHandle::from_file(&layout.pid_file(selection.process))
-        .and_then(|handle| std::fs::read_link(format!("/proc/{}/fd/2", handle.pid)).ok());
-    let writes_to_journal = stderr.is_some_and(|target| target.is_relative());
+    // A log file may be left over from when the supervisor ran the process.
+    let writes_to_journal = logs_to_journal(layout, selection.process);
     if !current.exists() || writes_to_journal {
         return Ok(read_journal(layout, selection));
     }

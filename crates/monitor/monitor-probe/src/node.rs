@@ -126,7 +126,7 @@ impl Probe {
         // Inspect the host in the background while the processes are probed.
         let layout = self.layout.clone();
         let local_processes = processes.clone();
-        let on_disk = tokio::task::spawn_blocking(move || NodeFacts {
+        let host_facts = tokio::task::spawn_blocking(move || NodeFacts {
             address_missing: host::address_is_missing(&layout),
             drill: hearth_node::pki::is_drill(&layout),
             config_errors: host::config_errors(&layout, &local_processes),
@@ -137,12 +137,19 @@ impl Probe {
             ..NodeFacts::default()
         });
         let states = self.processes(&processes).await;
-        let mut facts = on_disk.await.unwrap_or_default();
+        let mut facts = host_facts.await.unwrap_or_default();
         facts.config_errors.extend(self.spec_error.clone());
         facts.processes = states;
         self.explain_stopped(&mut facts.processes, &processes).await;
 
-        // Fetch the services' own reports concurrently.
+        self.add_service_reports(&mut facts, &processes).await;
+        facts.started_ms = started_ms;
+        facts.finished_ms = now_ms();
+        facts
+    }
+
+    /// Fetches the services' own reports concurrently. `facts.processes` must already say which are ready.
+    async fn add_service_reports(&self, facts: &mut NodeFacts, processes: &[Process]) {
         let is_ready = |process: &&Process| {
             let mut states = facts.processes.iter();
             states.any(|state| state.health.ready && state.health.name == process.name)
@@ -165,7 +172,7 @@ impl Probe {
             self.optional_report(&ready, "flashdns", SERVICE_FACTS_PATH),
             self.optional_report(&ready, "monitor", crate::paths::FAILING_TARGETS),
             self.optional_report(&ready, "aegis", "/v1/feature-level"),
-            self.sync_latencies(&processes),
+            self.sync_latencies(processes),
         );
 
         facts.stranded = stranded.unwrap_or_default();
@@ -177,13 +184,10 @@ impl Probe {
         facts.feature_level = level;
         for (process, report) in ready.into_iter().zip(reports) {
             let Some(report) = report else { continue };
-            if let Err(reason) = report.and_then(|body| add_report(&mut facts, process, &body)) {
+            if let Err(reason) = report.and_then(|body| add_report(facts, process, &body)) {
                 facts.failed_probes.push((process.role.name.to_owned(), reason));
             }
         }
-        facts.started_ms = started_ms;
-        facts.finished_ms = now_ms();
-        facts
     }
 
     /// Fetches a report from the ready process with this role. Failures are ignored: an older release may

@@ -94,11 +94,19 @@ fn socket_address(peer: &SockaddrStorage) -> Option<SocketAddr> {
     v4.or_else(|| peer.as_sockaddr_in6().map(|v6| SocketAddr::V6((*v6).into())))
 }
 
+/// What the kernel reports about one received datagram.
+struct DatagramInfo {
+    length: usize,
+    peer: Option<SocketAddr>,
+    /// `None` unless the socket is bound to a wildcard address.
+    local: Option<LocalAddress>,
+}
+
 /// The datagrams received by one `recvmmsg` call.
 pub(super) struct Inbox {
+    /// One buffer of [`BUFFER_BYTES`] per datagram, back to back, in the order of `received`.
     buffers: Vec<u8>,
-    /// The length, sender and local address of each datagram.
-    received: Vec<(usize, Option<SocketAddr>, Option<LocalAddress>)>,
+    received: Vec<DatagramInfo>,
     headers: MultiHeaders<SockaddrStorage>,
 }
 
@@ -128,24 +136,26 @@ impl Inbox {
                 .cmsgs()
                 .ok()
                 .and_then(|mut control_messages| LocalAddress::read(&control_messages.next()?));
-            self.received.push((
-                message.bytes,
-                message.address.as_ref().and_then(socket_address),
+            self.received.push(DatagramInfo {
+                length: message.bytes,
+                peer: message.address.as_ref().and_then(socket_address),
                 local,
-            ));
+            });
         }
         Ok(())
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&[u8], SocketAddr, Option<LocalAddress>)> {
         let datagrams = self.received.iter().zip(self.buffers.chunks_exact(BUFFER_BYTES));
-        datagrams.filter_map(|(&(length, peer, local), buffer)| Some((buffer.get(..length)?, peer?, local)))
+        datagrams.filter_map(|(info, buffer)| Some((buffer.get(..info.length)?, info.peer?, info.local)))
     }
 }
 
-/// The responses to one [`Inbox`].
+/// The responses to one [`Inbox`]. The lists are parallel, because `sendmmsg` takes the messages and their
+/// destinations separately.
 pub(super) struct Outbox {
     messages: [Vec<u8>; BATCH_SIZE],
+    /// One entry per queued response. It is always `Some`; `sendmmsg` requires the `Option`.
     peers: Vec<Option<SockaddrStorage>>,
     locals: Vec<Option<LocalAddress>>,
     headers: MultiHeaders<SockaddrStorage>,
@@ -186,7 +196,7 @@ impl Outbox {
             match self.send_from(fd, done) {
                 Ok(sent) if sent > 0 => done += sent,
                 Err(Errno::EINTR) => {}
-                _ => {
+                Ok(_) | Err(_) => {
                     done += 1;
                     failures += 1;
                 }

@@ -72,7 +72,7 @@ impl DohListener {
                 // The dual-stack listener on `[::]` already accepts these IPv4 connections.
                 Err(error)
                     if error.source.kind() == io::ErrorKind::AddrInUse
-                        && listeners.iter().any(|port| port.address == dual_stack) => {}
+                        && listeners.iter().any(|bound| bound.address == dual_stack) => {}
                 result => listeners.push(result?),
             }
         }
@@ -83,7 +83,7 @@ impl DohListener {
 /// Waits until the address can be bound, then serves DNS over HTTPS until shutdown.
 #[hearth_service::boxed]
 pub async fn run(
-    port: DohListener,
+    configured: DohListener,
     tls: ServerTls,
     identity: Identity,
     shared: SyncArc<ServerContext>,
@@ -92,12 +92,10 @@ pub async fn run(
     let DohListener {
         address,
         mut listener,
-    } = port;
+    } = configured;
     let listener = loop {
-        match (listener, &tls) {
-            (Some(listener), ServerTls::Custom(config)) => break listener.with_tls_config(config.clone()),
-            (Some(listener), ServerTls::Cluster(_)) => break listener,
-            (None, _) => {}
+        if let Some(bound) = listener {
+            break bound;
         }
         let is_stopping = tokio::time::timeout(BIND_RETRY_INTERVAL, tasks.stopping())
             .await
@@ -113,6 +111,12 @@ pub async fn run(
             }
         };
     };
+    let listener = match &tls {
+        ServerTls::Custom(config) => listener.with_tls_config(config.clone()),
+        // `serve` presents the cluster's certificate from `identity`.
+        ServerTls::Cluster(_) => listener,
+    };
+
     let router = Router::new()
         .route("/dns-query", get(handle_get).post(handle_post))
         .layer(DefaultBodyLimit::max(MAX_QUERY_BYTES))

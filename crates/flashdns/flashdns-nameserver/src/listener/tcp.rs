@@ -75,6 +75,7 @@ pub async fn run(
                 continue;
             }
         };
+        // `slot` counts against the listener's connection limit, and `permit` against the client's.
         let Some(permit) = client_limiter.try_acquire(remote.ip()) else {
             // The client is at its limit. Dropping the stream closes the connection.
             continue;
@@ -178,17 +179,14 @@ where
     let mut deadline = Instant::now() + IDLE_TIMEOUT;
 
     // Behind a proxy, the connection counts against the limit of the client that the header names.
-    let (client, _permit) =
-        match read_proxy_header(&mut stream, &mut input, deadline, shared, &client).await? {
-            Some(client) => {
-                let permit = permit.transfer_to(client.address);
-                (
-                    client,
-                    permit.ok_or_else(|| io::Error::other("the client has too many connections"))?,
-                )
-            }
-            None => (client, permit),
-        };
+    let proxied_client = read_proxy_header(&mut stream, &mut input, deadline, shared, &client).await?;
+    let _permit = match &proxied_client {
+        Some(proxied) => permit
+            .transfer_to(proxied.address)
+            .ok_or_else(|| io::Error::other("the client has too many connections"))?,
+        None => permit,
+    };
+    let client = proxied_client.unwrap_or(client);
     loop {
         let mut consumed = 0;
         let mut answered_count = 0_usize;
@@ -222,6 +220,7 @@ where
             // Answer an ordinary query from the snapshot.
             let current = answerer.get_or_insert_with(|| Answerer::new(shared));
             if answered_count.is_multiple_of(PREFETCH_BATCH_SIZE) {
+                // Load the names of the next pipelined queries into the CPU cache.
                 current.prefetch(frames(&input[frame_start..]));
             }
             answered_count += 1;

@@ -56,6 +56,7 @@ const MAX_REPLAY_REVISIONS: i64 = 50_000;
 const MAX_REPLAY_BYTES: usize = 64 << 20;
 /// Delay before writing a marker key, so that a burst of changes causes only one write.
 const MARKER_DEBOUNCE: Duration = Duration::from_millis(50);
+const NO_SOURCE_LIVE: [bool; 2] = [false; 2];
 
 /// Feeds the state task until shutdown.
 #[hearth_service::boxed]
@@ -79,7 +80,7 @@ async fn watch_with_retries(client: &Client, events: &mpsc::Sender<Event>) {
             tracing::warn!(error = %chain(&error), "cannot watch Chainfire");
         }
         // A closed channel is detected by the loop condition.
-        let _ = events.send(Event::Live([false; 2])).await;
+        let _ = events.send(Event::Live(NO_SOURCE_LIVE)).await;
         tokio::time::sleep(RETRY_BACKOFF.delay(failures)).await;
         failures = failures.saturating_add(1);
     }
@@ -201,9 +202,10 @@ async fn list_and_watch(
     // Collect the changes since `base`, and undo them to get the contents at `base`.
     let mut watches = Source::ALL.map(|source| SourceWatch::new(client, source, base));
     let Some(changes) = catch_up(&mut watches, list_revisions).await? else {
+        // The history was compacted meanwhile, so the caller must list again.
         return Ok(());
     };
-    let mut order = ReorderBuffer::default();
+    let mut reorder_buffer = ReorderBuffer::default();
     // Do not rewind with incomplete history: if only deletions were missing, it would be mistaken for the
     // complete history.
     let rewound = if is_behind(&watches, list_revisions) {
@@ -214,7 +216,7 @@ async fn list_and_watch(
     let (revision, entries) = match rewound {
         Some(entries) => {
             for event in changes {
-                order.push(event);
+                reorder_buffer.push(event);
             }
             (base, entries)
         }
@@ -239,7 +241,7 @@ async fn list_and_watch(
     if events.send(initial_state).await.is_err() {
         return Ok(());
     }
-    follow(&mut watches, list_revisions, order, events).await
+    follow(&mut watches, list_revisions, reorder_buffer, events).await
 }
 
 /// Returns the cluster ID and the revision from which to replay: at most [`MAX_REPLAY_REVISIONS`] revisions back, and
@@ -304,15 +306,25 @@ async fn catch_up(
     Ok(Some(changes))
 }
 
+/// Asks each watch that is behind `revision` for progress, once, so that buffered changes need not wait for
+/// their deadline.
+fn request_progress_if_behind(watches: &mut [SourceWatch; 2], revision: i64) {
+    for source_watch in watches {
+        if source_watch.synced_revision < revision && source_watch.progress_requested_for < revision {
+            source_watch.request_progress(revision);
+        }
+    }
+}
+
 /// Sends every change to the state task, in revision order where possible.
 async fn follow(
     watches: &mut [SourceWatch; 2],
     list_revisions: [i64; 2],
-    mut order: ReorderBuffer,
+    mut reorder_buffer: ReorderBuffer,
     events: &mpsc::Sender<Event>,
 ) -> Result<(), Error> {
     let mut sent_revision = 0;
-    let mut live = [false; 2];
+    let mut live = NO_SOURCE_LIVE;
     let mut is_caught_up = false;
     loop {
         let synced_revision = watches
@@ -320,7 +332,7 @@ async fn follow(
             .map(|source_watch| source_watch.synced_revision)
             .min()
             .unwrap_or(0);
-        let (revision, changes) = order.take(synced_revision, Instant::now());
+        let (revision, changes) = reorder_buffer.take(synced_revision, Instant::now());
         let mut outgoing = Vec::new();
         if !changes.is_empty() || revision > sent_revision {
             outgoing.push(Event::Changed { revision, changes });
@@ -342,20 +354,15 @@ async fn follow(
             }
         }
 
-        // Ask a lagging watch for progress, so that buffered changes need not wait for their deadline.
-        if let Some(newest) = order.newest_revision() {
-            for source_watch in watches.iter_mut() {
-                if source_watch.synced_revision < newest && source_watch.progress_requested_for < newest {
-                    source_watch.request_progress(newest);
-                }
-            }
+        if let Some(newest) = reorder_buffer.newest_revision() {
+            request_progress_if_behind(watches, newest);
         }
-        match next_update(watches, IDLE_TIMEOUT, order.deadline()).await? {
+        match next_update(watches, IDLE_TIMEOUT, reorder_buffer.deadline()).await? {
             // A watch that lagged during catch-up may still deliver changes that the lists already contain.
             WatchResult::Events(received) => {
                 for event in received {
                     if !is_in_listing(list_revisions, &event) {
-                        order.push(event);
+                        reorder_buffer.push(event);
                     }
                 }
             }

@@ -161,6 +161,14 @@ fn next_sequence_number(timestamp_ms: u64) -> u8 {
     NEXT.fetch_add(1, Relaxed).to_le_bytes()[0]
 }
 
+/// Returns an ID made of the time, a sequence byte and three random bytes.
+fn new_change_id(timestamp_ms: u64) -> Result<String, HistoryError> {
+    let mut suffix = [0; 4];
+    rand::fill(&mut suffix).map_err(|_| HistoryError::Randomness)?;
+    suffix[0] = next_sequence_number(timestamp_ms);
+    Ok(format!("{timestamp_ms:012x}{}", record::hex(&suffix)))
+}
+
 /// Builds the history entries for a change, one for each affected zone. Returns the put operations, which
 /// must be added to the change's own transaction, and the change's ID.
 pub fn entry_ops<'a>(
@@ -168,10 +176,7 @@ pub fn entry_ops<'a>(
     author: &Author,
 ) -> Result<(Vec<Op>, String), HistoryError> {
     let timestamp_ms = now_ms();
-    let mut id_suffix = [0; 4];
-    rand::fill(&mut id_suffix).map_err(|_| HistoryError::Randomness)?;
-    id_suffix[0] = next_sequence_number(timestamp_ms);
-    let id = format!("{timestamp_ms:012x}{}", record::hex(&id_suffix));
+    let id = new_change_id(timestamp_ms)?;
     let mut ops = Vec::new();
     for (zone, edits) in zones {
         let mut stored = StoredChange {
@@ -217,6 +222,8 @@ fn parse_entry(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryEr
             after: unpack(edit.after.as_ref())?,
         });
     }
+    // A change that was too large is stored with its count, but without its edits.
+    let has_edits = stored.name_count == edits.len();
     Ok(Change {
         id: id.ok_or(HistoryError::Key)?.to_owned(),
         timestamp_ms: stored.timestamp_ms,
@@ -225,7 +232,7 @@ fn parse_entry(zone: &str, key: &[u8], value: &[u8]) -> Result<Change, HistoryEr
         summary: stored.summary,
         undoes: stored.undoes,
         name_count: stored.name_count,
-        edits: (stored.name_count == edits.len()).then_some(edits),
+        edits: has_edits.then_some(edits),
     })
 }
 
@@ -307,11 +314,9 @@ async fn trim(client: &Client, max_entries: usize) -> Result<(), chainfire_clien
     let reply = client.range(request).await?;
     let mut zones: BTreeMap<&[u8], Vec<&[u8]>> = BTreeMap::new();
     for kv in &reply.kvs {
-        let end = kv.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
-        zones
-            .entry(kv.key.get(..end).unwrap_or(&[]))
-            .or_default()
-            .push(&kv.key);
+        let last_slash = kv.key.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+        let zone_prefix = kv.key.get(..last_slash).unwrap_or(&[]);
+        zones.entry(zone_prefix).or_default().push(&kv.key);
     }
     // The keys are sorted, so each zone's oldest entries come first.
     let expired = zones.values().flat_map(|keys| {

@@ -130,6 +130,7 @@ pub struct State {
     sealer: Option<Arc<Sealer>>,
     keys: Keyring,
     keys_changed: bool,
+    /// New DNS cookie secrets that have not been published yet.
     secrets: Option<Secrets>,
     secondaries: secondary::Settings,
     journal: Arc<Mutex<Journal>>,
@@ -282,7 +283,8 @@ impl State {
                 self.put(&entry);
             }
             for entry in saved.entries.with_prefix(self.domain_prefix.clone().as_bytes()) {
-                self.track_common_name(&entry.key, true);
+                let exists = true;
+                self.track_common_name(&entry.key, exists);
             }
         } else {
             for entry in saved.entries.iter() {
@@ -531,34 +533,40 @@ impl State {
                 previous_serial = self.serial_revision;
             }
             step_revision = Some(change_revision);
-            let (Change::Put(Entry { key, .. }) | Change::Delete { key, .. }) = &change;
-            if Source::of(key) == Some(Source::Names) {
-                self.primaries.hosts_revision = change_revision;
-                self.primaries_changed = true;
-            }
-            match change {
-                Change::Put(entry) => {
-                    self.put(&entry);
-                    self.entries.insert(entry.clone());
-                    let is_in_order = true;
-                    self.load_primary(&entry, is_in_order);
-                }
-                Change::Delete { key, mod_revision } => {
-                    self.entries.replace(&key, None);
-                    if let Some(errors) = &mut self.deferred_errors {
-                        errors.remove(&key);
-                    }
-                    self.withdraw(&key);
-                    if *key != *record::SERIAL_KEY.as_bytes() {
-                        self.serial_revision = self.serial_revision.max(mod_revision);
-                    }
-                }
-            }
+            self.apply_change(change);
         }
         if step_revision.is_some() {
             self.finish_journal_step(previous_serial);
         }
         self.revision = self.revision.max(revision);
+    }
+
+    fn apply_change(&mut self, change: Change) {
+        let (Change::Put(Entry { key, .. }) | Change::Delete { key, .. }) = &change;
+        // Names in primary zones may follow the addresses of a VM or floating IP.
+        if Source::of(key) == Some(Source::Names) {
+            self.primaries.hosts_revision = change.revision();
+            self.primaries_changed = true;
+        }
+        match change {
+            Change::Put(entry) => {
+                self.put(&entry);
+                self.entries.insert(entry.clone());
+                let is_in_order = true;
+                self.load_primary(&entry, is_in_order);
+            }
+            Change::Delete { key, mod_revision } => {
+                self.entries.replace(&key, None);
+                if let Some(errors) = &mut self.deferred_errors {
+                    errors.remove(&key);
+                }
+                self.withdraw(&key);
+                // A listing does not show a deletion, so `listing_serial` stays behind.
+                if *key != *record::SERIAL_KEY.as_bytes() {
+                    self.serial_revision = self.serial_revision.max(mod_revision);
+                }
+            }
+        }
     }
 
     /// Applies an entry according to its key, and raises the serial.
@@ -611,8 +619,12 @@ impl State {
     fn record_outcome(&mut self, key: &Bytes, outcome: Result<(), EntryError>) {
         match (outcome, &mut self.deferred_errors) {
             (Ok(()), None) => {}
-            (Ok(()), Some(errors)) => drop(errors.remove(key)),
-            (Err(error), Some(errors)) => drop(errors.insert(key.clone(), chain(&error).to_string())),
+            (Ok(()), Some(errors)) => {
+                errors.remove(key);
+            }
+            (Err(error), Some(errors)) => {
+                errors.insert(key.clone(), chain(&error).to_string());
+            }
             (Err(error), None) => self.report_bad_entry(key, &chain(&error).to_string()),
         }
     }
@@ -736,34 +748,37 @@ impl State {
                 let name = self.record_name(key)?;
                 Ok(EntryContent::Records(name, record::parse_value(value)?.sets))
             }
-            Source::Names => {
-                if let Some(name) = AddressName::from_key(key) {
-                    let host = Host {
-                        addresses: vec![published_address(value).map_err(EntryError::Address)?],
-                        ttl_s: names::DEFAULT_TTL_S,
-                        // Network 0 is the shared network, not a private one.
-                        network: 0,
-                    };
-                    return Ok(EntryContent::Host(self.address_name(&name)?, vec![host]));
-                }
-                let published = names::parse(key, value)?;
-                let name = self.host_name(&published.project, &published.name)?;
-                let host = Host {
-                    addresses: published.addresses,
-                    ttl_s: published.ttl_s,
-                    network: published.network,
-                };
-                let secondary = names::secondary_nics(value).into_iter().map(|nic| Host {
-                    addresses: nic.addresses,
-                    ttl_s: published.ttl_s,
-                    network: nic.network,
-                });
-                Ok(EntryContent::Host(
-                    name,
-                    std::iter::once(host).chain(secondary).collect(),
-                ))
-            }
+            Source::Names => self.parse_host_entry(key, value),
         }
+    }
+
+    /// Parses the published addresses of a floating IP, a load balancer or a VM. A VM has one [`Host`] per NIC.
+    fn parse_host_entry(&self, key: &[u8], value: &[u8]) -> Result<EntryContent, EntryError> {
+        if let Some(name) = AddressName::from_key(key) {
+            let host = Host {
+                addresses: vec![published_address(value).map_err(EntryError::Address)?],
+                ttl_s: names::DEFAULT_TTL_S,
+                // Network 0 is the shared network, not a private one.
+                network: 0,
+            };
+            return Ok(EntryContent::Host(self.address_name(&name)?, vec![host]));
+        }
+        let published = names::parse(key, value)?;
+        let name = self.host_name(&published.project, &published.name)?;
+        let host = Host {
+            addresses: published.addresses,
+            ttl_s: published.ttl_s,
+            network: published.network,
+        };
+        let other_nics = names::secondary_nics(value).into_iter().map(|nic| Host {
+            addresses: nic.addresses,
+            ttl_s: published.ttl_s,
+            network: nic.network,
+        });
+        Ok(EntryContent::Host(
+            name,
+            std::iter::once(host).chain(other_nics).collect(),
+        ))
     }
 
     /// Removes the effect of the entry with this key.

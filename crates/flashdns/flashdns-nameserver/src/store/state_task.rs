@@ -90,6 +90,14 @@ pub enum Event {
     },
 }
 
+/// Whether an event changed the part of the state that is saved to disk.
+#[derive(PartialEq, Eq)]
+enum SaveNeeded {
+    Yes,
+    No,
+}
+
+/// The state, and the channels through which the other tasks see it.
 pub struct StateTask {
     pub state: State,
     /// The state that is replaying history. It replaces `state` once it has caught up.
@@ -145,7 +153,7 @@ impl StateTask {
                 () = tasks.stopping() => break,
                 event = events.recv() => match event {
                     Some(event) => {
-                        dirty |= self.handle(event);
+                        dirty |= self.handle(event) == SaveNeeded::Yes;
                         // An event that changes the state also publishes it.
                         if dirty {
                             is_withheld = false;
@@ -191,8 +199,7 @@ impl StateTask {
         Ok(())
     }
 
-    /// Returns true when there is something new to save.
-    fn handle(&mut self, event: Event) -> bool {
+    fn handle(&mut self, event: Event) -> SaveNeeded {
         match event {
             Event::Listed {
                 cluster,
@@ -200,30 +207,10 @@ impl StateTask {
                 entries,
             } => {
                 self.next = Some(self.state.rebuild_at(cluster, revision, entries));
-                return false;
             }
-            Event::Changed { revision, changes } => {
-                if let Some(next) = &mut self.next {
-                    next.apply_changes(revision, changes);
-                    return false;
-                }
-                let has_changes = !changes.is_empty();
-                self.state.apply_changes(revision, changes);
-                if !has_changes {
-                    self.wake_waiters();
-                    return false;
-                }
-            }
-            Event::CaughtUp => {
-                let Some(next) = self.next.take() else {
-                    return false;
-                };
-                self.state.replace(next);
-            }
-            Event::Live(live) => {
-                self.set_live(live);
-                return false;
-            }
+            Event::Changed { revision, changes } => return self.apply_changes(revision, changes),
+            Event::CaughtUp => return self.finish_replay(),
+            Event::Live(live) => self.set_live(live),
             Event::List {
                 zone,
                 after,
@@ -232,22 +219,18 @@ impl StateTask {
             } => {
                 // The send fails only if the caller no longer waits for the reply.
                 let _ = reply.send(self.state.list(&zone, after.as_deref(), limit));
-                return false;
             }
             Event::Answers { stored, reply } => {
                 let _ = reply.send(self.state.preview_answers(stored));
-                return false;
             }
             Event::Values { keys, reply } => {
                 let _ = reply.send(self.state.values(&keys));
-                return false;
             }
             Event::Refreshed { zone, reply } => {
                 // A secondary zone is saved in its own file, so the saved state does not change.
                 self.state.install(zone);
                 self.publish();
                 let _ = reply.send(());
-                return false;
             }
             Event::WaitForRevision { revision, reply } => {
                 if self.waiters.len() < MAX_WAITERS {
@@ -255,11 +238,35 @@ impl StateTask {
                     self.waiters.push((revision, reply));
                 }
                 self.wake_waiters();
-                return false;
             }
         }
+        SaveNeeded::No
+    }
+
+    /// Applies changes and publishes them. During a replay they go to the new state, which is not served yet.
+    fn apply_changes(&mut self, revision: i64, changes: Vec<Change>) -> SaveNeeded {
+        if let Some(next) = &mut self.next {
+            next.apply_changes(revision, changes);
+            return SaveNeeded::No;
+        }
+        let is_progress_only = changes.is_empty();
+        self.state.apply_changes(revision, changes);
+        if is_progress_only {
+            self.wake_waiters();
+            return SaveNeeded::No;
+        }
         self.publish();
-        true
+        SaveNeeded::Yes
+    }
+
+    /// Switches to the state that has replayed the history, and publishes it.
+    fn finish_replay(&mut self) -> SaveNeeded {
+        let Some(next) = self.next.take() else {
+            return SaveNeeded::No;
+        };
+        self.state.replace(next);
+        self.publish();
+        SaveNeeded::Yes
     }
 
     /// Publishes a snapshot of the current state. Does nothing until the state is loaded: before that all

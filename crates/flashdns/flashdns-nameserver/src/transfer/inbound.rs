@@ -62,6 +62,17 @@ pub(super) enum TransferError {
     NoPrimary,
 }
 
+impl TransferError {
+    /// Returns `false` if the error shows that the primary accepted the address from which it was contacted.
+    fn may_be_due_to_source_address(&self) -> bool {
+        match self {
+            Self::OlderSerial(..) | Self::TimedOut(_) => false,
+            Self::Reply(_, cause) => matches!(cause, IncomingError::Refused(_) | IncomingError::NoZone),
+            _ => true,
+        }
+    }
+}
+
 /// Which of a primary's serials trigger a transfer, ordered from strictest to most permissive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SerialPolicy {
@@ -115,7 +126,9 @@ impl RefreshCheck<'_> {
                     self.shared.remotes.note_success(attempt.route);
                     return Ok(Some(transferred));
                 }
-                other => progress.finish(attempt.route, other.map(drop)),
+                // The transfer brought no changes, which confirms the copy.
+                Ok(None) => progress.finish(attempt.route, Ok(())),
+                Err(error) => progress.finish(attempt.route, Err(error)),
             }
         }
         for route in &progress.confirmed {
@@ -169,12 +182,14 @@ impl RefreshCheck<'_> {
         let mut unprobed = progress.candidates.clone().into_iter();
         let mut probes = FuturesUnordered::new();
         let probe = |route| async move { (route, self.probe(route, key).await) };
+        // The number of candidates whose first probe has not finished.
         let mut outstanding = unprobed.len();
         let mut reprobe_routes = progress.confirmed.clone();
         while outstanding > 0 {
             if let Some(candidate) = unprobed.next() {
                 probes.push(probe(candidate.route));
             }
+            // The delay limits how often a burst of NOTIFY messages repeats the probes.
             let notified = async {
                 sleep(PROBE_STAGGER).await;
                 self.wake.notified().await;
@@ -251,6 +266,7 @@ impl RefreshCheck<'_> {
                 attempt.remote.put_idle(session.stream);
                 Ok(None)
             }
+            // The policy accepts the primary's serial, or there is no local copy.
             _ => Ok(Some((attempt, session))),
         }
     }
@@ -300,18 +316,11 @@ impl CheckProgress<'_> {
                     self.confirmed.push(route);
                 }
             }
-            // The primary accepted this source address, so skip the fallback, whose refusal would hide the
-            // real cause.
-            Err(error @ (TransferError::OlderSerial(..) | TransferError::TimedOut(_))) => {
-                self.error = Some(error)
-            }
-            Err(TransferError::Reply(primary, cause))
-                if !matches!(cause, IncomingError::Refused(_) | IncomingError::NoZone) =>
-            {
-                self.error = Some(TransferError::Reply(primary, cause))
-            }
             Err(error) => {
-                if let Some(fallback) = candidate.and_then(|candidate| candidate.fallback) {
+                // If the source address was accepted, a refusal of the fallback would hide the real cause.
+                if error.may_be_due_to_source_address()
+                    && let Some(fallback) = candidate.and_then(|candidate| candidate.fallback)
+                {
                     self.candidates.push(Candidate {
                         route: fallback,
                         fallback: None,

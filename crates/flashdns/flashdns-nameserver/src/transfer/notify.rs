@@ -79,6 +79,7 @@ struct Notifier {
     shared: SyncArc<ServerContext>,
     config: TransfersConfig,
     tasks: Tasks,
+    /// This and `secondaries` are the zones as of the last [`Self::take_changes`].
     primaries: Arc<PrimaryZones>,
     secondaries: Arc<SecondaryZones>,
     sent: HashMap<ZoneId, SentState>,
@@ -151,14 +152,14 @@ impl Notifier {
             let Some(zone) = new.or(old) else { continue };
             changed.insert(ZoneId::Primary(zone.id.clone()));
             // The members of a catalog zone inherit its NOTIFY targets and keys.
-            let has_same_distribution = match (old, new) {
+            let has_same_notify_options = match (old, new) {
                 (Some(old), Some(new)) => {
                     old.options().distribution() == new.options().distribution()
                         && old.head.key_owners == new.head.key_owners
                 }
                 _ => false,
             };
-            if zone.is_catalog() && !has_same_distribution {
+            if zone.is_catalog() && !has_same_notify_options {
                 changed.extend(
                     primaries
                         .of_project(zone.head.project)
@@ -275,11 +276,6 @@ impl Notifier {
             return false;
         }
 
-        let project = match id {
-            ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
-            _ => None,
-        };
-        let mut notices = HashMap::new();
         let sent = self.sent.entry(id.clone()).or_default();
         if let Some(resolved) = resolved {
             sent.nameservers = resolved;
@@ -290,7 +286,21 @@ impl Notifier {
             }
         }
 
+        let notifies_nameservers = plan.nameservers.is_some();
+        self.update_queues(id, plan, &message);
+        notifies_nameservers
+    }
+
+    /// Queues `message` for the plan's targets that lack this version, and cancels it for former targets.
+    fn update_queues(&mut self, id: &ZoneId, plan: NotifyPlan, message: &[u8]) {
+        let project = match id {
+            ZoneId::Primary(id) => self.primaries.by_id.get(id).map(|zone| zone.head.project),
+            ZoneId::BuiltIn(_) | ZoneId::Secondary(_) => None,
+        };
+        let Some(sent) = self.sent.get_mut(id) else { return };
+
         // Targets with the same key share one message. What remains in `previous` is no longer a target.
+        let mut notices = HashMap::new();
         let mut previous = std::mem::take(&mut sent.targets);
         for (target, key) in plan.targets {
             let version = SentVersion {
@@ -304,7 +314,7 @@ impl Notifier {
                         project,
                         id: id.clone(),
                         zone: plan.name.clone(),
-                        message: message.clone(),
+                        message: message.to_vec(),
                         key,
                         is_member: plan.is_member,
                     })
@@ -316,7 +326,6 @@ impl Notifier {
         for target in previous.keys() {
             self.shared.notifies.cancel(*target, id);
         }
-        plan.nameservers.is_some()
     }
 }
 

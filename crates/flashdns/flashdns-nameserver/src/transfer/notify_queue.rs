@@ -47,6 +47,8 @@ const MAX_ATTEMPTS: u32 = 5;
 /// the catalog, so the NOTIFY is retried for longer, and the rejection is reported only after [`MAX_ATTEMPTS`]
 /// attempts.
 const MAX_MEMBER_ATTEMPTS: u32 = 12;
+/// The attempt limit of a message that is not sent again.
+const NO_MORE_ATTEMPTS: u32 = 0;
 
 /// A NOTIFY message to deliver. The message ID and the signature are added when it is sent.
 #[derive(Debug)]
@@ -219,13 +221,12 @@ impl NotifyQueues {
         };
         let key = (notice.id.clone(), target);
 
-        // A limit of 0 means that the message is not sent again.
         let max_attempts = match rcode {
             None => MAX_ATTEMPTS,
             Some(NOERROR) => {
                 pending.rejections = 0;
                 rejections.remove(&key);
-                0
+                NO_MORE_ATTEMPTS
             }
             Some(rcode) => {
                 pending.rejections = pending.rejections.saturating_add(1);
@@ -245,7 +246,11 @@ impl NotifyQueues {
                     }
                 }
                 // A final rejection ends the retries (RFC 1996, 3.6).
-                if is_final { 0 } else { MAX_MEMBER_ATTEMPTS }
+                if is_final {
+                    NO_MORE_ATTEMPTS
+                } else {
+                    MAX_MEMBER_ATTEMPTS
+                }
             }
         };
 
@@ -254,6 +259,7 @@ impl NotifyQueues {
             pending.due = sent_at + RETRY_BACKOFF.delay(pending.attempts);
             pending.attempts += 1;
             if pending.attempts >= max_attempts {
+                // The message stays out of the queue.
                 return rcode.is_none();
             }
         }
@@ -286,9 +292,9 @@ pub(super) fn push(
     });
     let now = Instant::now();
     // A zone that changes often keeps its place in the queue, so that it is not starved.
-    let (rejections, due) = queue
-        .remove(&notice.id)
-        .map_or((0, now), |old| (old.rejections, old.due.min(now)));
+    let replaced = queue.remove(&notice.id);
+    let due = replaced.as_ref().map_or(now, |old| old.due.min(now));
+    let rejections = replaced.map_or(0, |old| old.rejections);
     queue.insert(PendingNotify {
         notice,
         attempts: 0,
@@ -310,6 +316,7 @@ async fn deliver(shared: &ServerContext, target: SocketAddr, wake: &Notify) {
         let _owner_permit = quota.acquire().await;
         let _socket_permit = shared.notifies.sockets.acquire().await;
         let sent_at = Instant::now();
+        // A timeout or a socket error both count as a loss.
         let mut had_packet_loss = false;
         // The secondary may accept only one of this server's addresses, so try each.
         for source in shared.local_addresses.sources_for(target) {

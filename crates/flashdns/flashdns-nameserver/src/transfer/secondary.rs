@@ -158,6 +158,17 @@ enum Unsaved {
     Records(i64),
 }
 
+/// When the primaries are next asked for a newer serial.
+#[derive(Clone, Copy)]
+enum NextCheck {
+    Now,
+    /// At `due`, or after a NOTIFY, but not before `earliest`.
+    Later {
+        earliest: Instant,
+        due: Instant,
+    },
+}
+
 /// What a refresher does next.
 enum Action {
     /// Process the result of a check. `Ok(None)` means that the copy is current.
@@ -177,11 +188,11 @@ struct Refresher {
     config: SecondaryConfig,
     records: Arc<SecondaryTree>,
     serial_policy: SerialPolicy,
+    /// When a check last succeeded, in Unix seconds. The SOA's EXPIRE timer counts from then.
     refreshed_s: u64,
+    /// Number of consecutive failed checks.
     failures: u32,
-    /// The earliest time at which a NOTIFY may start the next check, and the time at which it starts
-    /// regardless. `None` means that a check is due now.
-    next_check: Option<(Instant, Instant)>,
+    next_check: NextCheck,
     unsaved: Option<Unsaved>,
     next_save: Instant,
 }
@@ -197,7 +208,7 @@ impl Refresher {
             serial_policy: SerialPolicy::Newer,
             refreshed_s: 0,
             failures: 0,
-            next_check: None,
+            next_check: NextCheck::Now,
             unsaved: None,
             next_save: Instant::now(),
         }
@@ -221,7 +232,7 @@ impl Refresher {
             match action {
                 Action::Apply(result) => self.apply(result).await,
                 Action::Save(_slot) => self.save().await,
-                Action::Check => self.next_check = None,
+                Action::Check => self.next_check = NextCheck::Now,
                 Action::Expire => self.expire().await,
                 Action::Reconfigure => {
                     let Some(config) = configs.borrow_and_update().clone() else {
@@ -248,13 +259,14 @@ impl Refresher {
 
     /// Runs a check if one is due. Otherwise waits for a NOTIFY, the refresh timer, or the time to save.
     async fn check_or_wait(&self) -> Action {
-        let Some((earliest, due)) = self.next_check else {
+        let NextCheck::Later { earliest, due } = self.next_check else {
             let check = RefreshCheck {
                 shared: &self.context.shared,
                 config: &self.config,
                 records: &self.records,
                 serial_policy: self.serial_policy,
                 wake: &self.handle.wake,
+                // Stop waiting for silent primaries well before the zone expires.
                 deadline: Instant::now() + self.time_until_expiry() / 2,
             };
             return Action::Apply(check.run().await);
@@ -288,7 +300,7 @@ impl Refresher {
                 SerialPolicy::SameOrNewer
             });
             self.failures = 0;
-            self.next_check = None;
+            self.next_check = NextCheck::Now;
             self.next_save = Instant::now();
         }
     }
@@ -338,7 +350,10 @@ impl Refresher {
             .get_or_create(&RefreshLabels { outcome })
             .inc();
         let now = Instant::now();
-        self.next_check = Some((now + MIN_CHECK_INTERVAL, now + pause));
+        self.next_check = NextCheck::Later {
+            earliest: now + MIN_CHECK_INTERVAL,
+            due: now + pause,
+        };
     }
 
     /// Records a successful check, and returns the time until the next one.
@@ -366,7 +381,8 @@ impl Refresher {
         let pause = self
             .soa_timer(|timers| timers.retry_s)
             .unwrap_or(backed_off(INITIAL_RETRY_DELAY));
-        // Retry sooner after a timeout, because the hold-down may have been caused by another zone's query.
+        // A primary that timed out is skipped for `HOLD_DOWN`. Another zone's query may have caused that, so
+        // retry sooner.
         if matches!(error, TransferError::NoResponse(_)) {
             pause.min(backed_off(HOLD_DOWN))
         } else {
@@ -383,8 +399,9 @@ impl Refresher {
         });
         self.records = Arc::new(SecondaryTree::empty(&self.zone));
         self.unsaved = None;
-        self.next_check = None;
-        self.publish(None).await;
+        self.next_check = NextCheck::Now;
+        let new_members = None;
+        self.publish(new_members).await;
     }
 
     /// Returns the members of a catalog zone. Returns `None` if the zone is not a catalog, or is a broken

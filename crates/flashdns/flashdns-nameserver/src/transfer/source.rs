@@ -85,8 +85,10 @@ impl Requester<'_> {
         let Some(key) = self.key else {
             return false;
         };
-        let key_applies = zone.policy().lists_key(key) || key_covers(key, None, &zone.name.to_string());
-        key_applies && owner_may_read(self.shared, key, None)
+        // Secondary zones belong to the cluster.
+        let project = None;
+        let key_applies = zone.policy().lists_key(key) || key_covers(key, project, &zone.name.to_string());
+        key_applies && owner_may_read(self.shared, key, project)
     }
 
     /// `owner` is set if the zone is a project's part of the domain.
@@ -159,6 +161,18 @@ pub(super) fn find(
     } else {
         shared.zones.project_of_zone(&request.zone)
     };
+    find_built_in(&requester, request, built_in, project, &primaries)
+}
+
+/// Authorizes and returns a built-in zone or, if `project` is set, that project's part of the domain.
+fn find_built_in(
+    requester: &Requester<'_>,
+    request: &TransferRequest,
+    built_in: Snapshot,
+    project: Option<hearth_types::Name>,
+    primaries: &PrimaryZones,
+) -> Result<TransferSource, u16> {
+    let shared = requester.shared;
     let owner = project
         .as_ref()
         .and_then(|name| Some(shared.authorizer.get()?.project(name)?.id));

@@ -158,6 +158,7 @@ impl App {
                 // The batch as a whole exceeds a quota, but this change alone may fit.
                 Some(Outcome::TooLarge) => return None,
                 Some(Outcome::Failed(error)) => Err(error),
+                // The batch was dropped without an outcome.
                 None => Err(ApiError::new(
                     ErrorKind::Unavailable,
                     "the server is stopping; list the records before retrying",
@@ -176,7 +177,8 @@ impl App {
         let requested_serial = None;
         self.advance_serial(&mut commit.head, requested_serial);
         // The task waits for the `open_batch` lock, so the changes that already wait for it join first.
-        self.spawn_commit(writer, None);
+        let full_batch = None;
+        self.spawn_commit(writer, full_batch);
         Some(Batch {
             name_count: zone.name_count(),
             zone,

@@ -346,6 +346,7 @@ fn validate(is_primary: bool, name: &DnsName, data: &NameData) -> Result<(), Api
         )
         .hint("delete the existing records first (RFC 1034, 3.6.2)"));
     }
+    // `ChangePlan::add` has sorted the sets by type.
     let repeats_type = data
         .sets
         .windows(2)
@@ -424,7 +425,7 @@ impl App {
                 self.change_primary(editor, primary, names, edit, &mut reserved)
                     .await?
             }
-            _ => {
+            ZoneRef::Cluster(_) | ZoneRef::Project(_) => {
                 self.change_builtin(editor, zone, names, edit, &mut reserved)
                     .await?
             }
@@ -451,7 +452,7 @@ impl App {
                 self.replace_primary(editor, primary, Arc::new(names), dry_run, &mut reserved)
                     .await?
             }
-            _ => {
+            ZoneRef::Cluster(_) | ZoneRef::Project(_) => {
                 self.replace_builtin(editor, zone, &names, dry_run, &mut reserved)
                     .await?
             }

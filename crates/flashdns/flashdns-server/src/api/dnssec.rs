@@ -224,6 +224,7 @@ impl App {
 
     fn dnssec_status(&self, zone: &ZoneRef, stored: &StoredZone) -> Result<DnssecStatus, ApiError> {
         let primaries = self.primaries.load();
+        // `zone` may predate the caller's change, so the chain setting is read from the loaded version.
         let current = zone.primary().and_then(|zone| primaries.by_id.get(&zone.id));
         let zone = zone.name();
         let state = stored.keys();
@@ -423,7 +424,7 @@ impl App {
         let name = zone.name().clone();
         let mut after = before.clone();
         // An RSA key takes up to a second to generate.
-        let start = move || {
+        let add_new_keys = move || {
             let mut keys = after.keys();
             let mut add = |role| {
                 after
@@ -437,7 +438,7 @@ impl App {
             after.set_keys(&keys);
             Ok::<_, ApiError>(after)
         };
-        let after = self.run_blocking(start).await??;
+        let after = self.run_blocking(add_new_keys).await??;
         self.change_keys(ctx, &zone, "algorithm rollover started", &|stored| {
             // The new keys were derived from `before`, so they must not overwrite a concurrent change.
             if *stored != before {
@@ -452,34 +453,40 @@ impl App {
     /// Starts the orderly removal of DNSSEC or, with `force`, deletes the keys at once.
     pub(super) async fn unsign_zone(&self, ctx: &OpContext, zone: &str, force: bool) -> Result<(), ApiError> {
         let zone = self.open_signable_zone(ctx, SIGN, zone)?;
-        if force && zone.primary().is_some() {
+        if force {
+            return self.delete_signing_keys(ctx, &zone).await;
+        }
+        let start_unsigning = |stored: &mut StoredZone| {
+            let mut keys = stored.keys();
+            keys.start_unsigning().map_err(rollover_error)?;
+            stored.set_keys(&keys);
+            Ok(())
+        };
+        self.change_keys(ctx, &zone, "unsigning started", &start_unsigning)
+            .await?;
+        Ok(())
+    }
+
+    async fn delete_signing_keys(&self, ctx: &OpContext, zone: &ZoneRef) -> Result<(), ApiError> {
+        if zone.primary().is_some() {
             let remove = |current: Option<_>| match current {
                 Some(_) => Ok(None),
                 None => Err(not_signed(zone.name())),
             };
             return self
-                .store_keys(ctx, &zone, "zone unsigned", &remove)
+                .store_keys(ctx, zone, "zone unsigned", &remove)
                 .await
                 .map(|_| ());
         }
-        if force {
-            // Delete a built-in zone's entry without reading it, so that an unreadable one can be removed.
-            let zone = zone.name();
-            let response = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
-            if response.deleted == 0 {
-                return Err(not_signed(zone));
-            }
-            tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone unsigned");
-            self.wait_until_served(response.revision).await;
-            return Ok(());
+        // Delete a built-in zone's entry without reading it, so that an unreadable one can be removed.
+        let zone = zone.name();
+        let response = self.store.delete(dnssec::key(zone)).await.map_err(store_error)?;
+        if response.deleted == 0 {
+            return Err(not_signed(zone));
         }
-        let change = self.change_keys(ctx, &zone, "unsigning started", &|stored| {
-            let mut keys = stored.keys();
-            keys.start_unsigning().map_err(rollover_error)?;
-            stored.set_keys(&keys);
-            Ok(())
-        });
-        change.await.map(|_| ())
+        tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "zone unsigned");
+        self.wait_until_served(response.revision).await;
+        Ok(())
     }
 
     pub(super) async fn roll_key(

@@ -342,6 +342,7 @@ impl App {
     /// Checks that the caller may own one more key with this scope. Each of the two limits counts only the
     /// keys that fall under it.
     fn check_key_count(ctx: &OpContext, keyring: &keys::Keyring, scope: &KeyScope) -> Result<(), ApiError> {
+        // Only a cluster administrator gets the higher limit for importing another server's keys.
         let is_importer = Self::may_manage_all_keys(ctx);
         let has_importer_limit =
             |scope: &KeyScope| is_importer && *scope == KeyScope::only_zones_listing_key();
@@ -383,18 +384,10 @@ impl App {
         Ok(key_details(ctx, &name, &tsig_key))
     }
 
-    pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
-        let name = parse_name(name)?;
-        let tsig_key = self.find_managed_key(ctx, &name)?;
+    /// A restricted credential (one with a `cap`) has only some of its owner's permissions, so owning the key is
+    /// not enough. It must have created the key, or have the permission to delete it.
+    fn check_restricted_deletion(&self, ctx: &OpContext, tsig_key: &KnownKey) -> Result<(), ApiError> {
         let actor = ctx.actor();
-        access::describe(
-            "dns.key.delete",
-            format!("tsig-key/{name}"),
-            tsig_key.scope.project,
-            format!("owner: {}", tsig_key.owner_name),
-        );
-
-        // A credential with a cap has only some of its owner's permissions, so owning the key is not enough.
         let has_same_source = tsig_key.delegation.as_ref().is_some_and(|source| {
             source.api_key == self.authorizer.delegation_of(actor).api_key && source.cap == actor.cap()
         });
@@ -409,6 +402,20 @@ impl App {
             )
             .hint("sign in with `hearth login`"));
         }
+        Ok(())
+    }
+
+    pub(super) async fn delete_key(&self, ctx: &OpContext, name: &str) -> Result<(), ApiError> {
+        let name = parse_name(name)?;
+        let tsig_key = self.find_managed_key(ctx, &name)?;
+        access::describe(
+            "dns.key.delete",
+            format!("tsig-key/{name}"),
+            tsig_key.scope.project,
+            format!("owner: {}", tsig_key.owner_name),
+        );
+
+        self.check_restricted_deletion(ctx, &tsig_key)?;
 
         let txn = Txn::new().then([Op::delete(keys::key(&name)), Op::delete(key_source::key(&name))]);
         let response = self.store.txn(txn).await.map_err(store_error)?;

@@ -52,6 +52,7 @@ const NO_PRIVATE_NETWORK: u16 = 0;
 /// The state that is carried from one pass to the next.
 #[derive(Default)]
 struct MaintenanceState {
+    /// The zones as of the last pass.
     zones: Arc<PrimaryZones>,
     /// IDs of the zones with names that follow a VM.
     following: BTreeSet<String>,
@@ -75,9 +76,9 @@ impl MaintenanceState {
             } else {
                 self.following.remove(&zone.id);
             }
+            // `distribution` has the options that decide which catalogs list the zone.
             let old_distribution = old.map(|zone| zone.options().distribution());
             let new_distribution = new.map(|zone| zone.options().distribution());
-            // These options decide which catalogs list the zone.
             if old_distribution != new_distribution {
                 full_check.insert(zone.id.clone());
                 for catalog in zones.catalogs(zone.head.project) {
@@ -98,25 +99,28 @@ impl MaintenanceState {
         for zone in full_check.iter().filter_map(|id| zones.by_id.get(id)) {
             let candidates = due.entry(zone.id.clone()).or_default();
             if zone.is_catalog() {
-                *candidates = catalogs::listed_members(zone);
-                candidates.extend(
-                    zones
-                        .of_project(zone.head.project)
-                        .map(|member| member.head.name.clone()),
-                );
-                candidates.sort_unstable();
-                candidates.dedup();
+                *candidates = current_and_possible_members(&zones, zone);
             }
         }
         due
     }
 }
 
+/// Returns the zones that a catalog lists, and all zones of its project.
+fn current_and_possible_members(zones: &PrimaryZones, catalog: &PrimaryZone) -> Vec<DnsName> {
+    let mut names = catalogs::listed_members(catalog);
+    let project_zones = zones.of_project(catalog.head.project);
+    names.extend(project_zones.map(|zone| zone.head.name.clone()));
+    names.sort_unstable();
+    names.dedup();
+    names
+}
+
 /// Runs until shutdown. `changes` signals every change to the keys that FlashDNS watches in Chainfire.
 pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Tasks) -> Result<(), TaskError> {
     let mut clock_changes = app.clock.subscribe();
     let mut next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
-    let mut progress = MaintenanceState::default();
+    let mut state = MaintenanceState::default();
     let mut next_full = Instant::now();
     loop {
         let is_full = Instant::now() >= next_full;
@@ -125,14 +129,14 @@ pub(crate) async fn run(app: App, mut changes: watch::Receiver<u32>, tasks: Task
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
-            () = app.maintain(&mut progress, is_full, &mut next_sweep) => {}
+            () = app.maintain(&mut state, is_full, &mut next_sweep) => {}
         }
         tokio::select! {
             () = tasks.stopping() => return Ok(()),
             changed = changes.changed() => if changed.is_err() { return Ok(()) },
             _ = clock_changes.changed() => next_full = Instant::now(),
             () = tokio::time::sleep_until(next_full) => {}
-            () = tokio::time::sleep(RETRY_DELAY), if !progress.failed.is_empty() => {}
+            () = tokio::time::sleep(RETRY_DELAY), if !state.failed.is_empty() => {}
         }
         tokio::time::sleep(BATCH_DELAY).await;
     }
@@ -191,7 +195,7 @@ fn parse_followed_host(zone: &PrimaryZone, follow: &Follow, value: &[u8]) -> Opt
 }
 
 impl App {
-    async fn maintain(&self, progress: &mut MaintenanceState, is_full: bool, next_sweep: &mut Instant) {
+    async fn maintain(&self, state: &mut MaintenanceState, is_full: bool, next_sweep: &mut Instant) {
         if let Err(error) = self.record_missing_key_sources().await {
             tracing::warn!(
                 error = error.message,
@@ -199,7 +203,7 @@ impl App {
             );
         }
         let primaries = self.primaries.load_full();
-        for (id, candidates) in progress.take_due_zones(primaries.clone(), is_full) {
+        for (id, candidates) in state.take_due_zones(primaries.clone(), is_full) {
             let Some(zone) = primaries.by_id.get(&id) else {
                 continue;
             };
@@ -210,7 +214,7 @@ impl App {
                 self.maintain_head(zone, primaries.cluster).await,
             ];
             for error in results.into_iter().filter_map(Result::err) {
-                progress.failed.insert(id.clone());
+                state.failed.insert(id.clone());
                 tracing::warn!(
                     zone = zone.reference(),
                     error = error.message,
@@ -219,7 +223,11 @@ impl App {
             }
         }
 
-        // Delete stored records that no zone refers to, such as those of a failed commit.
+        self.sweep_orphans_if_due(next_sweep).await;
+    }
+
+    /// Deletes stored records that no zone refers to, such as those of a failed commit.
+    async fn sweep_orphans_if_due(&self, next_sweep: &mut Instant) {
         if Instant::now() >= *next_sweep {
             *next_sweep = Instant::now() + ORPHAN_SWEEP_INTERVAL;
             if let Err(error) = write::remove_orphans(&self.store, now_ms()).await {

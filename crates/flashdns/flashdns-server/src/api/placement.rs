@@ -221,7 +221,17 @@ impl App {
                 .hint("list its secondaries in `notify`"));
         }
 
-        // Options whose effect reaches beyond the project need an administrator.
+        Self::check_effects_beyond_project(ctx, old, new)?;
+        self.update_key_owners(ctx, old, new, key_owners)
+    }
+
+    /// Requires an administrator for new options that affect other projects or the nodes, and validates new
+    /// NOTIFY targets.
+    fn check_effects_beyond_project(
+        ctx: &OpContext,
+        old: &ZoneOptions,
+        new: &ZoneOptions,
+    ) -> Result<(), ApiError> {
         if new.visibility == Visibility::Shared && old.visibility != Visibility::Shared {
             require_approval(ctx, || {
                 "a shared zone changes what other projects' guests resolve".to_owned()
@@ -242,7 +252,7 @@ impl App {
                 require_approval(ctx, || format!("`{target}` is local to the cluster's nodes"))?;
             }
         }
-        self.update_key_owners(ctx, old, new, key_owners)
+        Ok(())
     }
 
     /// Sets `key_owners` to the owners of the TSIG keys that `new` names. The caller must manage each key,

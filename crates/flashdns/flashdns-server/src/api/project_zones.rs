@@ -258,11 +258,12 @@ impl App {
         let former_owners = owners_to_archive(former_owners, owner, successor);
         for (index, former) in former_owners.iter().enumerate() {
             let is_last_owner = successor.is_none() && index + 1 == former_owners.len();
-            let up_to = is_last_owner.then_some(response.revision);
-            let is_in_use = successor.is_some() && owner.is_none();
+            let max_revision = is_last_owner.then_some(response.revision);
+            let keeps_records = successor.is_some() && owner.is_none();
             let moves = self
-                .archive_moves(zone, former.id, former.deleted_ms, up_to, is_in_use)
+                .archive_moves(zone, former, max_revision, keeps_records)
                 .await?;
+            // The guards fail if the former owner is deleted or restored before the moves commit.
             let (name, mut guards) = current_name(&self.authorizer, former.id);
 
             // If the former owner has this name again, its data must stay.
@@ -285,43 +286,46 @@ impl App {
             .map_err(store_error)
     }
 
-    /// Returns the moves that archive everything written to `zone` up to revision `up_to`.
+    /// Returns the moves that archive everything written to `zone` up to revision `max_revision`.
     ///
-    /// `up_to` is `None` if another project has used the name since. The bound is then the last history entry
-    /// written before `deleted_ms`.
+    /// `max_revision` is `None` if another project has used the name since. The bound is then the last
+    /// history entry written before `former` was deleted.
     ///
-    /// `is_in_use` is true if the zone passed to a live project before it had a recorded owner. Its records
+    /// `keeps_records` is true if the zone passed to a live project before it had a recorded owner. Its records
     /// then stay, because that project may rely on them, and only the history is archived.
     async fn archive_moves(
         &self,
         zone: &DnsName,
-        former: ProjectId,
-        deleted_ms: u64,
-        up_to: Option<i64>,
-        is_in_use: bool,
+        former: &FormerOwner,
+        max_revision: Option<i64>,
+        keeps_records: bool,
     ) -> Result<Vec<Move>, ApiError> {
         let apex = zone.to_string();
         let changes = self.list_prefix(&history::prefix(&apex)).await?;
         let names = self.list_prefix(&record::zone_prefix(zone)).await?;
         let former_changes = changes
             .iter()
-            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= deleted_ms));
-        let up_to = up_to
+            .filter(|kv| history::written_ms(&kv.key_text()).is_some_and(|ms| ms <= former.deleted_ms));
+        let max_revision = max_revision
             .or_else(|| former_changes.map(|kv| kv.mod_revision).max())
             .unwrap_or(0);
         let relative = |name: &str| name.strip_suffix(&apex).map(str::to_owned);
         let mut moves = Vec::new();
-        if !is_in_use {
-            for kv in names.iter().filter(|kv| kv.mod_revision <= up_to) {
+        if !keeps_records {
+            for kv in names.iter().filter(|kv| kv.mod_revision <= max_revision) {
                 if let Some(name) = relative(&last_segment(kv)) {
-                    let to = archived_names_prefix(former) + &name;
+                    let to = archived_names_prefix(former.id) + &name;
                     moves.push(move_op(kv, &to, &kv.value, Vec::new()));
                 }
             }
         }
-        // Move the history last, because a retry needs it to compute `up_to`.
-        for kv in changes.iter().filter(|kv| kv.mod_revision <= up_to) {
-            moves.push(move_history_op(kv, &archived_history_prefix(former), &relative));
+        // Move the history last, because a retry needs it to compute `max_revision`.
+        for kv in changes.iter().filter(|kv| kv.mod_revision <= max_revision) {
+            moves.push(move_history_op(
+                kv,
+                &archived_history_prefix(former.id),
+                &relative,
+            ));
         }
         Ok(moves)
     }

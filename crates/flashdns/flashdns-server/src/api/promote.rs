@@ -56,6 +56,21 @@ fn is_generated(rtype: Rtype, is_apex: bool) -> bool {
     }
 }
 
+/// Copies a zone's records with a new serial, without those that the old primary generated.
+fn copy_records(snapshot: &flashdns_core::Snapshot, apex: &DnsName, new_serial: u32) -> Names {
+    let name_entry = |name: DnsName| {
+        let is_apex = name == *apex;
+        let sets: Vec<RrSet> = snapshot
+            .sets(&name)
+            .into_iter()
+            .filter(|set| !is_generated(set.rtype(), is_apex))
+            .map(|set| serial::with_serial(&set, new_serial))
+            .collect();
+        (name, NameData::from(sets))
+    };
+    snapshot.names_within(apex).into_iter().map(name_entry).collect()
+}
+
 fn rdatas(apex: &NameData, rtype: Rtype) -> &[Box<[u8]>] {
     apex.set(rtype).map_or(&[], RrSet::rdatas)
 }
@@ -78,7 +93,7 @@ fn not_found(name: &DnsName) -> ApiError {
 /// A primary that signs a zone raises the serial by itself. If the promoted zone started from an older
 /// serial, other secondaries that have the newer one would not transfer it.
 async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
-    let started_s = Some(hearth_service::clock::now_s());
+    let started_s = hearth_service::clock::now_s();
     let mut pending = secondaries.to_vec();
     let refreshed = async {
         while !pending.is_empty() {
@@ -88,7 +103,8 @@ async fn catch_up(secondaries: &[&Arc<SecondaryZone>]) {
             tokio::time::sleep(REFRESH_POLL_INTERVAL).await;
             pending.retain(|secondary| {
                 let has_failed = secondary.refresh.status().problem.is_some();
-                let has_refreshed = secondary.refresh.status().refreshed_s > started_s;
+                let refreshed_s = secondary.refresh.status().refreshed_s;
+                let has_refreshed = refreshed_s.is_some_and(|at_s| at_s > started_s);
                 !has_failed && !has_refreshed
             });
         }
@@ -174,7 +190,8 @@ impl App {
             .ok_or_else(|| not_found(&name))?;
         let config = &secondary.definition;
         let outbound = secondary.onward.clone();
-        // A catalog's member has no stored configuration, and an absent key has the revision 0.
+        // The generation of a stored configuration is its revision. A catalog's member has no stored
+        // configuration, and an absent key has the revision 0.
         let config_revision = if config.catalog.is_some() {
             0
         } else {
@@ -212,19 +229,8 @@ impl App {
             None
         };
 
-        // Copy the records, without those that the old primary generated.
         let apex = name.clone();
-        let collect_names = move || -> Names {
-            let name_entry = |name: DnsName| {
-                let sets = snapshot
-                    .sets(&name)
-                    .into_iter()
-                    .filter(|set| !is_generated(set.rtype(), name == apex));
-                let sets: Vec<RrSet> = sets.map(|set| serial::with_serial(&set, new_serial)).collect();
-                (name, sets.into())
-            };
-            snapshot.names_within(&apex).into_iter().map(name_entry).collect()
-        };
+        let collect_names = move || copy_records(&snapshot, &apex, new_serial);
         let new_zone = NewPrimary {
             names: self.run_blocking(collect_names).await?,
             project: request.project,

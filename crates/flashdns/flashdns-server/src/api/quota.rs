@@ -138,24 +138,25 @@ impl App {
         let added = growth.records;
         // Read the other reservations before the usage. A change that completes in between is then counted
         // twice instead of not at all.
-        let mut others = reservation.set(project, added);
+        let other_reservations = reservation.set(project, added);
         if added.names > 0 || added.bytes > 0 {
+            let mut outside_primaries = other_reservations;
             if let Some(zone) = self.builtin_zone_of(project) {
                 // Even an empty page reports the zone's totals.
                 let page_size = 0;
                 let page = self.list_local_names(&zone, None, page_size).await?;
-                others.names += page.stored_names as u64;
-                others.bytes += page.stored_bytes as u64;
+                outside_primaries.names += page.stored_names as u64;
+                outside_primaries.bytes += page.stored_bytes as u64;
             }
             limits.admit(
                 ResourceKind::DnsNames,
-                others.names + self.primary_usage(project).names,
+                outside_primaries.names + self.primary_usage(project).names,
                 added.names,
             )?;
             let check_bytes = || {
                 limits.admit(
                     ResourceKind::DnsBytes,
-                    others.bytes + self.primary_usage(project).bytes,
+                    outside_primaries.bytes + self.primary_usage(project).bytes,
                     added.bytes,
                 )
             };
@@ -166,7 +167,16 @@ impl App {
             }
         }
 
-        // Trim the history whenever half of its budget has been written.
+        self.account_history(project, limits, growth.history_bytes).await
+    }
+
+    /// Counts new history entries, and trims the history whenever half of its budget has been written.
+    async fn account_history(
+        &self,
+        project: ProjectId,
+        limits: &Limits,
+        added_bytes: u64,
+    ) -> Result<(), ApiError> {
         let budget = limits
             .get(ResourceKind::DnsBytes)
             .unwrap_or(u64::MAX)
@@ -174,7 +184,7 @@ impl App {
         if self.store.is_dry_run() {
             return Ok(());
         }
-        let is_trim_due = self.ledger.add_history(project, growth.history_bytes, budget / 2);
+        let is_trim_due = self.ledger.add_history(project, added_bytes, budget / 2);
         if is_trim_due {
             self.trim_history(project, budget).await?;
         }

@@ -89,8 +89,11 @@ enum Action {
     /// Fails if the record exists.
     Create(Box<[u8]>),
     Set(Vec<Box<[u8]>>),
-    /// Makes the name follow a VM or floating IP. The second field is the entry that the VM has published.
-    Follow(Follow, Option<Bytes>),
+    /// Makes the name follow a VM or floating IP. `published` is its Chainfire entry with the addresses.
+    Follow {
+        follow: Follow,
+        published: Option<Bytes>,
+    },
     /// Deletes these records, or the whole set if the list is empty.
     Delete(Vec<Box<[u8]>>),
 }
@@ -236,10 +239,10 @@ impl SetChange {
             Action::Create(rdata) => rdatas.push(rdata.clone()),
             Action::Add(new) => rdatas.extend_from_slice(new),
             Action::Set(new) => rdatas.clone_from(new),
-            Action::Follow(follow, vm) => {
+            Action::Follow { follow, published } => {
                 data.follows = Some(follow.clone());
                 if let Some(primary) = zone.primary() {
-                    set_addresses(data, primary, follow, vm.as_deref());
+                    set_addresses(data, primary, follow, published.as_deref());
                 }
                 return Ok(());
             }
@@ -247,16 +250,22 @@ impl SetChange {
                 return Err(invalid("a zone's SOA cannot be deleted"));
             }
             Action::Delete(_) if rdatas.is_empty() && !was_following => return Err(missing()),
-            Action::Delete(old) if old.is_empty() => rdatas.clear(),
-            Action::Delete(old) => {
-                for rdata in old {
+            Action::Delete(selected) if selected.is_empty() => rdatas.clear(),
+            Action::Delete(selected) => {
+                for rdata in selected {
                     let index = position(&rdatas, rdata).ok_or_else(missing)?;
                     rdatas.swap_remove(index);
                 }
             }
         }
 
-        // Replace the stored set with the result.
+        self.replace_set(data, ttl_s, rdatas)
+    }
+
+    /// Stores `rdatas` as the set of this change's type, or removes the set if there are none.
+    fn replace_set(&self, data: &mut NameData, ttl_s: u32, rdatas: Vec<Box<[u8]>>) -> Result<(), ApiError> {
+        let name = &self.name;
+        let rtype = self.rtype;
         let has_others = data.sets.iter().any(|set| set.rtype() != rtype);
         data.remove(rtype);
         let creates_beside_others = has_others && matches!(self.action, Action::Create(_));
@@ -270,6 +279,7 @@ impl SetChange {
         if !rdatas.is_empty() {
             let set = RrSet::new(rtype, ttl_s, rdatas);
             data.put(set.map_err(|error| {
+                let type_name = text::format_type(rtype);
                 invalid(format!(
                     "this {type_name} record cannot be added to `{name}`: {error}"
                 ))
@@ -511,7 +521,7 @@ impl App {
                     Some(primary) => self.read_vm(primary, &follow).await?,
                     None => None,
                 };
-                Action::Follow(follow, published)
+                Action::Follow { follow, published }
             }
             _ => {
                 return Err(invalid(

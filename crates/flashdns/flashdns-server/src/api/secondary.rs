@@ -382,28 +382,32 @@ impl App {
         })
     }
 
+    /// Explains why `zone` has no secondary zone configuration that could be deleted.
+    fn not_configured_error(&self, zone: &DnsName) -> ApiError {
+        if self.zones.zone_of(zone).is_some() {
+            return invalid(format!("`{zone}` is not a secondary zone"))
+                .hint("built-in zones are defined by projects and by the server's configuration");
+        }
+        // A secondary zone without a configuration of its own comes from a catalog.
+        if self.secondaries.load().get(zone).is_some() {
+            let message = format!("`{zone}` is a member of a catalog zone");
+            return ApiError::new(ErrorKind::FailedPrecondition, message)
+                .hint("remove it from the catalog on the primary, or delete the catalog zone");
+        }
+        ApiError::new(ErrorKind::NotFound, format!("secondary zone `{zone}` not found"))
+            .hint("list zones with `hearth dns zones`")
+    }
+
     pub(super) async fn delete_secondary(&self, ctx: &OpContext, zone: &str) -> Result<(), ApiError> {
         ctx.check("dns.record.delete", &ResourceRef::Root)?;
         let zone = parse_existing_zone(zone)?;
-        let keys = [secondary::key(&zone), secondary::onward_key(&zone)];
+        let config_key = secondary::key(&zone);
         let txn = Txn::new()
-            .when([Compare::exists(&keys[0])])
-            .then(keys.iter().map(Op::delete));
+            .when([Compare::exists(&config_key)])
+            .then([Op::delete(&config_key), Op::delete(secondary::onward_key(&zone))]);
         let response = self.store.txn(txn).await.map_err(store_error)?;
-        if !response.succeeded && self.zones.zone_of(&zone).is_some() {
-            return Err(invalid(format!("`{zone}` is not a secondary zone"))
-                .hint("built-in zones are defined by projects and by the server's configuration"));
-        }
-        if !response.succeeded && self.secondaries.load().get(&zone).is_some() {
-            let message = format!("`{zone}` is a member of a catalog zone");
-            return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
-                .hint("remove it from the catalog on the primary, or delete the catalog zone"));
-        }
         if !response.succeeded {
-            return Err(
-                ApiError::new(ErrorKind::NotFound, format!("secondary zone `{zone}` not found"))
-                    .hint("list zones with `hearth dns zones`"),
-            );
+            return Err(self.not_configured_error(&zone));
         }
         if !self.store.is_dry_run() {
             tracing::info!(actor = ctx.actor().name(), request = ctx.request_id(), %zone, "secondary zone deleted");

@@ -68,6 +68,13 @@ struct TargetAddresses {
 
 type LookupResults = HashMap<DnsName, TargetAddresses>;
 
+/// Identifies a lookup job. At most one job with the same ID runs at a time.
+#[derive(PartialEq, Eq, Hash)]
+struct JobId {
+    tree: TreeId,
+    scope: LookupScope,
+}
+
 struct Updater {
     app: App,
     context: SyncArc<ServerContext>,
@@ -127,12 +134,12 @@ impl Updater {
         let mut next_pass = Instant::now() + FULL_PASS_INTERVAL;
         let mut seen_zones = Arc::<PrimaryZones>::default();
         let mut keys = self.app.keys.load_full();
-        let mut running: HashSet<(TreeId, LookupScope)> = HashSet::new();
+        let mut running: HashSet<JobId> = HashSet::new();
         let (done_tx, mut done_rx) = mpsc::channel(MAX_LOOKUPS);
         changes.mark_changed();
         loop {
             let mut scope = LookupScope::New;
-            let mut finished: Vec<(TreeId, LookupScope)> = Vec::new();
+            let mut finished: Vec<JobId> = Vec::new();
             tokio::select! {
                 changed = changes.changed() => if changed.is_err() { return },
                 _ = done_rx.recv_many(&mut finished, MAX_LOOKUPS) => {}
@@ -154,8 +161,8 @@ impl Updater {
             let mut trees = TreeId::changed(&self.context, &mut seen_zones, Snapshot::uses_inputs);
             // A tree may have gained targets while its job was running, so check it again.
             for job in finished {
-                if let Some((id, _scope)) = running.take(&job) {
-                    trees.push(id);
+                if let Some(job) = running.take(&job) {
+                    trees.push(job.tree);
                 }
             }
 
@@ -170,7 +177,10 @@ impl Updater {
                 if !self.needs_lookups(&id, scope).await {
                     continue;
                 }
-                let is_new_job = running.insert((id.clone(), scope));
+                let is_new_job = running.insert(JobId {
+                    tree: id.clone(),
+                    scope,
+                });
                 if is_new_job {
                     self.app.tasks.spawn(
                         "alias-targets",
@@ -233,7 +243,7 @@ impl Updater {
         self: Arc<Self>,
         id: TreeId,
         scope: LookupScope,
-        done_tx: mpsc::Sender<(TreeId, LookupScope)>,
+        done_tx: mpsc::Sender<JobId>,
     ) -> Result<(), TaskError> {
         let work = async {
             let results = self.look_up(&id, scope).await.unwrap_or_default();
@@ -248,7 +258,12 @@ impl Updater {
                 );
                 tokio::time::sleep(RETRY_DELAY).await;
             }
-            done_tx.send((id.clone(), scope)).await
+            done_tx
+                .send(JobId {
+                    tree: id.clone(),
+                    scope,
+                })
+                .await
         };
         tokio::select! {
             () = self.app.tasks.stopping() => Ok(()),
@@ -264,6 +279,7 @@ impl Updater {
             .filter(|zone| zone.is_private())
             .map(|zone| Guest {
                 zone: zone.served.owner.clone(),
+                // Network 0 is the shared network, not a private one.
                 network: 0,
             });
         let known_targets = &tree.inputs()?.targets;
@@ -313,7 +329,8 @@ impl Updater {
             (new != old).then_some(new)
         };
         if let Some(zone) = id.zone(&self.context) {
-            // Only the targets are set here: raising the serial also updates the signing time.
+            // Only the targets are set here. Returning `true` raises the serial, which also updates the
+            // signing time.
             let change = |head: &mut Head| {
                 let Some(new) = apply_edit(head.inputs()) else {
                     return Ok(false);

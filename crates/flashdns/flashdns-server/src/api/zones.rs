@@ -150,6 +150,16 @@ impl App {
             return details;
         };
 
+        let primary_view = self.primary_view(primary);
+        details.id = zone.id();
+        details.project = Some(primary.head.project_name.clone());
+        details.serial = primary.serial();
+        details.signed = primary.head.dnssec.is_some();
+        details.primary = Some(primary_view);
+        details
+    }
+
+    fn primary_view(&self, primary: &PrimaryZone) -> PrimaryDetails {
         let options = primary.options();
         let mut primary_view = PrimaryDetails::default();
         primary_view.visibility = options.visibility;
@@ -170,13 +180,7 @@ impl App {
             .catalogs_of(primary)
             .map(|catalog| catalog.reference())
             .collect();
-
-        details.id = zone.id();
-        details.project = Some(primary.head.project_name.clone());
-        details.serial = primary.serial();
-        details.signed = primary.head.dnssec.is_some();
-        details.primary = Some(primary_view);
-        details
+        primary_view
     }
 
     /// Returns the zones that the caller may see, sorted by ID.
@@ -416,7 +420,9 @@ impl App {
         self.check_options(ctx, &inherited.options, &head.options, &mut head.key_owners)?;
 
         // Plan and validate the initial records.
-        if head.options.producer().is_some() {
+        let is_catalog = head.options.producer().is_some();
+        if is_catalog {
+            // A catalog lists the project's zones, so wait until this server has loaded them all.
             self.load_registry().await?;
             self.fill_catalog(&head, &mut names)?;
         }
@@ -439,7 +445,8 @@ impl App {
             let mut commit = commit_on(&id, ABSENT_REVISION, head.clone());
             self.guard_names(&mut commit).await?;
             self.check_placement(ctx, &id, &head, promotion.is_some())?;
-            self.check_catalog_options(ctx, None, &head)?;
+            let old_options = None;
+            self.check_catalog_options(ctx, old_options, &head)?;
             commit.head.cluster = self.primaries.load().cluster;
             self.continue_serial(&mut commit.head).await?;
             if let Some(promotion) = &promotion {
@@ -504,8 +511,9 @@ impl App {
                 let promotes = false;
                 self.check_placement(ctx, &primary.id, head, promotes)?;
             }
-            // The records are unchanged, so the serial stays.
-            Ok(false)
+            // The records are unchanged.
+            let raises_serial = false;
+            Ok(raises_serial)
         };
         let changed = self.change_head(primary, NameGuard::Hold, &change).await?;
         if !self.store.is_dry_run() {

@@ -49,6 +49,7 @@ struct Entry {
     /// When the checks began to disagree with the alert's status.
     #[serde(rename = "contradicted_ms")]
     contradicted_since_ms: Option<u64>,
+    /// By target ID.
     receipts: BTreeMap<String, Receipt>,
 }
 
@@ -62,6 +63,7 @@ struct Receipt {
     #[serde(rename = "count")]
     finding_count: usize,
     subjects: BTreeSet<String>,
+    /// When the alert was last delivered as firing. Reminders and the tenants' rate limit count from then.
     fired_ms: Option<u64>,
 }
 
@@ -108,24 +110,30 @@ impl Entry {
 
     /// Applies a new observation. A finding fires only once it is confirmed. An event is replaced at once, by
     /// another occurrence or by its resolution.
-    fn update(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
-        if !alert.is_event() {
-            let has_begun_firing = self.confirm(Status::Firing, now_ms);
-            if !has_begun_firing {
-                alert.status = self.alert.status;
-                alert.started_ms = self.alert.started_ms;
+    fn update(&mut self, alert: Alert, count: usize, now_ms: u64) {
+        if alert.is_event() {
+            let is_new_occurrence = alert.started_ms != self.alert.started_ms;
+            if is_new_occurrence || alert.status == Status::Resolved {
+                self.alert = alert;
             }
-            // Lower the receipts' counts when findings disappear, so that a later finding counts as an
-            // addition.
-            self.receipts
-                .values_mut()
-                .for_each(|receipt| receipt.finding_count = receipt.finding_count.min(count));
-            self.alert = alert;
-            self.finding_count = count;
-        } else if alert.started_ms != self.alert.started_ms || alert.status == Status::Resolved {
-            self.alert = alert;
+        } else {
+            self.update_finding(alert, count, now_ms);
         }
         self.last_seen_ms = now_ms;
+    }
+
+    fn update_finding(&mut self, mut alert: Alert, count: usize, now_ms: u64) {
+        let has_begun_firing = self.confirm(Status::Firing, now_ms);
+        if !has_begun_firing {
+            alert.status = self.alert.status;
+            alert.started_ms = self.alert.started_ms;
+        }
+        // Lower the receipts' counts when findings disappear, so that a later finding counts as an addition.
+        for receipt in self.receipts.values_mut() {
+            receipt.finding_count = receipt.finding_count.min(count);
+        }
+        self.alert = alert;
+        self.finding_count = count;
     }
 
     /// Whether `target` should be sent the alert: because it has changed or grown since the target's receipt,
@@ -230,6 +238,7 @@ impl Ledger {
         passes_filter: impl Fn(&Alert) -> bool,
     ) -> Vec<Alert> {
         let mut due = Vec::new();
+        // Like `next_revision`, but the ledger takes this revision only if an event is dropped.
         let revision = now_ms.max(self.revision + 1);
         for entry in self
             .alerts
@@ -267,7 +276,9 @@ impl Ledger {
         for alert in due {
             let revision = self.next_revision(now_ms);
             if let Some(entry) = self.alerts.get_mut(&alert.id) {
-                entry.update_receipt(target, revision).status = None;
+                let receipt = entry.update_receipt(target, revision);
+                // `None` differs from every status, so the alert stays due.
+                receipt.status = None;
             }
         }
     }

@@ -64,8 +64,9 @@ fn check_orphans(facts: &ClusterFacts, servers: &[&ComputeFacts], findings: &mut
     let databases = facts
         .reported()
         .find_map(|(_, node_facts)| node_facts.flaredb.as_ref());
-    let orphans =
-        servers.first().map_or(0, |first| first.orphans) + databases.map_or(0, |flaredb| flaredb.orphans);
+    let orphaned_vms_and_volumes = servers.first().map_or(0, |first| first.orphans);
+    let orphaned_databases = databases.map_or(0, |flaredb| flaredb.orphans);
+    let orphans = orphaned_vms_and_volumes + orphaned_databases;
     if orphans > 0 {
         findings.push(ORPHANS.cluster_finding(
             format!(
@@ -156,15 +157,8 @@ fn check_image_replication(servers: &[&ComputeFacts], findings: &mut Vec<Finding
     }
 }
 
-/// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
-/// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
-fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
-    let agents: Vec<&AgentFacts> = facts
-        .reported()
-        .flat_map(|(_, node_facts)| &node_facts.agents)
-        .collect();
-    let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
-    let all_agents_responded = facts.machines.iter().all(|machine| {
+fn have_all_agents_responded(facts: &ClusterFacts) -> bool {
+    facts.machines.iter().all(|machine| {
         let runs_agents = machine.roles.iter().any(|role| role == "compute");
         let Some(node_facts) = machine.facts() else {
             return !runs_agents;
@@ -174,8 +168,20 @@ fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &m
             .iter()
             .filter(|process| process.role == "agent");
         node_facts.agents.len() == agent_processes.count()
-    });
+    })
+}
+
+/// Reports volumes whose file no agent has. A local volume is reported only if its node's agent responded. A
+/// shared volume is reported only if some agent has the shared directory mounted, or all agents responded.
+fn check_volume_files(facts: &ClusterFacts, compute: &ComputeFacts, findings: &mut Vec<Finding>) {
+    let agents: Vec<&AgentFacts> = facts
+        .reported()
+        .flat_map(|(_, node_facts)| &node_facts.agents)
+        .collect();
+    let existing: BTreeSet<&String> = agents.iter().flat_map(|agent| &agent.volumes).collect();
+    let all_agents_responded = have_all_agents_responded(facts);
     let mounted = agents.iter().any(|agent| agent.shared_mounted);
+    // Volume names by node. Shared volumes are under the empty node name.
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for volume in compute
         .volumes

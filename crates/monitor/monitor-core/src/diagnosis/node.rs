@@ -82,6 +82,16 @@ fn check_host_network(node: &str, facts: &NodeFacts, findings: &mut Vec<Finding>
     }
 }
 
+/// Certificates with the same problem share one finding, which names all and gives the details of the first.
+fn names_and_first<'a>(
+    certificates: impl Iterator<Item = &'a CertificateFacts>,
+) -> Option<(String, &'a CertificateFacts)> {
+    let certificates: Vec<_> = certificates.collect();
+    let first = *certificates.first()?;
+    let names = format_list(certificates.iter().map(|certificate| &certificate.name));
+    Some((names, first))
+}
+
 fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, findings: &mut Vec<Finding>) {
     let now = facts.now_s();
     let replace_fix = match kind {
@@ -91,27 +101,13 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
         }
         CertificateKind::Public => "replace the files that `public.certificate` and `public.key` name",
     };
-    let (unreadable, readable): (Vec<_>, Vec<_>) = facts
-        .certificates
-        .iter()
-        .filter(|certificate| certificate.kind == kind)
-        .partition(|certificate| certificate.error.is_some());
-    // Returns the names of the certificates that match a predicate, and the first match.
-    let select = |candidates: &[&CertificateFacts], predicate: &dyn Fn(&CertificateFacts) -> bool| {
-        let matching: Vec<_> = candidates
-            .iter()
-            .filter(|certificate| predicate(certificate))
-            .collect();
-        let first = CertificateFacts::clone(matching.first()?);
-        Some((
-            format_list(matching.iter().map(|certificate| &certificate.name)),
-            first,
-        ))
-    };
-    if let Some((names, first)) = select(&unreadable, &|_| true) {
+    let of_kind = || facts.certificates.iter().filter(move |cert| cert.kind == kind);
+    let readable = || of_kind().filter(|cert| cert.error.is_none());
+
+    if let Some((names, first)) = names_and_first(of_kind().filter(|cert| cert.error.is_some())) {
         let cause = format!(
             "cannot use the certificate of {names}: {}",
-            first.error.unwrap_or_default()
+            first.error.as_deref().unwrap_or_default()
         );
         let fix = match kind {
             CertificateKind::Ca => "copy `pki/ca.crt` from another node",
@@ -119,7 +115,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
         };
         findings.push(CERTIFICATE_UNREADABLE.finding(node, cause, fix));
     }
-    if let Some((names, first)) = select(&readable, &|cert| cert.not_after_s < now) {
+    if let Some((names, first)) = names_and_first(readable().filter(|cert| cert.not_after_s < now)) {
         let cause = format!(
             "the certificate of {names} expired {} ago",
             format::duration(now - first.not_after_s)
@@ -130,7 +126,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
             format!("check the clock; if it is right, {replace_fix}"),
         ));
     }
-    if let Some((names, first)) = select(&readable, &|cert| cert.not_before_s > now) {
+    if let Some((names, first)) = names_and_first(readable().filter(|cert| cert.not_before_s > now)) {
         let cause = format!(
             "the certificate of {names} becomes valid only in {}: the clock is behind, or was ahead when it was issued",
             format::duration(first.not_before_s - now)
@@ -145,7 +141,7 @@ fn check_certificates(node: &str, facts: &NodeFacts, kind: CertificateKind, find
         let margin = cert.not_after_s.saturating_sub(cert.not_before_s) / EXPIRING_DIVISOR;
         cert.is_valid(now) && cert.not_after_s - now < margin.min(MAX_EXPIRING_S)
     };
-    if let Some((names, first)) = select(&readable, &is_expiring) {
+    if let Some((names, first)) = names_and_first(readable().filter(|cert| is_expiring(cert))) {
         let cause = format!(
             "the certificate of {names} expires in {}",
             format::duration(first.not_after_s - now)

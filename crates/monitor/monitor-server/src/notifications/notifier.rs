@@ -53,6 +53,13 @@ struct Rank {
     monitor_count: u32,
 }
 
+impl Rank {
+    /// Whether this monitor sends to a target after this many consecutive failures. Monitors take turns.
+    const fn is_sender_after(self, failures: u32) -> bool {
+        failures % self.monitor_count == self.position
+    }
+}
+
 /// The state that monitors exchange.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
@@ -207,7 +214,7 @@ impl Notifier {
         let assigned = settings
             .targets
             .iter()
-            .filter(|(_, target)| self.delivery(target).failures % rank.monitor_count == rank.position);
+            .filter(|(_, target)| rank.is_sender_after(self.delivery(target).failures));
         assigned
             .filter_map(|(name, target)| {
                 Some((name.as_str(), target, self.due_message(target, settings, probe)?))
@@ -215,6 +222,8 @@ impl Notifier {
             .collect()
     }
 
+    /// Returns the message to send to `target` now. While the target's retry backoff lasts, its due alerts are
+    /// recorded in the ledger as missed instead.
     fn due_message(&self, target: &Target, settings: &Settings, probe: &Probe) -> Option<Message> {
         let cluster = cluster_name(probe);
         let now_ms = now_ms();
@@ -242,17 +251,19 @@ impl Notifier {
         })
     }
 
+    async fn can_read_chainfire(&self) -> bool {
+        matches!(timeout(PEER_TIMEOUT, self.store.read()).await, Ok(Ok(_)))
+    }
+
     async fn notify(&self, name: &str, target: &Target, message: &Message) {
         // A heartbeat requires a successful read from Chainfire, so that an isolated or removed node cannot
         // report the cluster as alive.
-        if target.kind == NotificationKind::Heartbeat
-            && !matches!(timeout(PEER_TIMEOUT, self.store.read()).await, Ok(Ok(_)))
-        {
+        if target.kind == NotificationKind::Heartbeat && !self.can_read_chainfire().await {
             return;
         }
         let result = deliver::send(target, message).await;
         match &result {
-            // Heartbeats are not logged.
+            // A message without alerts is a heartbeat, which is not logged.
             Ok(()) if message.alerts.is_empty() => {}
             Ok(()) => tracing::info!(to = name, title = message.title, "sent a notification"),
             Err(error) => tracing::warn!(to = name, error, "cannot send a notification; retrying"),

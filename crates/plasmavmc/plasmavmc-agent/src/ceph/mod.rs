@@ -10,6 +10,8 @@
 //! record and blocklists the client.
 //!
 //! A volume's *holder* is the node that may open it. Its *epoch* rises with every change of holder.
+//! *Owner records* in the pool name the holders and their clients. A *watcher* is a Ceph client that has an
+//! image open.
 
 mod owners;
 
@@ -100,7 +102,13 @@ impl Ceph {
         }
     }
 
-    /// Builds this node's owner record. Without a `client`, the record is a claim.
+    /// Builds this node's claim: an owner record that names no client yet.
+    fn claim_record(&self, volume: &Volume) -> OwnerRecord {
+        let client = None;
+        self.record(volume, client)
+    }
+
+    /// Builds this node's owner record. `client` is the Ceph client that has the image open.
     fn record(&self, volume: &Volume, client: Option<String>) -> OwnerRecord {
         OwnerRecord {
             volume: volume.volume_id.clone(),
@@ -119,7 +127,7 @@ impl Ceph {
             .filter(|line| line.starts_with(&volume.volume_id))
             .map(|line| OwnerRecord::parse(&line).ok_or(CephError::NewerRecord(line)))
             .collect::<Result<Vec<_>, _>>()?;
-        owners::check(&records, &self.record(volume, None).owner)?;
+        owners::check(&records, &self.claim_record(volume).owner)?;
         Ok(records)
     }
 
@@ -127,7 +135,7 @@ impl Ceph {
     ///
     /// The records are checked again after the write, to detect a concurrent claim.
     pub(crate) async fn claim(&self, volume: &Volume) -> Result<(), CephError> {
-        let claim = self.record(volume, None);
+        let claim = self.claim_record(volume);
         if !self.checked_records(volume).await?.contains(&claim) {
             self.pool.add_owner_record(&claim.to_string()).await?;
             self.checked_records(volume).await?;
@@ -141,7 +149,7 @@ impl Ceph {
         // belongs to a later holder.
         let mut clients = BTreeSet::from_iter(self.image(&volume.volume_id)?.watchers().await?);
         let records = self.checked_records(volume).await?;
-        let claim = self.record(volume, None);
+        let claim = self.claim_record(volume);
         clients.extend(owners::foreign_clients(&records, &claim.owner));
         let obsolete = records.iter().filter(|record| **record != claim);
         self.evict(volume, &clients, obsolete.collect()).await
@@ -150,7 +158,7 @@ impl Ceph {
     /// Blocklists the source of a live migration, and records the client of the migrated guest.
     pub(crate) async fn take_over(&self, volume: &Volume) -> Result<(), CephError> {
         let records = self.checked_records(volume).await?;
-        let claimant = self.record(volume, None).owner;
+        let claimant = self.claim_record(volume).owner;
         let clients = owners::foreign_clients(&records, &claimant);
         let obsolete = records.iter().filter(|record| record.owner != claimant);
         self.evict(volume, &clients, obsolete.collect()).await?;
@@ -193,7 +201,7 @@ impl Ceph {
 
     /// Removes the owner record of a volume that was retired.
     pub(crate) async fn release(&self, volume: &Volume) -> Result<(), CephError> {
-        let claim = self.record(volume, None).to_string();
+        let claim = self.claim_record(volume).to_string();
         Ok(self.pool.remove_owner_record(&claim).await?)
     }
 

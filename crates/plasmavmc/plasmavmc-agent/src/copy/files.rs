@@ -37,6 +37,7 @@ type Writer<'a> = &'a mut (dyn AsyncWrite + Send + Unpin);
 pub(crate) struct Manifest {
     /// Paths relative to the VM's directory.
     files: Vec<PathBuf>,
+    /// Names of the firmware state files, such as UEFI variables and TPM state.
     state_files: Vec<String>,
     /// For a disk whose active layer is mirrored: the name of the layer below the active one, and the size of
     /// the disk.
@@ -69,7 +70,8 @@ impl Manifest {
                 .frozen
                 .first()
                 .map(|layer| (layer.to_string(), chain.size_bytes));
-            if chain.file_count() == 1 {
+            let has_no_backing_file = chain.file_count() == 1;
+            if has_no_backing_file {
                 // The empty layer is sent as the last file, so that targets running older releases accept it
                 // too.
                 manifest.files.extend(root.active.file_name().map(PathBuf::from));
@@ -143,6 +145,22 @@ impl Manifest {
         writer: Writer<'_>,
         progress: ProgressCallback<'_>,
     ) -> Result<u64, MigrationError> {
+        let sent_bytes = self.send_disk_files(root, writer, progress).await?;
+        if let Some(empty) = &self.empty_active {
+            write_extent(writer, 0, empty).await?;
+            write_end_of_file(writer, empty.len() as u64).await?;
+        }
+        self.send_state_files(root, writer).await?;
+        Ok(sent_bytes)
+    }
+
+    /// Sends `files`, except an active layer that `empty_active` replaces. Returns their total length.
+    async fn send_disk_files(
+        &self,
+        root: &LayeredDisk,
+        writer: Writer<'_>,
+        progress: ProgressCallback<'_>,
+    ) -> Result<u64, MigrationError> {
         let mut paths: Vec<PathBuf> = self.files.iter().map(|name| root.dir().join(name)).collect();
         if self.empty_active.is_some() {
             paths.retain(|path| *path != root.active);
@@ -163,7 +181,7 @@ impl Manifest {
                 let read = file.read(&mut buffer).await.map_err(file_error("read", path))?;
                 let bytes = buffer.get(..read).unwrap_or_default();
                 if read == 0 {
-                    write_extent(writer, offset, &[]).await?;
+                    write_end_of_file(writer, offset).await?;
                     break;
                 }
                 if !is_all_zeros(bytes) {
@@ -181,12 +199,11 @@ impl Manifest {
             }
         }
 
-        if let Some(empty) = &self.empty_active {
-            write_extent(writer, 0, empty).await?;
-            write_extent(writer, empty.len() as u64, &[]).await?;
-        }
+        Ok(done_bytes)
+    }
 
-        // Each firmware state file is a single extent.
+    /// Sends each firmware state file as a single extent.
+    async fn send_state_files(&self, root: &LayeredDisk, writer: Writer<'_>) -> Result<(), MigrationError> {
         let contents = state_files::read(root.dir())?;
         for name in &self.state_files {
             let entry = contents.iter().find(|(file_name, _)| file_name == name);
@@ -194,7 +211,7 @@ impl Manifest {
                 .ok_or_else(|| file_error("read", &root.dir().join(name))(io::ErrorKind::NotFound.into()))?;
             write_extent(writer, 0, bytes).await?;
         }
-        Ok(done_bytes)
+        Ok(())
     }
 
     /// Receives the files, syncs them and assembles the disk from them. For a root disk, `image` is this
@@ -310,6 +327,11 @@ async fn write_extent(writer: Writer<'_>, offset: u64, bytes: &[u8]) -> Result<(
     Ok(write
         .await
         .map_err(|_| MigrationError::Timeout("sending a file"))??)
+}
+
+/// Ends a file with the empty extent that gives its length.
+async fn write_end_of_file(writer: Writer<'_>, length: u64) -> Result<(), MigrationError> {
+    write_extent(writer, length, &[]).await
 }
 
 async fn read_extent(reader: Reader<'_>, max_bytes: usize) -> Result<(u64, Vec<u8>), MigrationError> {

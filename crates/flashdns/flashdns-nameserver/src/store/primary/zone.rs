@@ -49,6 +49,7 @@ pub struct PrimaryZone {
     pub head: Head,
     /// The head's revision.
     pub revision: i64,
+    /// What queries use: the zone's name tree, and who may see it.
     pub served: Arc<Primary>,
     /// Recent changes, for IXFR. Its revisions are the zone's serials.
     pub journal: Journal,
@@ -154,27 +155,20 @@ impl ZoneBuilder<'_> {
         };
         let apex = &head.name;
 
-        // Continue the journal only if the change can be sent as an IXFR step. If the serial jumped, a
-        // secondary may have a serial in the gap from another primary, and needs a full transfer. All
-        // secondaries need one when the SOA or the keys change, because steps contain neither.
-        let previous = old.filter(|old| {
-            let has_no_serial_gap = matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1));
-            // The signatures and ALIAS addresses that an earlier release sent cannot be reproduced.
-            let is_reproducible = old.head.is_rendered() || !old.tree().uses_inputs();
-            self.is_in_order && has_no_serial_gap && is_reproducible && old.head.dnssec == head.dnssec
-        });
-        contents.catalog.track_changes(previous.is_some());
+        let ixfr_base = old.filter(|old| self.can_continue_journal(old, &head));
+        contents.catalog.track_changes(ixfr_base.is_some());
         let changed_names = self.apply(id, &head, old, &mut contents)?;
         contents.catalog.set_inputs(head.inputs());
 
         let new_soa = contents.soa(apex).ok_or(PrimaryError::NoSoa)?;
         let journal_revision = i64::try_from(head.serial).unwrap_or(i64::MAX);
         let mut journal = Journal::default();
-        match previous {
+        match ixfr_base {
             Some(old) if changed_names <= MAX_IXFR_RECORDS && old.contents.soa(apex) == Some(new_soa) => {
                 journal.clone_from(&old.journal);
                 journal.push(contents.catalog.take_changes(journal_revision));
             }
+            // Secondaries need a full transfer. That includes a new SOA, which steps do not contain.
             _ => journal.restart(Some(journal_revision)),
         }
         contents.catalog.track_changes(false);
@@ -207,6 +201,16 @@ impl ZoneBuilder<'_> {
             contents,
             sorted: OnceLock::new(),
         })
+    }
+
+    /// Returns whether the heads allow the change from `old` to be sent as an IXFR step.
+    fn can_continue_journal(self, old: &PrimaryZone, head: &Head) -> bool {
+        // If the serial jumped, a secondary may have a serial in the gap from another primary.
+        let has_no_serial_gap = matches!(head.serial.checked_sub(old.head.serial), Some(0 | 1));
+        // The signatures and ALIAS addresses that an earlier release sent cannot be reproduced.
+        let is_reproducible = old.head.is_rendered() || !old.tree().uses_inputs();
+        // Steps do not contain DNSSEC keys, so those must be the same.
+        self.is_in_order && has_no_serial_gap && is_reproducible && old.head.dnssec == head.dnssec
     }
 
     /// Installs the zone's DNSSEC keys. If they are unusable, the zone is marked as broken rather than served
@@ -245,6 +249,24 @@ impl ZoneBuilder<'_> {
         .collect()
     }
 
+    /// Returns the number of leading runs that both versions share. If versions were missed and runs were
+    /// replaced meanwhile, returns 0, because all runs must be applied again.
+    fn runs_already_applied(self, head: &Head, old: Option<&PrimaryZone>) -> usize {
+        let Some(old) = old else { return 0 };
+        let old_runs = &old.head.runs;
+        let shared = head
+            .runs
+            .iter()
+            .zip(old_runs)
+            .take_while(|(new, old)| new == old)
+            .count();
+        if self.is_in_order || shared == old_runs.len() {
+            shared
+        } else {
+            0
+        }
+    }
+
     /// Applies the runs that `old` does not have. Returns the number of names that changed.
     fn apply(
         self,
@@ -253,20 +275,7 @@ impl ZoneBuilder<'_> {
         old: Option<&PrimaryZone>,
         contents: &mut Contents,
     ) -> Result<usize, PrimaryError> {
-        let old_runs = old.map_or(&[][..], |old| &old.head.runs);
-        let common = head
-            .runs
-            .iter()
-            .zip(old_runs)
-            .take_while(|(new, old)| new == old)
-            .count();
-        // Skip the leading runs that both versions share. If versions were missed and runs were replaced
-        // meanwhile, apply all runs again.
-        let applied_runs = if self.is_in_order || common == old_runs.len() {
-            common
-        } else {
-            0
-        };
+        let applied_runs = self.runs_already_applied(head, old);
         // The first run has no tombstones. When all runs are applied from the start, a name that none of them
         // mentions has therefore been deleted.
         let mut unseen: HashSet<DnsName> = HashSet::new();

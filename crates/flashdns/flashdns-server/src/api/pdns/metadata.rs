@@ -136,15 +136,15 @@ fn entry(kind: &str, metadata: Vec<String>) -> PowerDnsMetadata {
 }
 
 async fn read(call: &PdnsCall, target: &TargetZone, kind: &str) -> Result<PowerDnsMetadata, ApiError> {
+    let is_secondary = target.zone.is_none();
+    let secondary_status = &target.details.copy;
     let values = match kind {
         NSEC3PARAM => Vec::from_iter(cryptokeys::nsec3param(call, target).await?),
-        AXFR_MASTER_TSIG => target
-            .details
-            .copy
+        AXFR_MASTER_TSIG => secondary_status
             .iter()
-            .filter_map(|copy| copy.key.clone())
+            .filter_map(|status| status.key.clone())
             .collect(),
-        _ if target.zone.is_none() => secondary_values(call, target, kind)?,
+        _ if is_secondary => secondary_values(call, target, kind)?,
         _ => options(target)
             .map(|options| values_of_kind(options, kind))
             .unwrap_or_default(),
@@ -158,6 +158,31 @@ fn is_writable(kind: &str) -> bool {
 
 fn unsupported(kind: &str) -> ApiError {
     invalid(format!("Unsupported metadata kind '{kind:.80}'")).hint("your own kinds start with `X-`")
+}
+
+/// Writes metadata of a secondary zone, which stores only its transfer options.
+async fn write_secondary(
+    call: &PdnsCall,
+    target: &TargetZone,
+    kind: &str,
+    values: &[String],
+    mode: WriteMode,
+) -> Result<(), ApiError> {
+    let new_values = merge_values(secondary_values(call, target, kind)?, values, mode);
+    let mut update = ZoneUpdate::default();
+    match kind {
+        ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
+        ALSO_NOTIFY => update.notify = Some(new_values),
+        _ => {
+            return Err(invalid(
+                "a secondary zone takes only ALLOW-AXFR-FROM and ALSO-NOTIFY",
+            ));
+        }
+    }
+    call.app
+        .update_zone(&call.ctx, &target.details.id, update)
+        .await?;
+    Ok(())
 }
 
 /// Replaces the values of `kind`, or adds to the existing ones.
@@ -177,21 +202,7 @@ async fn write(
         return Err(invalid(error.to_string()));
     }
     let Some(zone) = &target.zone else {
-        // This is a secondary zone, which stores only its transfer options.
-        let new_values = merge_values(secondary_values(call, target, kind)?, values, mode);
-        let mut update = ZoneUpdate::default();
-        match kind {
-            ALLOW_AXFR_FROM => update.allow_transfer = Some(new_values),
-            ALSO_NOTIFY => update.notify = Some(new_values),
-            _ => {
-                return Err(invalid(
-                    "a secondary zone takes only ALLOW-AXFR-FROM and ALSO-NOTIFY",
-                ));
-            }
-        }
-        call.app
-            .update_zone(&call.ctx, &target.details.id, update)
-            .await?;
+        write_secondary(call, target, kind, values, mode).await?;
         return read(call, target, kind).await;
     };
 

@@ -280,6 +280,7 @@ async fn create_primary(
     let mut options = ZoneOptions::default();
     request.soa_edit_api.get_or_insert_with(|| "DEFAULT".to_owned());
     settings::apply(&request, &mut options)?;
+    // Refuse an invalid `nsec3param` before the zone exists. `cryptokeys::apply` applies it below.
     let is_signed = false;
     cryptokeys::parse_nsec3param(&request, is_signed)?;
     let new_zone = NewPrimary {
@@ -319,6 +320,15 @@ async fn initial_records(
         (None, _) => Names::new(),
     };
 
+    add_rrsets(call, request, &mut zone_data)?;
+    complete_apex(call, apex, request, &mut zone_data)?;
+    for (name, data) in &zone_data {
+        check_conflicts(apex, name, data)?;
+    }
+    Ok(zone_data)
+}
+
+fn add_rrsets(call: &PdnsCall, request: &PowerDnsZoneRequest, zone_data: &mut Names) -> Result<(), ApiError> {
     let parser = RrSetParser {
         is_strict: true,
         now_s: call.app.clock.now_s(),
@@ -345,7 +355,16 @@ async fn initial_records(
         }
     }
 
-    // Complete the apex with the NS records and the SOA.
+    Ok(())
+}
+
+/// Adds the NS records from the request's `nameservers`, and a default SOA if there is none.
+fn complete_apex(
+    call: &PdnsCall,
+    apex: &DnsName,
+    request: &PowerDnsZoneRequest,
+    zone_data: &mut Names,
+) -> Result<(), ApiError> {
     let servers = request
         .nameservers
         .iter()
@@ -375,10 +394,7 @@ async fn initial_records(
         data.sets
             .extend(defaults.into_iter().filter(|set| set.rtype() == Rtype::SOA));
     }
-    zone_data
-        .iter()
-        .try_for_each(|(name, data)| check_conflicts(apex, name, data))?;
-    Ok(zone_data)
+    Ok(())
 }
 
 /// Delete zone
