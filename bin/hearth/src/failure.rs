@@ -185,7 +185,9 @@ pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
                 .iter()
                 .any(|form| arg == form)
         });
-    if !wants_json || !error.use_stderr() {
+    // Clap reports `--help` and `--version` as errors too, but prints them to standard output.
+    let is_help_or_version = !error.use_stderr();
+    if !wants_json || is_help_or_version {
         error.exit();
     }
     let text = error.to_string();
@@ -220,11 +222,9 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
     }
 
     // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
-    let escape_text = if request_id.is_some() {
-        escape
-    } else {
-        escape_lines
-    };
+    // Only servers assign request IDs.
+    let is_from_server = request_id.is_some();
+    let escape_text = if is_from_server { escape } else { escape_lines };
     to_stderr!("error: {}\n", escape_text(&message));
     if let Some(hint) = hint {
         to_stderr!("hint: {}\n", escape_text(hint));

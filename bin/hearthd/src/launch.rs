@@ -53,7 +53,8 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
     let action = match (args.check_config, args.dump_config) {
         (true, _) => Action::Check,
         (_, true) => Action::Dump,
-        _ => Action::Serve {
+        (false, false) => Action::Serve {
+            // The supervisor passes the hidden flag `--own-session` to its processes.
             supervised: args.own_session,
         },
     };
@@ -125,21 +126,36 @@ impl Job<'_> {
         }
     }
 
-    /// Runs the role until a signal or the failure of a critical task.
-    fn serve(&self, format: Format, supervised: bool, start: impl FnOnce(&Tasks)) -> Result<()> {
-        let Common { service, tls } = self.source.load()?;
-        if supervised {
-            nix::unistd::setsid().context("cannot start a new session")?;
-        }
+    /// Checks the data directory's format, starts logging, and creates the directory if it is new.
+    fn prepare_data_dir_and_logging(&self, format: Format, service: &ServiceConfig) -> Result<()> {
         format.check_directory(&service.data_dir)?;
-        hearth_service::telemetry::init(&service);
-        store_check::wait_for_store(self.role, self.source, &service);
+        hearth_service::telemetry::init(service);
+        store_check::wait_for_store(self.role, self.source, service);
 
         // Check again, because the directory may have been restored during the wait.
         format.check_directory(&service.data_dir)?;
         crate::log_rotation::start();
         durable::create_dir_all(&service.data_dir, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the data directory {}", service.data_dir.display()))?;
+        Ok(())
+    }
+
+    fn build_runtime(&self) -> std::io::Result<tokio::runtime::Runtime> {
+        let mut builder = if SINGLE_THREADED_ROLES.contains(&self.role.name) {
+            tokio::runtime::Builder::new_current_thread()
+        } else {
+            tokio::runtime::Builder::new_multi_thread()
+        };
+        builder.enable_all().build()
+    }
+
+    /// Runs the role until a signal or the failure of a critical task.
+    fn serve(&self, format: Format, supervised: bool, start: impl FnOnce(&Tasks)) -> Result<()> {
+        let Common { service, tls } = self.source.load()?;
+        if supervised {
+            nix::unistd::setsid().context("cannot start a new session")?;
+        }
+        self.prepare_data_dir_and_logging(format, &service)?;
 
         // A crash may have left a renewed certificate only partly installed.
         iam_client::certs::recover(&tls).context("cannot finish the renewal of the certificate")?;
@@ -148,12 +164,7 @@ impl Job<'_> {
             version = hearth_service::version(),
             "starting"
         );
-        let mut builder = if SINGLE_THREADED_ROLES.contains(&self.role.name) {
-            tokio::runtime::Builder::new_current_thread()
-        } else {
-            tokio::runtime::Builder::new_multi_thread()
-        };
-        let runtime = builder.enable_all().build()?;
+        let runtime = self.build_runtime()?;
         let node = match self.source {
             Source::Node(node) => Some(node),
             Source::File(_) => None,

@@ -39,6 +39,12 @@ impl Row for Setting {
     }
 }
 
+struct SettingChange<'a> {
+    key: &'a str,
+    /// The new value as the user typed it, or `None` to unset the key.
+    text: Option<&'a str>,
+}
+
 pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()> {
     match command {
         Config::Show { process: None } => show_spec(&Layout::load(data)?, out),
@@ -46,12 +52,21 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
         Config::Set { settings, restart } => {
             let changes: Vec<_> = parse_pairs(&settings)?
                 .into_iter()
-                .map(|(key, text)| (key, Some(text)))
+                .map(|(key, text)| SettingChange {
+                    key,
+                    text: Some(text),
+                })
                 .collect();
             change(data, &changes, restart).await
         }
         Config::Unset { keys, restart } => {
-            let changes: Vec<_> = keys.iter().map(|key| (key.as_str(), None)).collect();
+            let changes: Vec<_> = keys
+                .iter()
+                .map(|key| SettingChange {
+                    key: key.as_str(),
+                    text: None,
+                })
+                .collect();
             change(data, &changes, restart).await
         }
         Config::Apply => {
@@ -233,10 +248,10 @@ fn set_first_accepted(
     Err(first_error.unwrap_or_else(|| anyhow::anyhow!("`{key}` has no value")))
 }
 
-/// Applies `changes` to a copy of the spec and validates the result. A value of `None` unsets its key.
-fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout> {
+/// Applies `changes` to a copy of the spec and validates the result.
+fn changed_spec(old: &Layout, changes: &[SettingChange<'_>]) -> Result<Layout> {
     let mut file = SpecFile::from_spec(&old.data, &old.spec)?;
-    for (key, text) in changes {
+    for SettingChange { key, text } in changes {
         let Some(text) = text else {
             let was_in_spec = file.unset(key)?;
             if !was_in_spec && !old.has_edits(key)? {
@@ -250,7 +265,8 @@ fn changed_spec(old: &Layout, changes: &[(&str, Option<&str>)]) -> Result<Layout
         // decides.
         let checked = set_first_accepted(&mut file, key, text, |changed| check_spec(old, changed).map(drop));
         if checked.is_err() {
-            set_first_accepted(&mut file, key, text, |_| Ok(()))?;
+            let accept_any = |_: &SpecFile| anyhow::Ok(());
+            set_first_accepted(&mut file, key, text, accept_any)?;
         }
     }
     check_spec(old, &file)
@@ -284,7 +300,7 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
     Ok(())
 }
 
-async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) -> Result<()> {
+async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Result<()> {
     // Lock the data directory before loading the spec, or one of two concurrent changes would be lost. A
     // locking error is reported after the load, which has the better message for a missing node.
     let lock = File::open(data).and_then(|directory| directory.lock().map(|()| directory));
@@ -294,7 +310,7 @@ async fn change(data: &Path, changes: &[(&str, Option<&str>)], restart: bool) ->
     let new = changed_spec(&old, changes)?;
     check_directories(&old, &new)?;
     new.save_spec()?;
-    for (key, _) in changes {
+    for SettingChange { key, .. } in changes {
         let was_edited = new.drop_edits(key)?;
         if was_edited {
             note(format!(

@@ -89,6 +89,11 @@ fn finding(check: &'static str, verdict: Verdict, details: impl Into<String>, fi
     }
 }
 
+fn passed(check: &'static str, details: impl Into<String>) -> Finding {
+    let no_fix = "";
+    finding(check, Verdict::Ok, details, no_fix)
+}
+
 pub(crate) async fn run(
     data: &Path,
     options: &ClusterOptions,
@@ -118,7 +123,7 @@ fn cluster_findings(report: HealthReport) -> Vec<Finding> {
     let summary = format!("no critical problem on {}", names.join(", "));
     let mut findings = vec![];
     if report.healthy {
-        findings.push(finding("cluster", Verdict::Ok, summary, ""));
+        findings.push(passed("cluster", summary));
     }
     let problems = report.findings.into_iter().map(|reported| Finding {
         check: reported.check,
@@ -170,12 +175,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
     };
     findings.push(match super::systemd::reboot_problem(&layout) {
         Some((problem, fix)) => finding("boot", Verdict::Warning, problem, &fix),
-        None => finding(
-            "boot",
-            Verdict::Ok,
-            "Hearth starts and stops with the machine",
-            "",
-        ),
+        None => passed("boot", "Hearth starts and stops with the machine"),
     });
     let mut report = health::report(Some(&probe), context).await?;
 
@@ -190,6 +190,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
         }
         let orphans = orphans::findings(&layout, context).await;
         if !orphans.is_empty() {
+            // These findings replace the health report's own about orphans (resources without a record).
             report.findings.retain(|item| item.check != "orphans");
         }
         findings.extend(
@@ -225,14 +226,12 @@ async fn check_packages() -> Vec<Finding> {
 
     extras.dedup();
     if !extras.is_empty() {
-        findings.push(finding(
+        findings.push(passed(
             "packages",
-            Verdict::Ok,
             format!("extras not installed: {}", extras.join(", ")),
-            "",
         ));
     } else if findings.is_empty() {
-        findings.push(finding("packages", Verdict::Ok, "all programs work", ""));
+        findings.push(passed("packages", "all programs work"));
     }
     findings
 }
@@ -240,7 +239,7 @@ async fn check_packages() -> Vec<Finding> {
 fn check_kvm() -> Finding {
     match std::fs::File::options().read(true).write(true).open("/dev/kvm") {
         // The agents test whether a real kernel boots under KVM; the `node` finding reports the result.
-        Ok(_) => finding("/dev/kvm", Verdict::Ok, "available", ""),
+        Ok(_) => passed("/dev/kvm", "available"),
         Err(error) => finding(
             "/dev/kvm",
             Verdict::Warning,
@@ -335,12 +334,7 @@ fn check_ports(layout: &Layout) -> Vec<Finding> {
         }
     }
     if findings.is_empty() {
-        findings.push(finding(
-            "ports",
-            Verdict::Ok,
-            "free, or held by Hearth itself",
-            "",
-        ));
+        findings.push(passed("ports", "free, or held by Hearth itself"));
     }
     findings
 }

@@ -60,15 +60,15 @@ pub(crate) struct Options {
 }
 
 pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Result<()> {
-    let exists = Layout::exists(data);
-    let layout = if exists {
-        load_joined_node(data, &options.token)?
-    } else {
+    let is_new = !Layout::exists(data);
+    let layout = if is_new {
         let layout = enroll(data, options).await?;
         note("received this node's certificates");
         layout
+    } else {
+        load_joined_node(data, &options.token)?
     };
-    unit_files::prepare(&layout, options.units, !exists).await?;
+    unit_files::prepare(&layout, options.units, is_new).await?;
     start(&layout, options.image.as_deref(), context).await
 }
 
@@ -142,13 +142,8 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     };
     let mut layout = Layout::new(data, spec)?;
 
-    // Fetch the CA certificate, which must match the hash in the token.
     let url = format!("https://{server}");
-    let authority = kindling_client::fetch_ca_certificate(&url, &token.authority).await?;
-    init::create_directories(&layout)?;
-    let ca = layout.pki("ca.crt");
-    write_private(&ca, authority.as_bytes())?;
-    fs::set_permissions(&ca, fs::Permissions::from_mode(0o644))?;
+    let ca = fetch_and_store_ca(&layout, &url, token).await?;
 
     // Check that this machine can run the granted roles before the token is used.
     let kindling = KindlingClient::new(&url, &ca, None)?;
@@ -196,6 +191,18 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
         let _ = fs::remove_file(csr_file(&layout, &process.name));
     }
     Ok(layout)
+}
+
+/// Fetches the CA certificate, which must match the hash in the token. Only then creates the node's
+/// directories and stores the certificate. Returns its path.
+async fn fetch_and_store_ca(layout: &Layout, url: &str, token: &Token) -> Result<PathBuf> {
+    let certificate = kindling_client::fetch_ca_certificate(url, &token.authority).await?;
+    init::create_directories(layout)?;
+    let path = layout.pki("ca.crt");
+    write_private(&path, certificate.as_bytes())?;
+    // The certificate is no secret, unlike the keys beside it.
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o644))?;
+    Ok(path)
 }
 
 /// Asks Kindling for the roles and processes that the token grants. Kindling 0.1.0 lacks this call and always
@@ -444,11 +451,11 @@ async fn add_learner(layout: &Layout) -> Result<()> {
     let url = peer_url(layout)?;
     retry_membership_change("Chainfire to add this node as a learner", async || {
         if find_member(&client.member_list().await?, &url).is_some() {
-            return Ok(true);
+            return Ok(MembershipChange::Done);
         }
         let as_learner = true;
         client.member_add(std::slice::from_ref(&url), as_learner).await?;
-        Ok(true)
+        Ok(MembershipChange::Done)
     })
     .await
 }
@@ -462,27 +469,34 @@ async fn promote(layout: &Layout) -> Result<()> {
         match find_member(&members, &url) {
             Some(member) if member.is_learner => {
                 client.member_promote(member.id).await?;
-                Ok(true)
+                Ok(MembershipChange::Done)
             }
-            Some(_) => Ok(true),
-            None => Ok(false),
+            Some(_voter) => Ok(MembershipChange::Done),
+            None => Ok(MembershipChange::NotAMember),
         }
     })
     .await
 }
 
+/// The outcome of one attempt to add or promote this node's member.
+enum MembershipChange {
+    Done,
+    /// This node is not in the member list.
+    NotAMember,
+}
+
 /// Retries a membership change that Chainfire may refuse temporarily, as while another member is joining or
-/// the learner is behind. `attempt` returns `Ok(false)` if this node is not in the member list.
+/// the learner is behind.
 async fn retry_membership_change(
     description: &str,
-    attempt: impl AsyncFn() -> chainfire_client::Result<bool>,
+    attempt: impl AsyncFn() -> chainfire_client::Result<MembershipChange>,
 ) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();
     loop {
         let reason = match attempt().await {
-            Ok(true) => return Ok(()),
-            Ok(false) => "this node was removed from the cluster".to_owned(),
+            Ok(MembershipChange::Done) => return Ok(()),
+            Ok(MembershipChange::NotAMember) => "this node was removed from the cluster".to_owned(),
             Err(error) => error.to_string(),
         };
         if started.elapsed() > MEMBERSHIP_CHANGE_TIMEOUT {

@@ -151,7 +151,6 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     };
     layout.check_config_versions()?;
     let conf = layout.conf("dhcp").with_extension("conf");
-    let process_list = layout.conf("processes");
     let service_settings = format!(
         "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
         layout.state_dir("dhcp.leases").display()
@@ -161,6 +160,15 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
         (dnsmasq_config(data, options)? + &service_settings).as_bytes(),
     )?;
 
+    add_dnsmasq_to_process_list(&layout, &program, &conf)?;
+    restart_dnsmasq(&layout).await?;
+    note(format!("serving DHCP and PXE on `{}`", options.interface));
+    Ok(())
+}
+
+/// Adds dnsmasq to the supervisor's processes under the name `dhcp`, unless it is listed already.
+fn add_dnsmasq_to_process_list(layout: &Layout, program: &Path, conf: &Path) -> Result<()> {
+    let process_list = layout.conf("processes");
     // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
@@ -173,13 +181,16 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     if !processes.contains("\nname = \"dhcp\"\n") {
         write_private(&process_list, (processes + &entry).as_bytes())?;
     }
+    Ok(())
+}
 
-    // Restart dnsmasq with the new configuration, and check that it stays up.
+/// Restarts dnsmasq, so that it reads its new configuration, and checks that it stays up.
+async fn restart_dnsmasq(layout: &Layout) -> Result<()> {
     let running = || ProcessHandle::from_file(&layout.pid_file("dhcp"));
     if let Some(old) = running() {
         terminate(old).await;
     }
-    supervisor::start(&layout)?;
+    supervisor::start(layout)?;
     let started = Instant::now();
     let uptime_s = || running().and_then(ProcessHandle::age_s).unwrap_or(0);
     while uptime_s() < MIN_DNSMASQ_UPTIME_S {
@@ -192,7 +203,6 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    note(format!("serving DHCP and PXE on `{}`", options.interface));
     Ok(())
 }
 
@@ -286,6 +296,7 @@ pub(crate) fn dnsmasq_config(data: &Path, options: &Dhcp) -> Result<String> {
 }
 
 fn render_dnsmasq_config(address: IpAddr, options: &Dhcp) -> String {
+    // An option without a value stops dnsmasq from offering its own address for it.
     let option = |name: &str, value: Option<Ipv4Addr>| {
         let value = value.map_or_else(String::new, |value| format!(",{value}"));
         format!("dhcp-option=option:{name}{value}\n")

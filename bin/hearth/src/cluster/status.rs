@@ -1,4 +1,4 @@
-//! `hearth status`: the live state of every process, and the cluster's findings.
+//! `hearth status`: the live state of every process, and the findings (problems) of the health checks.
 
 use std::path::Path;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl Prober {
     pub(crate) async fn processes(&self, layout: &Layout, processes: &[Process]) -> Vec<ProcessStatus> {
         let states = self.probe.processes(processes).await;
         let mut rows: Vec<ProcessStatus> = states.into_iter().map(|state| state.health.into()).collect();
-        describe_guards(layout, &mut rows).await;
+        add_guard_details(layout, &mut rows).await;
         rows
     }
 
@@ -139,17 +139,18 @@ impl Prober {
     }
 
     /// Adds the Raft role, term and revision to the rows of the local Chainfire members.
-    async fn describe_members(&self, layout: &Layout, rows: &mut [ProcessStatus]) {
+    async fn add_member_details(&self, layout: &Layout, rows: &mut [ProcessStatus]) {
         let is_ready = |member: &Process| rows.iter().any(|row| row.ready && row.name == member.name);
         if !layout.processes_of("chainfire").iter().any(is_ready) {
             return;
         }
         let members = self.chainfire.status().await;
-        let configured = (
-            members.iter().filter(|(_, response)| response.is_ok()).count(),
-            members.len(),
-        );
-        let (reachable, total) = self.count_members(layout).await.unwrap_or(configured);
+        let responding = members.iter().filter(|(_, response)| response.is_ok()).count();
+        // Without the live member list, count the configured endpoints.
+        let (reachable, total) = self
+            .count_members(layout)
+            .await
+            .unwrap_or((responding, members.len()));
         for (endpoint, response) in members {
             let Ok(status) = response else { continue };
             let role = match status.leader {
@@ -177,7 +178,7 @@ impl Prober {
 
 /// Notes in an agent's row if it is not registered, because an agent reports ready even without the control
 /// plane. The script images/metal/hearth-os matches the words "not registered".
-async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
+async fn add_agent_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
             match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT)
@@ -193,7 +194,7 @@ async fn describe_agents(layout: &Layout, rows: &mut [ProcessStatus]) {
 }
 
 /// Adds the state of its lease and HA guests to the row of each guard (fencing agent).
-async fn describe_guards(layout: &Layout, rows: &mut [ProcessStatus]) {
+async fn add_guard_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     for guard in layout.processes_of("guard") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
             row.detail = match control::guard_status(&layout.control_socket(&guard.name)).await {
@@ -215,32 +216,36 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
     let layout = probe.as_ref().map(Probe::layout);
     let mut rows: Vec<ProcessStatus> = vec![];
     for node in &report.nodes {
-        if layout.is_none_or(|layout| layout.spec.name.as_str() == node.name) {
-            rows.extend(node.processes.iter().map(|process| ProcessStatus {
-                node: layout.is_none().then(|| node.name.clone()),
-                ..ProcessStatus::from(process.clone())
-            }));
-        }
+        let node_label = match layout {
+            // Through the API, the rows of all nodes are listed, so each names its node.
+            None => Some(&node.name),
+            Some(layout) if layout.spec.name.as_str() == node.name => None,
+            Some(_) => continue,
+        };
+        rows.extend(node.processes.iter().map(|process| ProcessStatus {
+            node: node_label.cloned(),
+            ..ProcessStatus::from(process.clone())
+        }));
     }
     if let Some(layout) = layout {
-        describe_agents(layout, &mut rows).await;
-        describe_guards(layout, &mut rows).await;
+        add_agent_details(layout, &mut rows).await;
+        add_guard_details(layout, &mut rows).await;
         // Without the operator certificate, the rows just lack the member details.
         if let Ok(prober) = Prober::new(layout) {
-            prober.describe_members(layout, &mut rows).await;
+            prober.add_member_details(layout, &mut rows).await;
         }
     }
 
     out.list(&rows)?;
     if let Some(layout) = layout {
-        describe_node(layout);
+        print_node_summary(layout);
     }
     health::show(&report, out)?;
     health::require_healthy(&report)
 }
 
 /// Prints what runs this node's processes, and where its data and logs are.
-fn describe_node(layout: &Layout) {
+fn print_node_summary(layout: &Layout) {
     let supervisor = ProcessHandle::from_file(&layout.pid_file("supervisor"));
     let units = super::systemd::Units::for_node(layout);
     let log_dir = layout.data.join("log").display().to_string();
@@ -273,10 +278,10 @@ fn describe_node(layout: &Layout) {
 async fn run_local(layout: &Layout, out: Output) -> Result<()> {
     let prober = Prober::new(layout)?;
     let mut rows = prober.processes(layout, &layout.processes()).await;
-    describe_agents(layout, &mut rows).await;
-    prober.describe_members(layout, &mut rows).await;
+    add_agent_details(layout, &mut rows).await;
+    prober.add_member_details(layout, &mut rows).await;
     out.list(&rows)?;
-    describe_node(layout);
+    print_node_summary(layout);
     let not_ready: Vec<&str> = rows
         .iter()
         .filter(|p| !p.ready)

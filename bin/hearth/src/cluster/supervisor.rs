@@ -27,6 +27,10 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a new supervisor may take to write its pid file.
 const SUPERVISOR_START_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a killed supervisor to exit.
+const SUPERVISOR_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long to wait for a supervisor to begin a reload.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of processes whose logs are shown after a failed start.
 const MAX_LOGS: usize = 3;
 /// Number of log lines shown for a process that does not become ready.
@@ -42,10 +46,7 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
         // The supervisor of release 0.1.0 cannot reload, so replace it. Its processes keep running, and the
         // new supervisor adopts them.
         running.signal(nix::sys::signal::Signal::SIGKILL);
-        let started = Instant::now();
-        while running.is_alive() && started.elapsed() < Duration::from_secs(5) {
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        block_while(SUPERVISOR_EXIT_TIMEOUT, || running.is_alive());
     }
 
     let has_running_processes = layout
@@ -58,10 +59,12 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
     if !has_running_processes {
         check_ports_are_free(layout)?;
     }
-    if let Some(units) = Units::for_node(layout)
-        && units.start()?
-    {
-        return Ok(());
+    if let Some(units) = Units::for_node(layout) {
+        // The units stay inactive if one of their conditions is not met.
+        let are_active = units.start()?;
+        if are_active {
+            return Ok(());
+        }
     }
     spawn_detached(layout)
 }
@@ -73,11 +76,16 @@ fn request_reload(layout: &Layout, supervisor: ProcessHandle) -> Result<()> {
     supervisor.signal(nix::sys::signal::Signal::SIGCHLD);
     // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor that is
     // still starting does this later.
+    block_while(RELOAD_TIMEOUT, || request.exists());
+    Ok(())
+}
+
+/// Blocks the thread while `condition` holds, but for at most `timeout`.
+fn block_while(timeout: Duration, condition: impl Fn() -> bool) {
     let started = Instant::now();
-    while request.exists() && started.elapsed() < Duration::from_secs(1) {
+    while condition() && started.elapsed() < timeout {
         std::thread::sleep(Duration::from_millis(20));
     }
-    Ok(())
 }
 
 fn spawn_detached(layout: &Layout) -> Result<()> {

@@ -60,18 +60,8 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
         InstallUnits::Ask => is_new && check_host(layout).is_ok() && confirm_install()?,
         InstallUnits::No => false,
     };
-    if should_install && Units::for_node(layout).is_none() {
-        check_host(layout)?;
-        install(layout)?;
-    } else if should_install && has_generated_units() {
-        let is_packaged_node = supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
-            && layout.data == Path::new(PACKAGED_DATA_DIR);
-        if is_packaged_node {
-            // Our copies would shadow the package's units and their upgrades.
-            uninstall()?;
-        } else {
-            install(layout)?;
-        }
+    if should_install {
+        install_or_update(layout)?;
     }
 
     let Some(units) = Units::for_node(layout) else {
@@ -96,10 +86,30 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
             move_services_into_units(layout, &units).await?;
         }
     }
+    // Stopping the guests unit shuts the guests down, so it must be active whenever the services are.
     if units.is_active() {
         systemctl(&["start", GUESTS_UNIT])?;
     }
     Ok(())
+}
+
+/// Installs units if the node has none, or updates generated ones. Leaves any other units alone.
+fn install_or_update(layout: &Layout) -> Result<()> {
+    if Units::for_node(layout).is_none() {
+        check_host(layout)?;
+        return install(layout);
+    }
+    if !has_generated_units() {
+        return Ok(());
+    }
+    let is_packaged_node = supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
+        && layout.data == Path::new(PACKAGED_DATA_DIR);
+    if is_packaged_node {
+        // The generated units would shadow the package's units and their upgrades.
+        uninstall()
+    } else {
+        install(layout)
+    }
 }
 
 /// Moves services that run under a standalone supervisor into the systemd units.
@@ -194,16 +204,7 @@ fn install(layout: &Layout) -> Result<()> {
 
     // Write `hearth.service` last, because it marks the installation as complete.
     for (name, packaged) in UNITS.into_iter().rev() {
-        // Drop two of the package's settings. `rescue-backups` is needed only after the package's earlier
-        // units, which had private directories. `ProtectHome` would hide backups or shared volumes that this
-        // node may already keep in a home directory.
-        let lines: Vec<_> = packaged
-            .lines()
-            .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))
-            .collect();
-        let text = format!("{HEADER}\n{}\n", lines.join("\n"))
-            .replace("/usr/bin/hearth", &format!("{PROGRAM_DIR}/hearth"))
-            .replace(PACKAGED_DATA_DIR, &layout.data.to_string_lossy());
+        let text = adapt_packaged_unit(packaged, layout);
         let file = Path::new(UNIT_DIRECTORY).join(name);
         if !fs::read_to_string(&file).is_ok_and(|old| old == text) {
             durable::write(&file, text.as_bytes(), 0o644)
@@ -218,6 +219,20 @@ fn install(layout: &Layout) -> Result<()> {
         ));
     }
     Ok(())
+}
+
+/// Rewrites a unit of the package for the copied binaries and this node's data directory.
+fn adapt_packaged_unit(packaged: &str, layout: &Layout) -> String {
+    // Drop two of the package's settings. `rescue-backups` is needed only after the package's earlier
+    // units, which had private directories. `ProtectHome` would hide backups or shared volumes that this
+    // node may already keep in a home directory.
+    let lines: Vec<_> = packaged
+        .lines()
+        .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))
+        .collect();
+    format!("{HEADER}\n{}\n", lines.join("\n"))
+        .replace("/usr/bin/hearth", &format!("{PROGRAM_DIR}/hearth"))
+        .replace(PACKAGED_DATA_DIR, &layout.data.to_string_lossy())
 }
 
 /// A binary's size and modification time, by which the supervisor also distinguishes builds.

@@ -26,6 +26,7 @@ use crate::output::{Progress, note, print, table};
 pub(crate) struct Options {
     pub(crate) cluster: ClusterOptions,
     pub(crate) units: InstallUnits,
+    /// Whether to boot an example VM, unless an earlier run has done so.
     pub(crate) first_vm: bool,
     pub(crate) accept_data_loss: Vec<String>,
     pub(crate) image: Option<PathBuf>,
@@ -67,16 +68,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     } else {
         None
     };
-    supervisor::start(&layout)?;
-    super::address::announce(&layout).await?;
-    supervisor::wait_ready(&layout).await?;
-    layout.record_stores()?;
-    super::database::wait_ready(&layout).await?;
-    note(format!(
-        "all services are ready after {:.1} s",
-        started.elapsed().as_secs_f64()
-    ));
-    supervisor::wait_registered(&layout).await;
+    start_services(&layout, started).await?;
 
     // Sign in and, on a node that runs guests, boot the example VM.
     let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
@@ -89,6 +81,7 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     super::orphans::report(&layout, context).await;
     let has_image = register_image(&client, tiny_image_path).await?;
     if !options.first_vm {
+        // Record the choice, so that later runs do not create the VM either.
         first_vm::mark_done(&layout)?;
     }
 
@@ -98,6 +91,21 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         vm = Some(first_vm::run(&layout, &client, &project).await?);
     }
     print_summary(&layout, vm.as_ref())
+}
+
+/// Starts the services, and waits until they are ready. The reported time is counted from `started`.
+async fn start_services(layout: &Layout, started: Instant) -> Result<()> {
+    supervisor::start(layout)?;
+    super::address::announce(layout).await?;
+    supervisor::wait_ready(layout).await?;
+    layout.record_stores()?;
+    super::database::wait_ready(layout).await?;
+    note(format!(
+        "all services are ready after {:.1} s",
+        started.elapsed().as_secs_f64()
+    ));
+    supervisor::wait_registered(layout).await;
+    Ok(())
 }
 
 /// Refuses to start a node whose restore was interrupted, because its databases may be incomplete.
@@ -165,7 +173,7 @@ async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<
         sha256: None,
     };
     let image = client
-        .upload_image(&upload, |_, _| {})
+        .upload_image(&upload, |_sent_bytes, _total_bytes| {})
         .await
         .context("cannot register the image `tiny`")?;
     note(format!(

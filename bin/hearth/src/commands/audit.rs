@@ -143,13 +143,15 @@ pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
     let mut entries = aegis.audit_entries(filter.clone(), list.limit).await;
 
     // A user who may not read the whole log may still be allowed to read the current project's records.
-    if matches!(
+    let is_denied = matches!(
         entries,
         Err(ClientError::Api {
             kind: ErrorKind::PermissionDenied,
             ..
         })
-    ) && filter.project.is_none()
+    );
+    if is_denied
+        && filter.project.is_none()
         && let Ok(project) = env.project()
     {
         filter.project = Some(project.to_string());
@@ -200,7 +202,7 @@ fn verification_failure(error: AuditLogError) -> anyhow::Error {
 }
 
 /// Verifies the signature of each signed checkpoint note and parses it.
-fn open_checkpoints(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
+fn verify_checkpoints(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
     let checkpoints = notes
         .iter()
         .map(|note| key.verify_checkpoint(note).map_err(AuditLogError::from));
@@ -240,7 +242,7 @@ fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier_checkpoints:
         }
     };
     let file = File::open(path).with_context(|| format!("cannot open `{}`", path.display()))?;
-    let earlier_checkpoints = open_checkpoints(&key, earlier_checkpoints)?;
+    let earlier_checkpoints = verify_checkpoints(&key, earlier_checkpoints)?;
     print_verification(
         env,
         &verify_export(BufReader::new(file), &key, earlier_checkpoints).map_err(verification_failure)?,
@@ -268,14 +270,15 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
         ));
     }
     earlier_checkpoints.extend(saved.map(|saved| saved.checkpoint));
-    let earlier_checkpoints = open_checkpoints(&key, &earlier_checkpoints)?;
+    let earlier_checkpoints = verify_checkpoints(&key, &earlier_checkpoints)?;
 
     // Verify the records, and start again if retention deleted some of them meanwhile.
     let mut attempts = 1;
     let verified = loop {
         let outcome = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;
         let latest_state = env.context.aegis().await?.audit_state().await?;
-        if outcome.is_ok() || latest_state.start == state.start || attempts >= MAX_VERIFY_ATTEMPTS {
+        let records_were_deleted = latest_state.start != state.start;
+        if outcome.is_ok() || !records_were_deleted || attempts >= MAX_VERIFY_ATTEMPTS {
             break outcome.map_err(verification_failure)?;
         }
         state = latest_state;
@@ -289,8 +292,9 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
     print_verification(env, &verified)
 }
 
-/// Fetches the records from `start` up to the checkpoint's `size` and passes each to `visit`. Stops early if
-/// the server has no more. The outer error is a failed request; the inner one comes from `visit`.
+/// Fetches the retained records up to the checkpoint's `size` and passes each to `visit`. `start` is the hash
+/// tree of the records before them. Stops early if the server has no more. The outer error is a failed
+/// request; the inner one comes from `visit`.
 async fn for_each_record(
     env: &Env,
     start: &Tree,

@@ -151,14 +151,7 @@ pub(super) async fn wait(
                         format!("`hearth op show {id}` shows its steps and its result"),
                     ));
                 }
-                let step = operation.steps.last().map_or("", |step| step.name.as_str());
-                let comma = if reason.is_empty() { "" } else { ", " };
-                let detail = operation
-                    .detail
-                    .as_ref()
-                    .map(|detail| format!(" ({detail})"))
-                    .unwrap_or_default();
-                progress.show(format!("{target}: {kind}: {step}{detail}{comma}{reason}"));
+                progress.show(format!("{target}: {kind}: {}", describe_progress(&operation)));
                 if reason.is_empty() {
                     failing_since = None;
                 } else if failing_since.get_or_insert_with(Instant::now).elapsed() > ERROR_GRACE_PERIOD {
@@ -177,6 +170,19 @@ pub(super) async fn wait(
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Err(timed_out(id, limit))
+}
+
+/// Formats a running operation's latest step, with its detail and its error if it has them.
+fn describe_progress(operation: &Operation) -> String {
+    let step = operation.steps.last().map_or("", |step| step.name.as_str());
+    let reason = operation.error.as_deref().unwrap_or_default();
+    let comma = if reason.is_empty() { "" } else { ", " };
+    let detail = operation
+        .detail
+        .as_ref()
+        .map(|detail| format!(" ({detail})"))
+        .unwrap_or_default();
+    format!("{step}{detail}{comma}{reason}")
 }
 
 /// Names the resource that an operation acts on. The API's `vm` field also holds the names of other resources.

@@ -18,6 +18,11 @@ use crate::output::{bytes, note};
 
 type Settings = [(Kind, QuotaSetting)];
 
+/// With these settings, the `apply` functions only read the quotas.
+const NO_CHANGES: &Settings = &[];
+/// In place of a project, selects the default quota.
+const DEFAULT_QUOTA: Option<&Name> = None;
+
 /// All quotas of a project. `compute` and `network` are `None` in a cluster without PlasmaVMC.
 #[derive(Serialize)]
 struct Quotas<'a> {
@@ -29,10 +34,12 @@ struct Quotas<'a> {
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let defaults = match command {
-        Command::Show => return apply_and_show_project(env, &[]).await,
+        Command::Show => return apply_and_show_project(env, NO_CHANGES).await,
         Command::Set(args) => return apply_and_show_project(env, &args.settings()).await,
-        Command::Default(DefaultQuota::Show) => apply_in_aegis(env, None, &[]).await?,
-        Command::Default(DefaultQuota::Set(args)) => apply_in_aegis(env, None, &args.settings()).await?,
+        Command::Default(DefaultQuota::Show) => apply_in_aegis(env, DEFAULT_QUOTA, NO_CHANGES).await?,
+        Command::Default(DefaultQuota::Set(args)) => {
+            apply_in_aegis(env, DEFAULT_QUOTA, &args.settings()).await?
+        }
     };
     let line = |resource: &ResourceQuota| {
         resource
@@ -82,9 +89,10 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
         Err(_) => true,
     };
     if compute.is_none() && may_have_compute {
-        compute = Some(apply_in_plasmavmc(env, &project, &[]).await?);
+        compute = Some(apply_in_plasmavmc(env, &project, NO_CHANGES).await?);
     }
 
+    // If Aegis failed, show what PlasmaVMC knows.
     let (resources, warnings) = match quotas {
         Ok(quotas) => (quotas.resources, quotas.warnings),
         Err(error) => (

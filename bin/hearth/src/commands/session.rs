@@ -32,27 +32,12 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
         Some(_) => AegisClient::new(&settings.aegis, &settings.ca)?,
         None => env.context.anonymous(&settings).await?,
     };
-    let save = |settings: &Settings| {
-        if login.url.is_some() {
-            let ca = login.ca.as_deref().map(read_ca).transpose()?;
-            env.context.save_cluster(settings)?;
-            env.context.save_discovery(settings, discovery.as_ref())?;
-            if let Some(pem) = ca {
-                env.context.save_ca_copy(&pem)?;
-            }
-        } else {
-            env.context.save(settings)?;
-        }
-        if let Some(project) = env.global.project_flag() {
-            env.context.set_project(project)?;
-        }
-        anyhow::Ok(())
-    };
+
     if login.api_key_stdin {
         let key = secret_from_stdin()?;
         let identity = aegis.with_token(&key).whoami().await?;
         settings.session = Some(Session::from_api_key(key));
-        save(&settings)?;
+        save_sign_in(env, &login, &settings, discovery.as_ref())?;
         note(format!("acting as {}", identity.subject));
         return suggest_project(env, &identity);
     }
@@ -68,13 +53,34 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
                 })
                 .await?
         }
-        None => device_sign_in(&aegis, None).await?,
+        None => {
+            let no_max_age = None;
+            device_sign_in(&aegis, no_max_age).await?
+        }
     };
     settings.session = Some(Session::new(tokens, SystemTime::now()));
-    save(&settings)?;
+    save_sign_in(env, &login, &settings, discovery.as_ref())?;
     let identity = env.context.aegis().await?.whoami().await?;
     note(format!("signed in as {}", identity.subject));
     suggest_project(env, &identity)
+}
+
+/// Saves the context after a successful sign-in. With `--url`, also saves what is known about the cluster.
+fn save_sign_in(env: &Env, login: &Login, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
+    if login.url.is_some() {
+        let ca = login.ca.as_deref().map(read_ca).transpose()?;
+        env.context.save_cluster(settings)?;
+        env.context.save_discovery(settings, discovery)?;
+        if let Some(pem) = ca {
+            env.context.save_ca_copy(&pem)?;
+        }
+    } else {
+        env.context.save(settings)?;
+    }
+    if let Some(project) = env.global.project_flag() {
+        env.context.set_project(project)?;
+    }
+    Ok(())
 }
 
 fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {

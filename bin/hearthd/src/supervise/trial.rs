@@ -41,6 +41,7 @@ impl Supervisor {
             (&mut stream).take(MAX_REQUEST_BYTES).read_to_end(&mut request),
         )
         .await??;
+        // A request of `null` asks only for the status.
         let trial: Option<UpgradeRequest> = serde_json::from_slice(&request)?;
         let response = match &trial {
             Some(UpgradeRequest { release }) if !self.releases.program(release).is_file() => {
@@ -61,12 +62,17 @@ impl Supervisor {
     async fn run_trial(&mut self, release: &Release) {
         let previous_entries = self.entries();
         let mut restarted = Vec::new();
-        let connected = self.connected_processes().await;
-        match self.try_release(release, &connected, &mut restarted).await {
+        let must_reconnect = self.connected_processes().await;
+        match self.try_release(release, &must_reconnect, &mut restarted).await {
             Ok(()) => tracing::info!(%release, "upgrade complete"),
             Err(error) => {
-                self.roll_back(previous_entries, &connected, &restarted, format!("{error:#}"))
-                    .await
+                self.roll_back(
+                    previous_entries,
+                    &must_reconnect,
+                    &restarted,
+                    format!("{error:#}"),
+                )
+                .await
             }
         }
         self.releases.prune();
@@ -77,11 +83,11 @@ impl Supervisor {
         if self.releases.selection.is_trying {
             // It is not known how far the trial got, so restart every `hearthd` process and require none to
             // reconnect.
-            let connected: &[String] = &[];
+            let must_reconnect: &[String] = &[];
             let restarted = self.hearthd_processes();
             self.roll_back(
                 self.entries(),
-                connected,
+                must_reconnect,
                 &restarted,
                 "the upgrade was interrupted".to_owned(),
             )
@@ -116,7 +122,8 @@ impl Supervisor {
 
     /// Returns the names of the processes that run `hearthd`, in start order.
     fn hearthd_processes(&self) -> Vec<String> {
-        let entries = self.entries().into_iter().filter(|entry| entry.program.is_none());
+        let runs_hearthd = |entry: &PlanEntry| entry.program.is_none();
+        let entries = self.entries().into_iter().filter(runs_hearthd);
         entries.map(|entry| entry.name).collect()
     }
 
@@ -144,7 +151,7 @@ impl Supervisor {
     async fn try_release(
         &mut self,
         release: &Release,
-        connected: &[String],
+        must_reconnect: &[String],
         restarted: &mut Vec<String>,
     ) -> Result<()> {
         let program = self.releases.program(release);
@@ -156,12 +163,12 @@ impl Supervisor {
         for name in self.hearthd_processes() {
             restarted.push(name.clone());
             self.process(&name)?.hearthd.clone_from(&program);
-            let since = self.restart(&name, connected).await?;
+            let since = self.restart(&name, must_reconnect).await?;
             started.push((since, name));
         }
         tokio::time::sleep(PROBATION).await;
         for (since, name) in started {
-            self.wait_ready(&name, since, connected).await?;
+            self.wait_ready(&name, since, must_reconnect).await?;
         }
         self.releases.update_selection(|selection| {
             selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
@@ -175,7 +182,7 @@ impl Supervisor {
     async fn roll_back(
         &mut self,
         previous_entries: Vec<PlanEntry>,
-        connected: &[String],
+        must_reconnect: &[String],
         restarted: &[String],
         reason: String,
     ) {
@@ -190,7 +197,7 @@ impl Supervisor {
             .iter()
             .filter(|name| restarted.contains(name))
         {
-            if let Err(error) = self.restart(name, connected).await {
+            if let Err(error) = self.restart(name, must_reconnect).await {
                 tracing::error!(%error, "the previous release fails too");
             }
         }
@@ -205,20 +212,21 @@ impl Supervisor {
     }
 
     /// Restarts a process and waits until it is ready. Returns its start time.
-    async fn restart(&mut self, name: &str, connected: &[String]) -> Result<Instant> {
+    async fn restart(&mut self, name: &str, must_reconnect: &[String]) -> Result<Instant> {
         let process = self.process(name)?;
         stop_all(std::slice::from_mut(process)).await;
+        // The tick starts the stopped process.
         process.tick(Instant::now());
         let since = process
             .running_since()
             .with_context(|| format!("`{name}` does not start"))?;
-        self.wait_ready(name, since, connected).await?;
+        self.wait_ready(name, since, must_reconnect).await?;
         Ok(since)
     }
 
-    /// Waits until a process is ready and, if it is in `connected`, connected again. Fails if the instance
+    /// Waits until a process is ready and, if it is in `must_reconnect`, connected again. Fails if the instance
     /// that was started at `since` exits.
-    async fn wait_ready(&mut self, name: &str, since: Instant, connected: &[String]) -> Result<()> {
+    async fn wait_ready(&mut self, name: &str, since: Instant, must_reconnect: &[String]) -> Result<()> {
         let wait_start = Instant::now();
         let entry = self.process(name)?.entry.clone();
         loop {
@@ -228,7 +236,7 @@ impl Supervisor {
             );
             let unmet_condition = if !self.probe.is_ready(&entry.ready).await {
                 "ready"
-            } else if connected.contains(&entry.name) && !Probe::is_connected(&entry).await {
+            } else if must_reconnect.contains(&entry.name) && !Probe::is_connected(&entry).await {
                 "connected to the cluster"
             } else {
                 return Ok(());

@@ -90,8 +90,12 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             request.description = description.unwrap_or_default();
             request.full = full;
             let job = client.create_backup(project, &request).await?;
-            let timeout_s = wait.wait.then_some(wait.timeout);
-            follow_job(env, client, project, &job, None, timeout_s).await
+            if !wait.wait {
+                return show_started_job(env, &job);
+            }
+            wait_for_job(client, project, &job, wait.timeout).await?;
+            let locator = locator_for_job(&job);
+            show(env, &client.get_backup(project, &job.id, &locator).await?)
         }
         Command::List {
             target,
@@ -149,8 +153,13 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             let job = client
                 .verify_backup(project, &backup.id, &locator_for(&backup), &options)
                 .await?;
-            let timeout_s = if wait || !no_wait { Some(timeout) } else { None };
-            follow_job(env, client, project, &job, backup.from_vm, timeout_s).await
+            if no_wait && !wait {
+                return show_started_job(env, &job);
+            }
+            wait_for_job(client, project, &job, timeout).await?;
+            let mut locator = locator_for_job(&job);
+            locator.from_vm = backup.from_vm;
+            show(env, &client.get_backup(project, &job.id, &locator).await?)
         }
         Command::Cancel { operation } => {
             let operation = client.cancel_backup_job(project, &operation).await?;
@@ -186,27 +195,19 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     show_job(env, &job)
 }
 
-/// With a timeout, waits for the job and shows its backup. Without one, shows the job.
-async fn follow_job(
-    env: &Env,
-    client: &PlasmaClient,
-    project: &Name,
-    job: &BackupJob,
-    from_vm: Option<String>,
-    timeout_s: Option<u64>,
-) -> Result<()> {
-    let Some(timeout_s) = timeout_s else {
-        note(format!(
-            "started; wait for it with `hearth op wait {}`",
-            job.operation
-        ));
-        return show_job(env, job);
-    };
-    wait_for_job(client, project, job, timeout_s).await?;
+fn show_started_job(env: &Env, job: &BackupJob) -> Result<()> {
+    note(format!(
+        "started; wait for it with `hearth op wait {}`",
+        job.operation
+    ));
+    show_job(env, job)
+}
+
+/// Returns where to look for the backup that `job` works on.
+fn locator_for_job(job: &BackupJob) -> BackupLocator {
     let mut locator = BackupLocator::default();
     locator.target = Some(job.target.clone());
-    locator.from_vm = from_vm;
-    show(env, &client.get_backup(project, &job.id, &locator).await?)
+    locator
 }
 
 async fn wait_for_job(client: &PlasmaClient, project: &Name, job: &BackupJob, timeout_s: u64) -> Result<()> {

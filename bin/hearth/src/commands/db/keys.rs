@@ -74,6 +74,12 @@ fn write_failure(error: Error) -> anyhow::Error {
     }
 }
 
+struct Listing {
+    pairs: Vec<Pair>,
+    /// More pairs match than the limit allowed.
+    has_more: bool,
+}
+
 enum KeyClient {
     Direct(Kv),
     Gateway(GatewayKeys),
@@ -118,14 +124,14 @@ impl KeyClient {
         }
     }
 
-    /// Returns up to `limit` pairs, and whether more follow.
+    /// Returns up to `limit` pairs whose keys start with `prefix` and sort after `after`.
     async fn list(
         &self,
         prefix: &[u8],
         after: Option<&[u8]>,
         limit: usize,
         with_values: bool,
-    ) -> Result<(Vec<Pair>, bool)> {
+    ) -> Result<Listing> {
         let mut pairs: Vec<Pair> = Vec::new();
         match self {
             KeyClient::Direct(kv) => {
@@ -135,7 +141,10 @@ impl KeyClient {
                 let mut scan = kv.scan(start, &prefix_end(prefix)).await?;
                 while let Some(item) = scan.next().await? {
                     if pairs.len() == limit {
-                        return Ok((pairs, true));
+                        return Ok(Listing {
+                            pairs,
+                            has_more: true,
+                        });
                     }
                     let value = if with_values {
                         item.value
@@ -144,7 +153,10 @@ impl KeyClient {
                     };
                     pairs.push(Pair { key: item.key, value });
                 }
-                Ok((pairs, false))
+                Ok(Listing {
+                    pairs,
+                    has_more: false,
+                })
             }
             KeyClient::Gateway(gateway) => loop {
                 let after = pairs.last().map(|last| &*last.key).or(after);
@@ -153,7 +165,7 @@ impl KeyClient {
                     .await?;
                 pairs.extend(page);
                 if !has_more || pairs.len() >= limit {
-                    return Ok((pairs, has_more));
+                    return Ok(Listing { pairs, has_more });
                 }
             },
         }
@@ -235,6 +247,7 @@ pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
     if env.out.format != Format::Table {
         return env.out.show(&PairView::new(&key, Some(&value), is_hex), &[]);
     }
+    // Without `--hex`, a pipe or file gets the exact bytes, without a newline.
     let mut out = std::io::stdout();
     if is_hex || out.is_terminal() {
         return print(&format_bytes(&value, is_hex));
@@ -299,7 +312,7 @@ pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
     let prefix = optional(&scan.prefix)?.unwrap_or_default();
     let after = optional(&scan.after)?;
     let keys = KeyClient::open(env, &scan.keys).await?;
-    let (pairs, has_more) = keys
+    let Listing { pairs, has_more } = keys
         .list(&prefix, after.as_deref(), scan.limit as usize, with_values)
         .await?;
     if env.out.format == Format::Table {

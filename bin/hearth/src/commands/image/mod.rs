@@ -96,7 +96,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             if public {
                 images.client.delete_image(name.label()).await?;
             } else {
-                images.delete(&name, env.global.project.is_some()).await?;
+                let project_is_explicit = env.global.project.is_some();
+                images.delete(&name, project_is_explicit).await?;
             }
             note(format!("deleted the image `{name}`"));
             Ok(())
@@ -182,7 +183,8 @@ impl ImageCommands {
         match self.client.get_project_image(&self.project, name).await {
             Ok(image) if image.public || !public_only => Ok(image),
             Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
-            _ => {
+            // The project's own image hides the public one, or the project's route is unavailable.
+            Ok(_) | Err(_) => {
                 let public_image = self.client.get_image(name.label()).await?;
                 Ok(self.with_details(public_image.into()).await)
             }
@@ -212,6 +214,7 @@ impl ImageCommands {
             Some(_) => None,
         };
         if let Some((path, _)) = &flattened {
+            // The format and the digest described the original file.
             import.path = path.clone();
             import.format = None;
             import.sha256 = None;

@@ -90,12 +90,12 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
                         .with_context(write_error)?;
                     etag = response.headers().get(ETAG).cloned().filter(is_strong);
                 }
-                let interruption = write_body(response, &mut file, &mut downloaded_bytes, &mut progress)
+                let transfer = write_body(response, &mut file, &mut downloaded_bytes, &mut progress)
                     .await
                     .with_context(write_error)?;
-                match interruption {
-                    None => return Ok(download),
-                    Some(transfer_error) => transfer_error,
+                match transfer {
+                    Transfer::Complete => return Ok(download),
+                    Transfer::Interrupted(transfer_error) => transfer_error,
                 }
             }
             Err(error) => error,
@@ -173,13 +173,18 @@ fn ensure_success(url: &str, response: Response) -> Result<Response> {
     ))
 }
 
-/// Appends the response body to `file`. Returns the transfer error if the body ended early.
+enum Transfer {
+    Complete,
+    Interrupted(reqwest::Error),
+}
+
+/// Appends the response body to `file`. Fails only if the file cannot be written.
 async fn write_body(
     response: Response,
     file: &mut File,
     downloaded_bytes: &mut u64,
     progress: &mut Progress,
-) -> std::io::Result<Option<reqwest::Error>> {
+) -> std::io::Result<Transfer> {
     let total_bytes = response
         .content_length()
         .map(|remaining| downloaded_bytes.saturating_add(remaining));
@@ -187,7 +192,7 @@ async fn write_body(
     while let Some(chunk) = body.next().await {
         let chunk = match chunk {
             Ok(chunk) => chunk,
-            Err(error) => return Ok(Some(error)),
+            Err(error) => return Ok(Transfer::Interrupted(error)),
         };
         file.write_all(&chunk)?;
         *downloaded_bytes += chunk.len() as u64;
@@ -200,7 +205,7 @@ async fn write_body(
             None => format!("downloading: {} MiB", *downloaded_bytes >> 20),
         });
     }
-    Ok(None)
+    Ok(Transfer::Complete)
 }
 
 #[cfg(test)]

@@ -134,10 +134,16 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
     }
 }
 
+/// What `watch` last printed about a machine.
+#[derive(Clone, Copy)]
+struct WatchPosition {
+    state: MetalState,
+    log_number: u64,
+}
+
 /// Prints installation log entries and state changes until all watched machines have joined the cluster.
 async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
-    // For each machine: the last state and the number of the last log entry that were printed.
-    let mut states: BTreeMap<Mac, (MetalState, u64)> = BTreeMap::new();
+    let mut positions: BTreeMap<Mac, WatchPosition> = BTreeMap::new();
     loop {
         // A new client each time, because the access token may expire during an installation.
         let kindling = env.context.kindling().await?;
@@ -153,8 +159,8 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
             ));
         }
         for machine in &machines {
-            let previous = states.get(&machine.machine).copied();
-            let mut last_printed = previous.map_or(LOG_START, |(_, number)| number);
+            let previous = positions.get(&machine.machine).copied();
+            let mut last_printed = previous.map_or(LOG_START, |position| position.log_number);
             let has_new_entries = machine
                 .last
                 .as_ref()
@@ -165,14 +171,18 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
                     print_log_entry(&machine.machine, &entry)?;
                 }
             }
-            if previous.is_none_or(|(state, _)| state != machine.state) {
+            if previous.is_none_or(|position| position.state != machine.state) {
                 print(&escape_lines(&format!(
                     "{}  {}",
                     machine.machine,
                     state_label(machine.state)
                 )))?;
             }
-            states.insert(machine.machine.clone(), (machine.state, last_printed));
+            let position = WatchPosition {
+                state: machine.state,
+                log_number: last_printed,
+            };
+            positions.insert(machine.machine.clone(), position);
         }
         if machines.iter().all(|machine| machine.state == MetalState::Joined) {
             return Ok(());

@@ -108,7 +108,10 @@ pub(super) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
             image.signed.replace_key = replace_key;
             run_rollout(env, data, &rollout, Some(image.id().clone()), Some(&image)).await
         }
-        Os::Rollback { to, rollout } => run_rollout(env, data, &rollout, to, None).await,
+        Os::Rollback { to, rollout } => {
+            let image_to_stage = None;
+            run_rollout(env, data, &rollout, to, image_to_stage).await
+        }
     }
 }
 
@@ -161,6 +164,7 @@ async fn run_rollout(
 ) -> Result<()> {
     let machines = Machine::list_in_upgrade_order(env).await?;
     let mut selected = select_nodes(env, &machines, &rollout.node).await?;
+    // By default, a rollback returns to what the node with the newest image ran before.
     let newest = selected.iter().max_by_key(|(_, os)| os.built_at_s);
     let previous_image = newest.and_then(|(_, os)| os.previous.clone());
     let target = target.or(previous_image).ok_or_else(|| {
@@ -293,18 +297,7 @@ async fn reboot(
     rollout: &Rollout,
 ) -> Result<()> {
     let name = &machine.node;
-    let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
-    let loses_quorum = !machine.compute_only && control_plane_count < 3;
-    if loses_quorum && machines.len() > 1 && !rollout.restart_vms {
-        let message =
-            format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            message,
-            "stop any HA VMs, then add --restart-vms",
-        ));
-    }
-
+    check_quorum_during_reboot(machines, machine, rollout)?;
     wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
     let host = match client.get_node(name).await {
@@ -351,6 +344,24 @@ async fn reboot(
             "see its console and logs; `hearth metal os rollback --to {running}` returns the nodes that were already updated"
         ),
     ))
+}
+
+/// Fails, unless `--restart-vms` was given, if the reboot would leave other machines without a quorum.
+fn check_quorum_during_reboot(machines: &[Machine], machine: &Machine, rollout: &Rollout) -> Result<()> {
+    let name = &machine.node;
+    let control_plane_count = machines.iter().filter(|other| !other.compute_only).count();
+    // A majority survives the loss of one member only if there are at least three.
+    let loses_quorum = !machine.compute_only && control_plane_count < 3;
+    if loses_quorum && machines.len() > 1 && !rollout.restart_vms {
+        let message =
+            format!("while {name} reboots there is no quorum, so the other nodes would kill their HA guests");
+        return Err(fail(
+            ErrorKind::FailedPrecondition,
+            message,
+            "stop any HA VMs, then add --restart-vms",
+        ));
+    }
+    Ok(())
 }
 
 /// Drains the node. With `--restart-vms`, VMs that cannot migrate may stay on it.

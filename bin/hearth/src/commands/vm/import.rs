@@ -25,6 +25,8 @@ use crate::output::{Progress, bytes, note};
 
 /// While the source yields only zeros, which are not sent, a keep-alive is sent at this interval.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// How far the encoder may run ahead of the upload.
+const MAX_QUEUED_CHUNKS: usize = 4;
 /// Generous local limits. The server enforces the real ones.
 const LIMITS: Limits = Limits {
     max_file_bytes: u64::MAX,
@@ -51,9 +53,10 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
         read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
     });
     if let Ok(vm) = description_rx.await {
-        let mut trial = query(&args);
-        trial.dry_run = true;
-        let plan = upload(env, project, &trial, vm, Stream::default()).await?;
+        let mut dry_run_query = query(&args);
+        dry_run_query.dry_run = true;
+        let no_disks = Stream::default();
+        let plan = upload(env, project, &dry_run_query, vm, no_disks).await?;
         if args.dry_run {
             return show(env, &plan);
         }
@@ -124,7 +127,7 @@ async fn upload(
 ) -> Result<VmImport> {
     // Create a new client, because the access token may have expired while the disks were unpacked.
     let client = env.plasmavmc().await?;
-    let (sender, mut receiver) = mpsc::channel(4);
+    let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
     let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
     let body =
         stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));

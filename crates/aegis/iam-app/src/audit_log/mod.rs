@@ -197,6 +197,20 @@ impl AuditLog {
         name: &str,
         metrics: Metrics,
     ) -> Result<Self, SetupError> {
+        let seed = Self::load_or_create_key_seed(&store, sealer).await?;
+        let key = SigningKey::from_seed(name, &seed).map_err(|_| SetupError::AuditLogKey)?;
+        tracing::info!(key = %key.public(), "the audit log is signed with this key");
+        Ok(Self {
+            store,
+            key,
+            metrics,
+            head: Mutex::new(None),
+            shares: TenantShares::default(),
+            collecting: Mutex::new(()),
+        })
+    }
+
+    async fn load_or_create_key_seed(store: &Store, sealer: &Sealer) -> Result<[u8; 32], SetupError> {
         let seed = loop {
             if let Some(stored) = store.get(AUDIT_SIGNING_KEY).await? {
                 break stored.read::<AuditKeyRecord>()?.seed.open(sealer, KEY_PURPOSE)?;
@@ -217,17 +231,7 @@ impl AuditLog {
                 Err(other) => return Err(other.into()),
             }
         };
-        let seed: [u8; 32] = seed.try_into().map_err(|_| SetupError::AuditLogKey)?;
-        let key = SigningKey::from_seed(name, &seed).map_err(|_| SetupError::AuditLogKey)?;
-        tracing::info!(key = %key.public(), "the audit log is signed with this key");
-        Ok(Self {
-            store,
-            key,
-            metrics,
-            head: Mutex::new(None),
-            shares: TenantShares::default(),
-            collecting: Mutex::new(()),
-        })
+        seed.try_into().map_err(|_| SetupError::AuditLogKey)
     }
 
     async fn read_head(&self) -> Result<Head, StoreError> {
@@ -405,7 +409,8 @@ impl AuditLog {
     pub(crate) async fn expire_before(&self, archive: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut expired = 0;
         for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
-            if !self.expire_oldest_block(archive, Expiry::Age(before_ms)).await? {
+            let has_expired = self.expire_oldest_block(archive, Expiry::Age(before_ms)).await?;
+            if !has_expired {
                 break;
             }
             expired += RECORDS_PER_BLOCK;

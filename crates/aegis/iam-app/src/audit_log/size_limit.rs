@@ -72,7 +72,7 @@ impl AuditLog {
 
     /// Returns whether the log is over its limit. If it is far over, also turns on throttling of tenants that
     /// have used their share.
-    async fn check_size(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
+    async fn check_size_and_throttle(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
         let (progress, _) = self.load_progress().await?;
         let counted_from = progress.counted_from;
         let size = self.read_head().await?.record.tree.size();
@@ -87,10 +87,8 @@ impl AuditLog {
         // A small excess is normal, because the log grows between two runs of maintenance.
         let is_far_over =
             |count: u64, limit: u64| count.saturating_sub(limit) > (limit / 4).max(2 * MIN_RECORDS);
-        self.shares.update_limit(
-            Some(total),
-            is_far_over(retained, total) || is_far_over(unarchived, in_chainfire),
-        );
+        let should_throttle = is_far_over(retained, total) || is_far_over(unarchived, in_chainfire);
+        self.shares.update_limit(Some(total), should_throttle);
         Ok(retained > total)
     }
 
@@ -99,11 +97,15 @@ impl AuditLog {
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
         let mut expired = 0;
-        // `check_size` comes first, so that throttling is also updated after the last block.
-        while self.check_size(total, limits.in_chainfire).await?
-            && expired < MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK
-        {
-            if !self.expire_oldest_block(archive, Expiry::Size(total)).await? {
+        let max_expired = MAX_EXPIRED_BLOCKS_PER_SWEEP as u64 * RECORDS_PER_BLOCK;
+        loop {
+            // The check comes first, so that throttling is also updated after the last block.
+            let is_over_limit = self.check_size_and_throttle(total, limits.in_chainfire).await?;
+            if !is_over_limit || expired >= max_expired {
+                break;
+            }
+            let has_expired = self.expire_oldest_block(archive, Expiry::Size(total)).await?;
+            if !has_expired {
                 break;
             }
             expired += RECORDS_PER_BLOCK;

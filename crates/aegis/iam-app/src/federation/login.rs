@@ -214,9 +214,8 @@ impl Aegis {
 
         // Find or create the local user, and update it from the claims.
         let linked_user = self.linked_user(&provider, &identity.sub).await?;
-        let claims = self
-            .fetch_claims(&provider, &identity, linked_user.is_none())
-            .await?;
+        let is_new_identity = linked_user.is_none();
+        let claims = self.fetch_claims(&provider, &identity, is_new_identity).await?;
         let principal = match linked_user {
             Some(principal) => principal,
             None => {
@@ -237,12 +236,13 @@ impl Aegis {
                 account: &account,
             };
             let audit_detail = format!("{audit_detail}, with its second factor");
+            let no_other_writes = Commit::default();
             let started = self.start_session(
                 user,
                 &["fed", "mfa"],
                 &audit_detail,
                 previous_session,
-                Commit::default(),
+                no_other_writes,
                 caller,
             );
             BrowserSignIn::Complete(started.await?)

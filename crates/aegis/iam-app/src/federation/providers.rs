@@ -116,20 +116,7 @@ impl Aegis {
             ));
         }
 
-        let mut others = self.provider_records().await?;
-        others.retain(|other| other.name != name);
-        let is_reserved = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&spec.issuer);
-        if is_reserved || others.iter().any(|other| other.issuer == spec.issuer) {
-            return Err(ApiError::new(
-                ErrorKind::AlreadyExists,
-                "this provider name or issuer is already in use",
-            ));
-        }
-        if others.len() >= MAX_PROVIDERS {
-            return Err(invalid(format!(
-                "the limit of {MAX_PROVIDERS} identity providers is reached"
-            )));
-        }
+        self.check_room_for_provider(&name, &spec).await?;
 
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
@@ -168,6 +155,29 @@ impl Aegis {
         let revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
         self.save_provider(context, &record, revision, &spec.settings)
             .await
+    }
+
+    /// Fails if the name or the issuer is reserved, another provider has the issuer, or the limit is reached.
+    async fn check_room_for_provider(
+        &self,
+        name: &Name,
+        spec: &IdentityProviderSpec,
+    ) -> Result<(), ApiError> {
+        let mut others = self.provider_records().await?;
+        others.retain(|other| other.name != *name);
+        let is_reserved = name.as_str() == VM_PROVIDER || self.accepted_issuers().contains(&spec.issuer);
+        if is_reserved || others.iter().any(|other| other.issuer == spec.issuer) {
+            return Err(ApiError::new(
+                ErrorKind::AlreadyExists,
+                "this provider name or issuer is already in use",
+            ));
+        }
+        if others.len() >= MAX_PROVIDERS {
+            return Err(invalid(format!(
+                "the limit of {MAX_PROVIDERS} identity providers is reached"
+            )));
+        }
+        Ok(())
     }
 
     /// Updates a provider's settings.

@@ -72,6 +72,12 @@ fn operation_error(action: &str, error: &LdapError) -> ApiError {
     }
 }
 
+enum SearchOutcome {
+    Complete(Vec<SearchEntry>),
+    /// More than [`MAX_ENTRIES`] entries match.
+    TooManyEntries,
+}
+
 /// The result of a bind.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BindResult {
@@ -137,6 +143,7 @@ impl Connection {
         let mut connection = Self::connect(server, url, tls, timeout).await?;
         let bind = match &server.login {
             Some((dn, password)) => connection.bind(dn, &password.0).await?,
+            // Without a bind DN, the connection stays anonymous.
             None => BindResult::Accepted,
         };
         Ok((connection, bind))
@@ -241,23 +248,25 @@ impl Connection {
             let mut entries = Vec::new();
             while let Some(entry) = stream.next().await? {
                 if entries.len() == MAX_ENTRIES {
-                    // `None` means too many entries, and becomes an error below.
-                    return Ok(None);
+                    return Ok(SearchOutcome::TooManyEntries);
                 }
                 entries.push(SearchEntry::construct(entry));
             }
             stream.finish().await.success()?;
-            Ok(Some(entries))
+            Ok(SearchOutcome::Complete(entries))
         };
-        type SearchOutcome = Result<Option<Vec<SearchEntry>>, LdapError>;
-        let search: Pin<Box<dyn Future<Output = SearchOutcome> + Send + '_>> = Box::pin(search);
-        let entries = self
+        type BoxedSearch<'a> = Pin<Box<dyn Future<Output = Result<SearchOutcome, LdapError>> + Send + 'a>>;
+        let search: BoxedSearch<'_> = Box::pin(search);
+        let outcome = self
             .run(&format!("search `{base}`"), SEARCH_TIMEOUT, search)
             .await?;
-        entries.ok_or_else(|| {
-            directory_error(format!("more than {MAX_ENTRIES} entries match `{filter}`"))
-                .hint("narrow the filter or the base DN")
-        })
+        match outcome {
+            SearchOutcome::Complete(entries) => Ok(entries),
+            SearchOutcome::TooManyEntries => {
+                let message = format!("more than {MAX_ENTRIES} entries match `{filter}`");
+                Err(directory_error(message).hint("narrow the filter or the base DN"))
+            }
+        }
     }
 
     /// Reads the root DSE (RFC 4512 section 5.1). Returns the kind of directory, and its naming context if
@@ -363,7 +372,8 @@ impl Connection {
         &mut self,
         directory: &DirectoryRecord,
     ) -> Result<(Vec<LdapUser>, Vec<LdapGroup>), ApiError> {
-        let users = self.users(directory, "").await?;
+        let no_condition = "";
+        let users = self.users(directory, no_condition).await?;
         // An empty result more likely means a lost read permission than a directory without users.
         if users.iter().all(|entry| entry.user.name.is_empty()) {
             let DirectoryRecord {

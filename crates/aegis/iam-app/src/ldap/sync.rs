@@ -139,6 +139,14 @@ fn plan_members(
     Ok((Subject::Group(id), commit))
 }
 
+/// Which new members an attempt to write a group includes. Every attempt includes the removals.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewMembers {
+    All,
+    UsersOnly,
+    Nobody,
+}
+
 /// The state of one synchronization: a full one, or that of a single user at sign-in.
 struct SyncRun<'a> {
     aegis: &'a Aegis,
@@ -168,7 +176,7 @@ impl<'a> SyncRun<'a> {
 
     /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
     /// returned.
-    async fn apply(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
+    async fn apply_or_skip(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
         let revision = self.directory.revision;
         match Ldap::new(self.aegis)
             .apply_step(self.directory_name(), &AuditActor::system(), revision, step)
@@ -246,7 +254,8 @@ impl<'a> SyncRun<'a> {
                 let commit = Commit::default().put_user(snapshot, id, &spec)?;
                 Ok((Subject::User(id), commit))
             };
-            self.apply(snapshot.name_of(id).unwrap_or_default(), step).await?;
+            self.apply_or_skip(snapshot.name_of(id).unwrap_or_default(), step)
+                .await?;
         }
         Ok(())
     }
@@ -257,7 +266,7 @@ impl<'a> SyncRun<'a> {
         let name = self.directory_name();
         for entry in entries {
             let step: SyncStep<'_> = &|snapshot| plan_user(snapshot, name, entry);
-            if let Some(user) = self.apply(&entry.dn, step).await? {
+            if let Some(user) = self.apply_or_skip(&entry.dn, step).await? {
                 if let Some(uid) = &entry.uid {
                     self.by_uid.insert(uid.clone(), user.clone());
                 }
@@ -282,7 +291,7 @@ impl<'a> SyncRun<'a> {
         let mut groups = BTreeMap::new();
         for entry in entries {
             let applied = self
-                .apply(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
+                .apply_or_skip(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
                 .await?;
             let snapshot = self.aegis.authorizer().snapshot();
             // A group whose new name cannot be used keeps the old one.
@@ -321,7 +330,7 @@ impl<'a> SyncRun<'a> {
                 let commit = Commit::default().put_group(snapshot, id, &spec)?;
                 Ok((Subject::Group(id), commit))
             };
-            self.apply(&entry.dn, step).await?;
+            self.apply_or_skip(&entry.dn, step).await?;
         }
         Ok(())
     }
@@ -378,16 +387,17 @@ impl<'a> SyncRun<'a> {
             let label = snapshot.name_of(id).unwrap_or_default();
             // If the change fails on a cycle or a limit, retry without new nested groups, and then without
             // any new members, so that removals from the group always take effect.
-            for attempt in 1..=3 {
+            for attempt in [NewMembers::All, NewMembers::UsersOnly, NewMembers::Nobody] {
                 let step: SyncStep<'_> = &|snapshot| plan_members(snapshot, id, &members);
-                let applied = self.apply(label, step).await?;
+                let applied = self.apply_or_skip(label, step).await?;
                 if applied.is_some() {
                     break;
                 }
+                // Narrow the members for the next attempt.
                 let latest_snapshot = self.aegis.authorizer().snapshot();
                 let old_members: BTreeSet<_> =
                     GroupSpec::current(&snapshot, id).members.into_iter().collect();
-                let keeps_new_users = attempt == 1;
+                let keeps_new_users = attempt == NewMembers::All;
                 let can_add = |member: &Subject| {
                     matches!(member, Subject::User(_)) && can_join_group(latest_snapshot.world(), member, id)
                 };
@@ -397,20 +407,11 @@ impl<'a> SyncRun<'a> {
         Ok(())
     }
 
-    /// Synchronizes one user and their direct group memberships.
-    async fn sync_single_user(
+    /// Creates or renames `groups`, and returns their local IDs. A skipped group is replaced by its parents.
+    async fn sync_groups_or_their_parents(
         &mut self,
-        entry: &LdapUser,
         groups: &[LdapGroup],
-    ) -> Result<Option<PrincipalId>, ApiError> {
-        let name = self.directory_name();
-        let applied = self
-            .apply(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
-            .await?;
-        let Some(user) = applied.and_then(|user| user.id()) else {
-            tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
-            return Ok(None);
-        };
+    ) -> Result<BTreeSet<PrincipalId>, ApiError> {
         let mut pending = groups.to_vec();
         let mut desired_groups = BTreeSet::new();
         let mut seen = BTreeSet::new();
@@ -433,6 +434,24 @@ impl<'a> SyncRun<'a> {
                 pending.extend(parents);
             }
         }
+        Ok(desired_groups)
+    }
+
+    /// Synchronizes one user and their direct group memberships.
+    async fn sync_single_user(
+        &mut self,
+        entry: &LdapUser,
+        groups: &[LdapGroup],
+    ) -> Result<Option<PrincipalId>, ApiError> {
+        let name = self.directory_name();
+        let applied = self
+            .apply_or_skip(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+            .await?;
+        let Some(user) = applied.and_then(|user| user.id()) else {
+            tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
+            return Ok(None);
+        };
+        let desired_groups = self.sync_groups_or_their_parents(groups).await?;
 
         // Join the desired groups, and leave the directory's other groups.
         let snapshot = self.aegis.authorizer().snapshot();
@@ -445,7 +464,7 @@ impl<'a> SyncRun<'a> {
                 let commit = Commit::default().set_memberships(snapshot, user, &memberships)?;
                 Ok((Subject::Group(id), commit))
             };
-            self.apply(&entry.dn, step).await?;
+            self.apply_or_skip(&entry.dn, step).await?;
         }
         Ok(Some(user))
     }

@@ -238,6 +238,25 @@ impl Aegis {
             return Ok(());
         }
 
+        let text = self.serialize_revocation_snapshot(cluster_id).await?;
+        let bytes = self.inner.sealer.seal(SEAL_PURPOSE.as_bytes(), &text);
+        let bytes = bytes.ok_or_else(|| {
+            ApiError::internal(
+                "encrypting the revocation snapshot",
+                SealError::Seal(SEAL_PURPOSE),
+            )
+        })?;
+        write_private(&snapshot_file.file, &bytes)
+            .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
+        snapshot_file.written_revision = head_revision;
+        snapshot_file.paused_until =
+            Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND));
+        // The snapshot takes precedence from now on, so a leftover marker is harmless.
+        let _ = std::fs::remove_file(snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE));
+        Ok(())
+    }
+
+    async fn serialize_revocation_snapshot(&self, cluster_id: u64) -> Result<Vec<u8>, ApiError> {
         let generation = self.policy_version().await?.generation;
         // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of many
         // users would take ten times the memory.
@@ -258,21 +277,7 @@ impl Aegis {
             }
         }
         text.extend(b"}}");
-        let bytes = self.inner.sealer.seal(SEAL_PURPOSE.as_bytes(), &text);
-        let bytes = bytes.ok_or_else(|| {
-            ApiError::internal(
-                "encrypting the revocation snapshot",
-                SealError::Seal(SEAL_PURPOSE),
-            )
-        })?;
-        write_private(&snapshot_file.file, &bytes)
-            .map_err(|error| ApiError::internal("writing the revocation snapshot", error))?;
-        snapshot_file.written_revision = head_revision;
-        snapshot_file.paused_until =
-            Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND));
-        // The snapshot takes precedence from now on, so a leftover marker is harmless.
-        let _ = std::fs::remove_file(snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE));
-        Ok(())
+        Ok(text)
     }
 
     async fn read_snapshot_records(&self) -> Result<Records, StoreError> {
@@ -318,20 +323,9 @@ impl Aegis {
                 }
             };
 
-        // Write the differences in batches.
-        let removed = present.keys().filter(|key| !desired.contains_key(*key));
-        let modified = desired
-            .keys()
-            .filter(|key| present.get(*key) != desired.get(*key));
-        let changed: Vec<&String> = removed.chain(modified).collect();
-        for batch in changed.chunks(RECORDS_PER_TXN) {
-            let mut commit = claim_guard.clone();
-            for &key in batch {
-                // This deletes the record if `desired` lacks it.
-                commit = commit.replace(key.clone(), None, desired.get(key));
-            }
-            self.store().commit(commit).await?;
-        }
+        let changed_count = self
+            .write_record_differences(&claim_guard, &present, &desired)
+            .await?;
 
         let last = Commit {
             delete_prefixes: SIGN_IN_PREFIXES.map(str::to_owned).into(),
@@ -351,7 +345,7 @@ impl Aegis {
                 generation: generation + 1,
             },
         );
-        let detail = format!("{summary} ({} records changed)", changed.len());
+        let detail = format!("{summary} ({changed_count} records changed)");
         let revision = self
             .commit(last.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
             .await?;
@@ -360,6 +354,29 @@ impl Aegis {
             .wait_for_revision(revision, CATCH_UP_TIMEOUT)
             .await?;
         self.sync_signing_keys().await
+    }
+
+    /// Turns the `present` records into the `desired` ones, in batches. Returns the number that changed.
+    async fn write_record_differences(
+        &self,
+        claim_guard: &Commit,
+        present: &Records,
+        desired: &Records,
+    ) -> Result<usize, StoreError> {
+        let removed = present.keys().filter(|key| !desired.contains_key(*key));
+        let modified = desired
+            .keys()
+            .filter(|key| present.get(*key) != desired.get(*key));
+        let changed: Vec<&String> = removed.chain(modified).collect();
+        for batch in changed.chunks(RECORDS_PER_TXN) {
+            let mut commit = claim_guard.clone();
+            for &key in batch {
+                // This deletes the record if `desired` lacks it.
+                commit = commit.replace(key.clone(), None, desired.get(key));
+            }
+            self.store().commit(commit).await?;
+        }
+        Ok(changed.len())
     }
 
     /// Returns `records` with all API keys, client and account credentials and the bootstrap token revoked,

@@ -108,7 +108,7 @@ impl Aegis {
                 confirmed += 1;
             }
             if failure.is_none() || record.attempts >= MAX_ATTEMPTS {
-                self.replace_logout(&record, revision, None).await?;
+                self.delete_logout(&record, revision).await?;
             }
         }
         Ok(confirmed)
@@ -145,20 +145,20 @@ impl Aegis {
 
             // The record is obsolete if the session has merely expired, or if no client is left to notify.
             if !record.ended && now >= end_ms {
-                self.replace_logout(&record, revision, None).await?;
+                self.delete_logout(&record, revision).await?;
                 continue;
             }
             let client = clients.get(&record.grant.client).copied();
             let uri = client.and_then(|client| client.options.backchannel_logout_uri.clone());
             let Some((client, uri)) = client.zip(uri) else {
-                self.replace_logout(&record, revision, None).await?;
+                self.delete_logout(&record, revision).await?;
                 continue;
             };
             if !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)? {
                 // The user is still signed in. A repeated sign-in may have extended the session.
                 if record.session_end_ms != end_ms {
                     record.session_end_ms = end_ms;
-                    self.replace_logout(&record, revision, Some(&record)).await?;
+                    self.update_logout(&record, revision).await?;
                 }
             } else if deliveries.len() == MAX_BATCH {
                 // Start the next scan at once.
@@ -170,7 +170,8 @@ impl Aegis {
                 record.retry_ms = now + duration_ms(RETRY_BACKOFF.delay(record.attempts));
                 record.ended = true;
                 record.attempts += 1;
-                if let Some(revision) = self.replace_logout(&record, revision, Some(&record)).await? {
+                let claim_revision = self.update_logout(&record, revision).await?;
+                if let Some(revision) = claim_revision {
                     deliveries.push(Delivery {
                         uri,
                         token,
@@ -196,6 +197,17 @@ impl Aegis {
         };
         self.sign_for_client(client, |signer| sign_logout(&claims, signer))
             .await
+    }
+
+    /// Deletes a record, unless it has changed since `revision`.
+    async fn delete_logout(&self, record: &LogoutRecord, revision: i64) -> Result<(), StoreError> {
+        self.replace_logout(record, revision, None).await?;
+        Ok(())
+    }
+
+    /// Stores `record`. Returns the new revision, or `None` if another writer came first.
+    async fn update_logout(&self, record: &LogoutRecord, revision: i64) -> Result<Option<i64>, StoreError> {
+        self.replace_logout(record, revision, Some(record)).await
     }
 
     /// Replaces or deletes a record. Returns the new revision, or `None` if the record has changed since

@@ -107,6 +107,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         return env.out.list(&source::list(&repository).await?);
     }
 
+    // An earlier run has saved its choices, such as the backup, and this run continues with them.
     let resumed = if Layout::exists(data) {
         RestoreChoices::read(data)
     } else {
@@ -127,13 +128,13 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     if layout.data.join(RESTORING_FILE).exists() {
         node::restore_chainfire(&layout, &source, &choices.id).await?;
         leases::revoke(&layout).await?;
-        let lost = databases::restore(&layout, &source).await?;
+        let lost_data = databases::restore(&layout, &source).await?;
         services::stop(&layout).await?;
-        hand_over(&layout, &source, &choices, target, lost)?;
+        hand_over(&layout, &source, &choices, target, lost_data)?;
     }
 
     start(&layout, &options, env).await?;
-    let (restore, is_stuck) = wait_for_data(&layout).await?;
+    let WaitOutcome { restore, is_stuck } = wait_for_data(&layout).await?;
     show_restore(env.out, &restore)?;
     print_next_steps(&layout, &source, &choices);
     if is_stuck {
@@ -155,7 +156,7 @@ fn hand_over(
     source: &RestoreSource,
     choices: &RestoreChoices,
     mut target: BackupTargetCreate,
-    lost: Vec<String>,
+    lost_data: Vec<String>,
 ) -> Result<()> {
     target.name.clone_from(&source.metadata.target);
     let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
@@ -174,8 +175,8 @@ fn hand_over(
     handover.move_to = choices.single_node.then(|| layout.spec.name.to_string());
     handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
     handover.keep_shared_volumes = choices.keep_shared_volumes;
-    handover.data_missing = Some(!lost.is_empty());
-    handover.not_restored = [choices.not_restored.clone(), lost].concat();
+    handover.data_missing = Some(!lost_data.is_empty());
+    handover.not_restored = [choices.not_restored.clone(), lost_data].concat();
 
     // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation
     // (this restore's identity), so that no other cluster acts on it.
@@ -218,9 +219,14 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     sign_in::run(layout, &env.context).await.map(drop)
 }
 
-/// Waits until all data that needs no other machine is restored. Returns the restore's status, and whether
-/// the wait ended because some of that data keeps failing.
-async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
+struct WaitOutcome {
+    restore: ClusterRestore,
+    /// The wait ended because the remaining data kept failing for [`STUCK_TIMEOUT`].
+    is_stuck: bool,
+}
+
+/// Waits until all data that needs no other machine is restored.
+async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
     let tls = rustls::ClientConfig::clone(&Identity::load(&layout.tls("root"))?.client_config());
     let server = Server {
         name: "PlasmaVMC",
@@ -250,7 +256,7 @@ async fn wait_for_data(layout: &Layout) -> Result<(ClusterRestore, bool)> {
         }
         if remaining == 0 || last_progress_at.elapsed() > STUCK_TIMEOUT {
             let is_stuck = remaining > 0;
-            return Ok((restore, is_stuck));
+            return Ok(WaitOutcome { restore, is_stuck });
         }
     }
 }

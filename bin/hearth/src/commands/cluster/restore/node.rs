@@ -158,21 +158,7 @@ pub(super) async fn create(
     let is_isolated_drill = options.drill && options.address.is_none();
     let single_node = options.single_node || merges_local_nodes || is_isolated_drill;
     let mut not_restored = adapt_spec(&mut layout.spec, options, single_node)?;
-    for other in specs
-        .iter()
-        .filter(|other| other.name != layout.spec.name && !other.overrides.is_empty())
-    {
-        let file = layout
-            .data
-            .join(SPECS_DIRECTORY)
-            .join(format!("{}.toml", other.name));
-        not_restored.push(format!(
-            "the overrides of node {}: copy them from {} once it has joined",
-            other.name,
-            file.display()
-        ));
-    }
-
+    not_restored.extend(describe_overrides_of_other_nodes(&layout, &specs));
     not_restored.push("stored metrics and logs: backups do not include them".to_owned());
     let id: u64 = rand::random();
     let choices = RestoreChoices {
@@ -218,6 +204,26 @@ pub(super) async fn create(
     Ok((layout, choices))
 }
 
+/// Tells the operator, for each other node that had overrides, where to find them.
+fn describe_overrides_of_other_nodes(layout: &Layout, specs: &[NodeSpec]) -> Vec<String> {
+    let mut descriptions = Vec::new();
+    for other in specs
+        .iter()
+        .filter(|other| other.name != layout.spec.name && !other.overrides.is_empty())
+    {
+        let file = layout
+            .data
+            .join(SPECS_DIRECTORY)
+            .join(format!("{}.toml", other.name));
+        descriptions.push(format!(
+            "the overrides of node {}: copy them from {} once it has joined",
+            other.name,
+            file.display()
+        ));
+    }
+    descriptions
+}
+
 /// Extracts the node's keys and certificates from the backup, and saves the specs in [`SPECS_DIRECTORY`].
 async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> {
     for file in &source.manifest.files {
@@ -238,11 +244,7 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
 
     fs::set_permissions(layout.pki("ca.crt"), fs::Permissions::from_mode(0o644))
         .context("the backup has no CA certificate")?;
-    let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
-    let has_public_certificate =
-        layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
-    layout.spec.public.certificate = has_public_certificate.then_some(certificate);
-    layout.spec.public.key = has_public_certificate.then_some(key);
+    use_restored_public_certificate(layout);
     let directory = layout.data.join(SPECS_DIRECTORY);
     durable::create_dir_all(&directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;
@@ -250,6 +252,15 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
         write_private(&directory.join(format!("{}.toml", spec.name)), text.as_bytes())?;
     }
     Ok(())
+}
+
+/// Points the spec at the public certificate and key from the backup, or at none if either is missing.
+fn use_restored_public_certificate(layout: &mut Layout) {
+    let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
+    let has_public_certificate =
+        layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
+    layout.spec.public.certificate = has_public_certificate.then_some(certificate);
+    layout.spec.public.key = has_public_certificate.then_some(key);
 }
 
 fn chainfire_file(layout: &Layout) -> std::path::PathBuf {

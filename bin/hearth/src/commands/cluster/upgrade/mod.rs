@@ -1,7 +1,8 @@
 //! Rolling upgrades and rollbacks of `hearthd`.
 //!
 //! Each machine tries the new release on its own, and rolls itself back if the release does not work. The
-//! command can therefore be interrupted at any point and run again.
+//! command can therefore be interrupted at any point and run again. *Finalizing* an upgrade gives up the
+//! option to roll back.
 
 mod finalize;
 pub(crate) mod machine;
@@ -117,7 +118,8 @@ pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, forc
     // Roll back the first machine last. Its previous release is the default target, so an interrupted
     // rollback picks the same target when it is run again.
     machines.reverse();
-    switch_machines(env, &machines, release, None).await
+    let binary_to_upload = None;
+    switch_machines(env, &machines, release, binary_to_upload).await
 }
 
 impl Row for UnreadableRecords {
@@ -159,25 +161,31 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
                     .unreadable
             }
         };
-        if unreadable.is_empty() {
-            note(format!("release {release} can read the cluster's records"));
-            return Ok(());
-        }
-        env.out.list(&unreadable)?;
-        for records in &unreadable {
-            note(format!("{}: {}", records.format, records.description));
-            note(format!("  fix: {}", records.fix));
-        }
-        if !unreadable.iter().any(|records| records.blocks) {
-            return Ok(());
-        }
-        return Err(fail(
-            ErrorKind::FailedPrecondition,
-            format!("release {release} cannot read these records"),
-            "a cluster can roll back only to the previous release, and only before the upgrade is finalized; --force rolls back anyway",
-        ));
+        // The first machine that can check answers for the whole cluster.
+        return report_unreadable_records(env, release, &unreadable);
     }
     Ok(())
+}
+
+/// Prints the records that `release` cannot read, and fails if any of them block the rollback.
+fn report_unreadable_records(env: &Env, release: &Release, unreadable: &[UnreadableRecords]) -> Result<()> {
+    if unreadable.is_empty() {
+        note(format!("release {release} can read the cluster's records"));
+        return Ok(());
+    }
+    env.out.list(unreadable)?;
+    for records in unreadable {
+        note(format!("{}: {}", records.format, records.description));
+        note(format!("  fix: {}", records.fix));
+    }
+    if !unreadable.iter().any(|records| records.blocks) {
+        return Ok(());
+    }
+    Err(fail(
+        ErrorKind::FailedPrecondition,
+        format!("release {release} cannot read these records"),
+        "a cluster can roll back only to the previous release, and only before the upgrade is finalized; --force rolls back anyway",
+    ))
 }
 
 /// Switches the machines to `release`, one at a time and in order. Machines that already run it are skipped.

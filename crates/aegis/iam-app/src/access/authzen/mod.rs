@@ -232,7 +232,8 @@ impl Aegis {
             return Ok(SearchResponse::default());
         };
         target.add_properties("action", &action.properties);
-        if !may_query(context, None, target.node)? {
+        let any_subject = None;
+        if !may_query(context, any_subject, target.node)? {
             return Ok(SearchResponse::default());
         }
         let auth_context = assumed_context(
@@ -247,7 +248,7 @@ impl Aegis {
             target.attributes(),
         );
         let paths = subjects.iter().map(|subject| subject_path(&snapshot, subject));
-        Ok(tuples(paths, &entity.kind))
+        Ok(entities_of_type(paths, &entity.kind))
     }
 
     /// Searches for the scopes, or an application's listed resources, of a type on which the subject may
@@ -305,7 +306,7 @@ impl Aegis {
                 Node::Root => "root/root".to_owned(),
                 other => scope_path_of(&snapshot, other),
             });
-        Ok(tuples(paths, &resource.kind))
+        Ok(entities_of_type(paths, &resource.kind))
     }
 
     /// Searches for the actions that the subject may perform on the resource.
@@ -368,8 +369,8 @@ impl Aegis {
     }
 }
 
-/// Converts the `TYPE/ID` paths whose type is `kind` to sorted AuthZEN tuples, up to [`MAX_RESULTS`].
-fn tuples(paths: impl Iterator<Item = String>, kind: &str) -> SearchResponse<EntityRef> {
+/// Converts the `TYPE/ID` paths whose type is `kind` to sorted AuthZEN entities, up to [`MAX_RESULTS`].
+fn entities_of_type(paths: impl Iterator<Item = String>, kind: &str) -> SearchResponse<EntityRef> {
     let mut results: Vec<EntityRef> = paths
         .filter_map(|path| {
             let (path_kind, id) = path.split_once('/')?;

@@ -88,31 +88,14 @@ impl<'a> DryRun<'a> {
         let disabled = spec.disabled;
         let needs_write = spec != UserSpec::current(&self.snapshot, id);
         if needs_write {
-            plan_user(context, &self.snapshot, id, spec, None)?
-                .commit
-                .apply_to(&mut self.snapshot);
+            // A dry run hashes no passwords.
+            let password_hash = None;
+            let plan = plan_user(context, &self.snapshot, id, spec, password_hash)?;
+            plan.commit.apply_to(&mut self.snapshot);
         }
 
-        // Collect the new memberships, so that each group is written once.
-        let mut is_changed = needs_write;
-        let current = direct_groups(self.snapshot.world(), &Subject::User(id));
-        for name in &row.groups {
-            let group = find_group(&self.snapshot, name);
-            if !group.is_some_and(|(group, _)| current.contains(&group)) {
-                let new = PlannedGroup {
-                    name,
-                    line: row.line,
-                    members: Vec::new(),
-                };
-                self.groups
-                    .entry(FoldedName::new(name))
-                    .or_insert(new)
-                    .members
-                    .push(Subject::User(id));
-                is_changed = true;
-            }
-        }
-
+        let joins_a_group = self.collect_new_memberships(id, row);
+        let is_changed = needs_write || joins_a_group;
         let outcome = match (existing_id, is_changed) {
             (None, _) => ImportOutcome::Created,
             (Some(_), true) => ImportOutcome::Updated,
@@ -134,6 +117,29 @@ impl<'a> DryRun<'a> {
             view,
         });
         Ok(())
+    }
+
+    /// Collects the row's new memberships, so that each group is written once. Returns whether there are any.
+    fn collect_new_memberships(&mut self, id: PrincipalId, row: &'a Row) -> bool {
+        let mut joins_a_group = false;
+        let current = direct_groups(self.snapshot.world(), &Subject::User(id));
+        for name in &row.groups {
+            let group = find_group(&self.snapshot, name);
+            if !group.is_some_and(|(group, _)| current.contains(&group)) {
+                let new = PlannedGroup {
+                    name,
+                    line: row.line,
+                    members: Vec::new(),
+                };
+                self.groups
+                    .entry(FoldedName::new(name))
+                    .or_insert(new)
+                    .members
+                    .push(Subject::User(id));
+                joins_a_group = true;
+            }
+        }
+        joins_a_group
     }
 
     /// Applies the collected memberships to the copy. Each problem is a line number and a message.
@@ -178,6 +184,29 @@ impl<'a> DryRun<'a> {
                 )),
             }
         }
+    }
+}
+
+/// Warns about values in the file that do not take effect as written.
+fn warn_about_ineffective_values(plan: &DryRun<'_>, warnings: &mut Vec<String>) {
+    for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
+        if plan
+            .snapshot
+            .profile(user.id)
+            .is_some_and(|profile| !profile.email_verified)
+        {
+            warnings.push(format!(
+                "line {}: the email address is shared or not verified",
+                user.row.line
+            ));
+        }
+    }
+    if plan
+        .users
+        .iter()
+        .any(|user| user.row.password.is_some() && user.view.outcome != ImportOutcome::Created)
+    {
+        warnings.push("existing users keep their passwords".to_owned());
     }
 }
 
@@ -243,28 +272,7 @@ impl<'a> CsvImporter<'a> {
         plan.plan_groups(context, &mut report.warnings, &mut problems);
         fail_on_problems(problems)?;
 
-        // Warn about values that do not take effect as written.
-        for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
-            if plan
-                .snapshot
-                .profile(user.id)
-                .is_some_and(|profile| !profile.email_verified)
-            {
-                report.warnings.push(format!(
-                    "line {}: the email address is shared or not verified",
-                    user.row.line
-                ));
-            }
-        }
-        if plan
-            .users
-            .iter()
-            .any(|user| user.row.password.is_some() && user.view.outcome != ImportOutcome::Created)
-        {
-            report
-                .warnings
-                .push("existing users keep their passwords".to_owned());
-        }
+        warn_about_ineffective_values(&plan, &mut report.warnings);
         if options.dry_run != Some(true) {
             self.write_import(context, &plan)
                 .await

@@ -401,6 +401,24 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
     Ok(blocked)
 }
 
+/// Returns the record's password. A hash takes precedence over plain text, and a masked value is ignored.
+fn parse_password(record: &Record, columns: &BTreeMap<Column, usize>) -> Result<Option<Password>, String> {
+    let raw = |column: Column| record.cells.get(*columns.get(&column)?);
+    let text = |column: Column| record.text(*columns.get(&column)?);
+    let secret = |column| text(column).filter(|text| !cells::is_masked(text));
+    let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
+        (Some(hash), _) => Some(cells::parse_hash(hash)?),
+        // The plain-text column holds a hash after all.
+        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
+            Some(cells::parse_hash(hash)?)
+        }
+        // Take the untrimmed cell, because spaces may be part of the password.
+        (None, Some(_)) => raw(Column::PlainPassword).cloned().map(Password::Plain),
+        (None, None) => None,
+    };
+    Ok(password)
+}
+
 /// Interprets one record. `width` is the number of columns in the header.
 fn parse_row(
     record: &Record,
@@ -423,7 +441,6 @@ fn parse_row(
         );
     }
 
-    let raw = |column| record.cells.get(*columns.get(&column)?);
     let text = |column| record.text(*columns.get(&column)?);
     let owned = |column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
     let username = owned(Column::Username).ok_or("the username is missing")?;
@@ -451,17 +468,7 @@ fn parse_row(
         ));
     }
 
-    let secret = |column| text(column).filter(|text| !cells::is_masked(text));
-    let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
-        (Some(hash), _) => Some(cells::parse_hash(hash)?),
-        // The plain-text column holds a hash after all.
-        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
-            Some(cells::parse_hash(hash)?)
-        }
-        // Take the untrimmed cell, because spaces may be part of the password.
-        (None, Some(_)) => raw(Column::PlainPassword).cloned().map(Password::Plain),
-        (None, None) => None,
-    };
+    let password = parse_password(record, columns)?;
     Ok(Row {
         line: record.line,
         username,
@@ -473,6 +480,19 @@ fn parse_row(
         password,
         disabled: is_blocked(record, statuses)?,
     })
+}
+
+/// Blanks the headers in the comma-separated list `ignored`. A column without a header is not read.
+fn blank_ignored_headers(header: &mut Record, ignored: &str) -> Result<(), ApiError> {
+    for name in ignored.split(',').filter(|name| !name.is_empty()) {
+        let cell = header
+            .cells
+            .iter_mut()
+            .find(|cell| normalize_header(cell) == normalize_header(name));
+        cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
+            .clear();
+    }
+    Ok(())
 }
 
 /// Reads the rows of a CSV file. Rows that cannot be parsed are added to `problems`.
@@ -515,15 +535,7 @@ pub(super) fn read(
     body.retain(|record| {
         record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
     });
-    // A column is ignored by blanking its header.
-    for name in ignored.split(',').filter(|name| !name.is_empty()) {
-        let cell = header
-            .cells
-            .iter_mut()
-            .find(|cell| normalize_header(cell) == normalize_header(name));
-        cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
-            .clear();
-    }
+    blank_ignored_headers(&mut header, ignored)?;
 
     let columns = map_columns(&header, &body, warnings)?;
     if let Some(&index) = columns.get(&Column::ObjectClass) {

@@ -80,14 +80,14 @@ impl file::Client {
 
     /// Translates the Keycloak client's secret, origins and flow options into `client` and `settings`.
     fn add_settings(&self, client: &mut Client, settings: &mut ClientSettings, notes: &mut Vec<String>) {
-        let has_secret = self
+        let authenticates_by_secret = self
             .client_authenticator_type
             .as_ref()
             .is_none_or(|kind| kind == "client-secret");
         let secret = self
             .secret
             .as_deref()
-            .filter(|secret| has_secret && !self.public_client && !is_placeholder(secret));
+            .filter(|secret| authenticates_by_secret && !self.public_client && !is_placeholder(secret));
         client.record.secrets.extend(secret.map(imported_secret));
         // A custom browser flow usually restricts who may sign in, so the client is imported without redirect
         // URIs.
@@ -304,7 +304,7 @@ impl DryRun<'_> {
                     }
                 }
                 (Err(error), None) => notes = vec![format!("not imported: {}", error.message)],
-                _ if names.len() >= MAX_CLIENTS => {
+                (Ok(_), None) if names.len() >= MAX_CLIENTS => {
                     notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
                 }
                 (Ok(client), None) if id != CLI_CLIENT && !names.contains(&client.record.name) => {
@@ -312,7 +312,7 @@ impl DryRun<'_> {
                     self.reserved_ids.insert(client.service_subject());
                     created.push(client);
                 }
-                _ => notes = vec!["not imported: another client has the ID".to_owned()],
+                (Ok(_), None) => notes = vec!["not imported: another client has the ID".to_owned()],
             }
             for note in notes {
                 self.skipped.add("client", id, note);

@@ -324,6 +324,30 @@ impl Export {
     }
 }
 
+fn check_may_export_credentials(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
+    let actor = context.actor();
+    // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
+    // and is stored by a third party.
+    if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
+        return Err(ApiError::new(
+            ErrorKind::PermissionDenied,
+            "only a signed-in user can export credentials",
+        )
+        .hint("sign in with `hearth login`"));
+    }
+
+    for action in ["iam.user.update", "iam.client.update"] {
+        context.check(action, &Node::Root.as_resource())?;
+    }
+    // With a user's credentials, the caller could escape its own conditions and deny policies.
+    for subject in BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject)) {
+        if matches!(subject, Subject::User(_) | Subject::Group(_)) {
+            refuse_acting_as(context, snapshot, subject)?;
+        }
+    }
+    Ok(())
+}
+
 /// Exports the cluster's users as a Keycloak realm.
 pub struct RealmExporter<'a> {
     aegis: &'a Aegis,
@@ -348,7 +372,6 @@ impl<'a> RealmExporter<'a> {
     ) -> Result<UserExport, ApiError> {
         self.aegis.catch_up().await?;
         let snapshot = self.aegis.authorizer().snapshot();
-        let actor = context.actor();
         let include_credentials = options.credentials;
         require_administrator(context, &snapshot)?;
         for action in [
@@ -364,25 +387,7 @@ impl<'a> RealmExporter<'a> {
         let no_suffix = "";
         let mut passwords = HashMap::new();
         if include_credentials {
-            // Reject API keys and service accounts: a provisioning client's key often has the role `admin`
-            // and is stored by a third party.
-            if actor.api_key().is_some() || !matches!(actor.subject(), Subject::User(_)) {
-                return Err(ApiError::new(
-                    ErrorKind::PermissionDenied,
-                    "only a signed-in user can export credentials",
-                )
-                .hint("sign in with `hearth login`"));
-            }
-
-            for action in ["iam.user.update", "iam.client.update"] {
-                context.check(action, &Node::Root.as_resource())?;
-            }
-            // With a user's credentials, the caller could escape its own conditions and deny policies.
-            for subject in BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject)) {
-                if matches!(subject, Subject::User(_) | Subject::Group(_)) {
-                    refuse_acting_as(context, &snapshot, subject)?;
-                }
-            }
+            check_may_export_credentials(context, &snapshot)?;
             passwords = self.aegis.store().records_by_user(PASSWORDS, no_suffix).await?;
         }
 

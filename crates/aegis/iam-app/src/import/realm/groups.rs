@@ -104,7 +104,7 @@ pub(super) struct GroupChange {
 
 impl GroupChange {
     /// Returns an empty change. Writing it still drops the group's deleted members.
-    const fn of(id: PrincipalId) -> Self {
+    const fn empty(id: PrincipalId) -> Self {
         Self {
             id,
             new: None,
@@ -257,14 +257,14 @@ impl DryRun<'_> {
         // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
         // the new group does not inherit those memberships.
         for parent in direct_groups(self.snapshot.world(), &Subject::Group(id)) {
-            self.change_group(GroupChange::of(parent))?;
+            self.change_group(GroupChange::empty(parent))?;
         }
         self.change_group(GroupChange {
             new: Some(NewGroup {
                 name: name.to_owned(),
                 require_mfa: node.require_mfa,
             }),
-            ..GroupChange::of(id)
+            ..GroupChange::empty(id)
         })?;
         if name != short_name {
             self.skipped
@@ -295,7 +295,22 @@ impl DryRun<'_> {
         }
         self.groups.nodes = nodes;
 
-        // Note the role groups of other origin, which must not end up in this realm's claims.
+        self.groups.foreign_roles = self.foreign_roles_in(&before);
+        let changed = self.plan_memberships().await;
+
+        let item = |id: &PrincipalId| {
+            let outcome = match before.world().group(*id) {
+                None => ImportOutcome::Created,
+                Some(_) if changed.contains(id) => ImportOutcome::Updated,
+                Some(_) => ImportOutcome::Unchanged,
+            };
+            ImportedItem::new(self.snapshot.name_of(*id).unwrap_or_default().to_owned(), outcome)
+        };
+        self.groups.ids.values().map(item).collect()
+    }
+
+    /// Returns the names of the role groups of other origin, which must not end up in this realm's claims.
+    fn foreign_roles_in(&self, before: &iam_client::Snapshot) -> Vec<String> {
         let is_foreign = |id, name: &str| {
             is_role(name)
                 && self.groups.id(name) != Some(id)
@@ -303,9 +318,11 @@ impl DryRun<'_> {
         };
         let foreign =
             group_ids(before.world()).filter_map(|id| before.name_of(id).filter(|name| is_foreign(id, name)));
-        self.groups.foreign_roles = foreign.map(str::to_owned).collect();
+        foreign.map(str::to_owned).collect()
+    }
 
-        // Apply the memberships.
+    /// Applies the membership changes to the dry run's snapshot, and returns the groups that changed.
+    async fn plan_memberships(&mut self) -> HashSet<PrincipalId> {
         let changes = self.membership_changes();
         let mut changed = HashSet::new();
         for mut change in changes {
@@ -335,16 +352,7 @@ impl DryRun<'_> {
             }
             tokio::task::yield_now().await;
         }
-
-        let item = |id: &PrincipalId| {
-            let outcome = match before.world().group(*id) {
-                None => ImportOutcome::Created,
-                Some(_) if changed.contains(id) => ImportOutcome::Updated,
-                Some(_) => ImportOutcome::Unchanged,
-            };
-            ImportedItem::new(self.snapshot.name_of(*id).unwrap_or_default().to_owned(), outcome)
-        };
-        self.groups.ids.values().map(item).collect()
+        changed
     }
 
     /// Computes the membership changes in order: removals, added groups, added users. Removals are separate
@@ -382,7 +390,7 @@ impl DryRun<'_> {
             {
                 changes
                     .entry((Phase::RemoveMembers, id))
-                    .or_insert_with(|| GroupChange::of(id))
+                    .or_insert_with(|| GroupChange::empty(id))
                     .removed
                     .insert(member.clone());
             }
@@ -394,7 +402,7 @@ impl DryRun<'_> {
             for &id in desired.difference(&current) {
                 changes
                     .entry((phase, id))
-                    .or_insert_with(|| GroupChange::of(id))
+                    .or_insert_with(|| GroupChange::empty(id))
                     .added
                     .push(member.clone());
             }

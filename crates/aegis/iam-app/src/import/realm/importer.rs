@@ -23,6 +23,23 @@ use crate::store::user_records::{DELETED_PROJECTS, DeletedProjectRecord, USER_DA
 use crate::users::admin::Target;
 use crate::users::groups::plan_group;
 
+/// Reports the users that an earlier import of the realm created, and that the file lacks.
+fn report_absent_users(run: &mut DryRun<'_>, snapshot: &Snapshot) {
+    // Planning has removed the file's users from `previous_imports`. Report the others, unless the file
+    // has no users at all.
+    let absent = run
+        .previous_imports
+        .iter()
+        .filter(|(_, record)| !run.seen_ids.is_empty() && record.realm == run.realm.realm);
+    for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
+        run.skipped.add(
+            "user",
+            name,
+            "was imported earlier and is not in the file; delete or disable it",
+        );
+    }
+}
+
 pub(crate) struct RealmImporter<'a> {
     aegis: &'a Aegis,
 }
@@ -104,19 +121,7 @@ impl<'a> RealmImporter<'a> {
             tokio::task::coop::consume_budget().await;
         }
 
-        // Planning has removed the file's users from `previous_imports`. Report the others, unless the file
-        // has no users at all.
-        let absent = run
-            .previous_imports
-            .iter()
-            .filter(|(_, record)| !run.seen_ids.is_empty() && record.realm == realm.realm);
-        for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
-            run.skipped.add(
-                "user",
-                name,
-                "was imported earlier and is not in the file; delete or disable it",
-            );
-        }
+        report_absent_users(&mut run, &snapshot);
         limit_plain_passwords(
             run.accounts
                 .iter()
@@ -158,6 +163,19 @@ impl<'a> RealmImporter<'a> {
         Ok(())
     }
 
+    /// Rewrites the groups that list `id`. A deleted user's ID stays in some groups until they are next
+    /// written, and a new user with that ID must not inherit those memberships.
+    async fn drop_stale_memberships(&self, context: &OpContext, id: PrincipalId) -> Result<(), ApiError> {
+        let stale = direct_groups(self.aegis.authorizer().snapshot().world(), &Subject::User(id));
+        for group in stale {
+            // The edit is empty: the write itself drops deleted members.
+            self.aegis
+                .write_group(context, Target::Id(group), &|_, _, _| Ok(()))
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Writes the planned users, groups and clients in several commits. After a failure, repeating the import
     /// completes it.
     async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
@@ -165,17 +183,7 @@ impl<'a> RealmImporter<'a> {
         let mut users = Vec::new();
         for account in run.accounts.iter().filter(|account| account.needs_write()) {
             if account.previous_import.is_none() {
-                // A deleted user's ID stays in some groups until they are next written. Rewrite them now, so
-                // that a new user with that ID does not inherit the memberships.
-                let stale = direct_groups(
-                    self.aegis.authorizer().snapshot().world(),
-                    &Subject::User(account.id),
-                );
-                for group in stale {
-                    self.aegis
-                        .write_group(context, Target::Id(group), &|_, _, _| Ok(()))
-                        .await?;
-                }
+                self.drop_stale_memberships(context, account.id).await?;
             }
             users.push((account, stored_hash(self.aegis, account.password.as_ref()).await?));
         }

@@ -156,18 +156,19 @@ impl MapperTranslator<'_> {
                 }
                 Ok(())
             }
-            "oidc-group-membership-mapper" => self.add_claim(
-                &name,
-                if get("full.path") == "true" {
+            "oidc-group-membership-mapper" => {
+                let has_full_path = get("full.path") == "true";
+                let source = if has_full_path {
                     "group-paths"
                 } else {
                     "group-names"
-                },
-            ),
-            "oidc-hardcoded-claim-mapper" => self.add_claim(
-                &name,
-                &format!("{}:{}", if is_text { "text" } else { "json" }, get("claim.value")),
-            ),
+                };
+                self.add_claim(&name, source)
+            }
+            "oidc-hardcoded-claim-mapper" => {
+                let encoding = if is_text { "text" } else { "json" };
+                self.add_claim(&name, &format!("{encoding}:{}", get("claim.value")))
+            }
             "oidc-usermodel-realm-role-mapper" if get("usermodel.realmRoleMapping.rolePrefix").is_empty() => {
                 self.add_realm_roles_claim(&name)
             }
@@ -201,24 +202,8 @@ impl MapperTranslator<'_> {
     }
 }
 
-/// Derives client settings from a client's mappers and scopes. `attribute_keys` are the attributes that at
-/// least one user has.
-pub(super) fn settings(
-    realm: &Realm,
-    groups: &Groups,
-    attribute_keys: &BTreeSet<&str>,
-    client: &Client,
-    notes: &mut Vec<String>,
-) -> ClientSettings {
-    let mut translator = MapperTranslator {
-        realm,
-        groups,
-        client,
-        attribute_keys,
-        claims: Vec::new(),
-        notes: Vec::new(),
-        audiences: vec![client.client_id.clone()],
-    };
+/// Returns the client's default scopes, plus `groups` and `roles` if they are among its optional ones.
+fn scopes_to_import(realm: &Realm, client: &Client, notes: &mut Vec<String>) -> Vec<String> {
     let mut scopes = client
         .default_client_scopes
         .as_ref()
@@ -240,6 +225,28 @@ pub(super) fn settings(
             notes.push(format!("the optional scope `{scope:.60}` is not imported"));
         }
     }
+    scopes
+}
+
+/// Derives client settings from a client's mappers and scopes. `attribute_keys` are the attributes that at
+/// least one user has.
+pub(super) fn settings(
+    realm: &Realm,
+    groups: &Groups,
+    attribute_keys: &BTreeSet<&str>,
+    client: &Client,
+    notes: &mut Vec<String>,
+) -> ClientSettings {
+    let mut translator = MapperTranslator {
+        realm,
+        groups,
+        client,
+        attribute_keys,
+        claims: Vec::new(),
+        notes: Vec::new(),
+        audiences: vec![client.client_id.clone()],
+    };
+    let mut scopes = scopes_to_import(realm, client, notes);
 
     // Translate the client's own mappers and those of its scopes.
     let shared_scopes = realm
@@ -251,7 +258,7 @@ pub(super) fn settings(
         .iter()
         .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
     {
-        if translator.add(mapper).is_err() {
+        if let Err(Untranslatable) = translator.add(mapper) {
             notes.push(format!(
                 "the mapper `{:.60}` ({:.60}) is not imported",
                 mapper.name, mapper.protocol_mapper

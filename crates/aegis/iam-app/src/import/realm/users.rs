@@ -56,6 +56,13 @@ fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
     u64::try_from(digest(value) >> 64).ok()
 }
 
+struct SecondFactor {
+    /// The TOTP keys that can be imported.
+    importable: Option<FactorRecord>,
+    /// Whether the user has any second factor in Keycloak, importable or not.
+    exists_in_realm: bool,
+}
+
 impl User {
     fn attribute(&self, key: &str) -> Option<String> {
         self.attributes.get(key).map(setting_value)
@@ -129,9 +136,23 @@ impl User {
         credential.password()
     }
 
-    /// Returns the user's TOTP keys, and whether the user has any second factor in Keycloak, importable or
-    /// not.
-    fn factor(&self, notes: &mut Vec<String>) -> (Option<FactorRecord>, bool) {
+    /// Returns the attributes except Hearth's own. If they are invalid, returns none and adds a note.
+    fn importable_attributes(&self, notes: &mut Vec<String>) -> Attributes {
+        let user_attributes = self
+            .attributes
+            .iter()
+            .filter(|(key, _)| !key.starts_with("hearth."));
+        let mut attributes: Attributes = user_attributes
+            .map(|(key, value)| (key.clone(), setting_values(value)))
+            .collect();
+        if let Err(error) = check_attributes(&attributes) {
+            notes.push(format!("no attributes: {}", error.message));
+            attributes.clear();
+        }
+        attributes
+    }
+
+    fn second_factor(&self, notes: &mut Vec<String>) -> SecondFactor {
         let mut keys = Vec::new();
         let mut shared_parameters = None;
         let mut has_second_factor = self.totp;
@@ -163,7 +184,10 @@ impl User {
             confirmed: true,
             ..FactorRecord::default()
         });
-        (record, has_second_factor)
+        SecondFactor {
+            importable: record,
+            exists_in_realm: has_second_factor,
+        }
     }
 }
 
@@ -208,22 +232,13 @@ impl<'a> ImportedAccount<'a> {
             }
         };
 
-        let (mut factor, has_factor) = user.factor(notes);
+        let second_factor = user.second_factor(notes);
+        let mut factor = second_factor.importable;
         let must_enrol = factor.is_none()
-            && (has_factor
+            && (second_factor.exists_in_realm
                 || user.has_required_action("CONFIGURE_TOTP")
                 || user.has_required_action("webauthn-register"));
-        let user_attributes = user
-            .attributes
-            .iter()
-            .filter(|(key, _)| !key.starts_with("hearth."));
-        let mut attributes: Attributes = user_attributes
-            .map(|(key, value)| (key.clone(), setting_values(value)))
-            .collect();
-        if let Err(error) = check_attributes(&attributes) {
-            notes.push(format!("no attributes: {}", error.message));
-            attributes.clear();
-        }
+        let attributes = user.importable_attributes(notes);
 
         let mut note = |text: &str| notes.push(text.to_owned());
         if must_enrol {
@@ -399,6 +414,16 @@ impl<'a> ImportedAccount<'a> {
 }
 
 impl<'a> DryRun<'a> {
+    /// Rewrites the groups that list `id`, as the real import will. That drops the ID of a deleted user.
+    fn rewrite_groups_of(&mut self, id: PrincipalId) -> Result<(), ApiError> {
+        for group in direct_groups(self.snapshot.world(), &Subject::User(id)) {
+            let spec = GroupSpec::current(&self.snapshot, group);
+            let commit = Commit::default().put_group(&self.snapshot, group, &spec)?;
+            commit.apply_to(&mut self.snapshot);
+        }
+        Ok(())
+    }
+
     /// Plans the import of one user and applies it to the dry run's snapshot.
     pub(super) fn plan_account(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
         let realm = &self.realm.realm;
@@ -435,17 +460,11 @@ impl<'a> DryRun<'a> {
         if account.needs_write() {
             let was_disabled = UserSpec::current(&self.snapshot, id).disabled;
             if account.previous_import.is_none() {
-                // Rewrite the groups as the real import will, which drops the ID of a deleted user.
-                for group in direct_groups(self.snapshot.world(), &Subject::User(id)) {
-                    let spec = GroupSpec::current(&self.snapshot, group);
-                    let commit = Commit::default().put_group(&self.snapshot, group, &spec)?;
-                    commit.apply_to(&mut self.snapshot);
-                }
+                self.rewrite_groups_of(id)?;
             }
-            account
-                .plan(self.context, &self.snapshot, None)?
-                .commit
-                .apply_to(&mut self.snapshot);
+            let password_hash = None;
+            let plan = account.plan(self.context, &self.snapshot, password_hash)?;
+            plan.commit.apply_to(&mut self.snapshot);
 
             // Report where the result may surprise the administrator.
             let stored = UserSpec::current(&self.snapshot, id);

@@ -203,19 +203,7 @@ impl Bind {
             return Ok(None);
         }
 
-        for rule in [
-            "allow-query",
-            "allow-query-on",
-            "match-clients",
-            "match-destinations",
-        ] {
-            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all());
-            ensure!(
-                self.publish_restricted || self.setting(zone, rule).is_none_or(is_open),
-                "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
-            );
-        }
-
+        self.check_may_publish(zone)?;
         notes.extend(unhandled_statements_note(zone.block.iter()));
         let mut options = self.transfer_options(zone, notes);
         let contents = match kind.as_str() {
@@ -245,6 +233,23 @@ impl Bind {
             contents,
             options,
         }))
+    }
+
+    /// Fails if BIND answers only some clients for the zone, unless `--publish-restricted` was given.
+    fn check_may_publish(&self, zone: &Statement) -> Result<()> {
+        for rule in [
+            "allow-query",
+            "allow-query-on",
+            "match-clients",
+            "match-destinations",
+        ] {
+            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all());
+            ensure!(
+                self.publish_restricted || self.setting(zone, rule).is_none_or(is_open),
+                "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
+            );
+        }
+        Ok(())
     }
 
     fn read_secondary(
@@ -360,6 +365,15 @@ impl Bind {
         Ok(keys)
     }
 
+    /// Returns the definition of the zone's `dnssec-policy`. BIND's built-in policies have none.
+    fn dnssec_policy_definition(&self, zone: &Statement) -> Option<&Statement> {
+        // A policy's definition has the same words as a reference to it, and a block.
+        let reference = self.setting(zone, "dnssec-policy")?;
+        self.definitions
+            .find_all("dnssec-policy")
+            .find(|policy| policy.words == reference.words && !policy.block.is_empty())
+    }
+
     /// Reads the records of a primary zone, and its DNSSEC keys if it is signed.
     fn read_primary(
         &self,
@@ -413,12 +427,7 @@ impl Bind {
         directories.extend(file.parent().map(Into::into));
         directories.dedup();
         let keys = bind_keys::find_published_keys(&directories, name, apex_rrset(Rtype::DNSKEY), is_managed)?;
-        // A policy's definition has the same words as a reference to it, and a block.
-        let policy = self.setting(zone, "dnssec-policy").and_then(|reference| {
-            self.definitions
-                .find_all("dnssec-policy")
-                .find(|policy| policy.words == reference.words && !policy.block.is_empty())
-        });
+        let policy = self.dnssec_policy_definition(zone);
 
         // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
         let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()

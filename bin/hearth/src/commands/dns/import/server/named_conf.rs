@@ -71,8 +71,7 @@ enum Token<'t> {
     Punctuation(char),
 }
 
-/// Consumes the next token of `rest`, skipping whitespace and comments.
-fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
+fn skip_whitespace_and_comments(rest: &mut &str) -> Result<()> {
     loop {
         *rest = rest
             .trim_start_matches(|c: char| c.is_whitespace() || c == hearth_text::BOM || c == DOS_END_OF_FILE);
@@ -82,10 +81,14 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
             let (_, after_comment) = comment.split_once("*/").context("a comment is not closed")?;
             *rest = after_comment;
         } else {
-            break;
+            return Ok(());
         }
     }
+}
 
+/// Consumes the next token of `rest`, skipping whitespace and comments.
+fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
+    skip_whitespace_and_comments(rest)?;
     let text = *rest;
     let (token, length) = match text.chars().next() {
         None => return Ok(None),
@@ -137,6 +140,13 @@ impl Paths {
     }
 }
 
+/// What must end a list of statements.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Terminator {
+    ClosingBrace,
+    EndOfFile,
+}
+
 struct Reader {
     paths: Paths,
     remaining_bytes: usize,
@@ -180,8 +190,7 @@ impl Reader {
         self.remaining_bytes = remaining
             .with_context(|| format!("the configuration is larger than {} MiB", MAX_TOTAL_BYTES >> 20))?;
         let mut rest = text.as_str();
-        let in_braces = false;
-        self.parse_block(&mut rest, depth, parent, in_braces)
+        self.parse_block(&mut rest, depth, parent, Terminator::EndOfFile)
             .with_context(|| {
                 let consumed = &text[..text.len() - rest.len()];
                 let line = 1 + consumed.matches('\n').count();
@@ -210,14 +219,14 @@ impl Reader {
             .concat())
     }
 
-    /// Parses statements up to the closing brace, or up to the end of the file if `in_braces` is false.
+    /// Parses statements up to `terminator`.
     /// `parent` is the keyword of the enclosing statement, and is empty at the top level.
     fn parse_block(
         &mut self,
         rest: &mut &str,
         depth: usize,
         parent: &str,
-        in_braces: bool,
+        terminator: Terminator,
     ) -> Result<Vec<Statement>> {
         ensure!(
             depth < MAX_DEPTH,
@@ -236,7 +245,7 @@ impl Reader {
                 Some(Token::Punctuation('{')) => {
                     // A block without a keyword needs a stand-in, because an empty one means the top level.
                     let keyword = current.words.first().map_or("list", String::as_str);
-                    let inner = self.parse_block(rest, depth + 1, keyword, true)?;
+                    let inner = self.parse_block(rest, depth + 1, keyword, Terminator::ClosingBrace)?;
                     current.block.extend(inner);
                     has_block = true;
                 }
@@ -260,8 +269,10 @@ impl Reader {
                 }
                 // What remains is `}` or the end of the file.
                 _ if current != Statement::default() => bail!("`;` is missing"),
-                None if in_braces => bail!("`}}` is missing; the file may be incomplete"),
-                Some(_) if !in_braces => bail!("unexpected `}}`"),
+                None if terminator == Terminator::ClosingBrace => {
+                    bail!("`}}` is missing; the file may be incomplete")
+                }
+                Some(_brace) if terminator == Terminator::EndOfFile => bail!("unexpected `}}`"),
                 _ => return Ok(block),
             }
         }

@@ -275,10 +275,7 @@ impl PowerDns {
         };
         let is_primary = matches!(contents, SourceContents::Primary { .. });
         let mut options = self.zone_options(metadata, is_primary, notes)?;
-        let server_is_primary = self.is_enabled("primary") || self.is_enabled("master");
-        // With an empty `only-notify`, PowerDNS notifies none of a zone's name servers.
-        let notifies = server_is_primary && !self.setting("only-notify").is_empty();
-        options.notify_nameservers = Some(notifies && matches!(kind.as_str(), "master" | "primary"));
+        options.notify_nameservers = Some(self.notifies_nameservers(&kind));
         let mut tsig_keys = Vec::new();
         for name in referenced_key_names(&contents, &options) {
             let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&name))).await?;
@@ -289,6 +286,14 @@ impl PowerDns {
             options,
             tsig_keys,
         }))
+    }
+
+    /// Returns whether PowerDNS sends NOTIFY to the name servers of a zone of this kind.
+    fn notifies_nameservers(&self, kind: &str) -> bool {
+        let server_is_primary = self.is_enabled("primary") || self.is_enabled("master");
+        // With an empty `only-notify`, PowerDNS notifies none of a zone's name servers.
+        let notifies = server_is_primary && !self.setting("only-notify").is_empty();
+        notifies && matches!(kind, "master" | "primary")
     }
 
     /// Returns the zone's published keys. Only the active ones get their private key, so only they will sign.

@@ -37,6 +37,7 @@ pub(super) struct Target<'a> {
     /// The zones that existed before the import, by name. Of two zones with the same name, this holds the
     /// public one.
     existing: BTreeMap<String, ZoneDetails>,
+    /// The TSIG keys that this run has already dealt with. Several zones may share one.
     handled_keys: BTreeSet<String>,
 }
 
@@ -170,6 +171,7 @@ impl<'a> Target<'a> {
                     "a zone of this name exists and is not a public primary zone of the project `{}`",
                     self.project
                 );
+                // The server compares the records in a dry run of their import.
                 records.dry_run = true;
                 let report = self.client.import_zone_with(&existing.id, records).await?;
                 if report.added + report.changed + report.removed > 0 {
@@ -229,10 +231,11 @@ impl<'a> Target<'a> {
         records.create = true;
         records.project = Some(self.project.clone());
         let report = self.client.import_zone_with(name, records).await?;
+        let is_from_bind = self.args.named_conf.is_some();
         for import_note in report.skipped.iter().chain(&report.warnings) {
             notes.push(format!(
                 "{}: {}",
-                describe_location(import_note, self.args.named_conf.is_some()),
+                describe_location(import_note, is_from_bind),
                 import_note.reason
             ));
         }
