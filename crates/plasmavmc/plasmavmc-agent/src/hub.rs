@@ -101,6 +101,7 @@ pub(crate) async fn keep_connected(
     let volumes = Arc::new(VolumeReconciler::new(node.clone()));
     let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
     for attempt in 0_usize.. {
+        // Each attempt uses the next hub in the list.
         let hubs = &node.config.hubs;
         let Some(hub) = hubs.get(attempt % hubs.len().max(1)) else {
             return;
@@ -140,6 +141,13 @@ pub(crate) async fn keep_connected(
     }
 }
 
+/// Identifies one observation of a VM, so that a session sends it only once.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct ObservationVersion {
+    epoch: u64,
+    seq: u64,
+}
+
 /// One connection to a hub.
 struct Session<'a> {
     node: &'a Arc<Node>,
@@ -157,6 +165,8 @@ fn message(kind: agent_message::Kind) -> AgentMessage {
 impl Session<'_> {
     async fn run(&self, identity: Option<&Identity>) -> Result<(), SessionError> {
         let channel = dial(self.hub, identity)?;
+        // A control plane that was restored from a backup must learn which VMs and volumes exist here before
+        // it sends assignments.
         crate::holdings::report(self.node, channel.clone()).await?;
         let mut client = AgentHubClient::new(channel.clone());
         let (outbound, queue) = mpsc::channel(MAX_QUEUED_MESSAGES);
@@ -242,7 +252,7 @@ impl Session<'_> {
     async fn send_hello_and_inventory(
         &self,
         outbound: &mpsc::Sender<AgentMessage>,
-        sent: &mut BTreeMap<MachineId, (u64, u64)>,
+        sent: &mut BTreeMap<MachineId, ObservationVersion>,
     ) -> Result<(), SessionError> {
         let hello = Hello {
             node: self.node.config.node.to_string(),
@@ -257,7 +267,13 @@ impl Session<'_> {
         send(outbound, agent_message::Kind::Hello(hello)).await?;
         self.wait_for_first_observations().await;
         let observed = self.node.observations.all();
-        sent.extend(observed.iter().map(|(id, o)| (id.clone(), (o.epoch, o.seq))));
+        for (id, observation) in &observed {
+            let version = ObservationVersion {
+                epoch: observation.epoch,
+                seq: observation.seq,
+            };
+            sent.insert(id.clone(), version);
+        }
         let inventory = Inventory {
             vms: observed.into_values().collect(),
             orphans: self.node.orphans(),
@@ -289,12 +305,15 @@ impl Session<'_> {
     async fn send_observations(
         &self,
         outbound: &mpsc::Sender<AgentMessage>,
-        sent: &mut BTreeMap<MachineId, (u64, u64)>,
+        sent: &mut BTreeMap<MachineId, ObservationVersion>,
     ) -> Result<(), SessionError> {
         let latest = self.node.observations.all();
         sent.retain(|id, _| latest.contains_key(id));
         for (id, observed) in latest {
-            let version = (observed.epoch, observed.seq);
+            let version = ObservationVersion {
+                epoch: observed.epoch,
+                seq: observed.seq,
+            };
             let last_sent = sent.insert(id, version);
             if last_sent != Some(version) {
                 send(outbound, agent_message::Kind::Observed(observed)).await?;
@@ -327,17 +346,7 @@ impl Session<'_> {
             }
             hub_message::Kind::Welcome(welcome) => tracing::debug!(server = welcome.server, "welcomed"),
             hub_message::Kind::FullSync(sync) => {
-                let assigned: BTreeSet<&str> = sync.assignments.iter().map(|a| a.vm_id.as_str()).collect();
-                let unassigned_ids: Vec<MachineId> = self
-                    .node
-                    .observations
-                    .all()
-                    .into_keys()
-                    .filter(|id| !assigned.contains(id.as_str()))
-                    .collect();
-                for id in &unassigned_ids {
-                    self.node.handle_unassigned(id);
-                }
+                self.unassign_all_except(&sync.assignments);
                 self.assign(sync.assignments);
                 self.node
                     .session
@@ -388,6 +397,16 @@ impl Session<'_> {
             }
         }
         Ok(())
+    }
+
+    /// A full sync lists every VM of this node, so any other observed VM is no longer assigned here.
+    fn unassign_all_except(&self, assignments: &[Assignment]) {
+        let assigned: BTreeSet<&str> = assignments.iter().map(|a| a.vm_id.as_str()).collect();
+        for id in self.node.observations.all().into_keys() {
+            if !assigned.contains(id.as_str()) {
+                self.node.handle_unassigned(&id);
+            }
+        }
     }
 
     fn assign(&self, assignments: Vec<Assignment>) {

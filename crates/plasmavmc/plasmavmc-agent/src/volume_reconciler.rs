@@ -1,6 +1,8 @@
 //! Creates, grows and deletes detached volumes. Each volume has one level-triggered task: a newer request
 //! replaces an older one, and failures are retried until the control plane withdraws the request.
 //!
+//! In the agent protocol, a request is a `VolumeTask`, and an update to the set of requests is a `VolumeWork`.
+//!
 //! Nothing is journaled. The control plane repeats all requests on a new session, and every step is
 //! idempotent.
 
@@ -27,6 +29,7 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 #[derive(Debug)]
 pub(crate) struct VolumeReconciler {
     node: Arc<Node>,
+    /// Passes the latest request to each task, by volume id. Dropping a sender ends its task.
     tasks: Mutex<BTreeMap<String, watch::Sender<VolumeTask>>>,
     results: Mutex<BTreeMap<String, VolumeWorkResult>>,
     /// Incremented whenever a result is stored, to wake subscribers.
@@ -54,25 +57,25 @@ impl VolumeReconciler {
     }
 
     /// Applies an update from the control plane. A full update cancels every task that it does not name.
-    pub(crate) fn apply(self: &Arc<Self>, work: VolumeWork) {
+    pub(crate) fn apply(self: &Arc<Self>, update: VolumeWork) {
         let mut tasks = lock(&self.tasks);
-        let listed_ids: Vec<&str> = work.tasks.iter().filter_map(id_of).collect();
-        if work.full {
+        let listed_ids: Vec<&str> = update.tasks.iter().filter_map(id_of).collect();
+        if update.full {
             tasks.retain(|id, _| listed_ids.contains(&id.as_str()));
         }
-        for id in &work.removed_volume_ids {
+        for id in &update.removed_volume_ids {
             tasks.remove(id);
         }
         lock(&self.results).retain(|id, _| tasks.contains_key(id) || listed_ids.contains(&id.as_str()));
-        for task in work.tasks {
-            let Some(id) = id_of(&task).map(str::to_owned) else {
+        for request in update.tasks {
+            let Some(id) = id_of(&request).map(str::to_owned) else {
                 continue;
             };
             if let Some(sender) = tasks.get(&id) {
                 // An identical request is executed and reported again.
-                sender.send_replace(task);
+                sender.send_replace(request);
             } else if tasks.len() < MAX_TASKS {
-                let (new_sender, receiver) = watch::channel(task);
+                let (new_sender, receiver) = watch::channel(request);
                 tasks.insert(id, new_sender);
                 let reconciler = self.clone();
                 self.node.tasks.spawn("volume", Kind::Background, async move {
@@ -99,8 +102,8 @@ impl VolumeReconciler {
     }
 }
 
-fn id_of(task: &VolumeTask) -> Option<&str> {
-    task.volume.as_ref().map(|volume| volume.volume_id.as_str())
+fn id_of(request: &VolumeTask) -> Option<&str> {
+    request.volume.as_ref().map(|volume| volume.volume_id.as_str())
 }
 
 /// Reconciles one volume until its request is withdrawn or the agent stops.
@@ -108,15 +111,15 @@ async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<V
     let node = &reconciler.node;
     let mut backoff = RETRY_BACKOFF;
     loop {
-        let task = desired.borrow_and_update().clone();
+        let request = desired.borrow_and_update().clone();
         let run_attempt = async {
             let in_ceph = |volume: &Volume| volume.class == ceph::CLASS || volume.source_class == ceph::CLASS;
-            let _slot = if task.volume.as_ref().is_some_and(in_ceph) {
+            let _slot = if request.volume.as_ref().is_some_and(in_ceph) {
                 reconciler.ceph_slots.acquire().await
             } else {
                 reconciler.slots.acquire().await
             };
-            attempt(node, &task).await
+            attempt(node, &request).await
         };
         let result = tokio::select! {
             result = run_attempt => result,
@@ -147,26 +150,43 @@ async fn reconcile(reconciler: &VolumeReconciler, mut desired: watch::Receiver<V
     }
 }
 
+/// The state of a volume after a successful request.
+struct VolumeOutcome {
+    gone: bool,
+    size_bytes: u64,
+}
+
+async fn delete_or_prepare(
+    node: &Node,
+    request: &VolumeTask,
+    volume: &Volume,
+) -> Result<VolumeOutcome, VmError> {
+    if request.delete {
+        Box::pin(node.volumes.remove(volume)).await?;
+        return Ok(VolumeOutcome {
+            gone: true,
+            size_bytes: 0,
+        });
+    }
+    let ready = disks::prepare_volume(node, volume).await?;
+    Ok(VolumeOutcome {
+        gone: false,
+        size_bytes: ready.size_bytes,
+    })
+}
+
 /// Executes the request once. A failure is reported inside the result. Returns `None` only if the request
 /// names no volume.
-async fn attempt(node: &Node, task: &VolumeTask) -> Option<VolumeWorkResult> {
-    let volume = task.volume.as_ref()?;
+async fn attempt(node: &Node, request: &VolumeTask) -> Option<VolumeWorkResult> {
+    let volume = request.volume.as_ref()?;
     let mut result = VolumeWorkResult {
         volume_id: volume.volume_id.clone(),
         epoch: volume.epoch,
-        generation: task.generation,
+        generation: request.generation,
         ..Default::default()
     };
-    let work = async {
-        if task.delete {
-            Box::pin(node.volumes.remove(volume)).await?;
-            return Ok((true, 0));
-        }
-        let ready = disks::prepare_volume(node, volume).await?;
-        Ok::<_, VmError>((false, ready.size_bytes))
-    };
-    match work.await {
-        Ok((gone, size_bytes)) => {
+    match delete_or_prepare(node, request, volume).await {
+        Ok(VolumeOutcome { gone, size_bytes }) => {
             tracing::info!(
                 volume = volume.volume_id,
                 epoch = volume.epoch,

@@ -303,13 +303,7 @@ impl Volumes {
             match (may_open(last_owner.as_ref(), &claimant, lock.is_some()), lock) {
                 (Ok(()), Some(lock)) => {
                     if last_owner.as_ref() != Some(&claimant) {
-                        durable::remove_file(&dir.join(INCOMING_MARKER_FILE))
-                            .map_err(VolumeError::io("remove", &dir))?;
-                        let bytes = serde_json::to_vec(&claimant)
-                            .map_err(|error| VolumeError::io("write", &path)(io::Error::other(error)))?;
-                        // Other nodes read the record, so only the umask restricts its mode.
-                        durable::write(&dir.join(OWNER_FILE), &bytes, 0o666)
-                            .map_err(VolumeError::io("write", &dir))?;
+                        record_new_owner(&dir, &claimant)?;
                     }
                     if let Some(ceph) = self.ceph_for(&volume.class)? {
                         ceph.claim(volume).await?;
@@ -428,6 +422,15 @@ pub(crate) fn check_layers(top: &Path) -> Result<(), VolumeError> {
         return Err(problem);
     }
     Ok(())
+}
+
+/// Removes the incoming marker and durably writes the owner record. The caller must hold the volume's lock.
+fn record_new_owner(dir: &Path, owner: &Owner) -> Result<(), VolumeError> {
+    durable::remove_file(&dir.join(INCOMING_MARKER_FILE)).map_err(VolumeError::io("remove", dir))?;
+    let bytes = serde_json::to_vec(owner)
+        .map_err(|error| VolumeError::io("write", &dir.join(LOCK_FILE))(io::Error::other(error)))?;
+    // Other nodes read the record, so only the umask restricts its mode.
+    durable::write(&dir.join(OWNER_FILE), &bytes, 0o666).map_err(VolumeError::io("write", dir))
 }
 
 pub(crate) fn read_owner_record(dir: &Path) -> Result<Option<Owner>, VolumeError> {

@@ -95,9 +95,11 @@ async fn advance(
         // The project is deleted. The schedule resumes if the project is restored.
         return Ok(());
     };
-    match schedule.run.clone().filter(|run| !run.finished) {
+    let takes_backups = schedule.target.is_some();
+    let active_run = schedule.run.clone().filter(|run| !run.finished);
+    match active_run {
         // A backup job updates the run itself when it ends.
-        Some(run) if run.job.is_some() && schedule.target.is_some() => return Ok(()),
+        Some(run) if run.job.is_some() && takes_backups => return Ok(()),
         Some(mut run) => {
             let scope = Scope { store, project };
             let step = match run.job {
@@ -234,43 +236,37 @@ async fn queue_database(
         .collect();
     run.pending = u32::try_from(remaining.len()).unwrap_or(u32::MAX);
     run.finished = remaining.is_empty();
-    if let Some(&name) = remaining.first()
-        && let Some(target) = find_target(scope, schedule, run).await?
-    {
-        run.database_cursor = Some(name.clone());
-        let databases = match Databases::load(app, scope.project.id).await {
-            Ok(databases) => databases,
-            // FlareDB may be starting, as when a run was missed during a reboot.
-            Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
-            Err(error) => {
-                run.record_failure(&describe_error(&error));
-                run.finished = true;
-                return Ok(WriteSet::default());
-            }
-        };
-        match databases.find(name) {
-            Ok(saved_database) => {
-                let job = database::new_job(
-                    scope,
-                    &target,
-                    BackupTask {
-                        database: Some(saved_database),
-                        ..backup_task(schedule)
-                    },
-                );
-                run.job = Some(job.id);
-                return jobs::queue(
-                    &job,
-                    &schedule.actor(),
-                    &database::operation_subject(name, &scope.project.name),
-                );
-            }
-            Err(_) => run.record_failure(&format!(
-                "{name}: the project no longer has this database; remove it from the schedule"
-            )),
+    let Some(&name) = remaining.first() else {
+        return Ok(WriteSet::default());
+    };
+    let Some(target) = find_target(scope, schedule, run).await? else {
+        return Ok(WriteSet::default());
+    };
+    run.database_cursor = Some(name.clone());
+    let databases = match Databases::load(app, scope.project.id).await {
+        Ok(databases) => databases,
+        // FlareDB may be starting, as when a run was missed during a reboot.
+        Err(error) if now_ms() - run.started_at_ms < FLAREDB_GRACE_MS => return Err(error),
+        Err(error) => {
+            run.record_failure(&describe_error(&error));
+            run.finished = true;
+            return Ok(WriteSet::default());
         }
-    }
-    Ok(WriteSet::default())
+    };
+    let Ok(saved_database) = databases.find(name) else {
+        run.record_failure(&format!(
+            "{name}: the project no longer has this database; remove it from the schedule"
+        ));
+        return Ok(WriteSet::default());
+    };
+    let task = BackupTask {
+        database: Some(saved_database),
+        ..backup_task(schedule)
+    };
+    let job = database::new_job(scope, &target, task);
+    run.job = Some(job.id);
+    let subject = database::operation_subject(name, &scope.project.name);
+    jobs::queue(&job, &schedule.actor(), &subject)
 }
 
 /// Whether `job` is creating the VM, by restoring a backup as a new VM or for a boot test.

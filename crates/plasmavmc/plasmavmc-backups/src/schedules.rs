@@ -64,31 +64,35 @@ async fn resolve_selection(
 ) -> Result<Selection, ApiError> {
     // Exactly one of the four kinds of selection must be given.
     let has_labels = !requested.labels.is_empty();
-    let vm_count = requested.vms.len();
-    let database_count = requested.databases.len();
-    match (requested.all, has_labels, vm_count, database_count) {
-        (false, false, 0, 1..=MAX_NAMES) => {
-            let databases = Databases::load(app, scope.project.id).await?;
-            for name in &requested.databases {
-                database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
-            }
-            Ok(Selection::Databases(
-                requested.databases.iter().cloned().collect(),
-            ))
-        }
-        (true, false, 0, 0) => Ok(Selection::All),
-        (false, true, 0, 0) => Ok(Selection::Labels(requested.labels.clone())),
-        (false, false, 1..=MAX_NAMES, 0) => {
-            let mut vms = Vec::new();
-            for name in BTreeSet::from_iter(&requested.vms) {
-                let vm = find_vm(scope, name).await?.record.value;
-                vms.push((vm.id, vm.name));
-            }
-            Ok(Selection::Vms(vms))
-        }
-        _ => Err(invalid(format!(
+    let has_vms = !requested.vms.is_empty();
+    let has_databases = !requested.databases.is_empty();
+    let kinds = [requested.all, has_labels, has_vms, has_databases];
+    let kind_count = kinds.into_iter().filter(|is_given| *is_given).count();
+    if kind_count != 1 || requested.vms.len() > MAX_NAMES || requested.databases.len() > MAX_NAMES {
+        return Err(invalid(format!(
             "a schedule selects either all VMs, or VMs by label, or 1 to {MAX_NAMES} VMs or databases by name"
-        ))),
+        )));
+    }
+
+    if requested.all {
+        Ok(Selection::All)
+    } else if has_labels {
+        Ok(Selection::Labels(requested.labels.clone()))
+    } else if has_databases {
+        let databases = Databases::load(app, scope.project.id).await?;
+        for name in &requested.databases {
+            database::authorize(ctx, scope.project.id, &databases.find(name)?)?;
+        }
+        Ok(Selection::Databases(
+            requested.databases.iter().cloned().collect(),
+        ))
+    } else {
+        let mut vms = Vec::new();
+        for name in BTreeSet::from_iter(&requested.vms) {
+            let vm = find_vm(scope, name).await?.record.value;
+            vms.push((vm.id, vm.name));
+        }
+        Ok(Selection::Vms(vms))
     }
 }
 
@@ -193,10 +197,12 @@ async fn load_schedule_view(
 
 fn run_view(run: &ScheduleRun) -> BackupScheduleRun {
     let mut view = BackupScheduleRun::default();
-    view.state = match (run.finished, run.failed) {
-        (false, _) => "running",
-        (true, 0) => "succeeded",
-        (true, _) => "failed",
+    view.state = if !run.finished {
+        "running"
+    } else if run.failed == 0 {
+        "succeeded"
+    } else {
+        "failed"
     }
     .to_owned();
     view.succeeded = run.succeeded;

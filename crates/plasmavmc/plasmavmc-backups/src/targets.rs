@@ -349,6 +349,7 @@ pub async fn update(
                 value: mut target,
                 revision,
             } = find(store, name).await?;
+            // In the record, `None` offers the target to all projects.
             target.projects = match (update.all_projects, &update.projects) {
                 (Some(true), Some(_)) => return Err(invalid("give either `all_projects` or `projects`")),
                 (Some(true), None) => None,
@@ -359,17 +360,7 @@ pub async fn update(
             target.upload_limit = validate_bandwidth_limit(update.upload_limit, target.upload_limit)?;
             target.download_limit = validate_bandwidth_limit(update.download_limit, target.download_limit)?;
             if let Some(directory) = &update.directory {
-                if matches!(target.location, TargetLocation::S3(_)) {
-                    return Err(invalid("an S3 target has no directory")
-                        .hint("delete it, and create a directory target"));
-                }
-                target.location = TargetLocation::Directory(directory.into());
-                if let Some(volatility) =
-                    with_target_timeout(&target.name, app.repositories.volatility(&target.location)).await?
-                {
-                    return Err(location::volatile_location_error(&target.location, volatility));
-                }
-                check_no_running_jobs(store, &target.name).await?;
+                change_directory(app, store, &mut target, directory.into()).await?;
             }
             // `update_secrets` opens the repository, so it also tests a new directory.
             if update.directory.is_some() || update.s3_credentials.is_some() || update.passphrase.is_some() {
@@ -386,6 +377,24 @@ pub async fn update(
                 .then_some(response))
         })
         .await
+}
+
+/// Points a directory target at another permanent directory. Fails while a job uses the target.
+async fn change_directory(
+    app: &Backups,
+    store: &Store,
+    target: &mut TargetRecord,
+    directory: std::path::PathBuf,
+) -> Result<(), ApiError> {
+    if matches!(target.location, TargetLocation::S3(_)) {
+        return Err(invalid("an S3 target has no directory").hint("delete it, and create a directory target"));
+    }
+    target.location = TargetLocation::Directory(directory);
+    let volatility = with_target_timeout(&target.name, app.repositories.volatility(&target.location)).await?;
+    if let Some(volatility) = volatility {
+        return Err(location::volatile_location_error(&target.location, volatility));
+    }
+    check_no_running_jobs(store, &target.name).await
 }
 
 /// Tests the updated secrets and returns them sealed. Changes the repository's passphrase if the new one does

@@ -66,46 +66,60 @@ fn failure(error: &GuestError) -> GuestFailure {
 }
 
 async fn respond(node: &Arc<Node>, call: GuestCall) -> Result<GuestReply, GuestError> {
-    let id = || MachineId::try_from(call.vm_id.clone()).map_err(|_| GuestError::NotRunning);
-    let admit = || {
-        let guest = node.guests.get(&id()?)?;
-        let permit = guest.calls.clone().try_acquire_owned();
-        Ok::<_, GuestError>((guest, permit.map_err(|_| GuestError::Busy)?))
-    };
+    let vm_id = || MachineId::try_from(call.vm_id.clone()).map_err(|_| GuestError::NotRunning);
     let mut reply = GuestReply::default();
     match call.request.as_ref().ok_or(GuestError::Unsupported)? {
         Request::Counters(query) => reply.counters = usage::counters(node, &query.vm_ids),
         Request::Pools(_) => reply.pools = node.volumes.pool_usage(),
         Request::History(query) => {
-            let vm = if call.vm_id.is_empty() { None } else { Some(id()?) };
+            // A call without a VM asks for the node's own history.
+            let vm = if call.vm_id.is_empty() {
+                None
+            } else {
+                Some(vm_id()?)
+            };
             let history = node
                 .history
                 .read(vm.as_ref(), hearth_service::clock::now_s(), query.since_s);
             reply.history = Some(history.map_err(GuestError::History)?);
         }
         Request::Info(_) => {
-            // A VM's task reports its guest as running just before it registers the guest, so wait briefly
-            // for the registration.
-            for _ in 0..MAX_REGISTRATION_POLLS {
-                if node.guests.get(&id()?).is_ok() {
-                    break;
-                }
-                tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
-            }
-            let (guest, _permit) = admit()?;
+            let id = vm_id()?;
+            wait_for_registration(node, &id).await;
+            let guest = node.guests.get(&id)?;
+            let _permit = guest.acquire_call_permit()?;
             let mut report = guest.report().await;
             report.network_active = node.network.traffic(&node.vms.port(&guest.id)).sent_bytes > 0;
             reply.info = Some(report);
         }
+        // Commands and file access.
         request => {
-            let (guest, _permit) = admit()?;
+            let guest = node.guests.get(&vm_id()?)?;
+            let _permit = guest.acquire_call_permit()?;
             return guest.while_connected(guest.respond(request)).await;
         }
     }
     Ok(reply)
 }
 
+/// Waits briefly for a guest, because a VM's task reports it as running just before it registers it.
+async fn wait_for_registration(node: &Node, id: &MachineId) {
+    for _ in 0..MAX_REGISTRATION_POLLS {
+        if node.guests.get(id).is_ok() {
+            return;
+        }
+        tokio::time::sleep(REGISTRATION_POLL_INTERVAL).await;
+    }
+}
+
 impl Guest {
+    fn acquire_call_permit(&self) -> Result<tokio::sync::OwnedSemaphorePermit, GuestError> {
+        self.calls
+            .clone()
+            .try_acquire_owned()
+            .map_err(|_| GuestError::Busy)
+    }
+
     async fn respond(&self, request: &Request) -> Result<GuestReply, GuestError> {
         let mut reply = GuestReply::default();
         match request {
@@ -140,6 +154,7 @@ impl Guest {
         if let BootProgress::Failed(reason) = self.probe().boot {
             reason.clone_into(&mut report.boot_failure);
         }
+        // `describe` changes this to `Connected` once the guest agent answers a ping.
         report.set_agent(Agent::Unresponsive);
         match timeout(INFO_TIMEOUT, self.describe(&mut report)).await {
             Ok(Err(GuestError::NoChannel)) => report.set_agent(Agent::NoChannel),

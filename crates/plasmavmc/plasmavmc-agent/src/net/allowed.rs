@@ -56,6 +56,10 @@ struct Target {
     announcements_left: u32,
 }
 
+fn is_virtual_ip(range: Ipv4Net) -> bool {
+    range.prefix_len() == 32
+}
+
 /// The task that probes one port and keeps the routes of its allowed addresses up to date.
 #[derive(Debug)]
 pub(super) struct AllowedAddressTracker {
@@ -64,8 +68,11 @@ pub(super) struct AllowedAddressTracker {
     tap_index: u32,
     tap_mac: [u8; 6],
     gateway: Ipv4Addr,
+    /// The routing table of the port's network.
     table: u32,
     targets: Vec<Target>,
+    /// The network's ranges besides its subnet. They are routed to the other nodes unless a guest here has
+    /// them.
     secondary_ranges: Vec<Ipv4Net>,
     network: u16,
     cluster_link: watch::Receiver<Option<ClusterLink>>,
@@ -133,7 +140,7 @@ impl AllowedAddressTracker {
         }
         let targets = guest.options.allowed.iter().map(|range| Target {
             range: *range,
-            probed: if range.prefix_len() == 32 {
+            probed: if is_virtual_ip(*range) {
                 range.addr()
             } else {
                 guest.address
@@ -198,7 +205,7 @@ impl AllowedAddressTracker {
             }
             if let Some(device) = self.peer_device()
                 && target.announcements_left > 0
-                && target.range.prefix_len() == 32
+                && is_virtual_ip(target.range)
             {
                 target.announcements_left -= 1;
                 if let Err(error) = announce::announce(&device, sender) {
@@ -232,6 +239,10 @@ impl AllowedAddressTracker {
                 .send(&probe(self.tap_mac, self.gateway, target.probed));
         }
         self.targets = targets;
+        self.renew_remote_routes().await;
+    }
+
+    async fn renew_remote_routes(&self) {
         // Look up the index on every tick, because the device may have been recreated.
         let Some(peer_index) = self
             .peer_device()
@@ -255,7 +266,7 @@ impl AllowedAddressTracker {
 
     fn route_to_guest(&self, target: &Target) -> RouteMessage {
         let route = self.route(target.range, self.tap_index);
-        if target.range.prefix_len() == 32 {
+        if is_virtual_ip(target.range) {
             route.scope(RouteScope::Link).build()
         } else {
             route.gateway(target.probed).onlink().build()

@@ -111,14 +111,14 @@ impl Guest {
                 "user data is longer than {MAX_USER_DATA_BYTES} bytes"
             )));
         }
+        // An empty hypervisor name means the default, `kvm`.
+        let is_kvm = matches!(spec.hypervisor.as_str(), "" | "kvm");
+        let bridged = !nic.bridged_network.is_empty();
         Ok(Self {
             id: port_id(id, options.index),
             instance: id.clone(),
             uuid: spec.guest_uuid.clone(),
-            // An empty hypervisor name means the default, `kvm`.
-            multiqueue: options.index == 0
-                && spec.vcpus > 1
-                && matches!(spec.hypervisor.as_str(), "" | "kvm"),
+            multiqueue: options.index == 0 && spec.vcpus > 1 && is_kvm,
             revision: spec.guest_data_revision,
             standby: false,
             // A secondary NIC's gateway has the same MAC address on every node, so that it survives a
@@ -129,9 +129,10 @@ impl Guest {
             ssh_keys: spec.ssh_keys.clone(),
             user_data: spec.user_data.clone(),
             // QEMU's q35 gets the seed as a CD-ROM. Other machine types and bridged guests get a virtio disk.
-            seed_syntax: match spec.hypervisor.as_str() {
-                "" | "kvm" if nic.bridged_network.is_empty() => Syntax::Json,
-                _ => Syntax::Yaml,
+            seed_syntax: if is_kvm && !bridged {
+                Syntax::Json
+            } else {
+                Syntax::Yaml
             },
             mac: parse_mac(&nic.mac).ok_or_else(|| invalid("MAC address", &nic.mac))?,
             address,
@@ -139,18 +140,10 @@ impl Guest {
             gateway,
             search_domain: nic.search_domain.clone(),
             network: u16::try_from(nic.network).map_err(|_| invalid("network", &nic.network.to_string()))?,
-            bridged: !nic.bridged_network.is_empty(),
+            bridged,
             ipv6: ipv6.transpose()?,
             options,
-            nics: (spec.nic.iter().chain(&spec.secondary_nics))
-                .filter(|nic| {
-                    !spec.secondary_nics.is_empty()
-                        || !nic.ipv6_address.is_empty()
-                        || nic.static_ipv4
-                        || !nic.static_ipv6.is_empty()
-                })
-                .filter_map(NicSummary::from_nic)
-                .collect(),
+            nics: nic_summaries(spec),
         })
     }
 
@@ -171,6 +164,19 @@ impl Guest {
     pub(crate) fn mac_text(&self) -> String {
         self.mac.map(|b| format!("{b:02x}")).join(":")
     }
+}
+
+/// Returns the NICs for [`Guest::nics`].
+fn nic_summaries(spec: &VmSpec) -> Vec<NicSummary> {
+    let has_several_nics = !spec.secondary_nics.is_empty();
+    let is_static_or_ipv6 =
+        |nic: &Nic| !nic.ipv6_address.is_empty() || nic.static_ipv4 || !nic.static_ipv6.is_empty();
+    spec.nic
+        .iter()
+        .chain(&spec.secondary_nics)
+        .filter(|nic| has_several_nics || is_static_or_ipv6(nic))
+        .filter_map(NicSummary::from_nic)
+        .collect()
 }
 
 pub(super) fn parse_mac(text: &str) -> Option<[u8; 6]> {

@@ -70,7 +70,7 @@ impl Routed {
         }
         let options = &guest.options;
         // If the options are unchanged, keep the port's limits and its routing task.
-        let previous = match previous {
+        let previous_options = match previous {
             Some(mut applied) if applied.guest.options == *options => {
                 applied.guest = guest.clone();
                 lock(&self.ports.applied).insert(guest.id.clone(), applied);
@@ -78,14 +78,15 @@ impl Routed {
             }
             other => other.map(|applied| applied.guest.options),
         };
+        // The reconciler must not repair the limits while they are being replaced.
         let reconciler_guard = self.exclude_reconciler().await;
         // A tap that this process did not set up may have limits and routes from an earlier agent.
-        let has_stale_limits = previous
-            .as_ref()
-            .map_or(existed, |previous| previous.rates() != options.rates());
-        let has_stale_routes = previous
-            .as_ref()
-            .map_or(existed, |previous| previous.has_routes());
+        let mut has_stale_limits = existed;
+        let mut has_stale_routes = existed;
+        if let Some(previous) = &previous_options {
+            has_stale_limits = previous.rates() != options.rates();
+            has_stale_routes = previous.has_routes();
+        }
         if has_stale_limits {
             shaping::clear(&tap).await;
         }

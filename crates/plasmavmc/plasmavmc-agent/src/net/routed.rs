@@ -107,13 +107,8 @@ struct State {
 }
 
 impl State {
-    /// Brings the nftables tables, routing rules and tunnels in line with the attached ports and their
-    /// security groups.
-    async fn sync(&mut self) -> Result<(), NetError> {
-        #[cfg(test)]
-        if self.paused {
-            return Ok(());
-        }
+    /// Returns the rule text of the attached ports and of their security groups.
+    fn port_rules(&self) -> BTreeMap<Part, String> {
         let used = self.attached.values().flat_map(|attached| &attached.groups);
         let mut desired = self.groups.parts(used);
         for attached in self.attached.values() {
@@ -128,6 +123,18 @@ impl State {
             );
             desired.insert(Part::Guest(attached.rules.tap.clone()), text);
         }
+
+        desired
+    }
+
+    /// Brings the nftables tables, routing rules and tunnels in line with the attached ports and their
+    /// security groups.
+    async fn sync(&mut self) -> Result<(), NetError> {
+        #[cfg(test)]
+        if self.paused {
+            return Ok(());
+        }
+        let mut desired = self.port_rules();
 
         // Add the rules of the tunnels to other nodes.
         let guests = self.attached.values().map(|attached| &attached.guest);
@@ -297,7 +304,7 @@ impl Routed {
         // Take over what an earlier agent process left in the kernel and the data directory.
         let events = Arc::new(Events::subscribe(node).map_err(NetError::io("watch the host's network"))?);
         let mut table = Table::open(table::name_of(node)).await?;
-        let (gate, is_current) = Gate::resume(node).await?;
+        let (gate, is_firewall_current) = Gate::resume(node).await?;
         let edge = Edge::new(node, data_dir, netlink.clone(), tasks);
         for tap in table.inherited_taps() {
             if nix::net::if_::if_nametoindex(tap.as_str()).is_err() {
@@ -325,7 +332,7 @@ impl Routed {
             edge: edge.clone(),
             gate,
             events,
-            repairs: reconcile::Repairs::new(!is_current),
+            repairs: reconcile::Repairs::new(!is_firewall_current),
             is_out_of_sync: false,
             last_responders: BTreeMap::new(),
             #[cfg(test)]
@@ -378,7 +385,8 @@ impl Routed {
     async fn self_test(&self, node: &str) -> Result<(), NetError> {
         let digest = hex::encode(Sha256::digest(node));
         let test_tap = format!("hvt{}", digest.get(..11).unwrap_or(&digest));
-        self.create_tap(&test_tap, false).await?;
+        let multiqueue = false;
+        self.create_tap(&test_tap, multiqueue).await?;
         let checks = async {
             dhcp::socket(&test_tap).map_err(NetError::io("serve DHCP on a tap"))?;
             write_sysctl(&forwarding_setting(&test_tap), "1")?;
@@ -451,7 +459,8 @@ impl Routed {
             // The rules are in place before the guest starts. A guest that is already running keeps its old
             // rules until this point.
             state.sync().await?;
-            state.gate.attach(&tap, None).await
+            let bridge_veth = None;
+            state.gate.attach(&tap, bridge_veth).await
         };
         if let Err(error) = setup.await {
             state.attached.remove(&guest.id);

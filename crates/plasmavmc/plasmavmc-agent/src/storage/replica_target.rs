@@ -90,7 +90,6 @@ async fn receive(
         .ok_or_else(unexpected_message)?;
     let started = Instant::now();
     let mut sent_bytes = 0;
-    let mut state_files = BTreeMap::new();
     for disk in &run.disks {
         // Anything but a full copy needs the same disk from the last run as its base.
         let base = last.as_ref().and_then(|last| last.disk(&disk.name, &disk.pool));
@@ -99,6 +98,7 @@ async fn receive(
         }
         if disk.mode != SyncMode::Unchanged {
             let files = replica.disk(&disk.name, &disk.pool)?;
+            // The source reads digests while it sends data, so both directions must run at once.
             let (staged_bytes, ()) = tokio::try_join!(
                 stage(&files, disk, &backing_layer, &mut reader),
                 send_digests(&files, disk, &mut writer)
@@ -107,15 +107,7 @@ async fn receive(
             node.fail_points.reach("agent.replica.staged").await;
         }
     }
-    loop {
-        match Message::receive(&mut reader).await? {
-            (Message::StateFile { name, .. }, bytes) if state_files.len() < MAX_FILES => {
-                state_files.insert(name, hex::encode(bytes))
-            }
-            (Message::Commit, _) => break,
-            _ => return Err(unexpected_message().into()),
-        };
-    }
+    let state_files = receive_state_files(&mut reader).await?;
 
     // Commit the run.
     let duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -128,6 +120,21 @@ async fn receive(
     })?;
     node.fail_points.reach("agent.replica.committed").await;
     Ok(())
+}
+
+/// Receives the VM's UEFI and TPM state files until the source commits the run. Returns their hex-encoded
+/// contents by file name.
+async fn receive_state_files(reader: Reader<'_>) -> Result<BTreeMap<String, String>, VmError> {
+    let mut state_files = BTreeMap::new();
+    loop {
+        match Message::receive(reader).await? {
+            (Message::StateFile { name, .. }, bytes) if state_files.len() < MAX_FILES => {
+                state_files.insert(name, hex::encode(bytes));
+            }
+            (Message::Commit, _) => return Ok(state_files),
+            _ => return Err(unexpected_message().into()),
+        }
+    }
 }
 
 /// In `Compared` mode, sends the digests of the replica's chunks so that the source can skip the identical
@@ -144,7 +151,8 @@ async fn send_digests(files: &LayeredDisk, disk: &RunDisk, writer: Writer<'_>) -
                 length: data.len() as u64,
                 sha256: digest(&data),
             },
-            _ => Message::Skip,
+            // Only data has a digest. `Skip` keeps the connection alive in the meantime.
+            Extent::Zero(_) | Extent::Unchanged(_) => Message::Skip,
         };
         message.send(writer, &[]).await?;
     }

@@ -81,27 +81,7 @@ async fn import(
     sender: &Sender,
     inbound: &mut Streaming<TransferFrame>,
 ) -> Result<(), TransferError> {
-    let mut remaining = disks.iter();
-    let mut targets = Vec::new();
-    for item in items {
-        targets.push(match (&item.kind, grant) {
-            (Some(Kind::StateFile(name)), Some(_)) => {
-                let size = usize::try_from(item.size_bytes).ok();
-                let size = size.filter(|size| *size <= state_files::MAX_BYTES);
-                Target::State(name.clone(), vec![0; size.ok_or(TransferError::Protocol)?])
-            }
-            _ => {
-                let disk = remaining.next().ok_or(TransferError::Protocol)?;
-                Target::for_disk(
-                    node,
-                    disk,
-                    item.size_bytes,
-                    grant.map_or(0, |grant| grant.spec.disk_bytes),
-                )?
-            }
-        });
-    }
-
+    let targets = create_targets(node, disks, grant, items)?;
     sender.send(Frame::Ready(TransferReady::default())).await?;
     let directories = disks
         .iter()
@@ -122,6 +102,29 @@ async fn import(
     staging.commit(node, disks).await
 }
 
+/// Creates one target per item. `disks` has the same order as the items that are not state files.
+fn create_targets(
+    node: &Node,
+    disks: &[Disk],
+    grant: Option<&LeaseGrant>,
+    items: &[TransferItem],
+) -> Result<Vec<Target>, TransferError> {
+    // Only a VM has state files and a root disk.
+    let is_vm = grant.is_some();
+    let root_bytes = grant.map_or(0, |grant| grant.spec.disk_bytes);
+    let mut remaining_disks = disks.iter();
+    let mut targets = Vec::new();
+    for item in items {
+        if is_vm && let Some(Kind::StateFile(name)) = &item.kind {
+            targets.push(Target::for_state_file(name, item.size_bytes)?);
+        } else {
+            let disk = remaining_disks.next().ok_or(TransferError::Protocol)?;
+            targets.push(Target::for_disk(node, disk, item.size_bytes, root_bytes)?);
+        }
+    }
+    Ok(targets)
+}
+
 /// Writes the received extents to their targets until the server sends `Commit`.
 async fn receive_extents(
     node: &Node,
@@ -137,6 +140,7 @@ async fn receive_extents(
         let Some(Content::Data(data)) = extent.content else {
             return Err(TransferError::Protocol);
         };
+        // The blocking thread must own the targets, so it takes them and hands them back.
         let write_result = blocking(move || {
             let target = targets
                 .get_mut(extent.item as usize)
@@ -160,6 +164,13 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 }
 
 impl Target {
+    fn for_state_file(name: &str, size_bytes: u64) -> Result<Self, TransferError> {
+        match usize::try_from(size_bytes) {
+            Ok(size) if size <= state_files::MAX_BYTES => Ok(Self::State(name.to_owned(), vec![0; size])),
+            _ => Err(TransferError::Protocol),
+        }
+    }
+
     /// Creates the staged file for `size_bytes` of data. A volume keeps its size. A root disk has at least
     /// the VM's configured size, `root_bytes`, and may be larger.
     fn for_disk(node: &Node, disk: &Disk, size_bytes: u64, root_bytes: u64) -> Result<Self, TransferError> {

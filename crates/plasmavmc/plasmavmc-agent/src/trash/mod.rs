@@ -8,6 +8,8 @@
 //!
 //! Each step is a single rename on the disk's own file system or in its Ceph pool. The control plane stores
 //! each item's owner and settings, and decides when it expires.
+//!
+//! An *entry* is one disk in the trash. An *item* groups the entries of one deletion or replacement.
 
 mod files;
 #[cfg(test)]
@@ -79,49 +81,53 @@ static DISK_RETIRED: tokio::sync::Notify = tokio::sync::Notify::const_new();
 /// after a crash.
 pub(crate) async fn retire(disk: GuestDisk<'_>, disposal: Disposal) -> Result<(), VolumeError> {
     match disk {
-        GuestDisk::Directory(directory) => {
-            let path = directory.to_owned();
-            let task = blocking(move || {
-                let outcome = match disposal {
-                    Disposal::Trash(item, reason) if files::has_data(&path)? => {
-                        files::move_to_trash(&path, item, reason)
-                    }
-                    Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
-                    Disposal::Overwrite(item) => files::link_into_trash(&path, item),
-                };
-                DISK_RETIRED.notify_waiters();
-                outcome
-            });
-            task.await.map_err(VolumeError::io("retire", directory))
-        }
-        GuestDisk::Rbd(ceph, volume) => {
-            ceph.fence(volume).await?;
-            let image = ceph.image(&volume.volume_id)?;
-            let entry = |item, reason| {
-                let disk = volume.volume_id.clone();
-                let reason = Some(reason);
-                ceph.pool
-                    .trash_image(&EntryName { item, disk, reason }.to_string())
-            };
-            // The size is `None` if the image does not exist.
-            match (disposal, image.size().await?) {
-                (Disposal::Trash(item, reason), Some(_)) => image.rename(&entry(item, reason)).await?,
-                (Disposal::Destroy | Disposal::Trash(..), _) => image.remove(volume.epoch).await?,
-                (Disposal::Overwrite(item), Some(_)) => {
-                    // The entry is a clone of a temporary snapshot. An interrupted attempt may have left one.
-                    const SNAPSHOT: &str = "replaced";
-                    image.remove_snapshot(SNAPSHOT).await?;
-                    image.create_snapshot(SNAPSHOT).await?;
-                    entry(item, TrashReason::Replaced)
-                        .create_clone(&image, SNAPSHOT, volume.epoch)
-                        .await?;
-                    image.remove_snapshot(SNAPSHOT).await?;
-                }
-                (Disposal::Overwrite(_), None) => {}
-            }
-            Ok(())
-        }
+        GuestDisk::Directory(directory) => retire_directory(directory, disposal).await,
+        GuestDisk::Rbd(ceph, volume) => retire_rbd_image(ceph, volume, disposal).await,
     }
+}
+
+async fn retire_directory(directory: &Path, disposal: Disposal) -> Result<(), VolumeError> {
+    let path = directory.to_owned();
+    let task = blocking(move || {
+        let outcome = match disposal {
+            Disposal::Trash(item, reason) if files::has_data(&path)? => {
+                files::move_to_trash(&path, item, reason)
+            }
+            Disposal::Destroy | Disposal::Trash(..) => files::remove(&path),
+            Disposal::Overwrite(item) => files::link_into_trash(&path, item),
+        };
+        DISK_RETIRED.notify_waiters();
+        outcome
+    });
+    task.await.map_err(VolumeError::io("retire", directory))
+}
+
+async fn retire_rbd_image(ceph: &Ceph, volume: &Volume, disposal: Disposal) -> Result<(), VolumeError> {
+    ceph.fence(volume).await?;
+    let image = ceph.image(&volume.volume_id)?;
+    let entry = |item, reason| {
+        let disk = volume.volume_id.clone();
+        let reason = Some(reason);
+        ceph.pool
+            .trash_image(&EntryName { item, disk, reason }.to_string())
+    };
+    let exists = image.size().await?.is_some();
+    match disposal {
+        Disposal::Trash(item, reason) if exists => image.rename(&entry(item, reason)).await?,
+        Disposal::Destroy | Disposal::Trash(..) => image.remove(volume.epoch).await?,
+        Disposal::Overwrite(item) if exists => {
+            // The entry is a clone of a temporary snapshot. An interrupted attempt may have left one.
+            const SNAPSHOT: &str = "replaced";
+            image.remove_snapshot(SNAPSHOT).await?;
+            image.create_snapshot(SNAPSHOT).await?;
+            entry(item, TrashReason::Replaced)
+                .create_clone(&image, SNAPSHOT, volume.epoch)
+                .await?;
+            image.remove_snapshot(SNAPSHOT).await?;
+        }
+        Disposal::Overwrite(_) => {}
+    }
+    Ok(())
 }
 
 /// Destroys the root disk in a VM's directory once it has moved into a volume.

@@ -73,15 +73,28 @@ async fn sync_loop(node: &Node, hub: &CurrentHub, class: &str) {
 
 /// Purges entries when space is short, and requests a sync when the set of entries changes.
 async fn watch_space(node: &Node, class: &str) {
-    // For the class `rbd`, this loop never ends. The file-based classes skip it.
-    while let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
+    if let Ok(Some(ceph)) = node.volumes.ceph_for(class) {
+        watch_ceph_pool(node, ceph).await;
+    } else {
+        watch_directories(node, class).await;
+    }
+}
+
+async fn watch_ceph_pool(node: &Node, ceph: &ceph::Ceph) {
+    loop {
         sleep(POOL_CHECK_INTERVAL).await;
         match space::purge_oldest_if_pool_is_full(ceph).await {
-            Ok(true) => node.trash.request_sync(),
-            Ok(false) => {}
+            Ok(is_purge_pending) => {
+                if is_purge_pending {
+                    node.trash.request_sync();
+                }
+            }
             Err(error) => tracing::warn!(error = %chain(&error), "cannot check the Ceph pool's free space"),
         }
     }
+}
+
+async fn watch_directories(node: &Node, class: &str) {
     let mut last_entries = Vec::new();
     loop {
         // Subscribe before listing, so that an entry that is added after the listing ends the wait below.
@@ -97,10 +110,12 @@ async fn watch_space(node: &Node, class: &str) {
                 Ok((files::list(&trash)?, space::same_file_system(&trash, &data_dir)))
             });
             // Errors are ignored here, because the sync loop logs an unreadable trash.
-            let (dir_entries, is_local) = check_task.await.unwrap_or_default();
+            let (dir_entries, is_on_data_file_system) = check_task.await.unwrap_or_default();
             entries.extend(dir_entries);
             if class == "shared" {
-                node.trash.shared_is_local.store(is_local, Ordering::Relaxed);
+                node.trash
+                    .shared_is_local
+                    .store(is_on_data_file_system, Ordering::Relaxed);
             }
         }
         if entries != last_entries {
@@ -118,7 +133,7 @@ async fn watch_space(node: &Node, class: &str) {
 }
 
 /// Returns the name and used bytes of each entry of a storage class, or `None` if the storage is not mounted.
-async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u64)>>, TaskError> {
+async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<TrashEntry>>, TaskError> {
     if let Some(ceph) = node.volumes.ceph_for(class)? {
         return Ok(Some(
             ceph.pool
@@ -126,7 +141,7 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
                 .await?
                 .into_iter()
                 // The usage of RBD images is not measured.
-                .map(|name| (name, 0))
+                .map(|name| TrashEntry { name, used_bytes: 0 })
                 .collect(),
         ));
     }
@@ -139,11 +154,10 @@ async fn list_entries(node: &Node, class: &str) -> Result<Option<Vec<(String, u6
     let list_task = blocking(move || {
         let mut entries = Vec::new();
         for trash in trash_dirs {
-            entries.extend(
-                files::list(&trash)?
-                    .iter()
-                    .map(|(name, path)| (name.to_string(), files::used_bytes(path))),
-            );
+            entries.extend(files::list(&trash)?.iter().map(|(name, path)| TrashEntry {
+                name: name.to_string(),
+                used_bytes: files::used_bytes(path),
+            }));
         }
         let is_mounted =
             shared.is_none_or(|shared| shared.join(crate::volumes::SHARED_MARKER_FILE).is_file());
@@ -165,10 +179,7 @@ pub(crate) async fn sync(
     };
     let report = TrashReport {
         class: class.to_owned(),
-        entries: entries
-            .into_iter()
-            .map(|(name, used_bytes)| TrashEntry { name, used_bytes })
-            .collect(),
+        entries,
         purged,
     };
     match timeout(HUB_TIMEOUT, NodeDisksClient::new(channel).sync_trash(report)).await? {
@@ -178,6 +189,8 @@ pub(crate) async fn sync(
     }
 }
 
+/// Reports the entries, carries out the purge orders in the reply, and confirms them in a second report.
+/// A failed purge does not stop the others.
 async fn sync_and_purge(node: &Node, channel: Channel, class: &str) -> Result<(), TaskError> {
     let mut purged = Vec::new();
     let mut outcome = Ok(());

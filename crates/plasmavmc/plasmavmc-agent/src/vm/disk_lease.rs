@@ -93,6 +93,12 @@ impl VmTask {
             return Ok(());
         }
 
+        self.clean_up_export().await;
+        self.recover_import(assignment).await
+    }
+
+    /// Ends any export that a released or revoked lease has left in the running guest.
+    async fn clean_up_export(&mut self) {
         if !self.disk_lease.is_export_cleaned_up
             && let Some(machine) = &mut self.machine
             && let Some(export) = machine.export()
@@ -106,8 +112,11 @@ impl VmTask {
                 }
             }
         }
+    }
 
-        // Finish an import that a crash interrupted. Discard it if the guest runs or the VM is being deleted.
+    /// Finishes an import that a crash interrupted. Discards it if the guest runs or the VM is being deleted.
+    async fn recover_import(&self, assignment: &Assignment) -> Result<(), VmError> {
+        let running = self.machine.is_some();
         let recovery = match (Staging::find(&self.node, self.id.as_str()), &assignment.spec) {
             (Ok(Some(staging)), Some(spec)) if !assignment.delete && !running => {
                 Box::pin(staging.recover(&self.node, spec)).await
@@ -143,8 +152,8 @@ impl VmTask {
     /// dropped, and the next step ends the lease.
     pub(super) async fn handle_lease(&mut self, command: LeaseCommand) {
         let export = self.machine.as_mut().and_then(|machine| machine.export());
-        let guest = export.zip(self.disk_lease.holder.as_ref());
-        match (command, guest) {
+        let leased_export = export.zip(self.disk_lease.holder.as_ref());
+        match (command, leased_export) {
             (
                 LeaseCommand::Acquire {
                     request,
@@ -205,7 +214,16 @@ impl VmTask {
             ));
         }
 
-        // Prepare the requested disks.
+        self.start_disk_lease(assignment, request, importing).await
+    }
+
+    /// Prepares the requested disks and records their new holder. No other lease may be active.
+    async fn start_disk_lease(
+        &mut self,
+        assignment: Assignment,
+        request: &TransferRequest,
+        importing: bool,
+    ) -> Result<LeaseGrant, TransferError> {
         let hypervisor = self.hypervisor(&assignment)?;
         let unsupported = || {
             TransferError::Refused(format!(
@@ -228,6 +246,7 @@ impl VmTask {
             machine.export().ok_or_else(unsupported)?.prepare(&disks).await?;
         }
 
+        // Nothing is sent on this channel. It closes when the transfer drops its grant.
         let (sender, release_signal) = mpsc::channel(1);
         let cancelled = CancellationToken::new();
         let running = self.machine.is_some();

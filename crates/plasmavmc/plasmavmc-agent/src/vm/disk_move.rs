@@ -24,6 +24,13 @@ use crate::storage::copies::{self, SourceDisk};
 use crate::transfer::volumes_of;
 use crate::{copy, disks, trash};
 
+/// The copy of the disk that the guest uses after a move has ended.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum KeptCopy {
+    Old,
+    New,
+}
+
 fn planned_move(assignment: &Assignment) -> Option<&MoveDisk> {
     assignment.disks.as_ref()?.moving.as_ref()
 }
@@ -50,47 +57,64 @@ impl VmTask {
         self.disk_move
             .take_if(|reporter| !has_move(assignment, reporter.id()));
         let Some(held) = self.progress.held_move.clone() else {
-            self.end_move(assignment, false).await?;
+            self.end_move(assignment, KeptCopy::Old).await?;
             return Ok(None);
         };
         // Only a newer assignment that no longer contains the move is a decision. Until then, keep reporting
         // the move as held.
-        if !assignment.delete && (assignment.generation <= held.generation || has_move(assignment, &held.id))
-        {
-            self.move_reporter(&held.id).put(StorageReport {
-                done: true,
-                ..Default::default()
-            });
-            if self.shutdown_hold.is_some() {
-                // The guest's disk requests are blocked, so it cannot shut down cleanly.
-                if let Some(mut machine) = self.machine.take() {
-                    machine.end().await?;
-                    self.stop_outcome = StopOutcome::Forced;
-                }
-                self.notify_stopped();
-            }
-            // Report the VM even while waiting: a restarted agent connects to the control plane only after it
-            // has observed every VM.
-            if !self.node.observations.all().contains_key(&self.id) {
-                self.report(
-                    assignment,
-                    if self.machine.is_some() {
-                        VmState::Running
-                    } else {
-                        VmState::Stopped
-                    },
-                    String::new(),
-                );
-            }
+        let is_decided = assignment.generation > held.generation && !has_move(assignment, &held.id);
+        if !is_decided && !assignment.delete {
+            self.report_held_move(assignment, &held).await?;
             return Ok(Some(self.idle()));
         }
+        self.apply_move_decision(assignment, &held, hypervisor).await?;
+        Ok(None)
+    }
 
-        // Apply the decision. The journal is cleared last, so that these steps are repeated after a crash.
+    /// Reports that the move awaits a decision, and kills the guest if the node is shutting down.
+    async fn report_held_move(&mut self, assignment: &Assignment, held: &HeldMove) -> Result<(), VmError> {
+        self.move_reporter(&held.id).put(StorageReport {
+            done: true,
+            ..Default::default()
+        });
+        if self.shutdown_hold.is_some() {
+            // The guest's disk requests are blocked, so it cannot shut down cleanly.
+            if let Some(mut machine) = self.machine.take() {
+                machine.end().await?;
+                self.stop_outcome = StopOutcome::Forced;
+            }
+            self.notify_stopped();
+        }
+        // Report the VM even while waiting: a restarted agent connects to the control plane only after it
+        // has observed every VM.
+        if !self.node.observations.all().contains_key(&self.id) {
+            let state = if self.machine.is_some() {
+                VmState::Running
+            } else {
+                VmState::Stopped
+            };
+            self.report(assignment, state, String::new());
+        }
+        Ok(())
+    }
+
+    /// Commits or aborts a held move. The journal is cleared last, so that this is repeated after a crash.
+    async fn apply_move_decision(
+        &mut self,
+        assignment: &Assignment,
+        held: &HeldMove,
+        hypervisor: &dyn Hypervisor,
+    ) -> Result<(), VmError> {
         let is_committed = assignment
             .disks
             .as_ref()
             .is_some_and(|plan| plan.moved == held.id);
-        self.end_move(assignment, is_committed).await?;
+        let kept = if is_committed {
+            KeptCopy::New
+        } else {
+            KeptCopy::Old
+        };
+        self.end_move(assignment, kept).await?;
         self.node.fail_points.reach("agent.move.switched").await;
         self.hotplug.invalidate();
         if let Some(spec) = &assignment.spec
@@ -108,19 +132,18 @@ impl VmTask {
         self.save_progress(Progress {
             held_move: None,
             ..self.progress.clone()
-        })?;
-        Ok(None)
+        })
     }
 
-    /// Ends the mirror of a running guest, and switches the guest to the new copy if `switch` is set.
-    async fn end_move(&mut self, assignment: &Assignment, switch: bool) -> Result<(), VmError> {
+    /// Ends the mirror of a running guest, which continues on the `kept` copy.
+    async fn end_move(&mut self, assignment: &Assignment, kept: KeptCopy) -> Result<(), VmError> {
         let Some(machine) = self.machine.as_mut() else {
             return Ok(());
         };
         let Some(mirrors) = machine.mirrors() else {
             return Ok(());
         };
-        let Err(error) = mirrors.end_move(switch).await else {
+        let Err(error) = mirrors.end_move(kept == KeptCopy::New).await else {
             return Ok(());
         };
         // The monitor failed. That must not block a forced stop, and is no error if the guest has already
@@ -159,9 +182,9 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
     ) -> Option<Next> {
         // Require an assignment from the control plane, because one from the journal may be outdated.
-        let is_due = self.disk_move.is_none()
-            && self.shutdown_hold.is_none()
-            && self.node.vms.assigned_ms(&self.id).is_some();
+        let is_from_control_plane = || self.node.vms.assigned_ms(&self.id).is_some();
+        let was_attempted = self.disk_move.is_some();
+        let is_due = !was_attempted && self.shutdown_hold.is_none() && is_from_control_plane();
         if !is_due || self.presence.is_unconfirmed() {
             return None;
         }
@@ -219,6 +242,7 @@ impl VmTask {
             .zip(plan.to.as_ref())
             .ok_or(MigrationError::Cancelled)?;
         self.presence.check()?;
+        // A background merge must not rewrite the layers while they are copied.
         self.stop_reclaiming(Duration::ZERO).await?;
         let original = self.prepare_move_source(spec, &to.volume_id, hypervisor).await?;
         let mirrors = match &mut self.machine {
@@ -271,7 +295,7 @@ impl VmTask {
             () = node.tasks.stopping() => Err(MigrationError::Cancelled.into()),
         };
         if let Some(command) = command {
-            self.end_move(assignment, false).await?;
+            self.end_move(assignment, KeptCopy::Old).await?;
             Box::pin(self.handle_command(command)).await;
         }
         copy_result?;
@@ -280,6 +304,7 @@ impl VmTask {
         let held_move = HeldMove {
             id: plan.id.clone(),
             generation: assignment.generation,
+            // `prepare_move_source` sets the image only for the root disk.
             is_root: original.image.is_some(),
         };
         self.save_progress(Progress {

@@ -47,7 +47,8 @@ pub(crate) struct Hotplug {
     observed_while_stopped: Vec<VolumeSeen>,
     /// The assignment generation that `observed` corresponds to.
     generation: Option<u64>,
-    /// Copies in progress, with their reply channels.
+    /// The volumes that the hypervisor is copying while the guest runs. Each channel receives `Ok(true)` when
+    /// its copy is complete.
     copies: Vec<(DiskId, oneshot::Sender<Result<bool, String>>)>,
 }
 
@@ -55,6 +56,10 @@ fn assigned_volumes(assignment: &Assignment) -> Vec<&Volume> {
     let spec = assignment.spec.iter();
     spec.flat_map(|spec| spec.volumes.iter().chain(&spec.boot_volume))
         .collect()
+}
+
+fn is_unassigned(disk: &PluggedDisk, assigned: &[&Volume]) -> bool {
+    assigned.iter().all(|volume| volume.volume_id != disk.id.as_str())
 }
 
 /// Returns whether `observation` is of this volume in its current epoch.
@@ -181,9 +186,40 @@ impl Hotplug {
             return Ok(None);
         }
 
-        // Attach or grow the assigned volumes.
+        let errors = self.attach_or_grow(node, machine, &volumes, &attached).await;
+
+        let to_unplug: Vec<DiskId> = attached
+            .iter()
+            .filter(|disk| is_unassigned(disk, &volumes))
+            .map(|disk| disk.id.clone())
+            .collect();
+        self.unplugging.retain(|id, _| to_unplug.contains(id));
+        for id in &to_unplug {
+            self.request_unplug(node, machine, id, assignment.paused).await?;
+        }
+
+        // Read the disks again to record the result.
+        attached = machine.disks().await?;
+        self.observed = self.observe(node, &volumes, &attached, &errors);
+        self.generation = Some(assignment.generation);
+        let is_unplug_pending = attached.iter().any(|disk| {
+            self.unplugging
+                .get(&disk.id)
+                .is_some_and(|unplugging| Instant::now() < unplugging.deadline)
+        });
+        Ok((is_unplug_pending || !self.copies.is_empty()).then_some(POLL_INTERVAL))
+    }
+
+    /// Gives the guest each of `volumes` at its assigned size. Returns the errors of those that failed.
+    async fn attach_or_grow(
+        &mut self,
+        node: &Node,
+        machine: &mut dyn Machine,
+        volumes: &[&Volume],
+        attached: &[PluggedDisk],
+    ) -> BTreeMap<DiskId, String> {
         let mut errors = BTreeMap::new();
-        for volume in &volumes {
+        for volume in volumes {
             let Ok(id) = DiskId::try_from(volume.volume_id.clone()) else {
                 continue;
             };
@@ -207,29 +243,7 @@ impl Hotplug {
             }
         }
 
-        // Detach all others.
-        let is_unassigned =
-            |disk: &PluggedDisk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str());
-        let to_unplug: Vec<DiskId> = attached
-            .iter()
-            .filter(|disk| is_unassigned(disk))
-            .map(|disk| disk.id.clone())
-            .collect();
-        self.unplugging.retain(|id, _| to_unplug.contains(id));
-        for id in &to_unplug {
-            self.request_unplug(node, machine, id, assignment.paused).await?;
-        }
-
-        // Record the result.
-        attached = machine.disks().await?;
-        self.observed = self.observe(node, &volumes, &attached, &errors);
-        self.generation = Some(assignment.generation);
-        let is_unplug_pending = attached.iter().any(|disk| {
-            self.unplugging
-                .get(&disk.id)
-                .is_some_and(|unplugging| Instant::now() < unplugging.deadline)
-        });
-        Ok((is_unplug_pending || !self.copies.is_empty()).then_some(POLL_INTERVAL))
+        errors
     }
 
     /// Returns whether the guest has RBD volumes and was last observed with exactly the volumes of this
@@ -301,10 +315,7 @@ impl Hotplug {
                 )
             });
         }
-        for disk in attached
-            .iter()
-            .filter(|disk| volumes.iter().all(|volume| volume.volume_id != disk.id.as_str()))
-        {
+        for disk in attached.iter().filter(|disk| is_unassigned(disk, volumes)) {
             let is_timed_out = self
                 .unplugging
                 .get(&disk.id)

@@ -135,7 +135,8 @@ impl VmTask {
         hypervisor: &dyn Hypervisor,
     ) -> Result<Option<Next>, VmError> {
         if let Some((epoch, _)) = self.progress.handed_over {
-            if assignment.epoch < epoch && assignment.spent_epoch < epoch {
+            let is_decision_pending = assignment.epoch < epoch && assignment.spent_epoch < epoch;
+            if is_decision_pending {
                 return self.wait_after_handover(assignment).await.map(Some);
             }
             // `paused_by_agent` stays set, so the next step resumes the guest.
@@ -225,7 +226,8 @@ impl VmTask {
         } else {
             VmState::Running
         };
-        let base_observation = self.build_observation(assignment, state, false, String::new());
+        let is_paused = false;
+        let base_observation = self.build_observation(assignment, state, is_paused, String::new());
         let (disks, volumes) = match Box::pin(self.local_disks(assignment, &out, hypervisor)).await {
             Ok(result) => result,
             Err(error) => {
@@ -243,6 +245,7 @@ impl VmTask {
         let handshake = Handshake {
             vm_id: id.to_string(),
             epoch: out.epoch,
+            // `transfer::send` fills in these two fields.
             migration_spec: None,
             files: None,
             volumes,
@@ -276,7 +279,7 @@ impl VmTask {
             () = tasks.stopping() => Err(MigrationError::Cancelled),
         };
 
-        let send_result = match send_result {
+        let handover_result = match send_result {
             Ok(stats) => {
                 self.node.fail_points.reach("agent.migrate.sent").await;
                 // Journal the handover before reporting it.
@@ -290,7 +293,7 @@ impl VmTask {
             }
             Err(error) => Err(chain(&error)),
         };
-        match send_result {
+        match handover_result {
             Ok(()) => self.node.fail_points.reach("agent.migrate.handed").await,
             Err(reason) => {
                 tracing::warn!(vm = %self.id, epoch = out.epoch, why = reason, "outgoing migration failed; the guest stays on this node");
@@ -569,7 +572,9 @@ impl VmTask {
 
     /// Builds the target's report of an incoming migration. `address` is empty unless this node is listening.
     fn incoming_observation(&self, assignment: &Assignment, address: String) -> Observed {
-        let mut observation = self.build_observation(assignment, VmState::Preparing, false, String::new());
+        let is_paused = false;
+        let mut observation =
+            self.build_observation(assignment, VmState::Preparing, is_paused, String::new());
         observation.passage = Some(Passage {
             arriving: true,
             epoch: assignment.epoch,

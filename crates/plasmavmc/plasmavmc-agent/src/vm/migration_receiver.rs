@@ -92,6 +92,7 @@ impl MigrationReceiver<'_> {
                 "the nodes disagree about the volumes to copy; upgrade all nodes first".into(),
             ));
         }
+        // The new copies stay claimed until this function returns.
         let mut claims = Vec::new();
         for ((_, files), copy) in handshake.volumes.iter().zip(&from.volumes) {
             let target = copies::begin(self.node, copy).await?;
@@ -108,7 +109,8 @@ impl MigrationReceiver<'_> {
         if let Some(primary) = ports.first_mut() {
             primary.guest.gateway_mac = handshake.gateway_mac;
         }
-        let (attachment, nics) = self.node.network.attach_all(&ports, false).await?;
+        let is_guest_running = false;
+        let (attachment, nics) = self.node.network.attach_all(&ports, is_guest_running).await?;
         let mut spec = self.spec(attachment, handshake.running.as_ref())?;
         spec.hardware.nics = nics;
         let (mut machine, mut stream) = self.hypervisor.receive_migration(&spec, migration_spec).await?;

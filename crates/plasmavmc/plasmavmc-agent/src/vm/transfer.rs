@@ -173,12 +173,13 @@ pub(crate) async fn send(
     let connect = || copy::dial(node, &target.node, &target.address, &handshake);
     let mut stream = connect().await?;
     let mut sent_bytes = 0;
-    let volumes = handshake
+    let volume_manifests = handshake
         .volumes
         .iter()
         .map(|(_, files)| files)
         .zip(&disks.volumes);
-    let manifests: Vec<_> = handshake.files.iter().zip(root).chain(volumes).collect();
+    let root_manifest = handshake.files.iter().zip(root);
+    let manifests: Vec<_> = root_manifest.chain(volume_manifests).collect();
     for (files, disk) in manifests {
         sent_bytes += send_files(files, disk, &mut stream, &|sent, left| {
             report_progress(sent_bytes + sent, left)
@@ -285,8 +286,9 @@ async fn send_guest_state(
         Ok::<_, MigrationError>(result?)
     };
 
+    // This future ends only with an error.
     let monitor_progress = async {
-        let mut watch = ProgressMonitor::new(report_progress);
+        let mut monitor = ProgressMonitor::new(report_progress);
         let mut last_sent_bytes = 0;
         let mut last_remaining_bytes = 0;
         loop {
@@ -303,7 +305,7 @@ async fn send_guest_state(
                 Ok(MigrationProgress::Failed(reason)) => return MigrationError::Aborted(reason),
                 _ => {}
             }
-            if let Err(error) = watch.sample(last_sent_bytes, last_remaining_bytes) {
+            if let Err(error) = monitor.sample(last_sent_bytes, last_remaining_bytes) {
                 return error;
             }
         }
@@ -318,25 +320,28 @@ async fn send_guest_state(
         error = monitor_progress => return Err(error),
     }
     with_timeout(MACHINE_TIMEOUT, "waiting for the target's confirmation", response).await?;
-    let complete = async {
-        loop {
-            match machine.migration_progress().await? {
-                MigrationProgress::Complete {
-                    sent_bytes,
-                    downtime_ms,
-                } => {
-                    return Ok(TransferStats {
-                        sent_bytes,
-                        paused_ms: downtime_ms,
-                    });
-                }
-                MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
-                MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
-                MigrationProgress::Absent => return Err(MigrationError::Lost),
-            }
-        }
-    };
+    let complete = poll_until_complete(machine);
     with_timeout(HANDSHAKE_TIMEOUT, "completing the transfer", complete).await
+}
+
+/// Polls the local hypervisor until it reports the end of the migration.
+async fn poll_until_complete(machine: &mut dyn Machine) -> Result<TransferStats, MigrationError> {
+    loop {
+        match machine.migration_progress().await? {
+            MigrationProgress::Complete {
+                sent_bytes,
+                downtime_ms,
+            } => {
+                return Ok(TransferStats {
+                    sent_bytes,
+                    paused_ms: downtime_ms,
+                });
+            }
+            MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
+            MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
+            MigrationProgress::Absent => return Err(MigrationError::Lost),
+        }
+    }
 }
 
 /// Copies the guest's state as length-prefixed chunks. An empty chunk marks the end.
@@ -423,17 +428,8 @@ impl SourceConnection {
 
 /// Waits until the hypervisor has loaded a completely received guest.
 pub(crate) async fn wait_until_loaded(machine: &mut dyn Machine) -> Result<(), MigrationError> {
-    let complete = async {
-        loop {
-            match machine.migration_progress().await? {
-                MigrationProgress::Complete { .. } => return Ok(()),
-                MigrationProgress::InProgress { .. } => sleep(POLL_INTERVAL).await,
-                MigrationProgress::Failed(reason) => return Err(MigrationError::Aborted(reason)),
-                MigrationProgress::Absent => return Err(MigrationError::Lost),
-            }
-        }
-    };
-    with_timeout(MACHINE_TIMEOUT, "loading the guest", complete).await
+    with_timeout(MACHINE_TIMEOUT, "loading the guest", poll_until_complete(machine)).await?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -46,9 +46,15 @@ async fn choose_target(store: &Store, name: Option<&str>) -> Result<Name, ApiErr
     }
 }
 
+struct BackupLocation {
+    target: Name,
+    repository: Repository,
+    namespace: String,
+}
+
 /// Finds the target, repository and namespace that hold the backup `id`, even if its manifest is unreadable.
 /// If the backup is not found and a target could not be searched, returns that target's error.
-async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), ApiError> {
+async fn locate(app: &Backups, id: &str) -> Result<BackupLocation, ApiError> {
     let mut failure = None;
     for target in app.store().backup_targets().await? {
         let namespace = app.repositories.cluster_namespace().await?;
@@ -58,7 +64,13 @@ async fn locate(app: &Backups, id: &str) -> Result<(Name, Repository, String), A
             Ok(ids.iter().any(|backup_id| backup_id == id).then_some(repository))
         });
         match search.await {
-            Ok(Some(repository)) => return Ok((target.value.name, repository, namespace)),
+            Ok(Some(repository)) => {
+                return Ok(BackupLocation {
+                    target: target.value.name,
+                    repository,
+                    namespace,
+                });
+            }
             Ok(None) => {}
             Err(error) => failure = Some(error),
         }
@@ -100,6 +112,7 @@ pub async fn create(
         )));
     }
     let target = choose_target(store, request.target.as_deref()).await?;
+    // The job needs the layout of this node's files. Without it, fail before anything is queued.
     node::layout(app)?;
     let task = Task::Backup {
         disks: request.disks,
@@ -112,7 +125,7 @@ pub async fn create(
 #[hearth_service::boxed]
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
     let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
-    let (target, ..) = locate(app, id).await?;
+    let target = locate(app, id).await?.target;
     start_run(
         store,
         Run::new(
@@ -179,7 +192,11 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
     app.in_cluster(ctx, LIST_PERMISSION)?;
-    let (target, repository, namespace) = locate(app, id).await?;
+    let BackupLocation {
+        target,
+        repository,
+        namespace,
+    } = locate(app, id).await?;
     let backup = with_target_timeout(&target, async {
         repository.manifest(&namespace, id).await.map_err(api_error)
     });
@@ -189,7 +206,11 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
 #[hearth_service::boxed]
 pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
     let store = app.in_cluster(ctx, DELETE_PERMISSION)?;
-    let (target, repository, namespace) = locate(app, id).await?;
+    let BackupLocation {
+        target,
+        repository,
+        namespace,
+    } = locate(app, id).await?;
     if is_backup_in_use(store, id).await? {
         return Err(precondition(format!("backup `{id}` is in use"))
             .hint("see `hearth cluster backup status` and `hearth cluster restore-status`"));
@@ -213,6 +234,7 @@ pub async fn set_schedule(
     request: &ClusterBackupSchedule,
 ) -> Result<ClusterBackupStatus, ApiError> {
     let store = app.in_cluster(ctx, SET_PERMISSION)?;
+    // A schedule takes backups, and may delete them, so the caller must be allowed to do the same.
     app.in_cluster(ctx, CREATE_PERMISSION)?;
     let schedule = Schedule {
         cron: schedule_settings::normalize_cron(&request.schedule)?,
@@ -223,7 +245,8 @@ pub async fn set_schedule(
         created_at_ms: now_ms(),
         handled_at_ms: now_ms(),
     };
-    if schedule.retention != Retention::default() {
+    let deletes_backups = schedule.retention != Retention::default();
+    if deletes_backups {
         app.in_cluster(ctx, DELETE_PERMISSION)?;
     }
     state::update(store, None, &|state| {

@@ -1,5 +1,7 @@
 //! The state of cluster backups: a single Chainfire record that holds the schedule and the recent runs.
 //!
+//! A *run* is one backup or verification; its `Task` says which. A *job* with the same id executes it.
+//!
 //! At most one run is active. Every change is a compare-and-swap on this record, so two servers cannot both
 //! start a run.
 
@@ -87,8 +89,16 @@ pub(super) enum Task {
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
     Succeeded,
+    // The backup is stored and intact, but omits the parts that the message lists.
     Partial(String),
     Failed(String),
+}
+
+/// The first scheduled backup since the schedule was last satisfied.
+struct OutstandingBackup<'a> {
+    due_ms: Option<i64>,
+    /// Why its most recent failed attempt failed.
+    error: Option<&'a String>,
 }
 
 impl Record for StateRecord {}
@@ -262,12 +272,11 @@ impl StateRecord {
         self.start(run)
     }
 
-    /// Returns when the first scheduled backup after the last success is due, and the error of the last
-    /// failed attempt since then. Returns `None` if there is no schedule.
-    fn outstanding_backup(&self) -> Option<(Option<i64>, Option<&String>)> {
+    /// Returns `None` if there is no schedule.
+    fn outstanding_backup(&self) -> Option<OutstandingBackup<'_>> {
         let schedule = self.schedule.as_ref()?;
         let since = self.schedule_met_at_ms().max(schedule.created_at_ms);
-        let due = schedule
+        let due_ms = schedule
             .cron
             .parse::<Cron>()
             .ok()
@@ -280,18 +289,18 @@ impl StateRecord {
             Some(Outcome::Partial(reason) | Outcome::Failed(reason)) => Some(reason),
             _ => None,
         });
-        Some((due, error))
+        Some(OutstandingBackup { due_ms, error })
     }
 
     fn is_overdue(&self, now_ms: i64) -> bool {
-        self.outstanding_backup().is_some_and(|(due, error)| {
-            error.is_some() || due.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS)
+        self.outstanding_backup().is_some_and(|backup| {
+            backup.error.is_some() || backup.due_ms.is_some_and(|due| now_ms > due + OVERDUE_GRACE_MS)
         })
     }
 
     /// Returns the state of the schedule as JSON for the monitor.
     pub fn health(&self) -> Option<serde_json::Value> {
-        let (due_ms, error) = self.outstanding_backup()?;
+        let OutstandingBackup { due_ms, error } = self.outstanding_backup()?;
         Some(serde_json::json!({ "due_ms": due_ms, "grace_ms": OVERDUE_GRACE_MS, "error": error }))
     }
 }

@@ -107,6 +107,7 @@ async fn replaces_older_backup(
     task: &BackupTask,
     repository: &Repository,
 ) -> Result<bool, ApiError> {
+    // The default retention keeps all backups.
     let retention = job.schedule(task).await?.map(|schedule| schedule.value.retention);
     let Some(retention) = retention.filter(|retention| *retention != Retention::default()) else {
         return Ok(false);
@@ -132,14 +133,20 @@ async fn replaces_older_backup(
     Ok(!expired.is_empty())
 }
 
-async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
-    job.step("preparing", None).await?;
-    let quota_check = crate::quota::admit(job.store(), repository, job.record.project_id).await;
-    if let Err(error) = quota_check
+/// Fails if the project's quota refuses another backup, unless this one replaces an older one.
+async fn check_quota(job: &Job, task: &BackupTask, repository: &Repository) -> Result<(), ApiError> {
+    let admission = crate::quota::admit(job.store(), repository, job.record.project_id).await;
+    if let Err(error) = admission
         && !replaces_older_backup(job, task, repository).await?
     {
         return Err(error);
     }
+    Ok(())
+}
+
+async fn write(job: &Job, task: &BackupTask, repository: &Repository) -> Result<Manifest, ApiError> {
+    job.step("preparing", None).await?;
+    check_quota(job, task, repository).await?;
     let mut writer = repository
         .begin(&job.record.namespace, &job.record.backup)
         .await
@@ -220,6 +227,7 @@ async fn copy_export(
     let total_bytes = items.iter().map(|item| item.size_bytes).sum();
     let mut done_bytes = 0;
     let mut read_bytes = 0;
+    // The export is one stream of extents, ordered by item. `next` looks ahead to find each item's end.
     let mut next = export.next().await?;
     for (index, item) in items.iter().enumerate() {
         if matches!(&item.item, Item::Volume(id) if excluded.contains(id)) {

@@ -238,8 +238,8 @@ async fn commit_for_job(job: &Job, change: WriteSet) -> Result<(), ApiError> {
 }
 
 async fn set_stage(job: &Job, stage: Stage) -> Result<(), ApiError> {
-    job.update(WriteSet::default(), &|job, _| {
-        if let Task::Restore(task) = &mut job.task {
+    job.update(WriteSet::default(), &|record, _operation| {
+        if let Task::Restore(task) = &mut record.task {
             task.stage = stage;
         }
     })
@@ -283,6 +283,21 @@ async fn import(
         done_bytes += file.size_bytes;
     }
 
+    check_before_commit(job, task, &vm, backup).await?;
+    job.store().fail_points().reach("restore.copied").await;
+    set_stage(job, Stage::Committing).await?;
+    import.commit().await?;
+    job.store().fail_points().reach("restore.committed").await;
+    set_stage(job, Stage::Committed).await
+}
+
+/// Repeats the request's checks, because the VM may have changed during the transfer.
+async fn check_before_commit(
+    job: &Job,
+    task: &RestoreTask,
+    vm: &VmRecord,
+    backup: &Manifest,
+) -> Result<(), ApiError> {
     // Check the settings once more. This is the last point at which rejecting them leaves the VM untouched.
     let view = job.vm().await?;
     restored_record(job, task, &view, backup).await?;
@@ -293,13 +308,9 @@ async fn import(
     if view.node_alive && !matches!(task.stage, Stage::Committing) {
         check_replica_not_last_copy(&view)?;
     }
-    protection::check_volumes_of(job.store(), &vm, |attached| {
+    protection::check_volumes_of(job.store(), vm, |attached| {
         attached.boot || task.volumes.iter().any(|restored| restored.id == attached.id)
     })
     .await?;
-    job.store().fail_points().reach("restore.copied").await;
-    set_stage(job, Stage::Committing).await?;
-    import.commit().await?;
-    job.store().fail_points().reach("restore.committed").await;
-    set_stage(job, Stage::Committed).await
+    Ok(())
 }

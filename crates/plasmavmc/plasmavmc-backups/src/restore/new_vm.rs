@@ -61,23 +61,29 @@ impl RestoreRequest<'_> {
             .await?;
 
         // Storage.
-        let mut volumes = self.plan_volumes(name, &[], class, &mut warnings).await?;
+        let attached_volumes = &[];
+        let fixed_node = None;
+        let mut volumes = self
+            .plan_volumes(name, attached_volumes, class, &mut warnings)
+            .await?;
         self.choose_pools(
             options.pool.as_deref(),
-            None,
+            fixed_node,
             Some(&mut config),
             &mut volumes,
             &mut warnings,
         )
         .await?;
+        let has_local_root = config.volume_class.is_none();
         let has_local_disk =
-            config.volume_class.is_none() || volumes.iter().any(|volume| volume.class == StorageClass::Local);
+            has_local_root || volumes.iter().any(|volume| volume.class == StorageClass::Local);
         if config.ha && has_local_disk {
             config.ha = false;
             warnings.push("high availability is turned off, because another node could not recreate the VM's local disks".to_owned());
         }
+        let overwritten_vm = None;
         let identity = self
-            .choose_identity(None, options, &volumes, &mut warnings)
+            .choose_identity(overwritten_vm, options, &volumes, &mut warnings)
             .await?;
         let plan = RestorePlan {
             identity,
@@ -87,7 +93,8 @@ impl RestoreRequest<'_> {
             warnings,
             reported_losses,
         };
-        self.create(&config, &plan, None).await
+        let required_feature = None;
+        self.create(&config, &plan, required_feature).await
     }
 
     /// Returns the configuration of the backup's VM, stopped and with an empty root disk instead of its
@@ -157,6 +164,7 @@ impl RestoreRequest<'_> {
     ) -> Result<(), ApiError> {
         if let Some(groups) = &options.security_groups {
             config.security_groups.clone_from(groups);
+            // An empty list stands for the default group.
             if groups == &[DEFAULT_GROUP] {
                 config.security_groups.clear();
             }

@@ -172,20 +172,7 @@ impl RestoreRequest<'_> {
             && requested.is_none()
             && config.pool.is_some()
         {
-            // A root disk in a named pool is a volume with the VM's name, so that name must be free.
-            let name = parse_name(&config.name)?;
-            let store = self.scope.store;
-            let is_name_taken = store
-                .volume_by_name(self.scope.project.id, &name)
-                .await?
-                .is_some();
-            if is_name_taken {
-                config.pool = None;
-                warnings.push(format!(
-                    "the root disk is restored to the default pool, because the volume `{}` exists",
-                    config.name
-                ));
-            }
+            self.clear_root_pool_if_name_is_taken(config, warnings).await?;
         }
 
         // Collect the size and the pool setting of each new disk that is to be in a named pool.
@@ -236,6 +223,28 @@ impl RestoreRequest<'_> {
         Ok(())
     }
 
+    /// A root disk in a named pool is a volume with the VM's name, so that name must be free.
+    async fn clear_root_pool_if_name_is_taken(
+        &self,
+        config: &mut VmConfig,
+        warnings: &mut Vec<String>,
+    ) -> Result<(), ApiError> {
+        let name = parse_name(&config.name)?;
+        let store = self.scope.store;
+        if store
+            .volume_by_name(self.scope.project.id, &name)
+            .await?
+            .is_some()
+        {
+            config.pool = None;
+            warnings.push(format!(
+                "the root disk is restored to the default pool, because the volume `{}` exists",
+                config.name
+            ));
+        }
+        Ok(())
+    }
+
     /// Returns the first free name among `NAME`, `VM-NAME`, `VM-NAME-2` and so on.
     async fn unused_volume_name(
         &self,
@@ -252,6 +261,7 @@ impl RestoreRequest<'_> {
             .then_some(vm);
         let reserved: BTreeSet<&Name> = planned.iter().map(|volume| &volume.name).chain(root).collect();
         let prefixed = format!("{vm}-{original_name}");
+        // The prefix is cut so that the number fits into a name's 63 characters.
         let numbered = (2..MAX_NAME_ATTEMPTS).map(|number| format!("{prefixed:.60}-{number}"));
 
         // A boot test must not use the original name, which a real restore may need while the test runs.
@@ -367,6 +377,7 @@ async fn try_create(
     };
     let updated_vm = next_vm_generation(vm, |vm| {
         vm.volumes.push(VmVolume {
+            // This flag marks every disk that is deleted with its VM, including data disks.
             is_root_disk: planned.delete_with_vm,
             ..record.new_attachment(vm.generation)
         })

@@ -76,9 +76,11 @@ pub(super) struct Bridged {
     ready: BTreeSet<(u32, u64)>,
     /// The taps whose rules are in the kernel.
     filtered: BTreeSet<String>,
+    /// The inputs that the rules of all ports share.
     context: Context,
     /// The rule script as last written, with zeroed counters. `None` if the rules in the kernel are unknown.
     applied_script: Option<String>,
+    /// The last counts of dropped packets, with which rewritten rules start their counters.
     drops: Drops,
     leases: mpsc::Sender<(String, Lease)>,
     tasks: Tasks,
@@ -367,23 +369,27 @@ impl Bridged {
         Ok(())
     }
 
+    /// Writes the record to disk if it has changed. Without ports, the file is removed.
+    fn store_record(&mut self) -> Result<(), NetError> {
+        if self.stored == self.record {
+            return Ok(());
+        }
+        let record = if self.record.ports.is_empty() {
+            None
+        } else {
+            Some(&self.record)
+        };
+        stored::write(&self.path, record)?;
+        self.stored = self.record.clone();
+        Ok(())
+    }
+
     /// Stores the ports and writes their rules, if they have changed. The rules are written even if storing
     /// fails.
     pub(super) async fn apply(&mut self, groups: &Groups) -> Result<(), NetError> {
+        let store_result = self.store_record();
         let table = rules::table_name(&self.node);
         let ports = &self.record.ports;
-        let mut store_result = Ok(());
-        if self.stored != self.record {
-            let record = if ports.is_empty() {
-                None
-            } else {
-                Some(&self.record)
-            };
-            store_result = stored::write(&self.path, record);
-            if store_result.is_ok() {
-                self.stored = self.record.clone();
-            }
-        }
 
         // Compute the inputs of the rules.
         let parts = groups.parts(ports.values().flat_map(|port| &port.groups));

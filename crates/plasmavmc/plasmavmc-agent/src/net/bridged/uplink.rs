@@ -51,7 +51,9 @@ printf '%s\n' "$errors" | head -n 1
 /// The record of an interface that is in an agent-managed bridge.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Uplink {
+    /// The addresses and routes that a rollback gives back to the interface.
     addressing: Addressing,
+    /// Whether the interface was up before the move.
     was_up: bool,
     /// Whether a move into or out of the bridge is in progress.
     pending: bool,
@@ -250,30 +252,10 @@ impl Uplinks {
         };
         self.write(interface, Some(uplink.clone()))?;
 
-        // Keep the move only if the neighbors still respond.
-        let move_interface = async {
-            let mut change = start_move(interface, &link, &uplink, &lock).await?;
-            let mut outcome = finish_move(&mut change).await;
-            if outcome.is_ok() {
-                outcome = before.wait_until_restored(&bridge).await;
-            }
-            if outcome.is_ok() {
-                let users = Users {
-                    was_up: uplink.was_up,
-                    nodes: [self.node.clone()].into(),
-                };
-                outcome = users.store(&bridge, &lock).await;
-            }
-            if outcome.is_ok()
-                && let Some(input) = &mut change.stdin
-            {
-                outcome = input.write_all(b"keep\n").await.map_err(io_error);
-            }
-            // Unless it was sent `keep`, the shell now rolls back.
-            change.wait().await.map_err(io_error)?;
-            outcome
-        };
-        if let Err(error) = move_interface.await {
+        if let Err(error) = self
+            .move_and_verify(interface, &link, &uplink, &before, &lock)
+            .await
+        {
             self.roll_back(interface, &uplink, &lock).await?;
             return Err(NetError::Host(format!(
                 "bridging `{interface}` was rolled back: {error}"
@@ -286,6 +268,36 @@ impl Uplinks {
         );
         uplink.pending = false;
         self.write(interface, Some(uplink))
+    }
+
+    /// Moves the interface, and keeps the move only if the neighbors that responded `before` still do.
+    async fn move_and_verify(
+        &self,
+        interface: &str,
+        link: &Value,
+        uplink: &Uplink,
+        before: &Connectivity,
+        lock: &Lock,
+    ) -> Result<(), NetError> {
+        let bridge = bridge_of(interface);
+        let mut shell = start_move(interface, link, uplink, lock).await?;
+        let confirm = async {
+            finish_move(&mut shell).await?;
+            before.wait_until_restored(&bridge).await?;
+            let users = Users {
+                was_up: uplink.was_up,
+                nodes: [self.node.clone()].into(),
+            };
+            users.store(&bridge, lock).await?;
+            if let Some(input) = &mut shell.stdin {
+                input.write_all(b"keep\n").await.map_err(io_error)?;
+            }
+            Ok::<_, NetError>(())
+        };
+        let outcome = confirm.await;
+        // Unless it was sent `keep`, the shell now rolls back.
+        shell.wait().await.map_err(io_error)?;
+        outcome
     }
 
     /// Starts using a bridge that another agent on this host has created.

@@ -61,7 +61,9 @@ struct State {
     netlink: Handle,
     tasks: Tasks,
     table: String,
+    /// The veth pair through which the node and its guests reach the node's own external addresses.
     hairpin: Hairpin,
+    /// The file that stores the plan and the ports for the next agent process.
     path: PathBuf,
     /// The node's cluster address.
     cluster_address: Option<IpAddr>,
@@ -72,7 +74,9 @@ struct State {
     plan: Plan,
     /// The active ports, by tap.
     ports: BTreeMap<String, ActivePort>,
+    /// Runs the health checks of load balancers' backends.
     checker: Checker,
+    /// The current contents of the file at `path`.
     stored: store::Contents,
     /// The script that was applied last.
     script: Option<String>,
@@ -217,6 +221,29 @@ impl Edge {
         }
     }
 
+    /// Returns what to publish when the plan could not be applied: every address has `error` as its problem.
+    fn setup_after_failure(&self, state: &State, error: &str) -> Setup {
+        let planned = &state.plan.addresses;
+        let problems = planned
+            .iter()
+            .map(|entry| (entry.address, format!("the node cannot set it up: {error}")));
+        // Keep announcing the current addresses, except those that are no longer in the plan.
+        let mut announced = self.claims.borrow().addresses.clone();
+        announced.retain(|address, _| planned.iter().any(|entry| entry.address == *address));
+        let last_status = self.status.borrow();
+        Setup {
+            announced,
+            problems: problems.collect(),
+            uplinks: state.uplinks.clone(),
+            unreachable: last_status
+                .unreachable
+                .iter()
+                .filter_map(|address| address.parse().ok())
+                .collect(),
+            ..Setup::default()
+        }
+    }
+
     /// Applies the plan to the host, and publishes the resulting claims and status. A failure never stops a
     /// guest: it is reported in the status, and [`Self::check`] retries.
     async fn reconcile(&self, state: &mut State) {
@@ -227,25 +254,7 @@ impl Edge {
         let setup = Box::pin(state.apply()).await.unwrap_or_else(|error| {
             let error = chain(&error);
             tracing::warn!(error, "cannot set up external addresses; retrying");
-            let addresses = state.plan.addresses.iter();
-            let problems =
-                addresses.map(|entry| (entry.address, format!("the node cannot set it up: {error}")));
-            // Keep announcing the current addresses, except those that are no longer in the plan.
-            let mut announced = self.claims.borrow().addresses.clone();
-            announced.retain(|address, _| state.plan.addresses.iter().any(|entry| entry.address == *address));
-            Setup {
-                announced,
-                problems: problems.collect(),
-                uplinks: state.uplinks.clone(),
-                unreachable: self
-                    .status
-                    .borrow()
-                    .unreachable
-                    .iter()
-                    .filter_map(|address| address.parse().ok())
-                    .collect(),
-                ..Setup::default()
-            }
+            self.setup_after_failure(state, &error)
         });
         let status = state.status(&setup);
         state.uplinks = setup.uplinks;
@@ -315,8 +324,17 @@ impl State {
         }
         self.hairpin.set(&self.netlink, &host, &setup.addresses).await?;
 
-        // Delete the connections that the old rules translated differently.
-        let flows = Flows::of(&setup);
+        self.delete_stale_connections(&setup).await?;
+        self.checker.set(&setup.probes, &self.tasks);
+        // An empty plan is stored only now that its predecessor's rules and devices are gone.
+        self.persist();
+        self.in_use = !self.plan.is_empty();
+        Ok(setup)
+    }
+
+    /// Deletes the tracked connections that the old rules translated differently from `setup`.
+    async fn delete_stale_connections(&mut self, setup: &Setup) -> Result<(), NetError> {
+        let flows = Flows::of(setup);
         if let Some(is_stale) = self.flows.as_ref().and_then(|old| old.stale_after(&flows)) {
             let deleted = tokio::task::spawn_blocking(move || conntrack::delete(is_stale)).await;
             deleted
@@ -324,10 +342,7 @@ impl State {
                 .map_err(NetError::io("delete tracked connections"))?;
         }
         self.flows = Some(flows);
-        self.checker.set(&setup.probes, &self.tasks);
-        self.persist();
-        self.in_use = !self.plan.is_empty();
-        Ok(setup)
+        Ok(())
     }
 
     fn persist(&mut self) {

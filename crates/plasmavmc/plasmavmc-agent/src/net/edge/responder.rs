@@ -73,7 +73,9 @@ pub(super) struct Claims {
 #[derive(Debug)]
 struct Claim {
     uplink: Uplink,
+    /// How many announcements have been due so far; selects the next delay.
     announcements: usize,
+    /// When to announce the address next.
     due: Instant,
     /// When another host last announced this address. While this is set, the node does not respond for the
     /// address.
@@ -181,20 +183,27 @@ fn advertisement(mac: [u8; 6], claimed: Ipv6Addr, to_mac: [u8; 6], to: Ipv6Addr)
     let body = [&[flags, 0, 0, 0][..], &claimed.octets(), &[2, 1], &mac].concat();
     // The checksum covers the IPv6 pseudo-header: both addresses, the length (32) and the protocol.
     let checksum_input = [&addresses[..], &[0, 32, 0, ICMPV6, ADVERTISEMENT, 0], &body].concat();
-    let sum = checksum_input.as_chunks::<2>().0.iter().fold(0_u16, |sum, word| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
-        sum + u16::from(carry)
-    });
+    let checksum = internet_checksum(&checksum_input);
     // Ethernet header, then IPv6: version, payload length, next header and hop limit.
     let header = [&to_mac[..], &mac, &IPV6, &[0x60, 0, 0, 0, 0, 32, ICMPV6, 255]].concat();
     [
         &header[..],
         &addresses,
         &[ADVERTISEMENT, 0],
-        &(!sum).to_be_bytes(),
+        &checksum.to_be_bytes(),
         &body,
     ]
     .concat()
+}
+
+/// The one's complement checksum (RFC 1071) of an even number of bytes.
+fn internet_checksum(bytes: &[u8]) -> u16 {
+    let (words, _) = bytes.as_chunks::<2>();
+    let sum = words.iter().fold(0_u16, |sum, word| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*word));
+        sum + u16::from(carry)
+    });
+    !sum
 }
 
 fn packet_socket(ethertype: [u8; 2]) -> io::Result<AsyncFd<Socket>> {
@@ -333,18 +342,14 @@ async fn serve(claims: &mut watch::Receiver<Claims>) -> io::Result<()> {
         else {
             continue;
         };
+        let has_yielded = claim.last_conflict.is_some();
         match message {
-            Message::Request { from, .. } if claim.last_conflict.is_none() => {
-                // A packet socket can send any frame, so the ARP socket also sends the IPv6 replies.
-                claim.send(&arp, address, Some(from))
-            }
+            // A packet socket can send any frame, so the ARP socket also sends the IPv6 replies.
+            Message::Request { from, .. } if !has_yielded => claim.send(&arp, address, Some(from)),
             // Another host claims the address. A confirmed node ignores that, unless it has already yielded.
-            Message::Reply((mac, _))
-                if mac != claim.uplink.mac && (!is_confirmed || claim.last_conflict.is_some()) =>
-            {
-                let is_new_conflict = claim.last_conflict.is_none();
+            Message::Reply((mac, _)) if mac != claim.uplink.mac && (!is_confirmed || has_yielded) => {
                 claim.last_conflict = Some(Instant::now());
-                if is_new_conflict {
+                if !has_yielded {
                     tracing::warn!(%address, "another host has taken over an external address");
                 }
             }

@@ -129,13 +129,7 @@ impl Gate {
             return Ok((gate, true));
         };
 
-        // The tables record their generation in the name of an empty chain.
-        let listing = table::run(&["-t", "list", "table", "inet", &gate.table], "").await?;
-        let listing = String::from_utf8_lossy(&listing.stdout);
-        let table_generations: Vec<u16> = listing
-            .split_whitespace()
-            .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
-            .collect();
+        let table_generations = gate.read_table_generations().await?;
         // The previous agent may have died after writing the tables but before updating the map, so the
         // tables may be one generation ahead.
         let current = [map_generation, map_generation.wrapping_add(1)]
@@ -144,9 +138,20 @@ impl Gate {
         if let Some(generation) = current {
             gate.generation = generation;
             gate.ports = None;
-            gate.open()?;
+            gate.publish_generation()?;
         }
         Ok((gate, current.is_some()))
+    }
+
+    /// Reads the generations that the gate's table records in the names of empty chains. There are several if
+    /// a saved ruleset was loaded on top of it.
+    async fn read_table_generations(&self) -> Result<Vec<u16>, NetError> {
+        let listing = table::run(&["-t", "list", "table", "inet", &self.table], "").await?;
+        let listing = String::from_utf8_lossy(&listing.stdout);
+        Ok(listing
+            .split_whitespace()
+            .filter_map(|word| word.strip_prefix("generation_")?.parse().ok())
+            .collect())
     }
 
     /// Tests the filters on an unused tap, and disables the gate if the kernel rejects them.
@@ -195,18 +200,21 @@ impl Gate {
         } else {
             String::new()
         };
-        self.write(guard, ports, 1).await?;
-        self.open()
+        let generation_step = 1;
+        self.write(guard, ports, generation_step).await?;
+        self.publish_generation()
     }
 
     /// Writes tables that pass nothing until [`Self::advance`] is called: they are two generations ahead of
     /// the map. If the ruleset is flushed in between, `advance` fails and the gate stays closed.
     pub(super) async fn close(&mut self, ports: Ports) -> Result<(), NetError> {
-        self.write(String::new(), ports, 2).await
+        let no_guard = String::new();
+        let generation_step = 2;
+        self.write(no_guard, ports, generation_step).await
     }
 
     /// Stores the tables' generation in the map, so that the tc filters use it.
-    fn open(&self) -> Result<(), NetError> {
+    fn publish_generation(&self) -> Result<(), NetError> {
         let Ok(programs) = &self.programs else {
             return Ok(());
         };
@@ -277,6 +285,7 @@ impl Gate {
                 require_proof("ether type { ip, ip6 } oifname"),
             ),
             "inet" => (-460, require_proof("iifname"), require_proof("oifname")),
+            // `arp`, whose packets carry no proof.
             _ => (-460, String::new(), String::new()),
         };
         let mut text = format!(

@@ -106,13 +106,22 @@ fn lease(address: Ipv6Addr, lifetime_s: u32) -> Vec<u8> {
     )
 }
 
-/// Parses an identity association into its ID and the addresses that the client lists in it.
-fn association(value: &[u8]) -> Option<([u8; 4], Vec<Ipv6Addr>)> {
+/// An identity association (IA_NA): a set of addresses that the client manages together.
+struct Association {
+    id: [u8; 4],
+    /// The addresses that the client has or would like.
+    addresses: Vec<Ipv6Addr>,
+}
+
+fn parse_association(value: &[u8]) -> Option<Association> {
     // The options follow the ID and the timers T1 and T2, of four bytes each.
     let options = parse(value.get(12..)?)?;
     let addresses = options.iter().filter(|(code, _)| *code == IA_ADDRESS);
     let addresses = addresses.filter_map(|(_, value)| value.first_chunk::<16>().copied().map(Ipv6Addr::from));
-    Some((*value.first_chunk()?, addresses.collect()))
+    Some(Association {
+        id: *value.first_chunk()?,
+        addresses: addresses.collect(),
+    })
 }
 
 /// Builds the reply to a request, or returns `None` if the request is to be ignored.
@@ -144,7 +153,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
         return None;
     }
 
-    let associations: Vec<_> = values_of(IA_NA).map(association).collect::<Option<_>>()?;
+    let associations: Vec<_> = values_of(IA_NA).map(parse_association).collect::<Option<_>>()?;
     let rapid = kind == SOLICIT && values_of(RAPID_COMMIT).next().is_some();
     let reply_kind = if kind == SOLICIT && !rapid {
         ADVERTISE
@@ -162,7 +171,7 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
         CONFIRM => {
             let mut listed = associations
                 .iter()
-                .flat_map(|(_, addresses)| addresses)
+                .flat_map(|association| &association.addresses)
                 .peekable();
             // A confirmation without addresses gets no reply.
             listed.peek()?;
@@ -170,12 +179,10 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
             reply.extend(status(if is_assigned { SUCCESS } else { NOT_ON_LINK }));
         }
         INFORMATION_REQUEST => {}
+        // SOLICIT, REQUEST, RENEW and REBIND; all other types were discarded above.
         _ => {
-            reply.extend(assignments(
-                &associations,
-                matches!(kind, RENEW | REBIND),
-                settings.address,
-            ));
+            let is_renewal = matches!(kind, RENEW | REBIND);
+            reply.extend(assignments(&associations, is_renewal, settings.address));
             for delegation in values_of(IA_PD) {
                 // Prefix delegation is refused: the client's association ID, zero timers, and the status.
                 let refusal = [delegation.get(..4)?, &[0; 8], &status(NO_PREFIXES)].concat();
@@ -199,15 +206,15 @@ fn reply(request: &[u8], settings: &Settings) -> Option<Vec<u8>> {
 
 /// Builds the IA_NA options of a reply. Only the first association gets the guest's address. A renewal also
 /// expires any other addresses that the client lists in it.
-fn assignments(associations: &[([u8; 4], Vec<Ipv6Addr>)], is_renewal: bool, assigned: Ipv6Addr) -> Vec<u8> {
+fn assignments(associations: &[Association], is_renewal: bool, assigned: Ipv6Addr) -> Vec<u8> {
     let mut options = Vec::new();
-    for (position, (id, listed)) in associations.iter().enumerate() {
+    for (position, Association { id, addresses }) in associations.iter().enumerate() {
         let mut value = id.to_vec();
         if position == 0 {
             // T1 and T2: renew after 50 % of the lease, and rebind after 80 %.
             value.extend([LEASE_S / 2, LEASE_S / 5 * 4].map(u32::to_be_bytes).concat());
             value.extend(lease(assigned, LEASE_S));
-            let stale = listed
+            let stale = addresses
                 .iter()
                 .filter(|address| is_renewal && **address != assigned);
             value.extend(stale.flat_map(|address| lease(*address, 0)));

@@ -346,11 +346,14 @@ pub(super) async fn restore(netlink: &Handle, changes: &Changes) -> Result<(), N
     if changes.ipv6_forwarding {
         forwarding::disable(&changes.node).await?;
     }
-    if changes.route.is_some() {
-        Peers::default().apply(netlink, false).await?;
+    let keep_unlisted = false;
+    // The route to other hosts' guests is recorded when the node joins a cluster LAN.
+    let had_peers = changes.route.is_some();
+    if had_peers {
+        Peers::default().apply(netlink, keep_unlisted).await?;
     }
     let routing = private_network::RoutingRules::for_family(netlink.clone(), &changes.node, IpVersion::V6);
-    if let Err(error) = routing.set(&BTreeSet::new(), false).await {
+    if let Err(error) = routing.set(&BTreeSet::new(), keep_unlisted).await {
         tracing::debug!(%error, "the kernel has no IPv6 policy routing");
     }
     Ok(())

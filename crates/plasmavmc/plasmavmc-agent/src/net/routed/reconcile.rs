@@ -52,6 +52,7 @@ pub(super) struct Repairs {
     /// The differences that the last repair could not fix. Only periodic passes retry them, because a failing
     /// repair causes events itself.
     unresolved: Differences,
+    /// Descriptions of `unresolved`, for the node's status.
     problems: Vec<String>,
     /// The differences that the last pass found.
     last_found: Differences,
@@ -227,18 +228,17 @@ impl State {
                 "a tap of the VM {project}/{name} was deleted; stop and start that VM"
             )));
         }
-        match (part, self.attached.get(id)) {
-            (Part::Filters(_), _) => {
-                self.gate
-                    .attach(&tap, bridged::veth(&tap, &guest).as_deref())
-                    .await?;
-                shaping::apply(&tap, guest.options.rates()).await
-            }
-            (_, Some(port)) => {
-                guest.standby = !port.is_routed;
-                self.configure_tap(&tap, &guest, port.mtu).await
-            }
-            (_, None) => self.bridged.connect(&tap, guest).await,
+        if matches!(part, Part::Filters(_)) {
+            self.gate
+                .attach(&tap, bridged::veth(&tap, &guest).as_deref())
+                .await?;
+            shaping::apply(&tap, guest.options.rates()).await
+        } else if let Some(routed_port) = self.attached.get(id) {
+            // A guest that is still migrating here stays on standby.
+            guest.standby = !routed_port.is_routed;
+            self.configure_tap(&tap, &guest, routed_port.mtu).await
+        } else {
+            self.bridged.connect(&tap, guest).await
         }
     }
 
@@ -336,13 +336,20 @@ impl State {
     }
 }
 
+/// What started a pass.
+#[derive(PartialEq, Eq)]
+enum Trigger {
+    Timer,
+    Event,
+}
+
 async fn run(state: &Mutex<State>) -> std::io::Result<()> {
     let events = state.lock().await.events.clone();
     let mut last_periodic = Instant::now();
     loop {
-        let is_tick = tokio::select! {
-            () = next_tick(POLL_INTERVAL) => true,
-            result = events.wait() => result.map(|()| false)?,
+        let trigger = tokio::select! {
+            () = next_tick(POLL_INTERVAL) => Trigger::Timer,
+            result = events.wait() => result.map(|()| Trigger::Event)?,
             () = events.written() => {
                 state.lock().await.advance_gate().await;
                 continue;
@@ -350,12 +357,12 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
         };
         let mut state = state.lock().await;
         #[cfg(test)]
-        if state.paused || (is_tick && state.is_polling_disabled) {
+        if state.paused || (trigger == Trigger::Timer && state.is_polling_disabled) {
             continue;
         }
         let started = Instant::now();
         // A stream of events must not postpone the periodic work forever.
-        let is_periodic = is_tick || last_periodic.elapsed() > POLL_INTERVAL;
+        let is_periodic = trigger == Trigger::Timer || last_periodic.elapsed() > POLL_INTERVAL;
         if is_periodic {
             last_periodic = started;
         }
@@ -367,7 +374,7 @@ async fn run(state: &Mutex<State>) -> std::io::Result<()> {
         };
         drop(state);
         // Skip the pause after a periodic pass, so that an idle node has one timer fewer.
-        if !is_tick {
+        if trigger == Trigger::Event {
             tokio::time::sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
         }
     }

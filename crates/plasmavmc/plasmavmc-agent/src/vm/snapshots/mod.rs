@@ -105,16 +105,18 @@ impl VmTask {
                     SnapshotGoal::Create => SnapshotStatus::Failed,
                     SnapshotGoal::Keep | SnapshotGoal::Delete => SnapshotStatus::Pending,
                 };
-                self.snapshots.record_status(&snapshot.id, status, error, false);
+                let consistent = false;
+                self.snapshots
+                    .record_status(&snapshot.id, status, error, consistent);
                 self.stop_reclaiming(Duration::ZERO).await?;
             }
         }
         // Do not reclaim while a layer is missing, because the layers below it would appear unused.
         let is_merging = self.presence.missing().is_none() && self.reclaim(assignment, spec).await;
         if !is_merging {
+            // A deleted snapshot loses its pins at once, but stays pending until no merge runs.
             for id in std::mem::take(&mut self.snapshots.unpinned) {
-                self.snapshots
-                    .record_status(&id, SnapshotStatus::Deleted, String::new(), false);
+                self.record_snapshot_status(&id, SnapshotStatus::Deleted);
             }
         }
         Ok(None)
@@ -148,13 +150,13 @@ impl VmTask {
             }
         }
         let disks = self.claim_disks(spec, &volume_ids).await?;
-        let (status, consistent) = if deleting {
+        if deleting {
             disks.delete(&id).await?;
             self.node.fail_points.reach("agent.snapshot.unpinned").await;
             self.snapshots.unpinned.push(snapshot.id.clone());
-            (SnapshotStatus::Pending, false)
+            self.record_snapshot_status(&snapshot.id, SnapshotStatus::Pending);
         } else if disks.find(&id).await?.is_some() {
-            (SnapshotStatus::Ready, false)
+            self.record_snapshot_status(&snapshot.id, SnapshotStatus::Ready);
         } else if snapshot.goal() == SnapshotGoal::Create {
             // Remove what an interrupted attempt left.
             disks.delete(&id).await?;
@@ -163,15 +165,22 @@ impl VmTask {
             disks.pin(&capture, &self.id)?;
             self.node.fail_points.reach("agent.snapshot.pinned").await;
             tracing::info!(vm = %self.id, snapshot = snapshot.name, consistent, "snapshot created");
-            (SnapshotStatus::Ready, consistent)
+            let no_error = String::new();
+            self.snapshots
+                .record_status(&snapshot.id, SnapshotStatus::Ready, no_error, consistent);
         } else {
             // The snapshot is to be kept, but the disks no longer have it.
             self.snapshots.record_lost(&snapshot.id);
-            return Ok(());
-        };
-        self.snapshots
-            .record_status(&snapshot.id, status, String::new(), consistent);
+        }
         Ok(())
+    }
+
+    /// Records a status that involves no error and no new capture. Only a capture shows whether the guest's
+    /// file systems were consistent.
+    fn record_snapshot_status(&mut self, id: &str, status: SnapshotStatus) {
+        let no_error = String::new();
+        let consistent = false;
+        self.snapshots.record_status(id, status, no_error, consistent);
     }
 
     /// Captures all disks and the firmware state at one point in time. Also returns whether the guest's file

@@ -1,5 +1,6 @@
 //! Frees and merges the layers that no snapshot needs, in the background, one step at a time.
 //!
+//! To *reclaim* is to take such steps until none is left: each removes a layer or *merges* two.
 //! A merge can take hours, so any other operation on the VM cancels it, and it is restarted afterwards.
 //!
 //! A *pin* is a file with which a snapshot keeps a layer. QEMU is *settled* when it is known to have no
@@ -117,9 +118,9 @@ impl VmTask {
         }
     }
 
-    /// Polls the running merge, and starts the next once it has ended. Returns whether one is in progress.
-    async fn reclaim_step(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
-        let done = match (
+    /// Polls the current merge, and returns whether it has ended.
+    async fn has_merge_ended(&mut self) -> Result<bool, VmError> {
+        let has_ended = match (
             &mut self.snapshots.reclaim.merge,
             self.machine.as_mut().and_then(|machine| machine.layers()),
         ) {
@@ -132,7 +133,12 @@ impl VmTask {
             // There is no merge, or it ended together with the guest.
             _ => true,
         };
-        if !done {
+        Ok(has_ended)
+    }
+
+    /// Starts the next merge once the current one has ended. Returns whether one is in progress.
+    async fn reclaim_step(&mut self, assignment: &Assignment, spec: &VmSpec) -> Result<bool, VmError> {
+        if !self.has_merge_ended().await? {
             return Ok(true);
         }
         self.snapshots.reclaim.merge = None;
@@ -148,6 +154,7 @@ impl VmTask {
             return Ok(false);
         }
         let Ok(root) = self.root_disk(spec) else {
+            // The hypervisor has no layered disks.
             return Ok(false);
         };
         if spec.boot_volume.is_none() && self.reclaim_disk(&root, None).await? {
@@ -160,7 +167,7 @@ impl VmTask {
                 return Ok(true);
             }
         }
-        // The round is over. Only the disks that failed in it stay in the health report.
+        // Every disk has now been merged or has failed. Only the failed ones stay in the health report.
         let reclaim = &mut self.snapshots.reclaim;
         self.node
             .blocked_merges
@@ -176,6 +183,7 @@ impl VmTask {
         if reclaim.failed.contains(&directory) {
             return Ok(false);
         }
+        // `Self::reclaim` attributes any error from here on to this disk.
         reclaim.disk = Some(directory);
         // Stale snapshots were left by a VM that used the volume earlier, or by an interrupted clone.
         let mut stale = Vec::new();

@@ -80,28 +80,19 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
                 "a later cluster restore has replaced this one",
             ));
         };
-        let Some(work) = item.pending.clone() else {
-            return match item.error {
-                Some(not_restored) => Err(ApiError::new(
-                    ErrorKind::DataLoss,
-                    format!("not restored: {not_restored}"),
-                )),
-                None => {
-                    let mut clauses = vec![format!("restored {}", item.name)];
-                    clauses.extend(item.not_restored);
-                    Ok(clauses.join("; except "))
-                }
-            };
+        let Some(pending) = item.pending.clone() else {
+            return job_result(item);
         };
+        let last_restore_revision = store.cluster(None).await?.restored_revision;
         let mut importer = Importer {
             app,
             job,
             target: restore.value.target.as_str(),
             backup_id: &restore.value.backup,
-            is_stale: restore.revision <= store.cluster(None).await?.restored_revision,
+            is_stale: restore.revision <= last_restore_revision,
             item,
         };
-        let result = match work {
+        let result = match pending {
             PendingImport::Images => importer.restore_images().await,
             PendingImport::Vm {
                 project,
@@ -123,6 +114,20 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
     }
 }
 
+/// Describes a finished item as the result of its job.
+fn job_result(item: ItemRecord) -> Result<String, ApiError> {
+    if let Some(reason) = item.error {
+        return Err(ApiError::new(
+            ErrorKind::DataLoss,
+            format!("not restored: {reason}"),
+        ));
+    }
+    let mut clauses = vec![format!("restored {}", item.name)];
+    clauses.extend(item.not_restored);
+    Ok(clauses.join("; except "))
+}
+
+/// One attempt to import an item from the backup.
 struct Importer<'a> {
     app: &'a Backups,
     job: &'a Job,
@@ -372,6 +377,7 @@ impl Importer<'_> {
         if committed { Ok(()) } else { Err(contended()) }
     }
 
+    /// Imports a detached volume, then sets it back to its original `read_only` state and finishes the item.
     async fn restore_volume(
         &mut self,
         project: ProjectId,

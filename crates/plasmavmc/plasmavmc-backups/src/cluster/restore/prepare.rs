@@ -79,6 +79,14 @@ struct Preparation<'a> {
     move_to: Option<Name>,
 }
 
+/// What the backup holds of one VM.
+struct VmFiles {
+    /// The names of its disks and state files in the backup.
+    files: Vec<String>,
+    /// Whether a disk that must be restored is missing from the backup.
+    lacks_disks: bool,
+}
+
 fn new_item(id: Uuid, name: String) -> ItemRecord {
     ItemRecord {
         version: VERSION,
@@ -165,9 +173,7 @@ impl Preparation<'_> {
     async fn prepare_nodes(&self) -> Result<(), ApiError> {
         let store = self.store;
         for node in store.nodes().await? {
-            // Mark the node as having reported. It is empty, so no addresses need to be reserved for VMs that
-            // it might report.
-            store.cluster(Some(&node.name)).await?;
+            self.mark_as_reported(&node.name).await?;
             self.clear_addresses(&node.name, node.info.value.clone()).await?;
             if self
                 .move_to
@@ -181,6 +187,13 @@ impl Preparation<'_> {
                 .await?;
             }
         }
+        Ok(())
+    }
+
+    /// Records that the node has reported its VMs since the restore. It is empty, so no addresses need to be
+    /// reserved for VMs that it might report.
+    async fn mark_as_reported(&self, node: &Name) -> Result<(), ApiError> {
+        self.store.cluster(Some(node)).await?;
         Ok(())
     }
 
@@ -230,9 +243,8 @@ impl Preparation<'_> {
         size_bytes.max(rounded_down_bytes)
     }
 
-    async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
-        let file = volume_file(record.id);
-        let mut item = new_item(*record.id.as_uuid(), volume_label(&record));
+    /// Adapts the volume's node, pool and class to the new cluster.
+    fn adapt_volume_location(&self, record: &mut VolumeRecord) {
         let volume = &mut record.volume;
         if let Some(takeover_node) = &self.move_to {
             if let Some(node) = &mut volume.node {
@@ -253,6 +265,13 @@ impl Preparation<'_> {
             volume.node = Some(volume.holder_node().unwrap_or(drill_node).to_owned());
             volume.class = StorageClass::Local;
         }
+    }
+
+    async fn prepare_volume(&self, mut record: VolumeRecord) -> Result<(), ApiError> {
+        let file = volume_file(record.id);
+        let mut item = new_item(*record.id.as_uuid(), volume_label(&record));
+        self.adapt_volume_location(&mut record);
+        let volume = &mut record.volume;
 
         // Plan the import. An attached volume is imported with its VM instead.
         if !self.has_surviving_data(volume.class) && !volume.deleting {
@@ -294,9 +313,7 @@ impl Preparation<'_> {
         self.write(writes).await
     }
 
-    /// Returns the VM's files that are in the backup, and whether any disk that must be restored is missing
-    /// from it.
-    fn files_to_restore(&self, vm: &VmRecord) -> (Vec<String>, bool) {
+    fn files_to_restore(&self, vm: &VmRecord) -> VmFiles {
         let root = vm.boot_volume().is_none().then(|| item_file(vm, &Item::Root));
         let volumes = vm
             .volumes
@@ -315,13 +332,16 @@ impl Preparation<'_> {
                 .filter(|file| file.starts_with(&state_file_prefix))
                 .cloned(),
         );
-        (files, !missing.is_empty())
+        VmFiles {
+            files,
+            lacks_disks: !missing.is_empty(),
+        }
     }
 
     async fn prepare_vm(&self, stored: &Stored<VmRecord>) -> Result<(), ApiError> {
         let before = &stored.value;
         let mut item = new_item(*before.id.as_uuid(), vm_label(before));
-        let (files, lacks_disks) = self.files_to_restore(before);
+        let VmFiles { files, lacks_disks } = self.files_to_restore(before);
         let exists = before.desired != Desired::Deleted;
         let is_drill = self.handover.drill_node.is_some();
         let must_stop = exists && (is_drill || lacks_disks || !files.is_empty());
