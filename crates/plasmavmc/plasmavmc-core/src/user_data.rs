@@ -114,7 +114,7 @@ impl UserData {
         }
         let text = decode_text(&unpacked)?;
         let mut stored = normalise(&text);
-        if stored.len() > max && (is_ignition(&stored) || is_talos(&stored)) {
+        if stored.len() > max && must_stay_uncompressed(&stored) {
             return Err(UserDataError::TooLongPlain {
                 bytes: stored.len(),
                 max,
@@ -133,10 +133,7 @@ impl UserData {
                     max,
                 });
             }
-            let lines = packed
-                .chunks(BYTES_PER_LINE)
-                .map(|line| STANDARD.encode(line) + "\n");
-            stored = ENVELOPE.to_owned() + &lines.collect::<String>();
+            stored = wrap_in_mime(&packed);
         }
         Ok(Self { text, stored })
     }
@@ -149,7 +146,7 @@ impl UserData {
         let text = text.trim_start_matches(BOM).to_owned();
         let stored = normalise(&text);
         let bytes = for_guest(&stored).len();
-        if bytes > max && (is_ignition(&stored) || is_talos(&stored)) {
+        if bytes > max && must_stay_uncompressed(&stored) {
             return Err(UserDataError::TooLongPlain { bytes, max });
         }
         if bytes > max {
@@ -230,6 +227,19 @@ pub fn for_guest(stored: &str) -> Vec<u8> {
         (body.matches('\n').count() == packed.len().div_ceil(BYTES_PER_LINE)).then_some(packed)
     };
     extract_gzip().unwrap_or_else(|| stored.into())
+}
+
+/// Returns the stored form of gzip data, which [`for_guest`] unwraps.
+fn wrap_in_mime(packed: &[u8]) -> String {
+    let lines = packed
+        .chunks(BYTES_PER_LINE)
+        .map(|line| STANDARD.encode(line) + "\n");
+    ENVELOPE.to_owned() + &lines.collect::<String>()
+}
+
+/// Returns whether `text` is for a guest that cannot read gzip.
+fn must_stay_uncompressed(text: &str) -> bool {
+    is_ignition(text) || is_talos(text)
 }
 
 fn gzip(bytes: &[u8]) -> std::io::Result<Vec<u8>> {

@@ -580,8 +580,7 @@ impl Volume {
             return VolumeTransition::Unchanged;
         }
         let mut next = self.clone();
-        // An entry for another epoch of the volume says nothing about the current attachment, so it is
-        // ignored.
+
         match observation.entry.as_ref() {
             Some(entry) if entry.epoch == self.epoch => {
                 next.provisioned |= entry.size_bytes > 0;
@@ -607,6 +606,7 @@ impl Volume {
                     };
                 }
             }
+            // An entry for another epoch of the volume says nothing about the current attachment.
             Some(_) => {}
             // A missing entry proves nothing if the report is partial or outdated.
             None if !(observation.is_complete && observation.up_to_date) => {}
@@ -659,14 +659,15 @@ pub enum VolumeGoal {
 /// # Errors
 /// Returns the reason if the goal can no longer be reached.
 pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<String>, String> {
+    let reached = Ok(None);
     let in_progress = || Ok(Some(volume.last_error.clone().unwrap_or_default()));
     let failed = |message: &str| match &volume.last_error {
         Some(error) => Err(format!("{message}: {error}")),
         None => Err(message.to_owned()),
     };
     match (goal, &volume.holder) {
-        (VolumeGoal::Provisioned, _) if volume.provisioned => Ok(None),
-        (VolumeGoal::Size(bytes), _) if volume.observed_bytes >= bytes => Ok(None),
+        (VolumeGoal::Provisioned, _) if volume.provisioned => reached,
+        (VolumeGoal::Size(bytes), _) if volume.observed_bytes >= bytes => reached,
         (VolumeGoal::Provisioned | VolumeGoal::Size(_), _) if volume.deleting => {
             failed("it is being deleted")
         }
@@ -680,7 +681,7 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
             },
         ) if *holder == vm => {
             if *plugged {
-                Ok(None)
+                reached
             } else {
                 in_progress()
             }
@@ -700,7 +701,7 @@ pub fn volume_progress(goal: VolumeGoal, volume: &Volume) -> Result<Option<Strin
                 failed("it is still attached")
             }
         }
-        (VolumeGoal::Detached(_), _) => Ok(None),
+        (VolumeGoal::Detached(_), _) => reached,
         // `Gone` is not reached while there is still a record to compare.
         (VolumeGoal::Provisioned | VolumeGoal::Size(_) | VolumeGoal::Gone, _) => in_progress(),
     }

@@ -40,6 +40,12 @@ enum Lease {
     Unrecorded,
 }
 
+enum AcquireOutcome {
+    Acquired(Lease),
+    /// Nothing was written, because the record has changed since it was last read.
+    RecordChanged,
+}
+
 /// Returns whether a serialized guard record marks the node as fenced. A record that cannot be read counts as
 /// a fence, so that no HA guest runs until the record is replaced.
 fn is_fence(record: &[u8]) -> bool {
@@ -146,7 +152,7 @@ impl LeaseHolder {
     /// Tries to acquire the lease, and returns the delay until the next request.
     ///
     /// The write succeeds only if the record is unchanged since it was last read, so the guard cannot
-    /// overwrite a fence that it has not seen. It clears a known fence only when no movable guest is alive.
+    /// overwrite a fence that it has not seen. It clears a known fence only when no HA guest is alive.
     async fn acquire(&mut self) -> Duration {
         let agent_data_dir = self.agent_data_dir.clone();
         // If the count fails, assume that a guest is alive.
@@ -158,7 +164,7 @@ impl LeaseHolder {
         }
         let sent_ms = now_ms();
         match self.try_acquire().await {
-            Ok(Some(lease)) => {
+            Ok(AcquireOutcome::Acquired(lease)) => {
                 if self.fenced {
                     self.fenced = false;
                     tracing::warn!(
@@ -173,8 +179,8 @@ impl LeaseHolder {
                 self.shared.handle_input(GuardInput::Held { sent_ms });
                 Duration::from_millis(DEFAULT_TIMINGS.renew_ms)
             }
-            // The record had changed. The next attempt uses its new revision.
-            Ok(None) => {
+            // The next attempt uses the record's new revision.
+            Ok(AcquireOutcome::RecordChanged) => {
                 if self.fenced {
                     tracing::warn!(
                         node = self.node,
@@ -210,9 +216,8 @@ impl LeaseHolder {
 
     /// Resumes or requests a lease, then writes the record and the lease key in one transaction.
     ///
-    /// Returns `None` if the record has changed since it was last read. `record_revision` and `fenced` are then updated
-    /// from the current record.
-    async fn try_acquire(&mut self) -> Result<Option<Lease>, Error> {
+    /// If the record has changed, `record_revision` and `fenced` are updated from the current record.
+    async fn try_acquire(&mut self) -> Result<AcquireOutcome, Error> {
         let client = self.client_with_timeout(ACQUIRE_TIMEOUT);
         let ttl_s = i64::try_from(self.shared.times.lease_ms / 1000).unwrap_or(i64::MAX);
         let resumed = self.resume(&client, ttl_s).await?;
@@ -234,13 +239,13 @@ impl LeaseHolder {
         let outcome = match client.txn(txn).await {
             // Chainfire is out of space. The resumed lease is enough; see the module's header.
             Err(error) if resumed.is_some() && error.kind() == ErrorKind::ResourceExhausted => {
-                return Ok(Some(Lease::Unrecorded));
+                return Ok(AcquireOutcome::Acquired(Lease::Unrecorded));
             }
             outcome => outcome?,
         };
         if outcome.succeeded {
             self.record_revision = outcome.revision;
-            return Ok(Some(Lease::Recorded(lease)));
+            return Ok(AcquireOutcome::Acquired(Lease::Recorded(lease)));
         }
 
         // The record has changed, possibly because the node was fenced.
@@ -251,7 +256,7 @@ impl LeaseHolder {
             // No key is attached to the new lease. If the revocation fails, the lease simply expires.
             let _ = client.lease_revoke(lease).await;
         }
-        Ok(None)
+        Ok(AcquireOutcome::RecordChanged)
     }
 
     /// Logs a failed request, stores the error for `GET /status`, and returns the retry delay.

@@ -130,19 +130,7 @@ pub(super) async fn attach(
         ));
         return;
     };
-    let pending = {
-        let mut consoles = lock(&hub.inner.consoles);
-        // Only the node that was asked to open this console may attach to it.
-        let is_expected_node = consoles
-            .get(&chunk.console_id)
-            .is_some_and(|pending| pending.node == *node);
-        if is_expected_node {
-            consoles.remove(&chunk.console_id)
-        } else {
-            None
-        }
-    };
-    let Some(pending) = pending else {
+    let Some(pending) = take_pending_console(hub, node, &chunk.console_id) else {
         reject(Status::not_found("no client is waiting for this console"));
         return;
     };
@@ -157,6 +145,15 @@ pub(super) async fn attach(
         drop(peer);
         reject(Status::cancelled("the console client disconnected"));
     }
+}
+
+/// Removes and returns the request for a console. Only the node that was asked to open it may take it.
+fn take_pending_console(hub: &Hub, node: &Name, console_id: &str) -> Option<PendingConsole> {
+    let mut consoles = lock(&hub.inner.consoles);
+    if consoles.get(console_id)?.node != *node {
+        return None;
+    }
+    consoles.remove(console_id)
 }
 
 /// Why a console session ended. It determines the WebSocket close code.
@@ -180,7 +177,7 @@ pub async fn proxy_console(
     metrics.consoles_open.inc();
     let ConsolePeer {
         id,
-        initial_data: first,
+        initial_data,
         mut from_agent,
         to_agent,
         ..
@@ -206,8 +203,8 @@ pub async fn proxy_console(
         CloseReason::Normal
     };
     let forward_output = async {
-        on_output(&first);
-        if !first.is_empty() && to_client.send(Message::Binary(first)).await.is_err() {
+        on_output(&initial_data);
+        if !initial_data.is_empty() && to_client.send(Message::Binary(initial_data)).await.is_err() {
             return CloseReason::Normal;
         }
         loop {
@@ -232,6 +229,7 @@ pub async fn proxy_console(
         () = tasks.stopping() => CloseReason::Failed("the server is shutting down; reconnect".to_owned()),
     };
     metrics.consoles_open.dec();
+    // Release the agent's end first, because the close frame may have to wait for a slow client.
     drop((from_agent, to_agent));
     let close_timeout = if matches!(end, CloseReason::Revoked(_)) {
         REVOKED_CLOSE_TIMEOUT

@@ -21,8 +21,8 @@ use plasmavmc_store::records::{ClaimRecord, SecurityGroupRecord, VmRecord};
 use plasmavmc_store::{StoreError, decode, keys};
 use tokio::sync::{Notify, watch};
 
-/// Every announcement wakes all sessions, so announcements are rate-limited: the pause after each is this
-/// long per session, up to `MAX_PAUSE`.
+/// Announcing a new cache version wakes all sessions, so announcements are rate-limited: the pause after each
+/// is this long per session, up to `MAX_PAUSE`.
 const PAUSE_PER_SESSION: Duration = Duration::from_millis(2);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
@@ -40,8 +40,10 @@ pub struct FirewallCache {
     changes: watch::Sender<u64>,
     /// Wakes the announcer task when there are changes that it has not announced yet.
     pending_changes: Arc<Notify>,
+    /// The IPv4 and IPv6 ranges of the routed network that all projects share.
     routed: Network,
     routed6: Option<Subnet6>,
+    /// The loopback addresses of guests on nodes with user-mode networking.
     user: Network,
 }
 
@@ -180,6 +182,24 @@ impl Inner {
         }
     }
 
+    /// Returns the current versions of the groups `used` and of every group that their rules refer to.
+    fn required_versions(&self, used: &BTreeSet<GroupId>) -> GroupVersions {
+        let mut required = GroupVersions::new();
+        for group in used {
+            required.insert(group.clone(), self.version_of(group));
+            for peer in self
+                .rules(group)
+                .iter()
+                .filter_map(|rule| peer_group(group, rule))
+            {
+                let version = self.version_of(&peer);
+                required.insert(peer, version);
+            }
+        }
+        required
+    }
+
+    /// Returns 0 for a group that has neither a record nor members.
     fn version_of(&self, group: &GroupId) -> u64 {
         self.groups.get(group).map_or(0, |entry| entry.version)
     }
@@ -233,18 +253,7 @@ impl FirewallCache {
         sent: &mut GroupVersions,
     ) -> Option<agent::Firewall> {
         let inner = self.lock();
-        let mut required = GroupVersions::new();
-        for group in used {
-            required.insert(group.clone(), inner.version_of(group));
-            for peer in inner
-                .rules(group)
-                .iter()
-                .filter_map(|rule| peer_group(group, rule))
-            {
-                let version = inner.version_of(&peer);
-                required.insert(peer, version);
-            }
-        }
+        let required = inner.required_versions(used);
         if required == *sent {
             return None;
         }

@@ -39,6 +39,7 @@ struct State {
     macs: BTreeMap<u16, BTreeMap<String, Option<ProjectId>>>,
 }
 
+/// Returns the network number and the MAC address in the key of a MAC claim.
 fn parse_mac_key(key: &[u8]) -> Option<(u16, String)> {
     let (number, mac) = std::str::from_utf8(key)
         .ok()?
@@ -58,29 +59,39 @@ impl State {
             let record = kv.map(decode::<OverlayRecord>).transpose()?;
             self.overlay = record.map(|record| record.value).unwrap_or_default();
         } else if let Some((number, mac)) = parse_mac_key(key) {
-            let macs = self.macs.entry(number).or_default();
-            let Some(kv) = kv else {
-                return Ok(macs.remove(&mac).is_some());
-            };
-            // An unreadable claim has no project, so its MAC address is listed but never trusted.
-            let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
-            let previous = macs.insert(mac, project);
-            return Ok(previous != Some(project));
+            return Ok(self.apply_mac_claim(number, mac, kv));
         } else if let Some(name) = node_name_from_key(key, "/info") {
-            // Drop a node whose record cannot be decoded from the peers instead of failing, so that other
-            // nodes still get updates.
-            let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
-            return Ok(match node.map(|node| node.value).filter(NodeRecord::is_routed) {
-                Some(node) => {
-                    let previous = self.nodes.insert(name, node.network.clone());
-                    previous != Some(node.network)
-                }
-                None => self.nodes.remove(&name).is_some(),
-            });
+            return Ok(self.apply_node(name, kv));
         } else {
             return Ok(false);
         }
         Ok(true)
+    }
+
+    /// Like [`Self::apply`], for the claim on a MAC address.
+    fn apply_mac_claim(&mut self, network_number: u16, mac: String, kv: Option<&KeyValue>) -> bool {
+        let macs = self.macs.entry(network_number).or_default();
+        let Some(kv) = kv else {
+            return macs.remove(&mac).is_some();
+        };
+        // An unreadable claim has no project, so its MAC address is listed but never trusted.
+        let project = decode::<ClaimRecord>(kv).ok().map(|claim| claim.value.project_id);
+        let previous = macs.insert(mac, project);
+        previous != Some(project)
+    }
+
+    /// Like [`Self::apply`], for a node's record.
+    fn apply_node(&mut self, name: Name, kv: Option<&KeyValue>) -> bool {
+        // Drop a node whose record cannot be decoded from the peers instead of failing, so that other nodes
+        // still get updates.
+        let node = kv.and_then(|kv| decode::<NodeRecord>(kv).ok());
+        match node.map(|node| node.value).filter(NodeRecord::is_routed) {
+            Some(node) => {
+                let previous = self.nodes.insert(name, node.network.clone());
+                previous != Some(node.network)
+            }
+            None => self.nodes.remove(&name).is_some(),
+        }
     }
 
     fn bridge(&self, name: &Name, bridge: &BridgeRecord) -> BridgedNetwork {
@@ -181,8 +192,11 @@ impl HostNetworkCache {
             overlay: Some(state.overlay()),
             shared_subnet: self.shared_subnet.to_string(),
         }));
-        self.current
-            .send_if_modified(|current| std::mem::replace(current, message.clone()) != message);
+        self.current.send_if_modified(|current| {
+            let changed = *current != message;
+            *current = message;
+            changed
+        });
     }
 }
 

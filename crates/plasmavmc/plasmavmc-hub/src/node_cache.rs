@@ -31,6 +31,7 @@ pub struct NodeCache(Arc<Mutex<Inner>>);
 #[derive(Debug)]
 struct Inner {
     entries: BTreeMap<Name, CachedNode>,
+    /// The scheduler's view of the nodes, derived from `entries`.
     cluster: Cluster,
     changed: watch::Sender<()>,
 }
@@ -53,6 +54,10 @@ enum NodeKeyKind {
     Info,
     Alloc,
     Session,
+}
+
+fn keys_of_node(name: &Name) -> [String; 3] {
+    [keys::node_info(name), keys::node_alloc(name), keys::session(name)]
 }
 
 /// Returns the node that `key` belongs to, and which of the node's keys it is.
@@ -151,7 +156,48 @@ impl Inner {
         self.changed.send_replace(());
         match self.entries.get(name).and_then(|entry| entry.snapshot(name)) {
             Some(node) => self.cluster.upsert(node.view()),
-            None => drop(self.cluster.remove(name.as_str())),
+            None => {
+                self.cluster.remove(name.as_str());
+            }
+        }
+    }
+
+    /// Returns the keys whose revision in Chainfire is newer than the cached one.
+    fn outdated_keys(&mut self, current_revisions: &BTreeMap<Vec<u8>, i64>) -> Vec<Vec<u8>> {
+        let mut outdated = Vec::new();
+        for (key, mod_revision) in current_revisions {
+            let Some((name, kind)) = parse_node_key(key) else {
+                continue;
+            };
+            let cached_revision = self
+                .entries
+                .get_mut(&name)
+                .map_or(0, |entry| *entry.revision_mut(&kind));
+            if cached_revision < *mod_revision {
+                outdated.push(key.clone());
+            }
+        }
+        outdated
+    }
+
+    /// Marks every cached key as absent that `current_revisions`, read at `revision`, does not list.
+    fn mark_unlisted_absent(&mut self, current_revisions: &BTreeMap<Vec<u8>, i64>, revision: i64) {
+        let cached_nodes: Vec<Name> = self.entries.keys().cloned().collect();
+        for key in cached_nodes.iter().flat_map(keys_of_node) {
+            if !current_revisions.contains_key(key.as_bytes()) {
+                self.mark_absent(key.as_bytes(), revision);
+            }
+        }
+    }
+
+    /// Pairs a decision with the snapshot of the node that it chose.
+    fn with_chosen_node(&self, decision: Decision) -> Result<(Decision, NodeSnapshot), PlacementError> {
+        let name = decision.node.parse::<Name>().ok();
+        match name.and_then(|name| self.entries.get(&name)?.snapshot(&name)) {
+            Some(node) => Ok((decision, node)),
+            // Unreachable, because `cluster` is built from `entries`. Report that no node fits instead of
+            // panicking.
+            None => Err(PlacementError { rejected: Vec::new() }),
         }
     }
 }
@@ -159,6 +205,7 @@ impl Inner {
 /// A batch of tentative placements, each of which sees the claims of the earlier ones.
 pub struct PlacementBatch<'a> {
     inner: &'a mut Inner,
+    /// The nodes chosen so far, with their tentative claims.
     nodes: BTreeMap<Name, NodeSnapshot>,
 }
 
@@ -240,36 +287,13 @@ impl NodeCache {
     /// cache is at least as recent as the start of the call. Returns the revision of the comparison.
     pub async fn refresh(&self, store: &Store) -> Result<i64, StoreError> {
         let (revision, current_revisions) = store.node_revisions().await?;
-        let missed: Vec<Vec<u8>> = {
+        let outdated = {
             let mut inner = self.lock();
-            let mut missed = Vec::new();
-            for (key, mod_revision) in &current_revisions {
-                let Some((name, kind)) = parse_node_key(key) else {
-                    continue;
-                };
-                let cached_revision = inner
-                    .entries
-                    .get_mut(&name)
-                    .map_or(0, |entry| *entry.revision_mut(&kind));
-                if cached_revision < *mod_revision {
-                    missed.push(key.clone());
-                }
-            }
-            let cached_nodes: Vec<Name> = inner.entries.keys().cloned().collect();
-            for name in cached_nodes {
-                for key in [
-                    keys::node_info(&name),
-                    keys::node_alloc(&name),
-                    keys::session(&name),
-                ] {
-                    if !current_revisions.contains_key(key.as_bytes()) {
-                        inner.mark_absent(key.as_bytes(), revision);
-                    }
-                }
-            }
-            missed
+            let outdated = inner.outdated_keys(&current_revisions);
+            inner.mark_unlisted_absent(&current_revisions, revision);
+            outdated
         };
-        for kv in store.read_keys(&missed).await? {
+        for kv in store.read_keys(&outdated).await? {
             self.lock().put(&kv);
         }
         Ok(revision)
@@ -284,14 +308,7 @@ impl NodeCache {
     ) -> Result<(Decision, NodeSnapshot), PlacementError> {
         let inner = self.lock();
         let decision = inner.cluster.decide(placement, pick, random)?;
-        let name = decision.node.parse::<Name>().ok();
-        let node = name.and_then(|name| inner.entries.get(&name)?.snapshot(&name));
-        match node {
-            Some(node) => Ok((decision, node)),
-            // Unreachable, because `cluster` is built from `entries`. Report that no node fits instead of
-            // panicking.
-            None => Err(PlacementError { rejected: Vec::new() }),
-        }
+        inner.with_chosen_node(decision)
     }
 
     /// Plans the placement of several VMs. Returns the chosen nodes with their new claims and the revisions
@@ -346,10 +363,7 @@ impl NodeCache {
             }
         }
         let decision = cluster.decide(placement, Pick::NearBest, random)?;
-        let name = decision.node.parse::<Name>().ok();
-        let node = name.and_then(|name| inner.entries.get(&name)?.snapshot(&name));
-        node.map(|node| (decision, node))
-            .ok_or(PlacementError { rejected: Vec::new() })
+        inner.with_chosen_node(decision)
     }
 
     /// Returns the scheduler's verdict on every node. To explain an existing VM, pass its node and id as
@@ -378,11 +392,7 @@ impl Cache for NodeCache {
 
     fn load(&mut self, listings: &[Listing]) -> Result<(), StoreError> {
         let mut inner = self.lock();
-        let cached_keys: Vec<String> = inner
-            .entries
-            .keys()
-            .flat_map(|name| [keys::node_info(name), keys::node_alloc(name), keys::session(name)])
-            .collect();
+        let cached_keys: Vec<String> = inner.entries.keys().flat_map(keys_of_node).collect();
         for (prefix, listing) in self.prefixes().iter().zip(listings) {
             listing.kvs.iter().for_each(|kv| inner.put(kv));
             // A cached key that the sorted listing lacks was deleted while no watch ran.

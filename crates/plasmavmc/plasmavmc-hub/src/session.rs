@@ -11,7 +11,8 @@
 //!   <──────────────────────── Delta(>R)  later changes, from a Chainfire watch
 //! ```
 //!
-//! An *assignment* is the desired state of one VM on the agent's node.
+//! An *assignment* is the desired state of one VM on the agent's node. *Volume work* is the node's list of
+//! tasks on detached volumes, and the *storage plan* is its list of storage tasks.
 //!
 //! Any error ends the stream. The agent then reconnects, and both sides resend their full state.
 //!
@@ -102,6 +103,13 @@ impl SessionEnd {
     }
 }
 
+/// Whether a message replaces the agent's list or amends it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SyncMode {
+    Full,
+    Incremental,
+}
+
 struct Session {
     hub: Hub,
     node: Name,
@@ -118,6 +126,7 @@ struct Session {
     /// The version of each security group that the agent has received.
     sent_groups: GroupVersions,
     host_networks: watch::Receiver<CurrentHostNetworks>,
+    /// The guests' DHCP leases that this session has stored.
     leases: StoredLeases,
     /// The plan of external addresses that was sent last.
     edge_plan: Option<agent::EdgePlan>,
@@ -269,10 +278,29 @@ impl Session {
         let status = self.hello.status.clone().unwrap_or_default();
         self.check_capabilities(&status).await?;
 
-        // After a Chainfire restore, mark this node as heard from. Its agent has already reported its
-        // holdings before opening this session.
-        self.store().cluster(Some(&self.node)).await?;
+        self.mark_node_heard_from().await?;
         self.register(&status).await?;
+        self.become_current_session(session_id, replaced);
+        tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
+        let welcome = Welcome {
+            protocol: PROTOCOL_VERSION,
+            server: self.hub.inner.server.clone(),
+        };
+        self.send_message(hub_message::Kind::Welcome(welcome)).await?;
+        self.send_host_networks().await?;
+        self.send_all_assignments().await?;
+        self.send_all_volume_work().await
+    }
+
+    /// Takes this node off the list of nodes that the cluster waits for after a Chainfire restore. The agent
+    /// has already reported what the node stores, before opening this session.
+    async fn mark_node_heard_from(&self) -> Result<(), SessionEnd> {
+        self.store().cluster(Some(&self.node)).await?;
+        Ok(())
+    }
+
+    /// Routes the hub's messages for this node to this session, and ends the node's previous session.
+    fn become_current_session(&self, session_id: u64, replaced: &CancellationToken) {
         let connected = AgentConnection {
             session: session_id,
             to_agent: self.to_agent.clone(),
@@ -291,15 +319,6 @@ impl Session {
         if let Some(previous) = previous {
             previous.replaced.cancel();
         }
-        tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
-        let welcome = Welcome {
-            protocol: PROTOCOL_VERSION,
-            server: self.hub.inner.server.clone(),
-        };
-        self.send_message(hub_message::Kind::Welcome(welcome)).await?;
-        self.send_host_networks().await?;
-        self.send_all_assignments().await?;
-        self.send_all_volume_work().await
     }
 
     /// Sends the node's storage tasks, security groups and assignments, in that order.
@@ -328,13 +347,13 @@ impl Session {
                 .inner
                 .firewall
                 .subscribe()
-                .wait_for(|change| *change > 0)
+                .wait_for(|version| *version > 0)
                 .await
                 .is_ok();
             assert!(is_loaded, "the firewall cache lives as long as the hub");
         }
         self.track_groups(&all_assignments, &[]);
-        self.send_groups(true).await?;
+        self.send_groups(SyncMode::Full).await?;
         let mut parts = convert::split_assignments(all_assignments, MAX_SYNC_BYTES).into_iter();
         let sync = FullSync {
             revision: wire_revision(self.revision),
@@ -350,12 +369,13 @@ impl Session {
     async fn send_all_volume_work(&mut self) -> Result<(), SessionEnd> {
         let (revision, work) = self.store().volume_work(&self.node).await?;
         self.volume_work_revision = revision;
-        // The first message is marked as `full`, so it replaces the agent's list. The others add to it.
+
         let mut parts = work.chunks(MAX_VOLUME_TASKS_PER_MESSAGE);
         let first = parts.next().unwrap_or_default();
-        self.send_volume_work(first, Vec::new(), true).await?;
+        self.send_volume_work(first, Vec::new(), SyncMode::Full).await?;
         for part in parts {
-            self.send_volume_work(part, Vec::new(), false).await?;
+            self.send_volume_work(part, Vec::new(), SyncMode::Incremental)
+                .await?;
         }
         Ok(())
     }
@@ -410,9 +430,8 @@ impl Session {
         }
     }
 
-    /// Sends the changes to the security groups that this node needs. With `full`, the message is marked as
-    /// complete and is sent even if it is empty.
-    async fn send_groups(&mut self, full: bool) -> Result<(), SessionEnd> {
+    /// Sends the changes to the security groups that this node needs. A full sync is sent even if it is empty.
+    async fn send_groups(&mut self, mode: SyncMode) -> Result<(), SessionEnd> {
         if !self.supports_security_groups() {
             return Ok(());
         }
@@ -422,6 +441,7 @@ impl Session {
             .inner
             .firewall
             .update_for_node(&groups_in_use, &mut self.sent_groups);
+        let full = mode == SyncMode::Full;
         if update.is_none() && !full {
             return Ok(());
         }
@@ -447,17 +467,17 @@ impl Session {
         }
     }
 
-    /// Sends tasks on detached volumes. With `full`, they replace all tasks that the agent has.
+    /// Sends tasks on detached volumes.
     async fn send_volume_work(
         &self,
         work: &[VolumeRecord],
         removed_volume_ids: Vec<String>,
-        full: bool,
+        mode: SyncMode,
     ) -> Result<(), SessionEnd> {
         let work = VolumeWork {
             tasks: work.iter().map(convert::volume_task).collect(),
             removed_volume_ids,
-            full,
+            full: mode == SyncMode::Full,
         };
         self.send_message(hub_message::Kind::VolumeWork(work)).await
     }
@@ -483,7 +503,7 @@ impl Session {
             }
         }
         self.store().fail_points().reach("volume.telling").await;
-        self.send_volume_work(&work, removed, false).await
+        self.send_volume_work(&work, removed, SyncMode::Incremental).await
     }
 
     async fn handle_volume_result(&self, result: &VolumeWorkResult) -> Result<(), SessionEnd> {
@@ -501,7 +521,7 @@ impl Session {
             .await?;
         // Withdraw a task that is no longer this node's.
         if !is_assigned {
-            self.send_volume_work(&[], vec![volume.to_string()], false)
+            self.send_volume_work(&[], vec![volume.to_string()], SyncMode::Incremental)
                 .await?;
         }
         Ok(())
@@ -526,13 +546,16 @@ impl Session {
     async fn serve(mut self, inbound: &mut Streaming<AgentMessage>) -> Result<Never, SessionEnd> {
         let prefix = keys::assigned_to(&self.node);
         let mut assignments = self.store().client().watch(prefix, self.revision + 1);
-        let work = keys::volume_work_of(&self.node);
-        let mut work = self.store().client().watch(work, self.volume_work_revision + 1);
-        let mut purges = self
+        let work_prefix = keys::volume_work_of(&self.node);
+        let mut volume_work = self
+            .store()
+            .client()
+            .watch(work_prefix, self.volume_work_revision + 1);
+        let mut trash_signal = self
             .store()
             .client()
             .watch(keys::TRASH_SYNC_SIGNAL, self.revision + 1);
-        let mut storage = self
+        let mut storage_tasks = self
             .store()
             .client()
             .watch(tasks_of(self.node.as_str()), self.revision + 1);
@@ -553,17 +576,17 @@ impl Session {
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = work.next() => match update.map_err(SessionEnd::Watch)? {
+                update = volume_work.next() => match update.map_err(SessionEnd::Watch)? {
                     WatchUpdate::Events { events, .. } => self.handle_volume_work_events(&events).await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = purges.next() => match update.map_err(SessionEnd::Watch)? {
-                    WatchUpdate::Events { .. } => self.send_message(hub_message::Kind::SyncTrash(true)).await?,
+                update = trash_signal.next() => match update.map_err(SessionEnd::Watch)? {
+                    WatchUpdate::Events { .. } => self.request_trash_sync().await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
                 },
-                update = storage.next() => match update.map_err(SessionEnd::Watch)? {
+                update = storage_tasks.next() => match update.map_err(SessionEnd::Watch)? {
                     WatchUpdate::Events { .. } => self.send_storage_plan().await?,
                     WatchUpdate::Progress { .. } => {}
                     WatchUpdate::Compacted { .. } => return Err(SessionEnd::Compacted),
@@ -571,9 +594,14 @@ impl Session {
                 Ok(()) = edge.changed() => self.send_edge_plan().await?,
                 Ok(()) = self.host_networks.changed() => self.send_host_networks().await?,
                 // The sender lives as long as the hub, so this channel never closes.
-                Ok(()) = firewall.changed() => self.send_groups(false).await?,
+                Ok(()) = firewall.changed() => self.send_groups(SyncMode::Incremental).await?,
             }
         }
+    }
+
+    async fn request_trash_sync(&self) -> Result<(), SessionEnd> {
+        // The message is only a signal. Its value has no meaning.
+        self.send_message(hub_message::Kind::SyncTrash(true)).await
     }
 
     async fn send_message(&self, kind: hub_message::Kind) -> Result<(), SessionEnd> {
@@ -635,6 +663,7 @@ impl Session {
                 observation.vm_id
             )));
         };
+        // `passage` is the protocol's name for the progress of a migration.
         if let Some(migration) = &observation.passage {
             let report = convert::migration_report(migration);
             let store = self.store();
@@ -667,7 +696,9 @@ impl Session {
             .observe(&self.node, vm, &record, &convert::reported_volumes(observation))
             .await?
         {
-            ObservationOutcome::Accepted => drop(metrics.observations_accepted.inc()),
+            ObservationOutcome::Accepted => {
+                metrics.observations_accepted.inc();
+            }
             ObservationOutcome::Released => {
                 metrics.observations_accepted.inc();
                 metrics.vms_released.inc();
@@ -746,7 +777,7 @@ impl Session {
 
         // Send the security groups before the assignments that refer to them.
         self.track_groups(&upserts, &removed);
-        self.send_groups(false).await?;
+        self.send_groups(SyncMode::Incremental).await?;
         let mut parts = convert::split_assignments(upserts, MAX_SYNC_BYTES).into_iter();
         self.send_delta(parts.next().unwrap_or_default(), removed).await?;
         for upserts in parts {

@@ -154,9 +154,9 @@ impl LocalDisk {
                 flat = Some(vec![Extent::whole(path, length)]);
             }
             DiskFormat::Vmdk if content == VMDK_DESCRIPTOR => {
-                let (total_bytes, extents) = vmdk_extents(path, allowed_dirs)?;
-                size = Some(total_bytes);
-                flat = extents;
+                let layout = parse_vmdk_descriptor(path, allowed_dirs)?;
+                size = Some(layout.size_bytes);
+                flat = layout.flat_extents;
                 self.is_mappable = false;
             }
             DiskFormat::Qcow2 if path.is_file() => qcow2::check_layer(&file)?,
@@ -371,20 +371,32 @@ fn is_being_written(file: &File) -> bool {
     fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && lock.l_type != F_UNLCK as i16
 }
 
-/// Parses a vmdk descriptor. Returns the size of the disk, and its extents if all of them are flat. Extent
-/// lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
-fn vmdk_extents(
-    descriptor: &Path,
-    allowed_dirs: AllowedDirs<'_>,
-) -> Result<(u64, Option<Vec<Extent>>), ImportError> {
+/// What a vmdk descriptor says about its disk.
+struct VmdkLayout {
+    size_bytes: u64,
+    /// `None` if any extent is sparse.
+    flat_extents: Option<Vec<Extent>>,
+}
+
+/// Reads a descriptor's text. QEMU rewrites that text in place. If its random content ID gets shorter, a few
+/// old bytes remain after the terminating NUL, and are dropped here.
+fn read_descriptor_text(descriptor: &Path) -> Result<String, ImportError> {
+    const MAX_LEFTOVER_BYTES: usize = 16;
     let mut text = text::read(descriptor)?.unwrap_or_default();
-    // QEMU rewrites the text in place. If its random CID gets shorter, a few old bytes remain after the terminating NUL.
-    if let Some(end) = text
-        .find('\0')
-        .filter(|end| text[*end..].trim_end_matches('\0').len() <= 16)
+    if let Some(end) = text.find('\0')
+        && text[end..].trim_end_matches('\0').len() <= MAX_LEFTOVER_BYTES
     {
         text.truncate(end);
     }
+    Ok(text)
+}
+
+/// Extent lines have the form `ACCESS SECTORS TYPE "FILE" OFFSET` (see "Virtual Disk Format 5.0").
+fn parse_vmdk_descriptor(
+    descriptor: &Path,
+    allowed_dirs: AllowedDirs<'_>,
+) -> Result<VmdkLayout, ImportError> {
+    let text = read_descriptor_text(descriptor)?;
 
     let mut size = 0_u64;
     let mut flat = Vec::new();
@@ -436,7 +448,10 @@ fn vmdk_extents(
         }
         size = size.checked_add(length).ok_or_else(invalid)?;
     }
-    Ok((size, is_flat.then_some(flat)))
+    Ok(VmdkLayout {
+        size_bytes: size,
+        flat_extents: is_flat.then_some(flat),
+    })
 }
 
 /// Rejects a sparse extent file that ends inside a grain. QEMU would read zeros past the end, and its own
@@ -445,6 +460,7 @@ fn check_vmdk_extent(extent: &Value, allowed_dirs: AllowedDirs<'_>) -> Result<()
     let path = Path::new(extent["filename"].as_str().unwrap_or_default());
     let (file, length) = open_file(path, allowed_dirs)?;
     let head = read_at(&file, 0, SECTOR)?;
+    // The header of a sparse extent gives its sizes in sectors.
     let field = |offset| {
         crate::bytes::le64(&head, offset)
             .unwrap_or(0)

@@ -45,12 +45,19 @@ fn read_be32(source: &mut dyn BufRead) -> io::Result<usize> {
     Ok(big_endian(&read_bytes(source, 4)?))
 }
 
-fn checksum(is_crc: bool, data: &[u8]) -> usize {
-    (if is_crc {
-        crc32fast::hash(data)
-    } else {
-        adler2::adler32_slice(data)
-    }) as usize
+#[derive(Clone, Copy)]
+enum Checksum {
+    Adler32,
+    Crc32,
+}
+
+impl Checksum {
+    fn of(self, data: &[u8]) -> usize {
+        match self {
+            Self::Adler32 => adler2::adler32_slice(data) as usize,
+            Self::Crc32 => crc32fast::hash(data) as usize,
+        }
+    }
 }
 
 /// Reads the file header and returns its flags. Since lzop 0.94 the header has three version numbers, then
@@ -67,7 +74,12 @@ fn read_header(source: &mut dyn BufRead) -> io::Result<usize> {
     }
     let name_length = header[24];
     header.extend(read_bytes(source, name_length.into())?);
-    if read_be32(source)? != checksum(flags & FLAG_HEADER_CRC32 != 0, &header) {
+    let checksum = if flags & FLAG_HEADER_CRC32 == 0 {
+        Checksum::Adler32
+    } else {
+        Checksum::Crc32
+    };
+    if read_be32(source)? != checksum.of(&header) {
         return Err(io::Error::other("the checksum of its header does not match"));
     }
     Ok(flags)
@@ -84,11 +96,11 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
         return Err(io::Error::other("a block has an impossible size"));
     }
     let mut checksums = Vec::new();
-    for kind in [FLAG_ADLER32, FLAG_CRC32]
-        .into_iter()
-        .filter(|kind| flags & kind != 0)
-    {
-        checksums.push((kind == FLAG_CRC32, read_be32(source)?));
+    if flags & FLAG_ADLER32 != 0 {
+        checksums.push((Checksum::Adler32, read_be32(source)?));
+    }
+    if flags & FLAG_CRC32 != 0 {
+        checksums.push((Checksum::Crc32, read_be32(source)?));
     }
     let data = if stored_size < size {
         // Skip the checksums of the compressed data. Those of the decompressed data are verified below.
@@ -104,7 +116,7 @@ fn read_block(source: &mut dyn BufRead, flags: usize) -> io::Result<Option<Vec<u
     let is_intact = |data: &[u8]| {
         checksums
             .iter()
-            .all(|(is_crc, sum)| checksum(*is_crc, data) == *sum)
+            .all(|(checksum, expected)| checksum.of(data) == *expected)
     };
     match data {
         Some(data) if is_intact(&data) => Ok(Some(data)),

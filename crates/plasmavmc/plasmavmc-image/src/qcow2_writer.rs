@@ -49,6 +49,12 @@ pub struct Qcow2Writer {
     backing: String,
 }
 
+/// The location of the refcount table in the file.
+struct RefcountTable {
+    offset: u64,
+    clusters: u64,
+}
+
 fn invalid(message: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidInput, message)
 }
@@ -150,16 +156,7 @@ impl Qcow2Writer {
         self.close_tables_before(l1_entries)?;
         let l1_offset = self.append(&big_endian(&self.l1))?;
 
-        // Every cluster of the file is used exactly once.
-        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER_BYTES);
-        let total = self.end / CLUSTER_BYTES + blocks + table_clusters;
-        let mut table = Vec::new();
-        for block in 0..blocks {
-            let used = REFCOUNTS_PER_CLUSTER.min(total - block * REFCOUNTS_PER_CLUSTER);
-            let ones: Vec<u8> = (0..used).flat_map(|_| 1_u16.to_be_bytes()).collect();
-            table.push(self.append(&ones)?);
-        }
-        let table_offset = self.append(&big_endian(&table))?;
+        let refcount_table = self.append_refcounts()?;
 
         let backing_len = self.backing.len() as u64;
         if backing_len > 0 {
@@ -177,17 +174,34 @@ impl Qcow2Writer {
             self.size_bytes,
             l1_entries, // crypt_method, l1_size
             l1_offset,
-            table_offset,
-            table_clusters << 32,   // refcount_table_clusters, nb_snapshots
-            0,                      // snapshots_offset
-            0,                      // incompatible_features
-            0,                      // compatible_features
-            0,                      // autoclear_features
-            4 << 32 | HEADER_BYTES, // refcount_order, header_length
+            refcount_table.offset,
+            refcount_table.clusters << 32, // refcount_table_clusters, nb_snapshots
+            0,                             // snapshots_offset
+            0,                             // incompatible_features
+            0,                             // compatible_features
+            0,                             // autoclear_features
+            4 << 32 | HEADER_BYTES,        // refcount_order, header_length
         ];
         self.file.set_len(self.end)?;
         self.file.write_all_at(&big_endian(&header), 0)?;
         durable::sync_file(&self.file)
+    }
+
+    /// Appends the refcount blocks and their table. Nothing may be appended afterwards.
+    fn append_refcounts(&mut self) -> io::Result<RefcountTable> {
+        // Every cluster of the file is used exactly once.
+        let (blocks, table_clusters) = refcount_clusters(self.end / CLUSTER_BYTES);
+        let total = self.end / CLUSTER_BYTES + blocks + table_clusters;
+        let mut table = Vec::new();
+        for block in 0..blocks {
+            let used = REFCOUNTS_PER_CLUSTER.min(total - block * REFCOUNTS_PER_CLUSTER);
+            let ones: Vec<u8> = (0..used).flat_map(|_| 1_u16.to_be_bytes()).collect();
+            table.push(self.append(&ones)?);
+        }
+        Ok(RefcountTable {
+            offset: self.append(&big_endian(&table))?,
+            clusters: table_clusters,
+        })
     }
 
     /// Completes the L2 tables with an index below `table`, and enters them in the L1 table.
@@ -220,11 +234,14 @@ fn write_behind(file: &File, old_end: u64, end: u64) {
     use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
     const STEP_BYTES: u64 = 8 << 20;
     if old_end / STEP_BYTES != end / STEP_BYTES {
+        // Dirty pages are not dropped, so the range also covers earlier steps, which may be clean by now.
+        let start = end.saturating_sub(8 * STEP_BYTES).cast_signed();
+        let to_end_of_file = 0;
         // This call is only advisory. The final sync reports write errors.
         let _ = posix_fadvise(
             file,
-            end.saturating_sub(8 * STEP_BYTES).cast_signed(),
-            0,
+            start,
+            to_end_of_file,
             PosixFadviseAdvice::POSIX_FADV_DONTNEED,
         );
     }

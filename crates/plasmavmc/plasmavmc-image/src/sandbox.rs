@@ -63,6 +63,7 @@ pub(crate) fn qemu_img(
     let Some(message) = message.filter(|message| !is_environment_error(message)) else {
         return Err(io::Error::other(format!("qemu-img ended with {status}: {stderr}")).into());
     };
+    // Drop a prefix such as `Could not open '/proc/self/fd/0': `, which means nothing to the uploader.
     let reason = message.rsplit_once("': ").map_or(message, |(_, reason)| reason);
     Err(ImportError::damaged(
         format.name(),
@@ -78,6 +79,7 @@ fn find_program(program: &'static str) -> Result<PathBuf, ImportError> {
     executable.ok_or(ImportError::MissingProgram { program })
 }
 
+/// Runs `program` in the sandbox, and returns its exit status and stderr.
 fn run(
     job: &Job<'_>,
     program: &'static str,
@@ -131,13 +133,9 @@ fn run(
                 .or_else(|_| command()?.spawn())?;
             let pipe = child.stderr.take();
             let _ = sender.send(child);
-            let mut stderr = Vec::new();
-            if let Some(mut pipe) = pipe {
-                (&mut pipe).take(MAX_STDERR_BYTES).read_to_end(&mut stderr)?;
-                io::copy(&mut pipe, &mut io::sink())?;
-            }
-            Ok(String::from_utf8_lossy(&stderr).into_owned())
+            drain_stderr(pipe)
         });
+        // No child arrives if the launcher failed. Joining the launcher then gives the error.
         let status = receiver.recv().ok().map(|child| wait(job, child));
         (status, launcher.join())
     });
@@ -150,6 +148,16 @@ fn run(
         return Err(launcher_failed().into());
     };
     Ok((status?, stderr))
+}
+
+/// Returns the start of the child's stderr. The rest is discarded, so that a full pipe cannot block the child.
+fn drain_stderr(pipe: Option<std::process::ChildStderr>) -> io::Result<String> {
+    let mut stderr = Vec::new();
+    if let Some(mut pipe) = pipe {
+        (&mut pipe).take(MAX_STDERR_BYTES).read_to_end(&mut stderr)?;
+        io::copy(&mut pipe, &mut io::sink())?;
+    }
+    Ok(String::from_utf8_lossy(&stderr).into_owned())
 }
 
 /// Waits for the child, and kills it when the import is cancelled or out of time.

@@ -36,6 +36,20 @@ fn parse_subnet(app: &App, text: &str) -> Result<Network, ApiError> {
     Ok(subnet)
 }
 
+/// The error for a request that names an existing network, but asks for another subnet or other options.
+fn name_taken_error(name: &Name, existing: &NetworkRecord, subnet: Network) -> ApiError {
+    let other = if existing.subnet == subnet {
+        " and other options"
+    } else {
+        ""
+    };
+    let message = format!(
+        "network `{name}` already exists with subnet {}{other}",
+        existing.subnet
+    );
+    ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name")
+}
+
 pub(super) fn check_unreserved(app: &App, subnet: Network) -> Result<(), ApiError> {
     let config = app.config();
     let reserved = RESERVED_RANGES.iter().filter_map(|text| text.parse().ok());
@@ -89,16 +103,8 @@ pub async fn create(
                     // After a conflict, `None` makes `run` call this closure again.
                     return Ok(committed.then_some(response));
                 }
-                let other = if existing.subnet == subnet {
-                    " and other options"
-                } else {
-                    ""
-                };
-                let message = format!(
-                    "network `{name}` already exists with subnet {}{other}",
-                    existing.subnet
-                );
-                return Err(ApiError::new(ErrorKind::AlreadyExists, message).hint("choose another name"));
+
+                return Err(name_taken_error(&name, existing, subnet));
             }
 
             // The network is new. Check its subnets and the quota.
@@ -137,18 +143,15 @@ pub async fn create(
             write_set
                 .guards
                 .push(overlap::check_network(scope.store, &record).await?);
-            write_set.guards.push(is_open(scope.project.id));
+            let project_not_being_deleted = is_open(scope.project.id);
+            write_set.guards.push(project_not_being_deleted);
             networks.value.networks.insert(name.clone(), record);
-            Ok(scope
+            let claim = NetworkNumberChange::Claim(number);
+            let committed = scope
                 .store
-                .write_networks(
-                    scope.project.id,
-                    &networks,
-                    NetworkNumberChange::Claim(number),
-                    write_set,
-                )
-                .await?
-                .then_some(response))
+                .write_networks(scope.project.id, &networks, claim, write_set)
+                .await?;
+            Ok(committed.then_some(response))
         })
         .await
 }
@@ -217,16 +220,12 @@ pub async fn delete(
             write_set
                 .guards
                 .push(unchanged(&keys::quota(scope.project.id), quota_revision));
-            Ok(scope
+            let release = NetworkNumberChange::Release(record.number);
+            let committed = scope
                 .store
-                .write_networks(
-                    scope.project.id,
-                    &networks,
-                    NetworkNumberChange::Release(record.number),
-                    write_set,
-                )
-                .await?
-                .then_some(()))
+                .write_networks(scope.project.id, &networks, release, write_set)
+                .await?;
+            Ok(committed.then_some(()))
         })
         .await
 }

@@ -105,6 +105,20 @@ async fn check_peer_groups_exist(
     check_groups(scope, &peers.collect()).await
 }
 
+/// Fails if a group called `name` would be new and exceed the project's quota.
+async fn check_group_quota(scope: &Scope<'_>, name: &Name) -> Result<(), ApiError> {
+    let groups = scope.store.security_groups(scope.project.id).await?;
+    if groups.iter().all(|group| group.name != *name) {
+        // The default group does not count against the quota.
+        scope
+            .store
+            .limits(scope.project.id)
+            .await?
+            .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
+    }
+    Ok(())
+}
+
 fn check_rule_count(rules: &BTreeSet<SecurityRule>) -> Result<(), ApiError> {
     if rules.len() <= MAX_RULES {
         return Ok(());
@@ -144,15 +158,7 @@ pub async fn create(
     }
     check_rule_count(&rules)?;
     let _quota_lock = scope.store.lock_counts(scope.project.id).await?;
-    let groups = scope.store.security_groups(scope.project.id).await?;
-    if groups.iter().all(|group| group.name != name) {
-        // The default group does not count against the quota.
-        scope
-            .store
-            .limits(scope.project.id)
-            .await?
-            .admit_one(ResourceKind::SecurityGroups, groups.len().saturating_sub(1))?;
-    }
+    check_group_quota(&scope, &name).await?;
 
     // At revision 0, the write succeeds only if the group does not exist.
     let mut revision = 0;
@@ -304,11 +310,12 @@ pub async fn change_rules(
             }
             let group_view = wire::security_group(&stored.value, Vec::new());
             let write_set = idempotent_request.write_set(&group_view)?;
-            Ok(scope
+            let committed = scope
                 .store
                 .write_security_group(scope.project.id, &stored, write_set)
-                .await?
-                .then_some(group_view))
+                .await?;
+            // After a conflict, `None` makes `run` call this closure again.
+            Ok(committed.then_some(group_view))
         })
         .await?;
     finish_deferred_deletions(&scope).await;
@@ -424,11 +431,11 @@ pub async fn set_groups(
             after.record.value.security_groups.clone_from(&groups);
             let vm_view = wire::vm(&after, &app.config().domain);
             let write_set = idempotent_request.write_set(&vm_view)?;
-            Ok(scope
+            let committed = scope
                 .store
                 .set_vm_security_groups(&before.record, &after.record.value, write_set)
-                .await?
-                .then_some(vm_view))
+                .await?;
+            Ok(committed.then_some(vm_view))
         })
         .await?;
     finish_deferred_deletions(&scope).await;

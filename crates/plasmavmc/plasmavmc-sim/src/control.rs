@@ -26,6 +26,7 @@ pub(crate) struct Control {
     incarnation: u64,
     /// The election token, while this control plane believes that it is the leader.
     token: Option<i64>,
+    /// One tracker for each node, which decides when that node may be fenced.
     trackers: Vec<FencingTracker>,
     next_observation: u64,
     next_campaign: u64,
@@ -70,6 +71,7 @@ impl Control {
 fn fence_timings(world: &World) -> FenceTimings {
     let mut times = DEFAULT_TIMINGS;
     if world.has_bug(Bug::Unsteady) {
+        // The injected bug: fence without first having observed Chainfire for a while without a gap.
         times.steady_ms = 0;
         times.gap_ms = 10_000;
     }
@@ -179,16 +181,8 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
 
     // Move the VMs of fenced nodes to nodes that hold a lease.
     for (vm, record) in snapshot.vms.iter().enumerate() {
-        let shared = record.shared || world.has_bug(Bug::MovesLocal);
-        let candidate = Candidate {
-            desired: Desired::Running,
-            restart: Restart::Elsewhere,
-            storage: if shared {
-                Storage::Shared("pool".to_owned())
-            } else {
-                Storage::Local
-            },
-        };
+        let is_shared = record.shared || world.has_bug(Bug::MovesLocal);
+        let candidate = failover_candidate(is_shared);
         let targets: Vec<usize> = (0..NODES)
             .filter(|node| *node != record.node && snapshot.leases[*node])
             .collect();
@@ -206,6 +200,19 @@ fn handle_observation(world: &mut World, index: usize, sent_at_ms: u64, snapshot
             };
             world.send(requester, member, now_ms, body);
         }
+    }
+}
+
+/// Every simulated VM is meant to run and to fail over, so only its storage varies.
+fn failover_candidate(is_shared: bool) -> Candidate {
+    Candidate {
+        desired: Desired::Running,
+        restart: Restart::Elsewhere,
+        storage: if is_shared {
+            Storage::Shared("pool".to_owned())
+        } else {
+            Storage::Local
+        },
     }
 }
 

@@ -79,6 +79,9 @@ const SHORT_FLAP_MS: (u64, u64) = (1_100, 1_250);
 /// A partition that is long enough for the members to report that they have no leader.
 const LONG_FLAP_MS: (u64, u64) = (3_600, 5_000);
 
+/// How long the members stay connected between two partitions.
+const BETWEEN_FLAPS_MS: (u64, u64) = (2_000, 4_000);
+
 impl Scenario {
     pub(crate) fn from_seed(seed: u64, rng: &mut SimRng) -> Self {
         let kind = match seed % 6 {
@@ -95,7 +98,7 @@ impl Scenario {
             next_fault_ms: match kind {
                 ScenarioKind::Partition => PARTITION_START_MS,
                 ScenarioKind::QuorumLoss => FIRST_QUORUM_LOSS_MS,
-                _ => WARM_UP_MS,
+                ScenarioKind::Chaos | ScenarioKind::NoLocks => WARM_UP_MS,
             },
             repairs: Vec::new(),
             flap: None,
@@ -178,6 +181,54 @@ fn lose_quorum(world: &mut World, duration_ms: u64) {
     }
 }
 
+/// To *stop* a process is to suspend it for a while. A killed process restarts without its memory.
+enum Fault {
+    IsolateNode,
+    CutSomeNodeLinks,
+    KillMember,
+    StopMember,
+    LoseQuorum,
+    Flap,
+    KillControl,
+    StopControl,
+    CutControlLink,
+    SlowMessages,
+    KillAgent,
+    RebootNode,
+    CrashGuest,
+    KillGuard,
+    StopGuardOrAgent,
+    FreezeNode,
+    StopAgentDuringStart,
+    MinorityPartition,
+}
+
+impl Fault {
+    /// Each number is equally likely. Renumbering the faults would change the run of every seed.
+    fn random(rng: &mut SimRng) -> Self {
+        match rng.below(20) {
+            0 | 1 => Self::IsolateNode,
+            2 => Self::CutSomeNodeLinks,
+            3 => Self::KillMember,
+            4 => Self::StopMember,
+            5 => Self::LoseQuorum,
+            6 | 18 => Self::Flap,
+            7 => Self::KillControl,
+            8 => Self::StopControl,
+            9 => Self::CutControlLink,
+            10 => Self::SlowMessages,
+            11 => Self::KillAgent,
+            12 => Self::RebootNode,
+            13 => Self::CrashGuest,
+            14 => Self::KillGuard,
+            15 => Self::StopGuardOrAgent,
+            16 => Self::FreezeNode,
+            17 => Self::StopAgentDuringStart,
+            19.. => Self::MinorityPartition,
+        }
+    }
+}
+
 fn inject_random_fault(world: &mut World) {
     let now = world.now;
     let node = random_index(&mut world.rng, NODES);
@@ -185,10 +236,9 @@ fn inject_random_fault(world: &mut World) {
     let control = random_index(&mut world.rng, CONTROLS);
     let duration_ms = world.rng.between(1_000, 45_000);
     let can_stop_processes = may_be_stopped(world.scenario.kind);
-    // Each number is equally likely. Renumbering the faults would change the run of every seed.
-    match world.rng.below(20) {
-        0 | 1 => isolate(world, node, duration_ms),
-        2 => {
+    match Fault::random(&mut world.rng) {
+        Fault::IsolateNode => isolate(world, node, duration_ms),
+        Fault::CutSomeNodeLinks => {
             world.record_event("NodeHalfIsolated");
             for link in 0..MEMBERS {
                 world.nodes[node].links[link] = world.rng.chance(400);
@@ -198,13 +248,13 @@ fn inject_random_fault(world: &mut World) {
                 .repairs
                 .push((now + duration_ms, Repair::Links(node)));
         }
-        3 => {
+        Fault::KillMember => {
             world.record_event("MemberKilled");
             world.store.kill(member);
             let restart_at = now + world.rng.between(1_000, 8_000);
             world.scenario.repairs.push((restart_at, Repair::Member(member)));
         }
-        4 => {
+        Fault::StopMember => {
             world.record_event("MemberStopped");
             let member = if world.rng.chance(500) {
                 world.store.leader().unwrap_or(member)
@@ -213,46 +263,46 @@ fn inject_random_fault(world: &mut World) {
             };
             world.store.members[member].stopped_until = now + duration_ms;
         }
-        5 => lose_quorum(world, duration_ms),
-        6 | 18 => begin_flap(world, node, duration_ms),
-        19 => partition_with_minority(world, node, member, duration_ms),
-        7 => {
+        Fault::LoseQuorum => lose_quorum(world, duration_ms),
+        Fault::Flap => begin_flap(world, node, duration_ms),
+        Fault::MinorityPartition => partition_with_minority(world, node, member, duration_ms),
+        Fault::KillControl => {
             world.record_event("ControlKilled");
             let restart_at = now + world.rng.between(500, 20_000);
             world.controls[control].kill(restart_at);
         }
-        8 => {
+        Fault::StopControl => {
             world.record_event("ControlStopped");
             world.controls[control].stopped_until = now + duration_ms;
         }
-        9 => {
+        Fault::CutControlLink => {
             world.controls[control].links[member] = false;
             world
                 .scenario
                 .repairs
                 .push((now + duration_ms, Repair::ControlLinks(control)));
         }
-        10 => {
+        Fault::SlowMessages => {
             world.record_event("SlowMessages");
             world.slow_until = now + duration_ms;
         }
-        11 => {
+        Fault::KillAgent => {
             world.record_event("AgentKilled");
             let restart_at = now + world.rng.between(300, 15_000);
             world.nodes[node].kill_agent(restart_at);
         }
-        12 => reboot(world, node),
-        13 if !world.guests.is_empty() => {
+        Fault::RebootNode => reboot(world, node),
+        Fault::CrashGuest if !world.guests.is_empty() => {
             world.record_event("GuestCrashed");
             let guest = random_index(&mut world.rng, world.guests.len());
             world.guests[guest].dies_at = Some(now);
         }
-        14 if can_stop_processes => {
+        Fault::KillGuard if can_stop_processes => {
             world.record_event("GuardKilled");
             let restart_at = now + world.rng.between(300, 20_000);
             world.nodes[node].kill_guard(restart_at);
         }
-        15 if can_stop_processes => {
+        Fault::StopGuardOrAgent if can_stop_processes => {
             if world.rng.chance(500) {
                 world.record_event("GuardStopped");
                 world.nodes[node].stop_guard(now + duration_ms);
@@ -264,11 +314,12 @@ fn inject_random_fault(world: &mut World) {
                 isolate(world, node, duration_ms);
             }
         }
-        17 if can_stop_processes => schedule_stop_during_start(world, node),
-        16 if can_stop_processes => {
+        Fault::StopAgentDuringStart if can_stop_processes => schedule_stop_during_start(world, node),
+        Fault::FreezeNode if can_stop_processes => {
             world.record_event("NodeFrozen");
             world.nodes[node].frozen_until = now + duration_ms + 15_000;
         }
+        // The scenario excludes this fault, or there is no guest to crash.
         _ => {}
     }
 }
@@ -349,7 +400,7 @@ fn advance_flap(world: &mut World) {
         let (from, to) = if flap.is_partitioned {
             flap.partition_range_ms
         } else {
-            (2_000, 4_000)
+            BETWEEN_FLAPS_MS
         };
         flap.next_toggle_ms = now + world.rng.between(from, to);
         world.store.links = [[!flap.is_partitioned; MEMBERS]; MEMBERS];

@@ -78,7 +78,7 @@ pub(crate) struct Node {
     /// Whether the guard has learned that a control plane has fenced the node.
     fence_seen: bool,
     /// When the outstanding lease request was sent.
-    pending: Option<u64>,
+    request_sent_at: Option<u64>,
     next_request: u64,
     round: Option<Round>,
     /// Whether the guard is polling the members. Once begun, polling continues until a renewal succeeds.
@@ -90,9 +90,9 @@ pub(crate) struct Node {
     pub(crate) stop_during_start: bool,
     next_sync: u64,
     /// The VMs assigned to this node, each with its epoch. This is on disk and survives a reboot.
-    journal: BTreeMap<usize, u64>,
+    assigned_epochs: BTreeMap<usize, u64>,
     /// When a control plane last assigned each VM.
-    assigned: BTreeMap<usize, u64>,
+    assigned_at: BTreeMap<usize, u64>,
     starting: BTreeMap<usize, PendingStart>,
     /// When the agent last tried to start each VM.
     tried_at: BTreeMap<usize, u64>,
@@ -129,7 +129,7 @@ impl Node {
             has_lease: false,
             lease_sent: 0,
             fence_seen: false,
-            pending: None,
+            request_sent_at: None,
             next_request: 0,
             round: None,
             is_polling: false,
@@ -138,8 +138,8 @@ impl Node {
             agent_stopped_until: 0,
             stop_during_start: false,
             next_sync: 0,
-            journal: BTreeMap::new(),
-            assigned: BTreeMap::new(),
+            assigned_epochs: BTreeMap::new(),
+            assigned_at: BTreeMap::new(),
             starting: BTreeMap::new(),
             tried_at: BTreeMap::new(),
         }
@@ -179,7 +179,7 @@ impl Node {
         self.record_revision = None;
         self.has_lease = false;
         self.fence_seen = false;
-        self.pending = None;
+        self.request_sent_at = None;
         self.round = None;
     }
 
@@ -192,10 +192,10 @@ impl Node {
         self.agent_restart_at = restart_at;
         self.agent_stopped_until = 0;
         self.starting.clear();
-        self.assigned.clear();
+        self.assigned_at.clear();
     }
 
-    /// Powers the node off, and on again at `up_at`. The agent's journal survives, but the guard's state file
+    /// Powers the node off, and on again at `up_at`. Assignments survive, but the guard's state file
     /// does not.
     pub(crate) fn reboot(&mut self, up_at: u64) {
         self.kill_guard(up_at);
@@ -234,24 +234,10 @@ impl Node {
 pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
     let now = world.now;
     let has_clock_bug = world.has_bug(Bug::ClockStands);
-    let node = &mut world.nodes[index];
 
-    // Start the guard if it is due. It resumes from its state file.
-    if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.is_unfrozen(now) {
-        let last_proof = if world.bug == Some(Bug::ForgetsAtRestart) {
-            Some(node.clock(now))
-        } else {
-            node.state_file.last_proof
-        };
-        if world.scenario.varies_timeouts {
-            let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
-            node.timings = timeout_s
-                .and_then(FenceTimings::with_timeout)
-                .unwrap_or(DEFAULT_TIMINGS);
-        }
-        node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
-        node.next_request = 0;
-    }
+    start_guard_if_due(world, index);
+
+    let node = &mut world.nodes[index];
 
     let guard_is_running = node.is_guard_running(now);
     if !guard_is_running {
@@ -273,6 +259,27 @@ pub(crate) fn step(world: &mut World, index: usize) -> Result<(), String> {
         node.state_file.held_since = node.guard.as_ref().and_then(Guard::held_since_ms);
     }
     step_agent(world, index)
+}
+
+/// Starts a new guard process, which resumes from the state file.
+fn start_guard_if_due(world: &mut World, index: usize) {
+    let now = world.now;
+    let node = &mut world.nodes[index];
+    if node.is_up(now) && node.guard.is_none() && now >= node.guard_restart_at && node.is_unfrozen(now) {
+        let last_proof = if world.bug == Some(Bug::ForgetsAtRestart) {
+            Some(node.clock(now))
+        } else {
+            node.state_file.last_proof
+        };
+        if world.scenario.varies_timeouts {
+            let timeout_s = world.rng.pick(&[20, 25, 35, 50]).copied();
+            node.timings = timeout_s
+                .and_then(FenceTimings::with_timeout)
+                .unwrap_or(DEFAULT_TIMINGS);
+        }
+        node.guard = Some(Guard::new(node.timings, last_proof, node.state_file.held_since));
+        node.next_request = 0;
+    }
 }
 
 fn guard_clock(world: &World, index: usize) -> u64 {
@@ -441,13 +448,13 @@ fn send_lease_request(world: &mut World, index: usize) {
     let alive = count_live_movable_guests(world, index);
     let node = &mut world.nodes[index];
     if node
-        .pending
+        .request_sent_at
         .is_some_and(|sent| clock >= sent + REQUEST_TIMEOUT_MS)
     {
-        node.pending = None;
+        node.request_sent_at = None;
         node.next_request = clock;
     }
-    if node.pending.is_some() || clock < node.next_request {
+    if node.request_sent_at.is_some() || clock < node.next_request {
         return;
     }
 
@@ -471,7 +478,7 @@ fn send_lease_request(world: &mut World, index: usize) {
         return;
     };
 
-    node.pending = Some(clock);
+    node.request_sent_at = Some(clock);
     node.next_request = clock + DEFAULT_TIMINGS.renew_ms;
     let requester = Requester::Guard {
         node: index,
@@ -506,14 +513,15 @@ pub(crate) fn handle_response(
     if node.incarnation != incarnation || node.guard.is_none() {
         return;
     }
-    if node.pending == Some(sent) {
-        node.pending = None;
+    if node.request_sent_at == Some(sent) {
+        node.request_sent_at = None;
     }
     let input = match body {
         MessageBody::Renewed(true) => Some(GuardInput::Held {
             sent_ms: counted_from,
         }),
-        // Ignore a late response about a lease that has since been lost or replaced.
+        // `false` means that Chainfire has no such lease. Ignore a late response about a lease that has since
+        // been lost or replaced.
         MessageBody::Renewed(false) if !node.has_lease || sent <= node.lease_sent => None,
         MessageBody::Renewed(false) => {
             node.has_lease = false;
@@ -590,11 +598,11 @@ fn sync_assignments(world: &mut World, index: usize) {
         let epoch = world.store.vms[vm].epoch;
         let node = &mut world.nodes[index];
         if assigned_node == index {
-            let journal_epoch = node.journal.entry(vm).or_insert(epoch);
-            *journal_epoch = epoch.max(*journal_epoch);
+            let stored_epoch = node.assigned_epochs.entry(vm).or_insert(epoch);
+            *stored_epoch = epoch.max(*stored_epoch);
             let clock = node.clock(now);
-            node.assigned.insert(vm, clock);
-        } else if node.journal.remove(&vm).is_some() {
+            node.assigned_at.insert(vm, clock);
+        } else if node.assigned_epochs.remove(&vm).is_some() {
             node.starting.remove(&vm);
         }
         // Stop a guest on this node if its VM has moved away or has a newer epoch.
@@ -609,7 +617,7 @@ fn sync_assignments(world: &mut World, index: usize) {
 fn begin_starts(world: &mut World, index: usize) {
     let now = world.now;
     let assignments: Vec<(usize, u64)> = world.nodes[index]
-        .journal
+        .assigned_epochs
         .iter()
         .map(|(vm, e)| (*vm, *e))
         .collect();
@@ -649,7 +657,7 @@ fn may_start(world: &World, index: usize, vm: usize) -> bool {
     let node = &world.nodes[index];
     let clock = node.clock(world.now);
     let lease_is_fresh = node.state_file.start_until.is_some_and(|until| clock < until);
-    let assignment_times = node.assigned.get(&vm).copied().zip(node.state_file.held_since);
+    let assignment_times = node.assigned_at.get(&vm).copied().zip(node.state_file.held_since);
     let assignment_is_current = assignment_times.is_some_and(|(assigned, since)| assigned >= since);
     (lease_is_fresh || world.has_bug(Bug::StartsWithoutLease))
         && (assignment_is_current || world.has_bug(Bug::StartsUntold))

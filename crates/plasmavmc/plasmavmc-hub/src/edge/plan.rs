@@ -16,6 +16,9 @@ use plasmavmc_store::network::edge::{
 
 use super::state::{EdgeState, VmSummary};
 
+/// The agent protocol's value for a relay port that is not set.
+const NO_RELAY_PORT: u32 = 0;
+
 fn edge_nic(target: Target) -> EdgeNic {
     EdgeNic {
         vm_id: target.vm.to_string(),
@@ -156,8 +159,9 @@ impl EdgeState {
     /// forwards. Among the live nodes with a running target, the first by name announces the address; nodes
     /// with a working link are preferred.
     fn forwarded_address(&self, node: &Name, project: ProjectId, ip: &FloatingIp) -> Option<EdgeAddress> {
-        let forwards = ip.forwards.iter();
-        let forwards: Vec<_> = forwards
+        let forwards: Vec<_> = ip
+            .forwards
+            .iter()
             .filter_map(|forward| Some((forward, self.target_vm(project, forward.target)?)))
             .collect();
         if !forwards.iter().any(|(_, vm)| vm.is_on_or_migrating_to(node)) {
@@ -185,28 +189,9 @@ impl EdgeState {
         let mut vms: Vec<VmId> = balancer.relays.iter().map(|relay| relay.vm).collect();
         // Placement stores the relays of one VM next to each other.
         vms.dedup();
-        let backend = |vm: VmId| {
-            let port = |service: Service| {
-                let mut relays = balancer.relays.iter();
-                let relay = relays.find(|relay| relay.vm == vm && relay.service == service);
-                relay.map(|relay| u32::from(relay.port))
-            };
-            Some(EdgeBackend {
-                vm_id: vm.to_string(),
-                peer: self.peer_address(node, &self.vm(project, vm)?.node)?,
-                // The port is 0 until placement has allocated one for a new listener. The other listeners
-                // keep using the backend in the meantime.
-                relay_ports: settings
-                    .listener_services()
-                    .map(|service| port(service).unwrap_or(0))
-                    .collect(),
-                check_relay_port: match settings.check_service() {
-                    Some(service) => port(service)?,
-                    // Health checks are off.
-                    None => 0,
-                },
-            })
-        };
+        let backends = vms
+            .into_iter()
+            .filter_map(|vm| self.edge_backend(node, project, balancer, vm));
         let listeners = settings.listeners.iter().map(|listener| EdgeListener {
             udp: listener.protocol == TransportProtocol::Udp,
             port: listener.port.into(),
@@ -214,12 +199,46 @@ impl EdgeState {
         EdgeAddress {
             balancer: Some(EdgeBalancer {
                 listeners: listeners.collect(),
-                backends: vms.into_iter().filter_map(backend).collect(),
+                backends: backends.collect(),
                 check: edge_check(&settings.check),
                 allowed_sources: settings.allowed_sources.clone(),
             }),
             ..self.base_address(&balancer.allocation)
         }
+    }
+
+    /// Describes how the load balancer on `node` reaches `vm`. Returns `None` while the VM, its node's status
+    /// or the relay for its health check is missing.
+    fn edge_backend(
+        &self,
+        node: &Name,
+        project: ProjectId,
+        balancer: &LoadBalancer,
+        vm: VmId,
+    ) -> Option<EdgeBackend> {
+        let settings = &balancer.settings;
+        let relay_port = |service: Service| {
+            balancer
+                .relays
+                .iter()
+                .find(|relay| relay.vm == vm && relay.service == service)
+                .map(|relay| u32::from(relay.port))
+        };
+        Some(EdgeBackend {
+            vm_id: vm.to_string(),
+            peer: self.peer_address(node, &self.vm(project, vm)?.node)?,
+            // A new listener has no port until placement has allocated one. The other listeners keep using
+            // the backend in the meantime.
+            relay_ports: settings
+                .listener_services()
+                .map(|service| relay_port(service).unwrap_or(NO_RELAY_PORT))
+                .collect(),
+            check_relay_port: match settings.check_service() {
+                Some(service) => relay_port(service)?,
+                // Health checks are off.
+                None => NO_RELAY_PORT,
+            },
+        })
     }
 
     /// Returns the relays that `node` must open for the backends that it hosts.
@@ -254,8 +273,8 @@ impl EdgeState {
 pub fn status_record(status: &EdgeStatus) -> Option<StatusRecord> {
     let address = |status: &EdgeAddressStatus| {
         let backends = status.backends.iter().filter_map(|backend| {
-            let reason = (!backend.healthy).then(|| backend.reason.clone());
-            Some((backend.vm_id.parse().ok()?, reason))
+            let unhealthy_reason = (!backend.healthy).then(|| backend.reason.clone());
+            Some((backend.vm_id.parse().ok()?, unhealthy_reason))
         });
         let record = AddressStatus {
             announced: status.announced,

@@ -142,29 +142,30 @@ impl DiskReader {
             .map_err(read_error)
     }
 
+    /// Returns the states of the chunks in the next `window_bytes` of the disk.
+    async fn query_chunk_states(&mut self, window_bytes: u32) -> io::Result<VecDeque<ChunkState>> {
+        // Query twice, because a range that the guest zeroes during a request can be misreported once: QEMU
+        // may check the copy-before-write file before the old data is saved there, and the disk after the
+        // write.
+        let first = self.nbd.block_status(self.offset, window_bytes).await?;
+        let second = self.nbd.block_status(self.offset, window_bytes).await?;
+        Ok(classify(
+            &first,
+            &second,
+            window_bytes.into(),
+            self.chunk_bytes.into(),
+        ))
+    }
+
     async fn read_extent(&mut self) -> io::Result<Option<(u64, Extent)>> {
         let offset = self.offset;
         let remaining = self.size_bytes() - self.offset;
         let chunk = u64::from(self.chunk_bytes);
         let clamp_to_remaining = |limit: u32| u32::try_from(remaining).unwrap_or(limit).min(limit);
         if self.upcoming_chunks.is_empty() && remaining > 0 {
-            let first = self
-                .nbd
-                .block_status(offset, clamp_to_remaining(STATUS_WINDOW_BYTES))
+            self.upcoming_chunks = self
+                .query_chunk_states(clamp_to_remaining(STATUS_WINDOW_BYTES))
                 .await?;
-            // Query twice, because a range that the guest zeroes during a request can be misreported once:
-            // QEMU may check the copy-before-write file before the old data is saved there, and the disk
-            // after the write.
-            let second = self
-                .nbd
-                .block_status(offset, clamp_to_remaining(STATUS_WINDOW_BYTES))
-                .await?;
-            self.upcoming_chunks = classify(
-                &first,
-                &second,
-                clamp_to_remaining(STATUS_WINDOW_BYTES).into(),
-                chunk,
-            );
         }
         let Some(state) = self.upcoming_chunks.pop_front() else {
             return Ok(None);
@@ -239,7 +240,8 @@ fn classify(
     let zero = |reply: &[Vec<Descriptor>]| {
         fully_covered_chunks(reply.first(), window, chunk, |flags| flags & STATE_ZERO != 0)
     };
-    let clean = fully_covered_chunks(first.get(1), window, chunk, |flags| flags & STATE_DIRTY == 0);
+    let dirty_bitmap = first.get(1);
+    let clean = fully_covered_chunks(dirty_bitmap, window, chunk, |flags| flags & STATE_DIRTY == 0);
     let zero_in_first = zero(first);
     let zero_in_second = zero(second);
 

@@ -20,6 +20,7 @@ const REP_ACK: u32 = 1;
 const REP_INFO: u32 = 3;
 const REP_META_CONTEXT: u32 = 4;
 const REP_ERROR_BIT: u32 = 1 << 31;
+const INFO_EXPORT: u16 = 0;
 const CMD_READ: u16 = 0;
 const CMD_BLOCK_STATUS: u16 = 7;
 const REPLY_FLAG_DONE: u16 = 1;
@@ -69,7 +70,18 @@ impl Client {
             size_bytes: 0,
             contexts: Vec::new(),
         };
-        let stream = &mut client.stream;
+        client.handshake().await?;
+        client
+            .negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK)
+            .await?;
+
+        client.select_contexts(export, contexts).await?;
+        client.size_bytes = client.open_export(export).await?;
+        Ok(client)
+    }
+
+    async fn handshake(&mut self) -> io::Result<()> {
+        let stream = &mut self.stream;
         let magic = stream.read_u64().await?;
         let option_magic = stream.read_u64().await?;
         if magic != NBD_MAGIC || option_magic != OPTION_MAGIC {
@@ -77,15 +89,16 @@ impl Client {
         }
         let _handshake_flags = stream.read_u16().await?;
         stream.write_u32(FLAG_FIXED_NEWSTYLE).await?;
-        client
-            .negotiate_option(OPT_STRUCTURED_REPLY, &[], REP_ACK)
-            .await?;
+        Ok(())
+    }
 
-        // Select the metadata contexts. Each reply is a 4-byte ID followed by the context's name.
+    /// Requests the metadata contexts, and stores the IDs that the server gives them.
+    async fn select_contexts(&mut self, export: &str, contexts: &[String]) -> io::Result<()> {
         let mut request = length_prefixed(export.as_bytes());
         request.extend(u32::try_from(contexts.len()).unwrap_or(0).to_be_bytes());
         request.extend(contexts.iter().flat_map(|name| length_prefixed(name.as_bytes())));
-        let granted = client
+        // Each reply is a 4-byte ID followed by the context's name.
+        let granted = self
             .negotiate_option(OPT_SET_META_CONTEXT, &request, REP_META_CONTEXT)
             .await?;
         for name in contexts {
@@ -93,19 +106,23 @@ impl Client {
                 .iter()
                 .find(|reply| reply.get(4..) == Some(name.as_bytes()));
             let reply = reply.ok_or_else(|| protocol_error(&format!("no metadata context `{name}`")))?;
-            client
-                .contexts
+            self.contexts
                 .push(u32::from_be_bytes(take(&mut reply.as_slice())?));
         }
+        Ok(())
+    }
 
-        // Open the export, without requesting any optional information.
-        let request = [length_prefixed(export.as_bytes()), vec![0, 0]].concat();
-        let infos = client.negotiate_option(OPT_GO, &request, REP_INFO).await?;
-        // NBD_INFO_EXPORT has the type 0.
-        let info = infos.iter().find_map(|info| info.strip_prefix(&[0, 0]));
+    /// Ends the negotiation, and returns the export's size in bytes.
+    async fn open_export(&mut self, export: &str) -> io::Result<u64> {
+        let optional_info_count = 0_u16;
+        let mut request = length_prefixed(export.as_bytes());
+        request.extend(optional_info_count.to_be_bytes());
+        let infos = self.negotiate_option(OPT_GO, &request, REP_INFO).await?;
+        let info = infos
+            .iter()
+            .find_map(|info| info.strip_prefix(&INFO_EXPORT.to_be_bytes()));
         let mut info = info.ok_or_else(|| protocol_error("the export has no size"))?;
-        client.size_bytes = u64::from_be_bytes(take(&mut info)?);
-        Ok(client)
+        Ok(u64::from_be_bytes(take(&mut info)?))
     }
 
     /// Sends an option and returns the payloads of all replies of the expected type.

@@ -34,6 +34,14 @@ const CHECKPOINT_PREFIX: &str = "checkpoint:";
 /// The maximum number of checkpoints of other series that a disk keeps.
 const MAX_OTHER_CHECKPOINTS: usize = 32;
 
+/// The NBD export of one disk.
+struct DiskExport {
+    /// The name of the scratch node, and of the export.
+    scratch: String,
+    /// The name of the bitmap of changed ranges. `None` if the disk is exported in full.
+    changes: Option<String>,
+}
+
 fn checkpoint_bitmaps(node: &Value) -> impl Iterator<Item = &str> {
     let entries = node["dirty-bitmaps"].as_array().into_iter().flatten();
     let names = entries.filter_map(|bitmap| bitmap["name"].as_str());
@@ -150,17 +158,25 @@ impl KvmMachine {
                 }
                 None => None,
             };
-            exports.push((scratch, changes));
+            exports.push(DiskExport { scratch, changes });
         }
         // The jobs come first, because they block the guest's writes until the transaction ends.
         jobs.append(&mut bitmap_actions);
         self.qmp_command("transaction", json!({ "actions": jobs }))
             .await?;
 
-        // Export each scratch node, and connect a reader to it.
+        self.open_export_readers(exports, checkpoint).await
+    }
+
+    /// Exports each scratch node, and connects a reader to it.
+    async fn open_export_readers(
+        &mut self,
+        exports: Vec<DiskExport>,
+        checkpoint: Option<&Checkpoint>,
+    ) -> Result<Vec<DiskReader>, HypervisorError> {
         self.start_nbd_server(SOCKET).await?;
         let mut readers = Vec::new();
-        for (scratch, changes) in exports {
+        for DiskExport { scratch, changes } in exports {
             let mut export = json!({ "type": "nbd", "id": scratch, "node-name": scratch });
             if let Some(changes) = &changes {
                 export["bitmaps"] = json!([changes]);
@@ -195,19 +211,8 @@ impl KvmMachine {
         // The earlier checkpoint is gone if QEMU has restarted or the disk was resized.
         let since = since.filter(|since| checkpoint_bitmaps(disk).any(|name| name == since));
 
-        let prefix = checkpoint.series_prefix();
-        let (same_series, other_series): (Vec<_>, Vec<_>) =
-            checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
-        // Of this series, keep only `since`. Of other series, keep the newest, which QEMU lists first.
-        for name in same_series
-            .into_iter()
-            .chain(other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS))
-        {
-            if Some(name) != since.as_deref() {
-                self.qmp_command("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
-                    .await?;
-            }
-        }
+        self.remove_outdated_checkpoints(disk, checkpoint, since.as_deref())
+            .await?;
 
         // The disk's bitmap records writes from now on. The scratch node's bitmap stays frozen.
         for (node, disabled) in [(node, false), (scratch, true)] {
@@ -222,6 +227,29 @@ impl KvmMachine {
             "node": scratch, "target": new_bitmap, "bitmaps": [{ "node": node, "name": since }],
         }}));
         Ok(Some(new_bitmap))
+    }
+
+    async fn remove_outdated_checkpoints(
+        &mut self,
+        disk: &Value,
+        checkpoint: &Checkpoint,
+        since: Option<&str>,
+    ) -> Result<(), HypervisorError> {
+        let node = node_name(disk);
+        let prefix = checkpoint.series_prefix();
+        let (same_series, other_series): (Vec<_>, Vec<_>) =
+            checkpoint_bitmaps(disk).partition(|name| name.starts_with(&prefix));
+        // Of this series, keep only `since`. Of other series, keep the newest, which QEMU lists first.
+        for name in same_series
+            .into_iter()
+            .chain(other_series.into_iter().skip(MAX_OTHER_CHECKPOINTS))
+        {
+            if Some(name) != since {
+                self.qmp_command("block-dirty-bitmap-remove", json!({ "node": node, "name": name }))
+                    .await?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes all state of an export, however far it got. The new checkpoint is kept only if the export is

@@ -30,6 +30,7 @@ const FAILURE_MARKERS: [(&str, &str); 2] = [
 /// The state that is kept between two probes of a guest.
 #[derive(Debug, Default)]
 pub(super) struct ProbeState {
+    /// How often the guest was resumed through this machine handle.
     pub(super) resumes: u64,
     boot: BootProgress,
     booting_since: Option<Instant>,
@@ -122,6 +123,27 @@ impl KvmMachine {
             self.read_bios_log().await?;
             self.read_uefi_log();
         }
+        self.expire_firmware_phase(&status, has_firmware).await?;
+        // A running guest agent proves that the guest has booted, whatever the logs say.
+        if matches!(channel, AgentChannel::Open(_)) {
+            self.probe_state.boot = BootProgress::Started;
+        }
+        Ok(GuestProbe {
+            running: status["running"] == true,
+            resumes: self.probe_state.resumes,
+            channel,
+            boot: self.probe_state.boot,
+            disks: Some(self.probe_state.count_disks(&disks)),
+        })
+    }
+
+    /// Changes the boot progress from `Firmware` to `Unknown` once no conclusive message can be expected.
+    /// `status` is the reply to `query-status`.
+    async fn expire_firmware_phase(
+        &mut self,
+        status: &Value,
+        has_firmware: bool,
+    ) -> Result<(), HypervisorError> {
         if self.probe_state.boot == BootProgress::Firmware {
             let since = self.probe_state.booting_since.get_or_insert_with(Instant::now);
             let overdue = since.elapsed() > FIRMWARE_TIMEOUT;
@@ -136,19 +158,10 @@ impl KvmMachine {
         } else {
             self.probe_state.booting_since = None;
         }
-        // A running guest agent proves that the guest has booted, whatever the logs say.
-        if matches!(channel, AgentChannel::Open(_)) {
-            self.probe_state.boot = BootProgress::Started;
-        }
-        Ok(GuestProbe {
-            running: status["running"] == true,
-            resumes: self.probe_state.resumes,
-            channel,
-            boot: self.probe_state.boot,
-            disks: Some(self.probe_state.count_disks(&disks)),
-        })
+        Ok(())
     }
 
+    /// Drains SeaBIOS's log, and updates the boot progress from it.
     async fn read_bios_log(&mut self) -> Result<(), HypervisorError> {
         let read = json!({ "device": BIOS_CHARDEV, "size": FIRMWARE_LOG_BYTES });
         let output = self.qmp_command("ringbuf-read", read).await?;
@@ -172,7 +185,11 @@ impl KvmMachine {
             self.probe_state.is_bios = true;
         }
 
-        // Write a failure back into the log, which the read has emptied.
+        self.write_failure_marker().await
+    }
+
+    /// Writes a boot failure back into the BIOS log, which reading has emptied.
+    async fn write_failure_marker(&mut self) -> Result<(), HypervisorError> {
         let boot = self.probe_state.boot;
         if let Some((marker, _)) = FAILURE_MARKERS
             .iter()

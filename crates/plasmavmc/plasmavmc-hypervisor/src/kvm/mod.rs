@@ -68,6 +68,7 @@ pub(crate) use profile::Profile;
 pub use settings::{Confinement, Settings};
 
 const MICROVM: &str = "microvm";
+const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
 
 /// The QEMU backend.
 #[derive(Debug)]
@@ -79,6 +80,7 @@ pub struct KvmBackend {
     /// Overrides `accelerator` once a retried KVM probe has succeeded.
     recovered_accelerator: OnceLock<Accelerator>,
     host: HostProbe,
+    /// The host devices that the last passthrough probe found.
     devices: Mutex<Vec<HostDevice>>,
     /// If set, this backend runs microvms that boot this kernel.
     microvm: Option<DirectBoot>,
@@ -184,18 +186,7 @@ impl KvmBackend {
         dir: &Path,
         board: Board<'_>,
     ) -> Result<KvmMachine, HypervisorError> {
-        // Create the disks, and clear what the previous run left.
-        if spec.boot_volume.is_none() {
-            disk::ensure_overlay(&spec.disk, &dir.join(DISK)).await?;
-        }
-        for stale in [PID, RESCUE_DISK, export::LEGACY_BACKUP_FILE] {
-            remove_file(&dir.join(stale))?;
-        }
-        if let Some(rescue) = &spec.rescue {
-            disk::ensure_overlay(rescue, &dir.join(RESCUE_DISK)).await?;
-        }
-        tpm::stop(dir).await?;
-        launch::save_crash_log(dir)?;
+        prepare_machine_dir(spec, dir).await?;
 
         // Build the sandbox and the command line.
         let accelerator = self.accelerator().kind;
@@ -271,7 +262,7 @@ impl KvmBackend {
             Ok(AdoptOutcome::Running(mut machine)) => {
                 machine.end().await?;
             }
-            Ok(_) => {}
+            Ok(AdoptOutcome::Absent | AdoptOutcome::Ended { .. }) => {}
             Err(error) => {
                 tracing::warn!(%error, machine = %id, "deleting a machine that cannot be adopted");
                 self.machine_dirs.kill_claiming_process(id).await?;
@@ -281,6 +272,22 @@ impl KvmBackend {
         self.remove_cgroup(&self.machine_dir(id)).await;
         self.machine_dirs.remove(id)
     }
+}
+
+/// Creates the disks, and clears what the previous run left.
+async fn prepare_machine_dir(spec: &MachineSpec, dir: &Path) -> Result<(), HypervisorError> {
+    if spec.boot_volume.is_none() {
+        disk::ensure_overlay(&spec.disk, &dir.join(DISK)).await?;
+    }
+    for stale in [PID, RESCUE_DISK, export::LEGACY_BACKUP_FILE] {
+        remove_file(&dir.join(stale))?;
+    }
+    if let Some(rescue) = &spec.rescue {
+        disk::ensure_overlay(rescue, &dir.join(RESCUE_DISK)).await?;
+    }
+    tpm::stop(dir).await?;
+    launch::save_crash_log(dir)?;
+    Ok(())
 }
 
 async fn spawn(
@@ -296,9 +303,9 @@ async fn spawn(
     let stderr_path = dir.join(STDERR_FILE);
     // User-mode networking binds its forwarded ports itself and cannot be given descriptors for them.
     let binds_low_ports = match qemu.spec.nic.as_ref().map(|nic| &nic.backend) {
-        Some(crate::NetBackend::User { forwards, .. }) => {
-            forwards.iter().any(|forward| forward.host.port() < 1024)
-        }
+        Some(crate::NetBackend::User { forwards, .. }) => forwards
+            .iter()
+            .any(|forward| forward.host.port() < FIRST_UNPRIVILEGED_PORT),
         _ => false,
     };
     let inherited = sandbox::Inherited {

@@ -80,6 +80,13 @@ pub(super) struct VolumeInventory {
 
 impl KvmMachine {
     pub(super) async fn query_volumes(&mut self) -> Result<VolumeInventory, HypervisorError> {
+        Ok(VolumeInventory {
+            nodes: self.query_volume_sizes().await?,
+            devices: self.query_volume_devices().await?,
+        })
+    }
+
+    async fn query_volume_sizes(&mut self) -> Result<Vec<(DiskId, u64)>, HypervisorError> {
         let nodes = self
             .qmp_command("query-named-block-nodes", json!({ "flat": true }))
             .await?;
@@ -99,7 +106,10 @@ impl KvmMachine {
         let mut nodes: Vec<_> = nodes.collect();
         nodes.sort();
         nodes.dedup_by(|(id, ..), (previous_id, ..)| id == previous_id);
-        let nodes = nodes.into_iter().map(|(id, _, size)| (id, size)).collect();
+        Ok(nodes.into_iter().map(|(id, _, size)| (id, size)).collect())
+    }
+
+    async fn query_volume_devices(&mut self) -> Result<Vec<DiskId>, HypervisorError> {
         let devices = self.device_ids().await?;
         let mut devices: Vec<_> = devices
             .iter()
@@ -115,7 +125,7 @@ impl KvmMachine {
         {
             devices.push(boot.id.clone());
         }
-        Ok(VolumeInventory { nodes, devices })
+        Ok(devices)
     }
 
     /// Lists the volumes that QEMU has open.

@@ -207,6 +207,10 @@ impl RbdPool {
                 ))
             })?;
 
+        if output.status.success() {
+            return Ok(output.stdout);
+        }
+
         let stderr = String::from_utf8_lossy(&output.stderr);
         // `rbd` also exits with ENOENT when the pool or namespace is missing, which must not be mistaken for
         // a missing image.
@@ -216,14 +220,13 @@ impl RbdPool {
             _ => parse_errno(&stderr),
         };
         match errno.map(Errno::from_raw) {
-            _ if output.status.success() => Ok(output.stdout),
             Some(Errno::ETIMEDOUT) => Err(unreachable("no monitor responds")),
             Some(Errno::EACCES | Errno::EPERM) => Err(program_error(format!(
                 "Ceph denies `client.{}` access to pool `{}`; check its key and capabilities",
                 self.config.user,
                 self.spec()
             ))),
-            code if code.is_some() && code == ignored_errno && !is_pool_missing => Ok(Vec::new()),
+            Some(errno) if Some(errno) == ignored_errno && !is_pool_missing => Ok(Vec::new()),
             _ => Err(program_error(summary(&stderr))),
         }
     }

@@ -46,7 +46,9 @@ pub(super) fn parse(text: &str) -> Result<Definition, String> {
     definition.vm.windows = elements(domain, "hyperv").next().is_some()
         || elements(domain, "os")
             .any(|os| attribute(os, "id").is_some_and(|id| id.contains("microsoft.com/win")));
-    if attribute(domain, "id").is_some_and(|id| id != "-1") {
+    // An inactive domain has no id, or the id -1.
+    let was_running = attribute(domain, "id").is_some_and(|id| id != "-1");
+    if was_running {
         definition.warn("the domain was running when it was dumped; if it still is, the copy of its disks is inconsistent");
     }
 
@@ -75,17 +77,7 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
                 node,
             )),
             "interface" if attribute(node, "type") != Some("hostdev") => add_nic(definition, node)?,
-            "tpm" if is_emulated_tpm2(node) => {
-                definition.vm.tpm = true;
-                let is_encrypted = elements(node, "encryption").next().is_some();
-                if !is_encrypted && let Some(uuid) = uuid {
-                    definition.add_file(
-                        TPM_STATE,
-                        &format!("/var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall"),
-                        Some(DiskFormat::Raw),
-                    );
-                }
-            }
+            "tpm" if is_emulated_tpm2(node) => add_tpm(definition, node, uuid),
             // The empty arms match what a Hearth VM has by default, so they need no warning.
             "cpu" if attribute(node, "mode").is_some_and(|mode| mode.starts_with("host-")) => {}
             "clock"
@@ -104,6 +96,19 @@ fn add_devices(definition: &mut Definition, domain: Node<'_, '_>, uuid: Option<&
         }
     }
     add_drives(definition, devices, disks)
+}
+
+/// Gives the VM a TPM. Its state is imported only if it is not encrypted and the domain's `uuid` locates it.
+fn add_tpm(definition: &mut Definition, node: Node<'_, '_>, uuid: Option<&str>) {
+    definition.vm.tpm = true;
+    let is_encrypted = elements(node, "encryption").next().is_some();
+    if !is_encrypted && let Some(uuid) = uuid {
+        definition.add_file(
+            TPM_STATE,
+            &format!("/var/lib/libvirt/swtpm/{uuid}/tpm2/tpm2-00.permall"),
+            Some(DiskFormat::Raw),
+        );
+    }
 }
 
 fn is_emulated_tpm2(tpm: Node<'_, '_>) -> bool {
@@ -238,8 +243,10 @@ fn add_disk(
     if controller == "scsi" {
         let address = ["controller", "bus", "target", "unit"]
             .map(|part| child_attribute(disk, "address", part).unwrap_or("0"));
+        let [controller_index, ..] = address;
         let is_disk_controller = |node: &Node<'_, '_>| {
-            attribute(*node, "type") == Some("scsi") && attribute(*node, "index").unwrap_or("0") == address[0]
+            attribute(*node, "type") == Some("scsi")
+                && attribute(*node, "index").unwrap_or("0") == controller_index
         };
         controller = elements(devices, "controller")
             .find(is_disk_controller)

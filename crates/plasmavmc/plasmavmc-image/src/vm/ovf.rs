@@ -57,7 +57,21 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
         definition.add_file(UEFI_VARIABLES, file, None);
     }
 
-    for &item in &items {
+    add_hardware(&mut definition, root, system, &items)?;
+    if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
+        definition.warn_dropped("the OVF environment with the appliance's properties");
+    }
+    Ok(definition)
+}
+
+/// Adds the supported hardware items, and warns about the others.
+fn add_hardware(
+    definition: &mut Definition,
+    root: Node<'_, '_>,
+    system: Node<'_, '_>,
+    items: &[Node<'_, '_>],
+) -> Result<(), String> {
+    for &item in items {
         let quantity = field(item, "VirtualQuantity").unwrap_or_default();
         let subtype = field(item, "ResourceSubType").unwrap_or_default();
         match field(item, "ResourceType").unwrap_or_default() {
@@ -68,9 +82,10 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
                     field(item, "AllocationUnits").unwrap_or("MegaBytes"),
                 )?)
             }
-            ETHERNET => add_nic(&mut definition, system, item)?,
-            kind if DISKS.contains(&kind) => add_disk(&mut definition, root, &items, item)?,
+            ETHERNET => add_nic(definition, system, item)?,
+            kind if DISKS.contains(&kind) => add_disk(definition, root, items, item)?,
             kind if CD_DRIVES.contains(&kind) => definition.add_cdrom(field(item, "HostResource")),
+            // A controller is read together with its disks. VMCI is VMware's channel to its own host.
             kind if CONTROLLERS.contains(&kind) || subtype == "vmware.vmci" => {}
             _ if subtype == "vmware.vtpm" => definition.vm.tpm = true,
             kind => definition.warn_dropped(format!(
@@ -81,10 +96,7 @@ pub(crate) fn parse(text: &str) -> Result<Definition, String> {
             )),
         }
     }
-    if elements(system, "ProductSection").any(|section| xml::child(section, "Property").is_some()) {
-        definition.warn_dropped("the OVF environment with the appliance's properties");
-    }
-    Ok(definition)
+    Ok(())
 }
 
 /// Returns the hardware items of the default deployment option, excluding items that only give a minimum or
@@ -212,22 +224,25 @@ fn add_disk(
         definition.add_file(&name, href.ok_or_else(unknown_disk_error)?, None);
     }
 
-    // The parent item is the disk's controller.
-    let parent = field(item, "Parent").and_then(|parent| {
-        items
-            .iter()
-            .find(|other| field(**other, "InstanceID") == Some(parent))
-    });
-    let controller = parent.and_then(|parent| match field(*parent, "ResourceType") {
-        Some(IDE_CONTROLLER) => Some("ide"),
-        _ => field(*parent, "ResourceSubType"),
-    });
+    let controller = parent_controller(items, item);
     let bus = definition.map_bus(
         &name,
         attribute(item, "bus").or(controller).unwrap_or("sata"),
         Bus::Sata,
     );
     definition.add_disk(&name, bus, attribute(item, "serial"), size_bytes)
+}
+
+/// Returns the kind of a disk's controller, which is the parent of the disk's `item`.
+fn parent_controller<'a>(items: &[Node<'a, '_>], item: Node<'_, '_>) -> Option<&'a str> {
+    let parent_id = field(item, "Parent")?;
+    let parent = *items
+        .iter()
+        .find(|other| field(**other, "InstanceID") == Some(parent_id))?;
+    match field(parent, "ResourceType") {
+        Some(IDE_CONTROLLER) => Some("ide"),
+        _ => field(parent, "ResourceSubType"),
+    }
 }
 
 /// Converts a quantity to bytes. `units` is a programmatic unit (DSP0004) such as `byte * 2^20`, or a word

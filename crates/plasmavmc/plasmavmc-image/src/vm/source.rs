@@ -233,38 +233,7 @@ impl<'a> Source<'a> {
         }
         let Some(lookup) = self.lookup else { return Ok(()) };
 
-        let mut names: Vec<_> = definition
-            .vm
-            .disks
-            .iter()
-            .map(|disk| disk.name.as_str())
-            .collect();
-        if definition.vm.uefi {
-            names.push(UEFI_VARIABLES);
-        }
-        if definition.vm.tpm {
-            names.push(TPM_STATE);
-        }
-        if let Some(unknown) = lookup
-            .files
-            .keys()
-            .chain(&lookup.skipped)
-            .find(|name| !names.contains(&name.as_str()))
-        {
-            return Err(ImportError::unusable(
-                format!("the VM has no disk `{unknown}`, only {}", names.join(", ")),
-                "use one of those names",
-            ));
-        }
-        let mut unreadable = definition.unreadable_disks.iter();
-        if let Some((name, reason)) =
-            unreadable.find(|(name, _)| !lookup.files.contains_key(*name) && !lookup.skipped.contains(*name))
-        {
-            return Err(ImportError::unusable(
-                printable(&format!("disk {name} has {reason}")),
-                "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
-            ));
-        }
+        check_disk_choices(definition, lookup)?;
 
         // Only disks with an entry are read. The location may stay empty, because the user's file replaces it.
         for name in lookup.files.keys() {
@@ -467,11 +436,7 @@ impl<'a> Source<'a> {
             disk.size_bytes = input.map_or(disk.size_bytes, |(_, size)| *size);
             self.job.check_disk_size(disk.size_bytes)?;
         }
-        if files
-            .iter()
-            .chain([&self.path])
-            .any(|path| Path::new(&format!("{}.lck", path.display())).exists())
-        {
+        if files.iter().chain([&self.path]).any(|path| has_vmware_lock(path)) {
             definition
                 .warn("VMware has locked the VM; if it is running, the copy of its disks is inconsistent");
         }
@@ -485,18 +450,8 @@ impl<'a> Source<'a> {
         Ok(())
     }
 
-    /// Extracts or converts the disks that cannot be read in place, and returns the final description and the
-    /// data stream. The work directory must exist until the stream has been read.
-    ///
-    /// # Errors
-    /// Fails if the data is damaged.
-    pub fn load(self) -> Result<(Description, Stream), ImportError> {
-        let mut stream = Stream::default();
-        for (_, path) in self.files() {
-            stream.watch(path);
-        }
-
-        // Extract all disks of a VMA in one pass.
+    /// Extracts all inputs that are VMA devices in one pass, and returns their scratch files by device id.
+    fn extract_vma_devices(&self) -> Result<BTreeMap<u8, PathBuf>, ImportError> {
         let devices: Vec<u8> = self
             .inputs
             .values()
@@ -508,11 +463,24 @@ impl<'a> Source<'a> {
                 }
             })
             .collect();
-        let extracted = if devices.is_empty() {
-            BTreeMap::new()
-        } else {
-            vma::extract(&self.job, &self.path, &devices)?
-        };
+        if devices.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        vma::extract(&self.job, &self.path, &devices)
+    }
+
+    /// Extracts or converts the disks that cannot be read in place, and returns the final description and the
+    /// data stream. The work directory must exist until the stream has been read.
+    ///
+    /// # Errors
+    /// Fails if the data is damaged.
+    pub fn load(self) -> Result<(Description, Stream), ImportError> {
+        let mut stream = Stream::default();
+        for (_, path) in self.files() {
+            stream.watch(path);
+        }
+
+        let extracted = self.extract_vma_devices()?;
         let extents = |name: &str| match self.inputs.get(name) {
             Some((DiskInput::VmaDevice(id), size)) => Ok(Vec::from_iter(
                 extracted.get(id).map(|path| Extent::whole(path, *size)),
@@ -560,6 +528,43 @@ impl<'a> Source<'a> {
     }
 }
 
+/// Fails if the user replaces or skips a disk that the VM lacks, or does neither for an unreadable disk.
+fn check_disk_choices(definition: &Definition, lookup: &Lookup) -> Result<(), ImportError> {
+    let mut names: Vec<_> = definition
+        .vm
+        .disks
+        .iter()
+        .map(|disk| disk.name.as_str())
+        .collect();
+    if definition.vm.uefi {
+        names.push(UEFI_VARIABLES);
+    }
+    if definition.vm.tpm {
+        names.push(TPM_STATE);
+    }
+    if let Some(unknown) = lookup
+        .files
+        .keys()
+        .chain(&lookup.skipped)
+        .find(|name| !names.contains(&name.as_str()))
+    {
+        return Err(ImportError::unusable(
+            format!("the VM has no disk `{unknown}`, only {}", names.join(", ")),
+            "use one of those names",
+        ));
+    }
+    let mut unreadable = definition.unreadable_disks.iter();
+    if let Some((name, reason)) =
+        unreadable.find(|(name, _)| !lookup.files.contains_key(*name) && !lookup.skipped.contains(*name))
+    {
+        return Err(ImportError::unusable(
+            printable(&format!("disk {name} has {reason}")),
+            "convert it with `qemu-img` and give the result with --disk NAME=FILE, or leave it out with --skip-disk NAME",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns the format of a replacement file that the user supplies for a disk. The file may be a copy or a
 /// conversion, so its extension takes precedence over the declared format.
 fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Option<DiskFormat>, ImportError> {
@@ -580,6 +585,10 @@ fn replacement_format(path: &Path, declared: Option<DiskFormat>) -> Result<Optio
         },
         (extension_format, _) => Ok(extension_format),
     }
+}
+
+fn has_vmware_lock(path: &Path) -> bool {
+    Path::new(&format!("{}.lck", path.display())).exists()
 }
 
 /// Replaces the path of a scratch file in an error message with the name of its archive member.

@@ -21,6 +21,7 @@ const MAGIC: &[u8] = b"HEARTHVM";
 const ALIGNMENT: u64 = 1 << 20;
 const MAX_DISK_BYTES: u64 = 1 << 50;
 const DESCRIPTION_LIMIT_BYTES: usize = 60 << 10;
+/// Maximum number of disks, and of NICs.
 const MAX_ENTRIES: usize = 128;
 
 /// The location of a disk or firmware file in the stream.
@@ -174,7 +175,12 @@ impl Stream {
             self.extents.pop_front();
         }
 
-        // Everything has been read. The copy is consistent only if no file has changed meanwhile.
+        self.check_sources_unchanged()?;
+        Ok(None)
+    }
+
+    /// Runs after the last read. The copy is consistent only if no file has changed meanwhile.
+    fn check_sources_unchanged(&self) -> io::Result<()> {
         for (path, initial_mtime) in &self.watched {
             // This fails if a running VM now has the file open for writing.
             crate::local::open_file(path, None).map_err(io::Error::other)?;
@@ -185,7 +191,7 @@ impl Stream {
                 )));
             }
         }
-        Ok(None)
+        Ok(())
     }
 }
 

@@ -54,6 +54,40 @@ struct ExtractedDevice<'a> {
     seen_clusters: Vec<u8>,
 }
 
+impl ExtractedDevice<'_> {
+    /// Fails if the cluster was seen before or lies outside the device.
+    fn mark_seen(&mut self, cluster_number: u32) -> Result<(), ImportError> {
+        let is_in_device = u64::from(cluster_number) * CLUSTER_BYTES < self.size;
+        let bit = 1 << (cluster_number % 8);
+        match self.seen_clusters.get_mut(cluster_number as usize / 8) {
+            Some(seen) if *seen & bit == 0 && is_in_device => {
+                *seen |= bit;
+                Ok(())
+            }
+            _ => Err(damaged(format!(
+                "cluster {cluster_number} of `{}` is repeated or past its end",
+                self.name
+            ))),
+        }
+    }
+
+    /// Returns the extracted file, or fails if the archive did not list all of its clusters.
+    fn finish(self) -> Result<PathBuf, ImportError> {
+        let seen: u64 = self
+            .seen_clusters
+            .iter()
+            .map(|bits| u64::from(bits.count_ones()))
+            .sum();
+        match self.size.div_ceil(CLUSTER_BYTES) - seen {
+            0 => self.output.finish(),
+            missing => Err(damaged(format!(
+                "{missing} clusters of `{}` are missing",
+                self.name
+            ))),
+        }
+    }
+}
+
 fn damaged(detail: impl ToString) -> ImportError {
     ImportError::damaged("vma", detail)
 }
@@ -78,7 +112,8 @@ pub(super) fn extract(
             .filter(|(_, (id, _))| device_ids.contains(id))
         {
             job.check_disk_size(size)?;
-            let mut output = job.output("vma", 0)?;
+            let nesting_depth = 0;
+            let mut output = job.output("vma", nesting_depth)?;
             let seen = vec![0; size.div_ceil(8 * CLUSTER_BYTES) as usize];
             output.skip_to(size)?;
             targets.insert(
@@ -95,21 +130,10 @@ pub(super) fn extract(
         while read_extent(source, &header, &mut targets)? {
             job.check_running()?;
         }
-        let finish = |(id, target): (u8, ExtractedDevice<'_>)| {
-            let seen: u64 = target
-                .seen_clusters
-                .iter()
-                .map(|bits| u64::from(bits.count_ones()))
-                .sum();
-            match target.size.div_ceil(CLUSTER_BYTES) - seen {
-                0 => Ok((id, target.output.finish()?)),
-                missing => Err(damaged(format!(
-                    "{missing} clusters of `{}` are missing",
-                    target.name
-                ))),
-            }
-        };
-        targets.into_iter().map(finish).collect()
+        targets
+            .into_iter()
+            .map(|(id, target)| Ok((id, target.finish()?)))
+            .collect()
     })
 }
 
@@ -241,18 +265,9 @@ fn read_extent(
         let Some(target) = targets.get_mut(&id) else {
             continue;
         };
-        let offset = u64::from(cluster_number) * CLUSTER_BYTES;
-        let bit = 1 << (cluster_number % 8);
-        match target.seen_clusters.get_mut(cluster_number as usize / 8) {
-            Some(seen) if *seen & bit == 0 && offset < target.size => *seen |= bit,
-            _ => {
-                return Err(damaged(format!(
-                    "cluster {cluster_number} of `{}` is repeated or past its end",
-                    target.name
-                )));
-            }
-        }
+        target.mark_seen(cluster_number)?;
         if mask != 0 {
+            let offset = u64::from(cluster_number) * CLUSTER_BYTES;
             target.output.write_at(
                 offset,
                 &cluster[..CLUSTER_BYTES.min(target.size - offset) as usize],

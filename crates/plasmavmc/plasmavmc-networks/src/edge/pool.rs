@@ -1,6 +1,6 @@
 //! IP pools: the address ranges from which projects allocate floating IPs and load balancers.
 //!
-//! `Store::edge(None)` reads an [`EdgeSnapshot`] with the pools and the allocations of all projects.
+//! An [`EdgeSnapshot`] holds the pools and the projects' allocations from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,6 +28,8 @@ const MAX_POOLS: usize = 64;
 const MAX_RANGES: usize = 64;
 /// Maximum number of projects that one pool may list.
 const MAX_PROJECTS: usize = 128;
+/// The project filter with which `Store::edge` reads the allocations of every project.
+const ALL_PROJECTS: Option<ProjectId> = None;
 
 /// Parses a range of addresses on the nodes' LAN. Fails if it includes reserved addresses or overlaps a guest
 /// network.
@@ -107,6 +109,7 @@ fn resolve_projects(app: &App, names: &[String], pool: &Pool) -> Result<BTreeMap
     names.iter().map(resolve).collect()
 }
 
+/// An empty text means that the pool names no interface.
 fn parse_interface(text: &str) -> Result<Option<String>, ApiError> {
     if text.is_empty() {
         return Ok(None);
@@ -250,7 +253,7 @@ where
 {
     idempotent_request
         .run(|| async {
-            let mut snapshot = store.edge(None).await?;
+            let mut snapshot = store.edge(ALL_PROJECTS).await?;
             node_ports::drop_dangling_forwards(store, &mut snapshot).await?;
             let old_ranges = all_ranges(&snapshot);
             let (response, mut extra_writes) = edit(&mut snapshot)?;
@@ -261,7 +264,9 @@ where
                 .write_set(&response)?
                 .and(pools_write(&snapshot.pools)?)
                 .and(extra_writes);
-            Ok(store.write_edge(write).await?.then_some(response))
+            let committed = store.write_edge(write).await?;
+            // After a conflict, `None` makes `run` call this closure again.
+            Ok(committed.then_some(response))
         })
         .await
 }
@@ -313,7 +318,7 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
-    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
+    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(ALL_PROJECTS).await?;
     let to_view = |(name, pool): (&Name, &Pool)| {
         let mut view = pool_view(&snapshot, name, pool);
         view.allocations.clear();
@@ -326,7 +331,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
 #[hearth_service::boxed]
 pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
     let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
-    let snapshot = scope.store.edge(None).await?;
+    let snapshot = scope.store.edge(ALL_PROJECTS).await?;
     let to_view = |(name, pool): (&Name, &Pool)| {
         let mut view = pool_view(&snapshot, name, pool);
         view.allocations.clear();
@@ -342,7 +347,7 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
-    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(None).await?;
+    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(ALL_PROJECTS).await?;
     let (name, pool) = find_pool(&snapshot, name)?;
     Ok(pool_view(&snapshot, &name, &pool))
 }
@@ -440,8 +445,12 @@ pub async fn release(
         let before = snapshot.projects.get(&project).ok_or_else(not_found)?;
         let mut after = before.value.clone();
         match holder.kind {
-            AddressKind::FloatingIp => drop(after.floating_ips.remove(&holder.name)),
-            AddressKind::LoadBalancer => drop(after.load_balancers.remove(&holder.name)),
+            AddressKind::FloatingIp => {
+                after.floating_ips.remove(&holder.name);
+            }
+            AddressKind::LoadBalancer => {
+                after.load_balancers.remove(&holder.name);
+            }
         }
         Ok(((), project_write(project, before, &after)?))
     };

@@ -22,6 +22,7 @@ use serde::de::DeserializeOwned;
 /// A working copy of a project's external addresses, with references to deleted VMs and NICs removed.
 pub(super) struct ProjectAddresses {
     pub(super) id: ProjectId,
+    /// The copy that a change edits. `snapshot` has the version that it replaces.
     pub(super) record: EdgeRecord,
     pub(super) vms: BTreeMap<VmId, VmSummary>,
     pub(super) snapshot: EdgeSnapshot,
@@ -65,6 +66,15 @@ pub(super) async fn check_agents(store: &Store) -> Result<(), ApiError> {
     .hint("run its agent as root, or remove that node"))
 }
 
+/// Removes the attachments and port forwards whose NIC is not among those of `vms`.
+fn drop_deleted_targets(record: &mut EdgeRecord, vms: &BTreeMap<VmId, VmSummary>) {
+    let exists = |target: Target| vms.get(&target.vm).is_some_and(|vm| vm.has_nic(target));
+    for ip in record.floating_ips.values_mut() {
+        ip.attached = ip.attached.filter(|target| exists(*target));
+        ip.forwards.retain(|forward| exists(forward.target));
+    }
+}
+
 impl ProjectAddresses {
     pub(super) async fn read(scope: &Scope<'_>) -> Result<Self, ApiError> {
         Self::from_snapshot(scope, scope.store.edge(Some(scope.project.id)).await?).await
@@ -85,11 +95,7 @@ impl ProjectAddresses {
             .iter()
             .filter_map(|vm| Some((vm.id, VmSummary::from_record(vm)?)))
             .collect();
-        let exists = |target: Target| vms.get(&target.vm).is_some_and(|vm| vm.has_nic(target));
-        for ip in record.floating_ips.values_mut() {
-            ip.attached = ip.attached.filter(|target| exists(*target));
-            ip.forwards.retain(|forward| exists(forward.target));
-        }
+        drop_deleted_targets(&mut record, &vms);
         let mut limits = scope.store.limits(id).await?;
         limits.set_override(
             ResourceKind::FloatingIps,
@@ -192,10 +198,13 @@ impl<'a> AddressChange<'a> {
                     write = write.and(project_write(id, before, &project.record)?);
                 }
                 if self.allocates {
-                    write.guards.push(is_open(id));
+                    let project_not_being_deleted = is_open(id);
+                    write.guards.push(project_not_being_deleted);
                     write = write.and(pools_write(&project.snapshot.pools)?);
                 }
-                Ok(store.write_edge(write).await?.then_some(response))
+                let committed = store.write_edge(write).await?;
+                // After a conflict, `None` makes `run` call this closure again.
+                Ok(committed.then_some(response))
             })
             .await
     }

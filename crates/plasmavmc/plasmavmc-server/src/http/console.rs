@@ -190,7 +190,8 @@ async fn connect(
     let tasks = app.tasks().clone();
     Ok(upgrade.on_upgrade(move |socket| async move {
         let revoked = async { stream.revoked().await.message };
-        proxy_console(socket, peer, revoked, metrics, tasks, &mut |_| {}).await;
+        let mut no_output_hook = |_: &[u8]| {};
+        proxy_console(socket, peer, revoked, metrics, tasks, &mut no_output_hook).await;
     }))
 }
 

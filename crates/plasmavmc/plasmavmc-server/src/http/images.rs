@@ -232,7 +232,8 @@ pub(super) async fn publish(
     Path((project, name)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<Json<ProjectImage>, ApiError> {
-    image::set_public(&app, &ctx, &project, &name, true, &key)
+    let public = true;
+    image::set_public(&app, &ctx, &project, &name, public, &key)
         .await
         .map(Json)
 }
@@ -251,7 +252,8 @@ pub(super) async fn unpublish(
     Path((project, name)): Path<(String, String)>,
     key: IdempotencyKey,
 ) -> Result<Json<ProjectImage>, ApiError> {
-    image::set_public(&app, &ctx, &project, &name, false, &key)
+    let public = false;
+    image::set_public(&app, &ctx, &project, &name, public, &key)
         .await
         .map(Json)
 }

@@ -39,7 +39,11 @@ enum ProbeError {
 }
 
 /// A probe result is valid for one QEMU binary (path and modification time) and one accelerator.
-type CacheKey = (Option<(PathBuf, SystemTime)>, AcceleratorKind);
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct CacheKey {
+    binary: Option<(PathBuf, SystemTime)>,
+    accelerator: AcceleratorKind,
+}
 
 /// Probes the host and caches the result.
 #[derive(Debug)]
@@ -83,7 +87,10 @@ impl HostProbe {
     pub(super) async fn current(&self, accelerator: &Accelerator) -> Arc<HostInfo> {
         let program = find_program(&self.settings.program).ok();
         let binary = program.and_then(|path| Some((path.clone(), fs::metadata(path).ok()?.modified().ok()?)));
-        let key = (binary, accelerator.kind);
+        let key = CacheKey {
+            binary,
+            accelerator: accelerator.kind,
+        };
         let previous = self.cached();
         if let Some((cached_key, info)) = &previous
             && *cached_key == key
@@ -203,7 +210,7 @@ impl HostProbe {
             Ok(bits) => info.address_bits = Some(bits),
             Err(reason) => tracing::warn!(reason, "cannot probe the CPU's address bits; retrying"),
         }
-        let missing = match self.unless_disabled(HYPER_V, || Ok(())) {
+        let missing = match self.check_enabled(HYPER_V) {
             Ok(()) => hyper_v::probe(program).await.err(),
             Err(disabled) => Some(ProbeError::Unsupported(disabled)),
         };
@@ -216,10 +223,15 @@ impl HostProbe {
 
     /// Runs `check`, or fails without running it if the operator has disabled the feature.
     fn unless_disabled(&self, name: &str, check: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        self.check_enabled(name)?;
+        check()
+    }
+
+    fn check_enabled(&self, name: &str) -> Result<(), String> {
         if self.settings.disable.iter().any(|disabled| disabled == name) {
             return Err("disabled in the agent's configuration".to_owned());
         }
-        check()
+        Ok(())
     }
 
     /// Queries QEMU inside the same sandbox that guests use, which also proves that confinement works.

@@ -128,23 +128,7 @@ async fn query_capabilities(
     let cpu = qmp
         .execute("query-cpu-model-expansion", max_model, QUERY_TIMEOUT)
         .await?;
-    let mut devices = Vec::new();
-    // Query the devices one by one, because listing all devices would load every QEMU module.
-    for name in OPTIONAL_DEVICES {
-        let response = qmp
-            .execute(
-                "device-list-properties",
-                json!({ "typename": name }),
-                QUERY_TIMEOUT,
-            )
-            .await;
-        match response {
-            Ok(_) => devices.push(name.to_owned()),
-            // QEMU rejects the query for a device that it lacks.
-            Err(HypervisorError::Qmp { .. } | HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
-            Err(error) => return Err(error),
-        }
-    }
+    let devices = query_optional_devices(&mut qmp).await?;
 
     let properties = cpu["model"]["props"].as_object().into_iter().flatten();
     let flags: Vec<String> = properties
@@ -171,6 +155,27 @@ async fn query_capabilities(
     Ok(QemuCapabilities { info, devices })
 }
 
+async fn query_optional_devices(qmp: &mut Qmp) -> Result<Vec<String>, HypervisorError> {
+    let mut devices = Vec::new();
+    // Query the devices one by one, because listing all devices would load every QEMU module.
+    for name in OPTIONAL_DEVICES {
+        let response = qmp
+            .execute(
+                "device-list-properties",
+                json!({ "typename": name }),
+                QUERY_TIMEOUT,
+            )
+            .await;
+        match response {
+            Ok(_) => devices.push(name.to_owned()),
+            // QEMU rejects the query for a device that it lacks.
+            Err(HypervisorError::Qmp { .. } | HypervisorError::Monitor(_)) if !qmp.is_closed() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(devices)
+}
+
 /// Formats the result of `query-version` as `major.minor.micro`.
 pub(crate) fn version_text(version: &Value) -> String {
     let qemu = &version["qemu"];
@@ -188,6 +193,7 @@ fn names(list: &Value, predicate: fn(&Value) -> bool) -> Vec<String> {
         .collect()
 }
 
+/// Returns the CPU models that this host can run and that are safe to migrate.
 fn named_models(definitions: &Value) -> Vec<String> {
     let mut models = names(definitions, |model| {
         let is_runnable = model["unavailable-features"]
@@ -200,6 +206,7 @@ fn named_models(definitions: &Value) -> Vec<String> {
     models
 }
 
+/// Returns the versioned q35 machine types, oldest first.
 fn machine_types(machines: &Value) -> Vec<String> {
     let mut types = names(machines, |_| true);
     types.retain(|name| name.starts_with(Q35_PREFIX));

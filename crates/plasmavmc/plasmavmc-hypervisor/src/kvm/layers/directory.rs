@@ -119,7 +119,9 @@ impl LayeredDisk {
             .filter(|name| name.starts_with(alias::PREFIX))
         {
             match file_by_alias.get(name) {
-                Some(file) => drop(alias::ensure(file)?),
+                Some(file) => {
+                    alias::ensure(file)?;
+                }
                 None => remove_file(&self.dir().join(name))?,
             }
         }
@@ -261,7 +263,7 @@ impl LayeredDisk {
         self.create_active(layer, chain.size_bytes).await
     }
 
-    /// Carries out a step on layers that no QEMU has open.
+    /// Removes or merges a layer, as `step` says. No QEMU may have the affected layers open.
     ///
     /// # Errors
     /// Fails if there is not enough space, if `qemu-img` fails, or on an I/O error.
@@ -280,18 +282,12 @@ impl LayeredDisk {
         cancelled: impl Future<Output = ()>,
     ) -> Result<(), HypervisorError> {
         if let Step::Remove(layer) = step {
-            // Flush the other layers first. Otherwise a power loss could bring back a header that names the
-            // removed layer.
-            for other in self.layers()?.iter().filter(|other| *other != layer) {
-                flush(&self.path(other)).await?;
-            }
-            self.flush().await?;
-            let path = self.path(layer);
-            durable::remove_file(&path).map_err(HypervisorError::io("remove", &path))?;
+            self.remove_layer_file(layer).await?;
             return self.repair_aliases();
         }
         let plan = self.plan(step, MergeMode::Offline).await?;
         let child = self.path_or_active(plan.child.as_ref());
+        // Stop the merge if the file system runs low on space or the caller cancels it.
         let interrupt = async {
             tokio::select! {
                 error = plan.reserve.wait_until_exhausted() => error,
@@ -319,6 +315,18 @@ impl LayeredDisk {
                 self.repair_aliases()
             }
         }
+    }
+
+    async fn remove_layer_file(&self, layer: &LayerName) -> Result<(), HypervisorError> {
+        // Flush the other layers first. Otherwise a power loss could bring back a header that names the
+        // removed layer.
+        for other in self.layers()?.iter().filter(|other| *other != layer) {
+            flush(&self.path(other)).await?;
+        }
+        self.flush().await?;
+        let path = self.path(layer);
+        durable::remove_file(&path).map_err(HypervisorError::io("remove", &path))?;
+        Ok(())
     }
 
     /// Returns the backing file of the lowest layer in the active chain.

@@ -65,7 +65,7 @@ struct PendingFreeze {
     disk: LayeredDisk,
     /// The name that the active layer is renamed to.
     layer: LayerName,
-    /// The node of the new active layer.
+    /// The QEMU block node of the new active layer.
     node: String,
 }
 
@@ -153,8 +153,8 @@ impl KvmMachine {
         for (freeze, node) in freezes.iter().zip(&nodes) {
             let size_bytes = node["image"]["virtual-size"].as_u64().ok_or_else(no_such_disk)?;
             freeze.disk.rotate(&freeze.layer, size_bytes).await?;
-            let overlay =
-                graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, Value::Null)?;
+            let no_backing = Value::Null;
+            let overlay = graph::active_node(&freeze.node, &alias::ensure(&freeze.disk.active)?, no_backing)?;
             self.qmp_command("blockdev-add", overlay).await?;
             actions.push(json!({ "type": "blockdev-snapshot", "data": { "node": name_of(node), "overlay": freeze.node } }));
             bitmaps.extend(bitmap_copy_actions(node, &freeze.node));
@@ -187,17 +187,7 @@ impl KvmMachine {
                 None => {}
             }
 
-            // QEMU still writes to the old layer, so give that layer its name back.
-            if Chain::read(&disk.active)?.frozen.first() == Some(&layer) {
-                // The guest flushes this file itself, and syncing it here could be slow or fail. Only the
-                // rename must be durable before the guest's next flush, so only the directory is synced.
-                durable::rename_volatile(&disk.path(&layer), &disk.active)
-                    .map_err(HypervisorError::io("restore", &disk.active))?;
-                disk.sync()?;
-            }
-            disk.repair_aliases()?;
-            // A freeze that was interrupted early leaves this name as a second link to the active layer.
-            remove_file(&disk.path(&layer))?;
+            restore_active_name(&disk, &layer)?;
         }
         remove_file(&self.dir().join(RECORD_FILE))
     }
@@ -224,6 +214,20 @@ impl KvmMachine {
             Err(error) => Err(HypervisorError::io("read", path)(error)),
         }
     }
+}
+
+/// Undoes the rename of the active layer to `layer`, for a disk where QEMU still writes to that file.
+fn restore_active_name(disk: &LayeredDisk, layer: &LayerName) -> Result<(), HypervisorError> {
+    if Chain::read(&disk.active)?.frozen.first() == Some(layer) {
+        // The guest flushes this file itself, and syncing it here could be slow or fail. Only the
+        // rename must be durable before the guest's next flush, so only the directory is synced.
+        durable::rename_volatile(&disk.path(layer), &disk.active)
+            .map_err(HypervisorError::io("restore", &disk.active))?;
+        disk.sync()?;
+    }
+    disk.repair_aliases()?;
+    // A freeze that was interrupted early leaves this name as a second link to the active layer.
+    remove_file(&disk.path(layer))
 }
 
 fn no_such_disk() -> HypervisorError {

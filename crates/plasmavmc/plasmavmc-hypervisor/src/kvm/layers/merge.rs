@@ -42,6 +42,14 @@ struct MergeRecord {
     depth: usize,
 }
 
+enum MergeProgress {
+    Running,
+    /// The job has nothing more to copy. `job` is its last state, or null if QEMU no longer lists it.
+    Ended {
+        job: Value,
+    },
+}
+
 fn chain_mismatch() -> HypervisorError {
     HypervisorError::Monitor("QEMU's backing chain differs from the disk's layers".to_owned())
 }
@@ -60,15 +68,7 @@ impl KvmMachine {
         let active_node = self.active_node(disk.volume.as_ref()).await?.unwrap_or_default();
         expect_alias(&active_node)?;
 
-        let before = Chain::read(&disk.active)?;
-        if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
-            && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
-        {
-            // A stream needs a parent with the disk's full size (see `plan`), so freeze the active layer to
-            // create one. This may exceed the depth limit by one, or a full chain could never be merged.
-            self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
-                .await?;
-        }
+        self.ensure_full_size_parent(disk, step).await?;
 
         // Match the layers with QEMU's nodes, and choose the direction.
         let active = self.active_name(disk.volume.as_ref()).await?;
@@ -158,19 +158,37 @@ impl KvmMachine {
         Ok(true)
     }
 
+    /// Prepares for flattening a disk that has grown since its last layer was frozen.
+    async fn ensure_full_size_parent(
+        &mut self,
+        disk: &LayeredDisk,
+        step: &Step,
+    ) -> Result<(), HypervisorError> {
+        let before = Chain::read(&disk.active)?;
+        if let (Step::Flatten, Some(parent)) = (step, before.frozen.first())
+            && Header::read(&disk.path(parent))?.size_bytes < before.size_bytes
+        {
+            // A stream needs a parent with the disk's full size (see `plan`), so freeze the active layer to
+            // create one. This may exceed the depth limit by one, or a full chain could never be merged.
+            self.freeze_with_depth_limit(std::slice::from_ref(disk), MAX_DEPTH + 1)
+                .await?;
+        }
+        Ok(())
+    }
+
     /// Advances the merge. Returns `true` once it has finished, or if there is none.
     pub(super) async fn poll_merge_job(&mut self) -> Result<bool, HypervisorError> {
         let Some(merge) = self.read_record::<MergeRecord>(RECORD_FILE)? else {
             return Ok(true);
         };
-        let outcome = self.advance_merge(&merge).await;
-        let is_still_running = matches!(outcome, Ok(None));
-        if is_still_running {
-            return Ok(false);
-        }
+        let outcome = match self.advance_merge(&merge).await {
+            Ok(MergeProgress::Running) => return Ok(false),
+            Ok(MergeProgress::Ended { job }) => Ok(job),
+            Err(error) => Err(error),
+        };
         // Clean up even after an error, because the job may be blocking the guest's I/O.
         self.cancel_merges().await?;
-        let job = outcome?.unwrap_or_default();
+        let job = outcome?;
         // A stream job dismisses itself, so only a shorter chain shows that the merge succeeded.
         if Chain::read(&merge.disk.active)?.frozen.len() >= merge.depth {
             let reason = job["error"].as_str().unwrap_or("check the free space");
@@ -179,26 +197,20 @@ impl KvmMachine {
         Ok(true)
     }
 
-    /// Advances the job by one step. Returns the job's last state once it has nothing more to copy, and
-    /// `None` until then.
-    async fn advance_merge(&mut self, merge: &MergeRecord) -> Result<Option<Value>, HypervisorError> {
+    /// Advances the job by one step.
+    async fn advance_merge(&mut self, merge: &MergeRecord) -> Result<MergeProgress, HypervisorError> {
         let job = self.query_job(JOB).await?.unwrap_or_default();
         match (job["status"].as_str(), &merge.stream_node, &merge.active_commit) {
-            (None | Some("concluded"), ..) => return Ok(Some(job)),
+            (None | Some("concluded"), ..) => return Ok(MergeProgress::Ended { job }),
             (Some("ready"), _, Some(commit)) => {
                 self.complete_active_commit(&merge.disk, commit).await?;
-                return Ok(Some(self.query_job(JOB).await?.unwrap_or_default()));
+                let job = self.query_job(JOB).await?.unwrap_or_default();
+                return Ok(MergeProgress::Ended { job });
             }
             (Some("pending"), Some(node), _) => {
                 // Finalizing drops the parent from the header but leaves the streamed clusters' mappings in QEMU's cache,
-                // where a crash would lose them. QMP has no flush command.
-                let flush = json!({ "command-line": format!("qemu-io {node} flush") });
-                let error_output = self.qmp_command("human-monitor-command", flush).await?;
-                if error_output != "" {
-                    return Err(HypervisorError::Monitor(format!(
-                        "cannot flush the merged layer: {error_output}"
-                    )));
-                }
+                // where a crash would lose them.
+                self.flush_merged_node(node).await?;
                 self.qmp_command("job-finalize", json!({ "id": JOB })).await?;
             }
             // A commit between frozen layers has copied everything.
@@ -208,7 +220,19 @@ impl KvmMachine {
             // The job is still copying. Give up if the host runs low on disk space.
             _ => self.check_reserve(JOB)?,
         }
-        Ok(None)
+        Ok(MergeProgress::Running)
+    }
+
+    /// Uses the human monitor, because QMP has no flush command.
+    async fn flush_merged_node(&mut self, node: &str) -> Result<(), HypervisorError> {
+        let flush = json!({ "command-line": format!("qemu-io {node} flush") });
+        let error_output = self.qmp_command("human-monitor-command", flush).await?;
+        if error_output != "" {
+            return Err(HypervisorError::Monitor(format!(
+                "cannot flush the merged layer: {error_output}"
+            )));
+        }
+        Ok(())
     }
 
     /// Ends any merge, because it would block other jobs on its disk. An unfinished merge is started again

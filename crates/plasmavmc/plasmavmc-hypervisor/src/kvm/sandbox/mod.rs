@@ -161,7 +161,8 @@ pub(super) fn probe_command(
     check_privileges(user)?;
     let executable = find_program(program).map_err(|error| format!("cannot find `{program}`: {error}"))?;
     let build = || {
-        let mut hook = PreExecHook::new(None)?;
+        let no_cgroup = None;
+        let mut hook = PreExecHook::new(no_cgroup)?;
         hook.confined = Some(confine(
             &executable,
             Vec::new(),
@@ -182,6 +183,11 @@ fn check_privileges(user: u32) -> Result<(), String> {
     if !nix::unistd::geteuid().is_root() {
         return Err("the agent does not run as root".to_owned());
     }
+    check_capabilities()?;
+    check_user_is_mapped(user)
+}
+
+fn check_capabilities() -> Result<(), String> {
     let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
     let effective = status
         .lines()
@@ -193,6 +199,10 @@ fn check_privileges(user: u32) -> Result<(), String> {
     if !missing.is_empty() {
         return Err(format!("the agent lacks {}", missing.join(", ")));
     }
+    Ok(())
+}
+
+fn check_user_is_mapped(user: u32) -> Result<(), String> {
     // A line of `uid_map` has the first ID inside the namespace, the first ID outside, and a count.
     let maps_user = |line: &str| {
         let numbers: Vec<u64> = line
@@ -274,6 +284,7 @@ fn grant_error(failure: (PathBuf, io::Error)) -> HypervisorError {
     HypervisorError::io("give QEMU access to", path)(error)
 }
 
+/// Creates the granted files and directories that need not exist beforehand.
 fn create_missing(grants: &[Grant]) -> Result<(), HypervisorError> {
     for Grant { path, access } in grants {
         let created = match access {

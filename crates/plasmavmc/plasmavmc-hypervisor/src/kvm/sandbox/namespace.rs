@@ -50,6 +50,13 @@ const SYSTEM_PATHS: [&str; 22] = [
 /// An omitted argument of `mount`, whose type could not be inferred from a plain `None`.
 const NONE: Option<&str> = None;
 
+/// Whether a cloned mount includes the mounts below it.
+#[derive(Clone, Copy)]
+enum Submounts {
+    Include,
+    Exclude,
+}
+
 /// A bind mount of a host path, created by `open_tree` and not yet attached to a namespace.
 struct DetachedMount {
     path: PathBuf,
@@ -59,9 +66,12 @@ struct DetachedMount {
 impl DetachedMount {
     /// Clones the mount at `path`, following symbolic links.
     #[expect(unsafe_code, reason = "`open_tree` has no wrapper in nix")]
-    fn open(path: &Path, recursive: bool) -> io::Result<Self> {
+    fn open(path: &Path, submounts: Submounts) -> io::Result<Self> {
         let name = c_path(path)?;
-        let recursive_flag = if recursive { libc::AT_RECURSIVE } else { 0 };
+        let recursive_flag = match submounts {
+            Submounts::Include => libc::AT_RECURSIVE,
+            Submounts::Exclude => 0,
+        };
         let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC | recursive_flag.cast_unsigned();
         // SAFETY: `name` is a C string that outlives the call.
         let result = unsafe { libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, name.as_ptr(), flags) };
@@ -83,7 +93,11 @@ impl DetachedMount {
             Ok(existing) if (existing.dev(), existing.ino()) == (source.dev(), source.ino()) => return Ok(()),
             // The path is a stale mount of an earlier file with that name, or a directory that was created
             // for a mount below it.
-            Ok(_) => drop(umount2(&self.path, MntFlags::MNT_DETACH)),
+            Ok(_) => {
+                // A plain directory cannot be unmounted, and need not be.
+                let _ = umount2(&self.path, MntFlags::MNT_DETACH);
+            }
+            // Create the missing mount point.
             Err(_) if source.is_dir() => fs::create_dir_all(&self.path)?,
             Err(_) => {
                 fs::create_dir_all(self.path.parent().unwrap_or(&self.path))?;
@@ -128,8 +142,10 @@ pub(super) fn create(paths: &[PathBuf], devices: &BTreeSet<&Path>, user: u32) ->
                 Ok(target) if target.starts_with("usr") => links.push((target, path)),
                 // In a user namespace, a mount cannot be cloned without its submounts, so fall back to a
                 // recursive clone.
-                _ => mounts
-                    .push(DetachedMount::open(path, false).or_else(|_| DetachedMount::open(path, true))?),
+                _ => mounts.push(
+                    DetachedMount::open(path, Submounts::Exclude)
+                        .or_else(|_| DetachedMount::open(path, Submounts::Include))?,
+                ),
             }
         }
         let granted = open_all(paths)?;
@@ -218,10 +234,9 @@ fn parse_mountinfo_line(line: &str) -> Option<(&str, String)> {
 }
 
 fn open_all(paths: &[PathBuf]) -> io::Result<Vec<DetachedMount>> {
-    let recursive = true;
     paths
         .iter()
-        .map(|path| DetachedMount::open(path, recursive))
+        .map(|path| DetachedMount::open(path, Submounts::Include))
         .collect()
 }
 
