@@ -3,7 +3,7 @@
 //! be affected. Each node has a guard, the fencing agent that stops HA guests when it loses its lease.
 //!
 //! `./test --full` repeats the partition 20 times, stops Chainfire and then the servers for 300 s, and
-//! freezes a whole node.
+//! freezes a whole node. `size(a, b)` is `b` under `--full`, and otherwise `a`.
 //!
 //! Covers: plasmavmc-guard, plasmavmc-core::fence, plasmavmc-agent::fencing, plasmavmc-vms::failover,
 //! plasmavmc-store::failover
@@ -45,8 +45,12 @@ impl PartitionProxy {
         self.0.load(Ordering::SeqCst)
     }
 
-    fn set_cut(&self, cut: bool) {
-        self.0.store(cut, Ordering::SeqCst);
+    fn cut(&self) {
+        self.0.store(true, Ordering::SeqCst);
+    }
+
+    fn heal(&self) {
+        self.0.store(false, Ordering::SeqCst);
     }
 
     /// Returns a new local port that forwards to `port`. The forwarding threads run until the test ends.
@@ -259,7 +263,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
 
     // Cut the node off, and watch until another node runs the guest.
     let cut_at = Instant::now();
-    proxy.set_cut(true);
+    proxy.cut();
     let mut stopped_after = None;
     let mut restarted_after = None;
     while restarted_after.is_none() {
@@ -308,7 +312,7 @@ fn check_partition(platform: &Platform, proxy: &PartitionProxy, run: u32) -> Res
 
 /// When the partition heals, the old node must not start the guest again.
 fn heal_partition(platform: &Platform, proxy: &PartitionProxy, observer: &mut Observer<'_>) -> Result<()> {
-    proxy.set_cut(false);
+    proxy.heal();
     wait::until_ok("the node is healthy again", 60, || {
         observer.sample();
         let status = platform.hearth("status --local").ok()?;

@@ -18,6 +18,8 @@ use testkit::sim::{self, Fault, Faults, Report, Summary, registers};
 const SEEDS_FOR_ALL_FAULTS: u64 = 100;
 /// Tenths of the seeds that run with three members. The rest run with five.
 const THREE_MEMBER_TENTHS: u64 = 6;
+/// Cluster size for a single seed and for the search for a planted bug.
+const DEFAULT_MEMBERS: u64 = 3;
 /// Number of seeds in a nightly run.
 const NIGHTLY_SEEDS: u64 = 10_000;
 
@@ -172,7 +174,7 @@ impl System {
             System::Fence => Vec::new(),
             // This system has many Raft groups, so its group-level faults are counted as events instead.
             System::Stores => all.filter(|fault| fault.is_host_level()).collect(),
-            _ => all.collect(),
+            System::Registers | System::Chainfire | System::FlareDb => all.collect(),
         }
     }
 
@@ -195,7 +197,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
         && args.seeds.is_none()
         && !args.nightly
     {
-        return run_single_seed(system, seed, args.members.unwrap_or(3), planted_bug);
+        return run_single_seed(system, seed, args.members.unwrap_or(DEFAULT_MEMBERS), planted_bug);
     }
     let seeds = if args.nightly {
         NIGHTLY_SEEDS
@@ -207,7 +209,7 @@ pub(crate) fn run(args: &Args) -> Result<()> {
     if let Some(bug) = planted_bug {
         println!(
             "{}",
-            find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(3))?
+            find_planted_bug(bug, first_seed, seeds, args.members.unwrap_or(DEFAULT_MEMBERS))?
         );
         return Ok(());
     }
@@ -273,8 +275,7 @@ fn first_line(text: &str) -> String {
     hearth_text::format::truncate(text.lines().next().unwrap_or(text), MAX_LINE_CHARS)
 }
 
-/// Runs the seeds, checks that every kind of fault occurred, and then searches for all planted bugs. Without
-/// `members`, the seeds are divided between clusters of three and of five.
+/// Runs the seeds, checks that every kind of fault occurred, and then searches for all planted bugs.
 fn run_seed_range(
     system: System,
     first_seed: u64,
@@ -283,6 +284,42 @@ fn run_seed_range(
     jobs: usize,
 ) -> Result<()> {
     let started_at = Instant::now();
+    let summary = run_on_cluster_sizes(system, first_seed, seeds, members, jobs)?;
+    print_faults(&summary.faults, system);
+    println!(
+        "{} seeds, {} of them twice with equal traces; {:.1} simulated hours; {} entries; {} operations, {} of \
+         unknown outcome; 0 anomalies, 0 checker time-outs; {:.1} s",
+        summary.seeds,
+        summary.repeated,
+        summary.simulated_ms as f64 / 3_600_000.0,
+        summary.entries,
+        summary.operations,
+        summary.unknown_outcomes,
+        started_at.elapsed().as_secs_f64()
+    );
+    let missing = missing_faults(&summary.faults, system);
+    if seeds >= SEEDS_FOR_ALL_FAULTS && !missing.is_empty() {
+        bail!(
+            "these kinds of fault never happened, so nothing is known about them: {}",
+            missing.join(", ")
+        );
+    }
+    let bugs = system.bugs();
+    for line in find_all_planted_bugs(&bugs, jobs)? {
+        println!("{line}");
+    }
+    println!("planted bugs found: {n} of {n}", n = bugs.len());
+    Ok(())
+}
+
+/// Runs the seeds on `members` members, or else divides them between clusters of three and of five.
+fn run_on_cluster_sizes(
+    system: System,
+    first_seed: u64,
+    seeds: u64,
+    members: Option<u64>,
+    jobs: usize,
+) -> Result<Summary> {
     // The fencing simulation always has three members.
     let members = if system.has_members() { members } else { Some(3) };
     let three_member_seeds = match members {
@@ -311,31 +348,7 @@ fn run_seed_range(
         };
         summary.merge(&system.run_many(from, count, members, jobs, progress)?);
     }
-    print_faults(&summary.faults, system);
-    println!(
-        "{} seeds, {} of them twice with equal traces; {:.1} simulated hours; {} entries; {} operations, {} of \
-         unknown outcome; 0 anomalies, 0 checker time-outs; {:.1} s",
-        summary.seeds,
-        summary.repeated,
-        summary.simulated_ms as f64 / 3_600_000.0,
-        summary.entries,
-        summary.operations,
-        summary.unknown_outcomes,
-        started_at.elapsed().as_secs_f64()
-    );
-    let missing = missing_faults(&summary.faults, system);
-    if seeds >= SEEDS_FOR_ALL_FAULTS && !missing.is_empty() {
-        bail!(
-            "these kinds of fault never happened, so nothing is known about them: {}",
-            missing.join(", ")
-        );
-    }
-    let bugs = system.bugs();
-    for line in find_all_planted_bugs(&bugs, jobs)? {
-        println!("{line}");
-    }
-    println!("planted bugs found: {n} of {n}", n = bugs.len());
-    Ok(())
+    Ok(summary)
 }
 
 /// Returns the names of the required faults and events that never occurred.
@@ -359,10 +372,10 @@ fn find_all_planted_bugs(bugs: &[(Bug, u64)], jobs: usize) -> Result<Vec<String>
     let mut lines = Vec::new();
     for group in bugs.chunks(jobs.max(1)) {
         let results: Vec<Result<String>> = std::thread::scope(|scope| {
-            // Each search starts at seed 0, with three members.
+            // Each search starts at seed 0.
             let searches: Vec<_> = group
                 .iter()
-                .map(|(bug, budget)| scope.spawn(|| find_planted_bug(*bug, 0, *budget, 3)))
+                .map(|(bug, budget)| scope.spawn(|| find_planted_bug(*bug, 0, *budget, DEFAULT_MEMBERS)))
                 .collect();
             searches
                 .into_iter()

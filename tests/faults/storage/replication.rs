@@ -77,14 +77,14 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
             nodes.replicate().map(drop)
         })?;
         nodes.replicate()?;
-        let replica = writer.expected.clone();
+        let replicated_contents = writer.expected.clone();
 
         // This run transfers the root disk and `data` but fails on `log`, so the replica must not include any
         // of it.
         writer.write()?;
         writer.fill(0..256, UNREPLICATED_FILL)?;
         // The guest must read the replica's contents after the failover.
-        let latest = std::mem::replace(&mut writer.expected, replica);
+        let latest_contents = std::mem::replace(&mut writer.expected, replicated_contents);
         fail_a_run_and_cut_power(platform, &nodes)?;
         writer.check()?;
         // The direction is now reversed. The replica was at least as old as the 15 s lease that had to
@@ -98,7 +98,7 @@ fn a_power_cut_loses_only_the_writes_since_the_last_replication() -> Result<()> 
 
         check_replica_on_returned_node(platform, &nodes)?;
         restore_superseded_disks(platform, &nodes)?;
-        writer.expected = latest;
+        writer.expected = latest_contents;
         writer.check()?;
 
         // The replica's disks, which are in the trash now, never had the snapshot.
@@ -161,15 +161,25 @@ fn check_replica_on_returned_node(platform: &Platform, nodes: &TwoNodeCluster<'_
         Ok(platform.json("vm replication show vm")?["ready"] == true)
     })?;
     // `node remove` relies on the claimed bytes, so they must be current without waiting for a sweep.
-    let claimed = || anyhow::Ok(platform.json("node cordon node01")?["disk_bytes_claimed"].as_u64());
-    ensure!(claimed()? >= Some(ALL_DISKS_BYTES), "the replica claims no space");
+    let claimed_bytes = cordon_and_read_claimed_bytes(platform)?;
+    ensure!(
+        claimed_bytes >= Some(ALL_DISKS_BYTES),
+        "the replica claims no space"
+    );
     platform
         .hearth("vm replication delete vm")
         .ok()?
         .expect_text(&["HA is off"])?;
-    ensure!(claimed()? == Some(0), "the deleted replica still claims space");
+    let claimed_bytes = cordon_and_read_claimed_bytes(platform)?;
+    ensure!(claimed_bytes == Some(0), "the deleted replica still claims space");
     nodes.run(&["node uncordon node01"])?;
     Ok(())
+}
+
+/// Cordons node01, and returns the claimed disk space that the response reports.
+fn cordon_and_read_claimed_bytes(platform: &Platform) -> Result<Option<u64>> {
+    let node = platform.json("node cordon node01")?;
+    Ok(node["disk_bytes_claimed"].as_u64())
 }
 
 /// The superseded disks hold the writes that the failover lost.
@@ -332,18 +342,14 @@ fn check_crashes_during_runs(
     writer: &mut Writer,
 ) -> Result<()> {
     // Crash the sender or the receiver at each step of a run.
-    for (node, point) in [
-        ("01", "sent"),
-        ("02", "staged"),
-        ("02", "committed"),
-        ("02", "applying"),
+    for (service, point) in [
+        ("agent-node01", "agent.replica.sent"),
+        ("agent-node02", "agent.replica.staged"),
+        ("agent-node02", "agent.replica.committed"),
+        ("agent-node02", "agent.replica.applying"),
     ] {
         writer.write()?;
-        nodes.with_crash(
-            &format!("agent-node{node}"),
-            &format!("agent.replica.{point}"),
-            || nodes.run(&["vm replication run vm"]),
-        )?;
+        nodes.with_crash(service, point, || nodes.run(&["vm replication run vm"]))?;
         wait_until_caught_up(platform)?;
     }
     writer.write()?;

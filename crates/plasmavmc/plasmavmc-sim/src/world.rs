@@ -100,6 +100,7 @@ pub(crate) struct Message {
     member: usize,
     /// When the request was sent, on the sender's clock.
     sent_at: u64,
+    /// When a member without a leader stops holding the request and drops it.
     give_up_at: u64,
     body: MessageBody,
 }
@@ -248,7 +249,7 @@ impl World {
             .partition(|m| m.deliver_at <= now);
         self.messages = later;
         due.sort_by_key(|m| m.deliver_at);
-        for mut message in due {
+        for message in due {
             if !self.linked(message.requester, message.member) || self.drops_requests_of(message.requester) {
                 self.counts.unanswered += 1;
                 continue;
@@ -261,27 +262,38 @@ impl World {
                 | MessageBody::Attempted => {
                     self.deliver_response(message)?;
                 }
-                _ => {
-                    let member = &self.store.members[message.member];
-                    if !member.up {
-                        self.counts.unanswered += 1;
-                    } else if !member.is_running(now) {
-                        // A suspended member reads the request when it resumes.
-                        message.deliver_at = member.stopped_until;
-                        self.messages.push(message);
-                    } else if !self.store.can_serve_through(message.member, now) {
-                        // Without a leader, the member holds the request for a while, and then drops it.
-                        if now < message.give_up_at {
-                            message.deliver_at = now + HELD_RETRY_INTERVAL_MS;
-                            self.messages.push(message);
-                        }
-                    } else {
-                        message.body = self.execute(message.requester, message.body)?;
-                        message.deliver_at = now + self.random_delay();
-                        self.messages.push(message);
-                    }
+                MessageBody::Renew
+                | MessageBody::Acquire { .. }
+                | MessageBody::Observe
+                | MessageBody::Campaign
+                | MessageBody::Fence { .. }
+                | MessageBody::Move { .. } => {
+                    self.deliver_request(message)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn deliver_request(&mut self, mut message: Message) -> Result<(), String> {
+        let now = self.now;
+        let member = &self.store.members[message.member];
+        if !member.up {
+            self.counts.unanswered += 1;
+        } else if !member.is_running(now) {
+            // A suspended member reads the request when it resumes.
+            message.deliver_at = member.stopped_until;
+            self.messages.push(message);
+        } else if !self.store.can_serve_through(message.member, now) {
+            // Without a leader, the member holds the request for a while, and then drops it.
+            if now < message.give_up_at {
+                message.deliver_at = now + HELD_RETRY_INTERVAL_MS;
+                self.messages.push(message);
+            }
+        } else {
+            message.body = self.execute(message.requester, message.body)?;
+            message.deliver_at = now + self.random_delay();
+            self.messages.push(message);
         }
         Ok(())
     }

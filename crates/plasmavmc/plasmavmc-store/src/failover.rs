@@ -267,8 +267,9 @@ impl Store {
     /// Moves a VM that is not migrating from its fenced node to another node, in a higher epoch. Returns
     /// false if the move is not possible yet or any of its inputs has changed.
     pub async fn move_vm(&self, failover: &FailoverMove<'_>) -> Result<bool, StoreError> {
+        let operation = None;
         let Some((_, mut change)) = self
-            .prepare_failover(failover.vm, failover.to, failover.alloc, None)
+            .prepare_failover(failover.vm, failover.to, failover.alloc, operation)
             .await?
         else {
             return Ok(false);
@@ -315,7 +316,7 @@ impl Store {
 
         // If the target has the VM's replica, its copies become the VM's local volumes.
         let replica = before.bootable_replica().filter(|replica| replica.node == *to);
-        let (copies, mut promotion) = match replica {
+        let (copies, mut promotion_writes) = match replica {
             Some(replica) => self.split_local_volumes(before, &mut after, replica).await?,
             None => (Vec::new(), WriteSet::default()),
         };
@@ -327,11 +328,11 @@ impl Store {
         let alloc = self.get::<AllocRecord>(&source_alloc_key).await?;
         let inputs = self.placement_inputs(before.project_id, &before.groups).await?;
         // The volumes change node in the same transaction that raises the VM's epoch.
-        let Some(volumes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
+        let Some(volume_writes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
             return Ok(None);
         };
         if let Some(replica) = replica {
-            promotion.writes.extend(after.promote(replica, from)?);
+            promotion_writes.writes.extend(after.promote(replica, from)?);
         }
 
         let vm_key = keys::vm(before.project_id, before.id);
@@ -380,11 +381,11 @@ impl Store {
             writes.push(alloc_op(&source_alloc_key, &alloc.value)?);
         }
 
-        let groups = group_membership_writes(before, &inputs, to)?;
+        let group_writes = group_membership_writes(before, &inputs, to)?;
         let write_set = WriteSet { guards, writes }
-            .and(groups)
-            .and(volumes)
-            .and(promotion);
+            .and(group_writes)
+            .and(volume_writes)
+            .and(promotion_writes);
         Ok(Some((after, write_set)))
     }
 

@@ -176,7 +176,9 @@ pub(crate) struct Claim {
     name: String,
     request_digest: String,
     secret: RecordSecret,
+    /// The lease with which the record expires. It is set once this request has created the record.
     lease: Option<Lease>,
+    /// Whose share of `budget` the stored response counts against.
     tenant: String,
     budget: RecordBudget,
 }
@@ -314,31 +316,33 @@ impl Claim {
     /// Stores the request's outcome. Returns the response even if storing fails.
     pub(crate) async fn finish(self, response: Response) -> Response {
         let status = response.status();
-        // A 4xx changed nothing, so it gets no state and its record is deleted. A 5xx, or a response that is too
-        // large or streamed, cannot be replayed and is stored as `Unknown`.
+        // A 4xx changed nothing, so it gets no state and its record is deleted.
         let (state, response) = if status.is_client_error() {
             (None, response)
         } else {
-            match buffer_response(response).await {
-                Ok((head, body)) => {
-                    let is_storable = !status.is_server_error() && body.len() <= MAX_STORED_BYTES;
-                    let sealed = if is_storable {
-                        self.secret.seal(&head, &body)
-                    } else {
-                        None
-                    };
-                    (
-                        Some(sealed.unwrap_or(State::Unknown)),
-                        Response::from_parts(head, Body::from(body)),
-                    )
-                }
-                Err(streamed) => (Some(State::Unknown), *streamed),
-            }
+            let (state, response) = self.final_state(response).await;
+            (Some(state), response)
         };
         if let Err(error) = self.store_outcome(state).await {
             tracing::warn!(%error, "cannot store the response to an idempotent request");
         }
         response
+    }
+
+    /// Returns the state to store, and the response to send. A 5xx, or a response that is too large or
+    /// streamed, cannot be replayed and is stored as `Unknown`.
+    async fn final_state(&self, response: Response) -> (State, Response) {
+        let (head, body) = match buffer_response(response).await {
+            Ok(buffered) => buffered,
+            Err(streamed) => return (State::Unknown, *streamed),
+        };
+        let is_storable = !head.status.is_server_error() && body.len() <= MAX_STORED_BYTES;
+        let state = if is_storable {
+            self.secret.seal(&head, &body).unwrap_or(State::Unknown)
+        } else {
+            State::Unknown
+        };
+        (state, Response::from_parts(head, Body::from(body)))
     }
 
     /// Writes the record's final state, or deletes the record if `state` is `None`.

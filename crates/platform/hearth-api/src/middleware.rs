@@ -55,7 +55,8 @@ impl ApiMiddleware {
         let length = declared_length(&request);
         let Some(route) = self.find_route(&request) else {
             // An undocumented path has no operation ID, so only a path prefix can select it.
-            let limit = find_override(&self.limit_overrides, "", request.uri().path())
+            let operation_id = "";
+            let limit = find_override(&self.limit_overrides, operation_id, request.uri().path())
                 .unwrap_or(MAX_UNDOCUMENTED_BYTES);
             if length.is_some_and(|bytes| bytes > limit) {
                 discard(request.into_body(), &self.requests.tasks);
@@ -86,6 +87,10 @@ impl ApiMiddleware {
 
         // The request takes a lock or creates an idempotency record. Run it in its own task, so that a client
         // disconnect cannot cancel it and leave the lock held or the record unfinished.
+        self.serve_in_own_task(request).await
+    }
+
+    async fn serve_in_own_task(self: &Arc<Self>, request: Request) -> Response {
         let (sender, receiver) = tokio::sync::oneshot::channel();
         let middleware = self.clone();
         let work = async move {
@@ -187,39 +192,44 @@ impl ApiMiddleware {
             return response;
         }
 
-        let needs_etag = route.method == Method::GET && response.status() == StatusCode::OK;
-        let is_json = response
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .is_some_and(|content_type| content_type == "application/json");
-        let has_additions = needs_etag || !route.derived.is_empty();
-        if !response.status().is_success() || !is_json || !has_additions {
-            return response;
-        }
-        let (mut parts, mut body) = match buffer_response(response).await {
-            Ok(buffered) => buffered,
-            Err(streamed) => return *streamed,
-        };
-        if needs_etag {
-            parts
-                .headers
-                .entry(header::ETAG)
-                .or_insert_with(|| etag::etag_from_bytes(&body));
-        }
-        if !route.derived.is_empty()
-            && let Ok(mut value) = serde_json::from_slice::<Value>(&body)
-        {
-            derived::apply(&route.derived, &mut value);
-            parts.headers.remove(header::CONTENT_LENGTH);
-            body = value.to_string().into();
-        }
-        Response::from_parts(parts, Body::from(body))
+        add_etag_and_derived_fields(route, response).await
     }
 
     async fn call_handlers(&self, request: Request) -> Response {
         let Ok(response) = self.handlers.clone().oneshot(request).await;
         response
     }
+}
+
+/// Completes a successful JSON response. Any other response, or a streamed one, is returned unchanged.
+async fn add_etag_and_derived_fields(route: &Route, response: Response) -> Response {
+    let needs_etag = route.method == Method::GET && response.status() == StatusCode::OK;
+    let is_json = response
+        .headers()
+        .get(header::CONTENT_TYPE)
+        .is_some_and(|content_type| content_type == "application/json");
+    let has_additions = needs_etag || !route.derived.is_empty();
+    if !response.status().is_success() || !is_json || !has_additions {
+        return response;
+    }
+    let (mut parts, mut body) = match buffer_response(response).await {
+        Ok(buffered) => buffered,
+        Err(streamed) => return *streamed,
+    };
+    if needs_etag {
+        parts
+            .headers
+            .entry(header::ETAG)
+            .or_insert_with(|| etag::etag_from_bytes(&body));
+    }
+    if !route.derived.is_empty()
+        && let Ok(mut value) = serde_json::from_slice::<Value>(&body)
+    {
+        derived::apply(&route.derived, &mut value);
+        parts.headers.remove(header::CONTENT_LENGTH);
+        body = value.to_string().into();
+    }
+    Response::from_parts(parts, Body::from(body))
 }
 
 fn has_idempotency_key(route: &Route, headers: &HeaderMap) -> bool {

@@ -66,6 +66,14 @@ struct Proxy {
     requests: Family<[(&'static str, String); 2], Counter>,
 }
 
+/// Where a request is forwarded to.
+struct Destination<'a> {
+    /// The index in `Proxy::backends`.
+    index: usize,
+    /// For an undocumented path, a service that may own it because its document is missing.
+    missing_service: Option<&'a str>,
+}
+
 type ProxyState = State<Arc<Proxy>>;
 
 /// Starts the proxy in the task group and returns once it is listening.
@@ -257,16 +265,21 @@ async fn dispatch(
     let client = client_address::resolve(peer.ip(), request.headers(), &proxy.api.trusted_proxies)?;
 
     // Choose the backend by its name in the path, or else by the documented routes.
-    let (index, target, missing_service) = match target.strip_prefix(SERVICE_PREFIX) {
+    let (destination, target) = match target.strip_prefix(SERVICE_PREFIX) {
         Some(rest) => {
             let (name, target) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-            (proxy.backend_named(name)?, target, None)
+            let destination = Destination {
+                index: proxy.backend_named(name)?,
+                missing_service: None,
+            };
+            (destination, target)
         }
-        None => {
-            let (index, missing_service) = proxy.route(request.uri().path()).await?;
-            (index, target, missing_service)
-        }
+        None => (proxy.route(request.uri().path()).await?, target),
     };
+    let Destination {
+        index,
+        missing_service,
+    } = destination;
     let (Some(backend), Ok(target)) = (proxy.backends.get(index), target.parse::<Uri>()) else {
         return Ok(StatusCode::NOT_FOUND.into_response());
     };
@@ -343,9 +356,8 @@ impl Proxy {
         })
     }
 
-    /// Returns the index of the backend for `path`. For an undocumented path, also returns the name of a
-    /// service that may own it because its document is missing.
-    async fn route(&self, path: &str) -> Result<(usize, Option<&str>), ApiError> {
+    /// Chooses the backend for `path` from the services' documents.
+    async fn route(&self, path: &str) -> Result<Destination<'_>, ApiError> {
         let mut snapshot = self.catalog.current();
         if snapshot.document(DEFAULT_BACKEND).is_none() || !snapshot.routes.find(path).exact {
             snapshot = self.catalog.refresh_if_stale(&self.backends).await;
@@ -360,10 +372,10 @@ impl Proxy {
         } else {
             snapshot.first_missing()
         };
-        Ok((
-            route_match.backend,
-            missing_backend.map(|index| self.backend_name(index)),
-        ))
+        Ok(Destination {
+            index: route_match.backend,
+            missing_service: missing_backend.map(|index| self.backend_name(index)),
+        })
     }
 
     async fn service_document(&self, index: usize, name: &str) -> Result<Response, ApiError> {

@@ -61,12 +61,18 @@ struct BenchCase {
     is_edited: bool,
 }
 
+/// The CPU time that a server's startup took, and its memory afterwards.
+struct StartupCost {
+    cpu_seconds: f64,
+    memory_mib: f64,
+}
+
+/// Each list has one entry per round.
 #[derive(Default)]
 struct Measurements {
     rates: BTreeMap<(BenchCase, Product), Vec<Rate>>,
     latencies: BTreeMap<(BenchCase, Product), Vec<Latency>>,
-    /// For each round, the CPU seconds that startup took and the memory in MiB afterwards.
-    startup_costs: BTreeMap<Product, Vec<(f64, f64)>>,
+    startup_costs: BTreeMap<Product, Vec<StartupCost>>,
     load_averages: Vec<f64>,
 }
 
@@ -86,7 +92,8 @@ fn prepare() -> Result<()> {
     check_programs()?;
     let mut cpus = CpuSet::new();
     cpus.set(CLIENT_CORE)?;
-    sched_setaffinity(Pid::from_raw(0), &cpus).context("two cores are needed")?;
+    let this_thread = Pid::from_raw(0);
+    sched_setaffinity(this_thread, &cpus).context("two cores are needed")?;
     Ok(())
 }
 
@@ -165,7 +172,10 @@ pub(super) fn run(args: &BenchArgs) -> Result<()> {
             let server = Server::start(product, &env)?;
             server.wait_until_serving(&env)?;
             std::thread::sleep(SETTLE_TIME);
-            let startup_cost = (server.cpu_time()?.as_secs_f64(), server.memory_mib()?);
+            let startup_cost = StartupCost {
+                cpu_seconds: server.cpu_time()?.as_secs_f64(),
+                memory_mib: server.memory_mib()?,
+            };
             measurements
                 .startup_costs
                 .entry(product)
@@ -241,41 +251,45 @@ fn print(measurements: &Measurements, args: &BenchArgs) {
     println!("|---|---|---|---|---|---|---|---|---|---|");
     let cases: BTreeSet<BenchCase> = measurements.rates.keys().map(|(case, _)| *case).collect();
     for case in cases {
-        let rate = |product| {
-            let rates = measurements.rates.get(&(case, product))?;
-            Some(median(rates, |rate| rate.per_cpu_second / 1000.0))
-        };
-        let BenchCase { records, load, .. } = case;
-        let edits = Product::ALL.into_iter().filter_map(|product| {
-            let rates = measurements.rates.get(&(case, product))?;
-            Some(median(rates, |rate| rate.edits_per_second))
-        });
-        // Show the lowest edit rate that any product reached.
-        let edits = edits.fold(f64::INFINITY, f64::min);
-        let mut line = format!("| {records} | {} | {edits:.0} |", load.name());
-        for product in Product::ALL {
-            let latencies = measurements.latencies.get(&(case, product));
-            line += &match rate(product).zip(latencies) {
-                Some((rate, latencies)) => format!(
-                    " {rate:.0} | {:.0} / {:.0} |",
-                    median(latencies, |latency| latency.p50_us),
-                    median(latencies, |latency| latency.p99_us)
-                ),
-                None => " - | - |".to_owned(),
-            };
-        }
-        let ratio = rate(Product::FlashDns).zip(rate(Product::Knot));
-        println!(
-            "{line} {:.2} |",
-            ratio.map_or(f64::NAN, |(flashdns, knot)| flashdns / knot)
-        );
+        print_row(measurements, case);
     }
     println!();
     for (product, costs) in &measurements.startup_costs {
         println!(
             "{product:?}: started with {:.2} s of processor time, {:.0} MiB",
-            median(costs, |(cpu, _)| *cpu),
-            median(costs, |(_, memory)| *memory)
+            median(costs, |cost| cost.cpu_seconds),
+            median(costs, |cost| cost.memory_mib)
         );
     }
+}
+
+fn print_row(measurements: &Measurements, case: BenchCase) {
+    let rate = |product| {
+        let rates = measurements.rates.get(&(case, product))?;
+        Some(median(rates, |rate| rate.per_cpu_second / 1000.0))
+    };
+    let BenchCase { records, load, .. } = case;
+    let edits = Product::ALL.into_iter().filter_map(|product| {
+        let rates = measurements.rates.get(&(case, product))?;
+        Some(median(rates, |rate| rate.edits_per_second))
+    });
+    // Show the lowest edit rate that any product reached.
+    let edits = edits.fold(f64::INFINITY, f64::min);
+    let mut line = format!("| {records} | {} | {edits:.0} |", load.name());
+    for product in Product::ALL {
+        let latencies = measurements.latencies.get(&(case, product));
+        line += &match rate(product).zip(latencies) {
+            Some((rate, latencies)) => format!(
+                " {rate:.0} | {:.0} / {:.0} |",
+                median(latencies, |latency| latency.p50_us),
+                median(latencies, |latency| latency.p99_us)
+            ),
+            None => " - | - |".to_owned(),
+        };
+    }
+    let ratio = rate(Product::FlashDns).zip(rate(Product::Knot));
+    println!(
+        "{line} {:.2} |",
+        ratio.map_or(f64::NAN, |(flashdns, knot)| flashdns / knot)
+    );
 }

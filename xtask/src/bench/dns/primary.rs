@@ -118,7 +118,7 @@ fn start_flashdns(platform: &Platform, dir: &Path) -> Result<()> {
         .map(drop)
 }
 
-/// Waits until a server has finished its background work.
+/// Waits until a server has finished its background work, that is, until it uses under 3 % of a core.
 fn wait_until_idle(pid: u32) -> Result<()> {
     wait::until_true("the server is idle", 300, || {
         let before = process_cpu_time(pid)?;
@@ -158,8 +158,10 @@ fn measure(port: u16, pid: u32, zone: &str, load: Load, input: &Path, seconds: u
     let options = match load {
         Load::Updates => format!("-u -c 32 -q 32 -y hmac-sha256:bench:{TSIG_SECRET}"),
         Load::Tcp => "-e -t 1 -q 400 -m tcp -c 20".to_owned(),
-        _ if zone == SIGNED_ZONE => "-D -t 1 -q 400 -b 4096".to_owned(),
-        _ => "-e -t 1 -q 400 -b 4096".to_owned(),
+        Load::Udp | Load::Denials | Load::CompactDenials if zone == SIGNED_ZONE => {
+            "-D -t 1 -q 400 -b 4096".to_owned()
+        }
+        Load::Udp | Load::Denials | Load::CompactDenials => "-e -t 1 -q 400 -b 4096".to_owned(),
     };
     let args =
         format!("-c {client_cores} dnsperf -s 127.0.0.1 -p {port} -Q 10000000 -l {seconds} {options} -d");
@@ -202,9 +204,7 @@ fn ixfr_bytes(port: u16) -> Result<f64> {
 pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
     Platform::scenario_with_binary(programs.hearthd.with_file_name("hearth"), |platform| {
         let dir = platform.sandbox().path();
-        let mut zone = "$TTL 300\n@ SOA ns h 1 3600 600 604800 60\n@ NS ns\nns A 192.0.2.53\n".to_owned();
-        zone.extend((0..NAME_COUNT).map(|n| format!("h{n} A 10.0.0.1\n")));
-        fs::write(dir.join("zone"), zone)?;
+        write_zone_file(dir)?;
         let knot = start_knot(dir)?;
         start_flashdns(platform, dir)?;
         let servers = [
@@ -212,14 +212,7 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             (KNOT_PORT, knot.0.id()),
         ];
         for (port, _) in servers {
-            wait::until_ok("the zone is signed", 600, || {
-                std::thread::sleep(Duration::from_secs(1));
-                // `h7x` does not exist. Once the NSEC chain is built, the denial names its successor `h8`.
-                dig(port, &format!("+dnssec h7x.{SIGNED_ZONE}"))
-                    .ok()?
-                    .expect_text(&["h8.signed"])
-                    .map(drop)
-            })?;
+            wait_until_signed(port)?;
         }
         println!("| primary zones of {NAME_COUNT} names | FlashDNS | Knot | ratio |\n|---|---|---|---|");
         let print = |name: &str, flashdns_value: f64, knot_value: f64| {
@@ -267,5 +260,24 @@ pub(super) fn run(args: &BenchArgs, programs: &Programs) -> Result<()> {
             versions()
         );
         Ok(())
+    })
+}
+
+/// Writes the file from which both servers load both zones.
+fn write_zone_file(dir: &Path) -> Result<()> {
+    let mut zone = "$TTL 300\n@ SOA ns h 1 3600 600 604800 60\n@ NS ns\nns A 192.0.2.53\n".to_owned();
+    zone.extend((0..NAME_COUNT).map(|n| format!("h{n} A 10.0.0.1\n")));
+    fs::write(dir.join("zone"), zone)?;
+    Ok(())
+}
+
+fn wait_until_signed(port: u16) -> Result<()> {
+    wait::until_ok("the zone is signed", 600, || {
+        std::thread::sleep(Duration::from_secs(1));
+        // `h7x` does not exist. Once the NSEC chain is built, the denial names its successor `h8`.
+        dig(port, &format!("+dnssec h7x.{SIGNED_ZONE}"))
+            .ok()?
+            .expect_text(&["h8.signed"])
+            .map(drop)
     })
 }

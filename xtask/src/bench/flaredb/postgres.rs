@@ -116,20 +116,30 @@ impl Postgres {
             port,
             dir,
         };
+        postgres.wait_until_serving()?;
+        postgres.load_records()?;
+        Ok(Some(postgres))
+    }
+
+    fn wait_until_serving(&self) -> Result<()> {
         let deadline = Instant::now() + START_TIMEOUT;
-        while let Err(error) = postgres.sql("SELECT 1") {
+        while let Err(error) = self.sql("SELECT 1") {
             ensure!(Instant::now() < deadline, "PostgreSQL does not serve: {error}");
             std::thread::sleep(Duration::from_millis(100));
         }
-        postgres.sql(&format!(
+        Ok(())
+    }
+
+    fn load_records(&self) -> Result<()> {
+        self.sql(&format!(
             "CREATE TABLE usertable (key bigint PRIMARY KEY, value text); \
              INSERT INTO usertable SELECT n, '{}' FROM generate_series(0, {}) AS n",
             "v".repeat(VALUE_BYTES),
             RECORDS - 1
         ))?;
-        postgres.sql("VACUUM ANALYZE usertable")?;
-        postgres.sql("CHECKPOINT")?;
-        Ok(Some(postgres))
+        self.sql("VACUUM ANALYZE usertable")?;
+        self.sql("CHECKPOINT")?;
+        Ok(())
     }
 
     fn client(&self, program: &str) -> Command {
@@ -211,16 +221,7 @@ impl Postgres {
             cpu: self.usage()?.cpu.saturating_sub(before.cpu),
             memory_mib,
         };
-        let mut latencies_us = Vec::new();
-        for log in fs::read_dir(logs.path())? {
-            // Each log line starts with the client ID, the transaction number and the latency in
-            // microseconds.
-            let text = fs::read_to_string(log?.path())?;
-            let log_latencies_us = text
-                .lines()
-                .filter_map(|line| line.split(' ').nth(2)?.parse::<u32>().ok());
-            latencies_us.extend(log_latencies_us);
-        }
+        let latencies_us = read_latencies_us(&logs)?;
         summarize_latencies(latencies_us, elapsed, resources, load_average)
     }
 
@@ -242,4 +243,19 @@ impl Postgres {
         }
         Ok(sum)
     }
+}
+
+/// Reads the latency of every transaction from pgbench's logs.
+fn read_latencies_us(logs: &TempDir) -> Result<Vec<u32>> {
+    let mut latencies_us = Vec::new();
+    for log in fs::read_dir(logs.path())? {
+        // Each log line starts with the client ID, the transaction number and the latency in
+        // microseconds.
+        let text = fs::read_to_string(log?.path())?;
+        let log_latencies_us = text
+            .lines()
+            .filter_map(|line| line.split(' ').nth(2)?.parse::<u32>().ok());
+        latencies_us.extend(log_latencies_us);
+    }
+    Ok(latencies_us)
 }

@@ -88,8 +88,13 @@ fn time_command(command: Cmd) -> Result<f64> {
     Ok(started_at.elapsed().as_secs_f64())
 }
 
-/// Returns the seconds that restic takes to back up and to restore the file `disk`.
-fn measure_restic(directory: &Path) -> Result<[f64; 2]> {
+struct ResticSeconds {
+    backup: f64,
+    restore: f64,
+}
+
+/// Times restic's backup and restore of the file `disk`.
+fn measure_restic(directory: &Path) -> Result<ResticSeconds> {
     let restic = |args| {
         Cmd::new("restic")
             .words("--repo restic --no-cache")
@@ -105,7 +110,7 @@ fn measure_restic(directory: &Path) -> Result<[f64; 2]> {
     let restore = time_command(restic("restore latest --target ."))?
         + time_command(Cmd::new("sync").arg(directory.join("disk")))?;
     fs::remove_dir_all(directory.join("restic"))?;
-    Ok([backup, restore])
+    Ok(ResticSeconds { backup, restore })
 }
 
 /// Makes the guest overwrite `mib` MiB of its volume, in scattered 4 MiB blocks.
@@ -123,7 +128,7 @@ fn modify_volume(hearth: Hearth<'_>, mib: u32) -> Result<()> {
 }
 
 /// Returns the peak memory of PlasmaVMC and of the largest agent since the last call, in MiB.
-fn peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
+fn take_peak_memory(hearth: Hearth<'_>) -> Result<[f64; 2]> {
     let status = hearth.command("-o json status").run()?.json()?;
     let [mut server, mut agent] = [0.0_f64; 2];
     for service in status.as_array().context("no services")? {
@@ -152,7 +157,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     let mut measurements = Measurements::new();
     let command = |args: String| hearth.command(&args).dir(directory);
     write_data(&directory.join("disk"), gib)?;
-    let [restic_backup, restic_restore] = measure_restic(directory)?;
+    let restic = measure_restic(directory)?;
 
     fs::write(directory.join("passphrase"), PASSPHRASE)?;
     command(format!(
@@ -175,7 +180,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
     // Open the repository before timing anything, because that runs the key derivation once per server start.
     list()?;
     // This call only resets the peaks.
-    peak_memory(hearth)?;
+    take_peak_memory(hearth)?;
     let replicate = |verb: &str| time_command(command(format!("vm replication {verb} {NAME} --wait")));
     let back_up = || time_command(command(format!("backup create {NAME} --target {NAME} --wait")));
     let backup = back_up()?;
@@ -185,7 +190,8 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         measurements.push((format!("incremental backup of {mib} MiB, s"), back_up()?));
         ensure!(list()?[index]["incremental"] == true, "the backup was full");
     }
-    if hearth.json("node list")?[1].is_null() {
+    let is_single_node = hearth.json("node list")?[1].is_null();
+    if is_single_node {
         println!("SKIPPED: replication needs a second node");
     } else {
         measurements.push(("first replication, s".to_owned(), replicate("set --every 24h")?));
@@ -211,8 +217,8 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
         CleanupGuard::volume(hearth),
     );
     for (label, hearth_seconds, restic_seconds) in [
-        ("full backup", backup, restic_backup),
-        ("restore", restore, restic_restore),
+        ("full backup", backup, restic.backup),
+        ("restore", restore, restic.restore),
     ] {
         measurements.extend([
             (format!("{label}, s"), hearth_seconds),
@@ -223,7 +229,7 @@ fn run_round(hearth: Hearth<'_>, parent: &Path, gib: u32) -> Result<Measurements
             ),
         ]);
     }
-    let [server_mib, agent_mib] = peak_memory(hearth)?;
+    let [server_mib, agent_mib] = take_peak_memory(hearth)?;
     measurements.push(("peak memory of the server, MiB".to_owned(), server_mib));
     measurements.push(("peak memory of the agent, MiB".to_owned(), agent_mib));
     Ok(measurements)

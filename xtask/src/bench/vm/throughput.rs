@@ -17,6 +17,12 @@ const NETWORK_MIB: u32 = 256;
 /// Rounds per disk size. A VM can have at most 32 snapshots, and there are two sizes by default.
 const MAX_SNAPSHOT_ROUNDS: usize = 16;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    ToGuest,
+    FromGuest,
+}
+
 struct Guest<'a> {
     console: Console,
     address: String,
@@ -46,11 +52,11 @@ impl Guest<'_> {
             "dd if=/dev/urandom of=/tmp/block bs=1M count={BLOCK_MIB} 2>/dev/null"
         ))?;
         // The first pass allocates the disk's clusters.
-        self.write(0).map(drop)
+        self.write_gib(0).map(drop)
     }
 
     /// Writes and flushes the GiB with index `gib`, and returns the throughput in MiB/s.
-    fn write(&mut self, gib: u32) -> Result<f64> {
+    fn write_gib(&mut self, gib: u32) -> Result<f64> {
         let first = gib * DISK_MIB;
         let last = (gib + 1) * DISK_MIB - 1;
         let disk = self.disk;
@@ -69,12 +75,12 @@ impl Guest<'_> {
 
     /// Returns the throughput of one TCP connection in MiB/s. The guest closes the connection when it is
     /// done.
-    fn network(&mut self, to_guest: bool) -> Result<f64> {
+    fn network(&mut self, direction: Direction) -> Result<f64> {
         let source = format!("head -c {} /dev/zero", u64::from(NETWORK_MIB) << 20);
         let send = format!("dd if=/dev/zero bs=1M count={NETWORK_MIB} 2>/dev/null");
         let receive = format!("dd of=/dev/null bs=1M count={NETWORK_MIB} iflag=fullblock 2>/dev/null");
         // The host counts the bytes that it receives. A receiving guest sends one newline when it is done.
-        let (guest_script, host_script, expected) = if to_guest {
+        let (guest_script, host_script, expected) = if direction == Direction::ToGuest {
             (
                 format!("{receive}; echo"),
                 format!("{source} >&3 && wc -c <&3"),
@@ -134,7 +140,7 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
     )?;
     // Repeat the disk loads on the bare guest's disk that uses the host's page cache, after allocating it.
     bare_guest.disk = "/dev/vdc";
-    bare_guest.write(0)?;
+    bare_guest.write_gib(0)?;
     let disk_loads = &LOADS[..2];
     compare(
         "bare QEMU with the page cache",
@@ -147,12 +153,13 @@ pub(super) fn run(hearth: Hearth<'_>, bare: &BareQemu, rounds: usize, sizes_gib:
     measure_snapshots(hearth, &mut hearth_guest, rounds, sizes_gib)
 }
 
+/// A row's label, and the function that measures its MiB/s.
 type Load = (&'static str, fn(&mut Guest<'_>) -> Result<f64>);
 const LOADS: [Load; 4] = [
-    ("disk, write and flush", |guest| guest.write(0)),
+    ("disk, write and flush", |guest| guest.write_gib(0)),
     ("disk, read", |guest| guest.read()),
-    ("TCP, to the guest", |guest| guest.network(true)),
-    ("TCP, from the guest", |guest| guest.network(false)),
+    ("TCP, to the guest", |guest| guest.network(Direction::ToGuest)),
+    ("TCP, from the guest", |guest| guest.network(Direction::FromGuest)),
 ];
 
 fn compare(
@@ -197,7 +204,7 @@ fn measure_snapshots(
     let mut written_gib = 1;
     for &size_gib in sizes_gib {
         for gib in written_gib..size_gib {
-            guest.write(gib)?;
+            guest.write_gib(gib)?;
         }
         written_gib = size_gib;
         let mut times = Vec::new();

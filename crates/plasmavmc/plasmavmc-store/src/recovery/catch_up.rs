@@ -42,24 +42,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
     let mut after = record.clone();
     after.generation = record.generation.max(reported.generation) + 1;
     after.resets = record.resets.max(reported.resets);
-    after.snapshots = record.snapshots.recover_from_plan(reported.snapshots.as_ref());
-    if let Some(plan) = &reported.disks {
-        after.disks.files = Some(plan.files.iter().cloned().collect());
-        after.disks.last_move_id = Some(plan.moved.clone()).filter(|id| !id.is_empty());
-    }
-    // The root disk has been moved into a volume since the backup, and must not be created again.
-    if record.boot_volume().is_none()
-        && reported
-            .spec
-            .as_ref()
-            .is_some_and(|spec| spec.boot_volume.is_some())
-    {
-        after
-            .disks
-            .files
-            .get_or_insert_default()
-            .insert(ROOT_FILE.to_owned());
-    }
+    catch_up_disks(&mut after, record, reported);
 
     // Place the VM on the reporting node. The epoch of an unfinished migration must never be used again.
     after.placement.node = node.clone();
@@ -83,20 +66,7 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         after.forced = reported.power() == Power::OffForced;
     }
 
-    // Start or restart the guest only if the desired state in the backup differs from the node's.
-    let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
-    after.power_generation = if same_power {
-        power_generation(reported)
-    } else {
-        after.generation
-    };
-    let rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
-    let same_boot = rescue.map(|image| &image.sha256) == record.rescue.as_ref().map(|image| &image.sha256);
-    after.boot_generation = if same_boot {
-        reported.boot_generation
-    } else {
-        after.generation
-    };
+    catch_up_power(&mut after, record, reported);
 
     if let Some(spec) = &reported.spec {
         // A disk cannot shrink, and a different instance ID would make cloud-init run again.
@@ -112,6 +82,45 @@ fn updated_vm_record(record: &VmRecord, node: &Name, reported: &Assignment) -> O
         }));
     }
     Some(after)
+}
+
+/// Makes the node start or restart the guest only if the desired state in the backup differs from its own.
+fn catch_up_power(after: &mut VmRecord, record: &VmRecord, reported: &Assignment) {
+    let same_power = (after.desired == Desired::Running) == (reported.power() == Power::On);
+    after.power_generation = if same_power {
+        power_generation(reported)
+    } else {
+        after.generation
+    };
+    let rescue = reported.spec.as_ref().and_then(|spec| spec.rescue.as_ref());
+    let same_boot = rescue.map(|image| &image.sha256) == record.rescue.as_ref().map(|image| &image.sha256);
+    after.boot_generation = if same_boot {
+        reported.boot_generation
+    } else {
+        after.generation
+    };
+}
+
+/// Takes the VM's snapshots and disk files from the node's assignment.
+fn catch_up_disks(after: &mut VmRecord, record: &VmRecord, reported: &Assignment) {
+    after.snapshots = record.snapshots.recover_from_plan(reported.snapshots.as_ref());
+    if let Some(plan) = &reported.disks {
+        after.disks.files = Some(plan.files.iter().cloned().collect());
+        after.disks.last_move_id = Some(plan.moved.clone()).filter(|id| !id.is_empty());
+    }
+    // The root disk has been moved into a volume since the backup, and must not be created again.
+    if record.boot_volume().is_none()
+        && reported
+            .spec
+            .as_ref()
+            .is_some_and(|spec| spec.boot_volume.is_some())
+    {
+        after
+            .disks
+            .files
+            .get_or_insert_default()
+            .insert(ROOT_FILE.to_owned());
+    }
 }
 
 /// Parses a location that `node` reported. An empty `pool` is the default pool.
@@ -236,10 +245,9 @@ impl Store {
             let Some(mut after) = updated_vm_record(&stored.value, node, reported) else {
                 return Ok(Some(()));
             };
-            // The desired state changes only when a deletion is cancelled.
-            if after.desired != stored.value.desired
-                && !self.fail_deletion(record.project_id, after.operation).await?
-            {
+            let is_deletion_cancelled =
+                stored.value.desired == Desired::Deleted && after.desired != Desired::Deleted;
+            if is_deletion_cancelled && !self.fail_deletion(record.project_id, after.operation).await? {
                 return Ok(None);
             }
 
@@ -375,9 +383,8 @@ impl Store {
                 ..stored.value.clone()
             };
             // The trash item changes only when a deletion is cancelled.
-            if after.volume.trash_item != stored.value.volume.trash_item
-                && !self.fail_deletion(record.project_id, after.operation).await?
-            {
+            let is_deletion_cancelled = after.volume.trash_item != stored.value.volume.trash_item;
+            if is_deletion_cancelled && !self.fail_deletion(record.project_id, after.operation).await? {
                 return Ok(None);
             }
 

@@ -112,27 +112,30 @@ impl Store {
     ) -> Result<WriteSet, StoreError> {
         let project = vm.project_id;
         let networks = self.networks(project).await?;
-        let has_same_address = vm.network_number() == reported.network_number()
-            && vm.placement.address == reported.placement.address;
-        // A bridged port needs its MAC address even if its network has changed.
-        let is_bridged = vm.primary_port().bridge().is_some();
-        let keeps_options =
-            (has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?;
-        if !keeps_options {
-            let primary = &mut vm.nics.primary;
-            if let Some(address) = primary.bridged.static_ipv6.take() {
-                notes.push(format!("NIC 0 lost its address {address}"));
-            }
-            if primary.mac.is_some() || !primary.allowed.is_empty() {
-                primary.allowed.clear();
-                notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
-                // This restarts the guest with the changed NIC.
-                vm.boot_generation = vm.generation;
-            }
-            vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
-        }
+        self.adopt_primary_port(reported, vm, notes).await?;
 
-        // Keep each secondary NIC whose network, addresses and security groups are available.
+        let groups = self.adopt_secondary_ports(vm, notes).await?;
+
+        // `released` leaves out the retained claims, so those are written again for the adopting project.
+        let retained = vm.additional_claims();
+        let mut released = reported.additional_claims();
+        released.retain(|key, _| !retained.contains_key(key));
+        let mut write_set = self.claim_updates(vm.id, &released, &retained).await?;
+        write_set
+            .guards
+            .push(unchanged(&keys::networks(project), networks.revision));
+        write_set.guards.extend(groups_exist_guards(project, &groups));
+        Ok(write_set)
+    }
+
+    /// Keeps each secondary NIC whose network, addresses and security groups are available. Returns the
+    /// security groups of those NICs.
+    async fn adopt_secondary_ports(
+        &self,
+        vm: &mut VmRecord,
+        notes: &mut Vec<String>,
+    ) -> Result<BTreeSet<Name>, StoreError> {
+        let project = vm.project_id;
         let mut groups: BTreeSet<Name> = BTreeSet::new();
         for mut port in std::mem::take(&mut vm.nics.secondary) {
             let project_network = self
@@ -162,17 +165,36 @@ impl Store {
                 ));
             }
         }
+        Ok(groups)
+    }
 
-        // `released` leaves out the retained claims, so those are written again for the adopting project.
-        let retained = vm.additional_claims();
-        let mut released = reported.additional_claims();
-        released.retain(|key, _| !retained.contains_key(key));
-        let mut write_set = self.claim_updates(vm.id, &released, &retained).await?;
-        write_set
-            .guards
-            .push(unchanged(&keys::networks(project), networks.revision));
-        write_set.guards.extend(groups_exist_guards(project, &groups));
-        Ok(write_set)
+    /// Removes the chosen addresses of NIC 0 if the VM cannot keep them.
+    async fn adopt_primary_port(
+        &self,
+        reported: &VmRecord,
+        vm: &mut VmRecord,
+        notes: &mut Vec<String>,
+    ) -> Result<(), StoreError> {
+        let has_same_address = vm.network_number() == reported.network_number()
+            && vm.placement.address == reported.placement.address;
+        // A bridged port needs its MAC address even if its network has changed.
+        let is_bridged = vm.primary_port().bridge().is_some();
+        let keeps_options =
+            (has_same_address || is_bridged) && self.can_claim_port(vm, &vm.primary_port()).await?;
+        if !keeps_options {
+            let primary = &mut vm.nics.primary;
+            if let Some(address) = primary.bridged.static_ipv6.take() {
+                notes.push(format!("NIC 0 lost its address {address}"));
+            }
+            if primary.mac.is_some() || !primary.allowed.is_empty() {
+                primary.allowed.clear();
+                notes.push("NIC 0 lost its chosen MAC address and its allowed addresses".to_owned());
+                // This restarts the guest with the changed NIC.
+                vm.boot_generation = vm.generation;
+            }
+            vm.nics.primary.mac = is_bridged.then(|| MacAddress::bridged(rand::random()));
+        }
+        Ok(())
     }
 
     /// Looks up a port's network in the project's current networks: by number and subnet, or else by name.

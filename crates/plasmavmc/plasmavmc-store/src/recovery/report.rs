@@ -127,6 +127,30 @@ impl Store {
             return Ok(());
         }
 
+        let existing_item = self.trash_item_of_copy(vm, node, epoch).await?;
+
+        let eviction = EvictedRecord {
+            migrated: false,
+            trash_item: Some(existing_item.unwrap_or_else(uuid::Uuid::now_v7)),
+            ..migration_eviction_record(vm, epoch)
+        };
+        let change = WriteSet {
+            guards: vec![
+                unchanged(&key, revision_of(stored.as_ref())),
+                Compare::absent(keys::assign(node, vm.id)),
+            ],
+            writes: vec![encode(&key, &eviction)?],
+        };
+        self.commit(ACTION, change).await.map(drop)
+    }
+
+    /// Returns the ID of the trash item that already stands for the VM's copy on `node` in `epoch`.
+    async fn trash_item_of_copy(
+        &self,
+        vm: &VmRecord,
+        node: &Name,
+        epoch: u64,
+    ) -> Result<Option<uuid::Uuid>, StoreError> {
         let items = self
             .trash(Some(vm.project_id))
             .await?
@@ -141,23 +165,11 @@ impl Store {
                 old.id == vm.id && old.placement.epoch == epoch && old.placement.node == *node
             })
         });
-
-        let eviction = EvictedRecord {
-            migrated: false,
-            trash_item: Some(item.map_or_else(uuid::Uuid::now_v7, |item| item.id)),
-            ..migration_eviction_record(vm, epoch)
-        };
-        let change = WriteSet {
-            guards: vec![
-                unchanged(&key, revision_of(stored.as_ref())),
-                Compare::absent(keys::assign(node, vm.id)),
-            ],
-            writes: vec![encode(&key, &eviction)?],
-        };
-        self.commit(ACTION, change).await.map(drop)
+        Ok(item.map(|item| item.id))
     }
 
     /// Records an orphaned VM. Returns true if its address or network conflicts with another owner's.
+    /// `revision` is that of its orphan record when the caller listed the orphans, or `ABSENT_REVISION`.
     async fn record_orphan_vm(&self, vm: &VmRecord, revision: i64) -> Result<bool, StoreError> {
         retry(ACTION, || async {
             let stored = self.get::<OrphanVm>(&vm_key(vm.id)).await?;
@@ -165,7 +177,8 @@ impl Store {
             if revision_of(stored.as_ref()) != revision
                 || stored.is_some_and(|stored| stored.value.vm.placement.epoch > vm.placement.epoch)
             {
-                return Ok(Some(false));
+                let conflict = false;
+                return Ok(Some(conflict));
             }
             let (change, conflict) = self.record_orphan_vm_writes(vm, revision).await?;
             if self.commit(ACTION, change).await? {

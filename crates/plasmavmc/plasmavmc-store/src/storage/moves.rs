@@ -42,17 +42,17 @@ impl VolumeRecord {
     /// gets its task once the receiver's `address` is known.
     pub fn move_task(&self, disk_move: &Move, node: &str, address: &str) -> Result<Op, StoreError> {
         let is_sender = node == disk_move.sender;
+        let peer = if is_sender {
+            disk_move.receiver()
+        } else {
+            &disk_move.sender
+        };
         let task = Task::Move {
             project: self.project_id,
             volume: self.id,
             from: is_sender.then(|| self.copy_at(self.volume.location(), self.volume.epoch)),
             to: (node == disk_move.receiver()).then(|| self.copy_at(disk_move.to.clone(), disk_move.epoch)),
-            peer: if is_sender {
-                disk_move.receiver()
-            } else {
-                &disk_move.sender
-            }
-            .to_owned(),
+            peer: peer.to_owned(),
             address: address.to_owned(),
         };
         put(node, &disk_move.id, task)
@@ -89,7 +89,8 @@ struct VmUpdate {
 }
 
 impl MoveCompletion {
-    /// Returns the VM if the move converts its root disk into the volume.
+    /// Returns the VM if the move converts its root disk into the volume. Only in that case does the volume
+    /// name a VM that does not list it yet.
     fn converted_vm(&mut self) -> Option<&mut VmUpdate> {
         self.vm.as_mut().filter(|vm| {
             vm.after
@@ -110,6 +111,18 @@ impl MoveCompletion {
         }
         .into_write_set()
     }
+}
+
+fn record_progress(operation: &mut OperationRecord, report: &StorageReport) {
+    operation.state = OperationState::Running;
+    operation.record_step("copying", now_ms());
+    operation.detail = (report.sent_bytes > 0).then(|| {
+        format!(
+            "{} MiB copied, {} MiB remaining",
+            report.sent_bytes / MIB,
+            report.left_bytes / MIB
+        )
+    });
 }
 
 impl Store {
@@ -145,17 +158,7 @@ impl Store {
         }
 
         let mut change = self
-            .update_move_operation(project, disk_move, |operation| {
-                operation.state = OperationState::Running;
-                operation.record_step("copying", now_ms());
-                operation.detail = (report.sent_bytes > 0).then(|| {
-                    format!(
-                        "{} MiB copied, {} MiB remaining",
-                        report.sent_bytes / MIB,
-                        report.left_bytes / MIB
-                    )
-                });
-            })
+            .update_move_operation(project, disk_move, |operation| record_progress(operation, report))
             .await?;
         change
             .guards
@@ -233,7 +236,8 @@ impl Store {
             }
             None => WriteSet::default(),
         };
-        change.writes.push(copy.discard(node, None)?);
+        let trash_item = None;
+        change.writes.push(copy.discard(node, trash_item)?);
         Ok(change)
     }
 
@@ -254,7 +258,7 @@ impl Store {
         // file.
         completion.volume.volume.observed_bytes = 0;
 
-        let released = match completion.converted_vm() {
+        let release_writes = match completion.converted_vm() {
             Some(VmUpdate { before, after: vm }) => {
                 vm.volumes.insert(
                     0,
@@ -281,7 +285,7 @@ impl Store {
             vm.disks.last_move_id = Some(disk_move.id.clone());
         }
 
-        let operation = self
+        let operation_writes = self
             .update_move_operation(record.project_id, disk_move, |operation| {
                 operation.record_step("switching", now_ms());
                 operation.detail = Some(format!("moved to {}", disk_move.to));
@@ -290,7 +294,7 @@ impl Store {
         self.commit_with_fail_points(
             ["move.copied", "move.committed"],
             "completing a move",
-            completion.into_write_set(stored, released.and(operation))?,
+            completion.into_write_set(stored, release_writes.and(operation_writes))?,
         )
         .await
     }
@@ -364,6 +368,7 @@ impl Store {
             for volume in self.list_all(keys::VOLUMES).await? {
                 is_done &= self.abort_move(&volume, reason).await?;
             }
+            // After a conflict, `None` makes `retry` start over.
             Ok(is_done.then_some(()))
         })
         .await

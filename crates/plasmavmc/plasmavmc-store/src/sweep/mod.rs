@@ -38,6 +38,7 @@ const MIGRATION_STALL_MS: i64 = 40 * 60_000;
 pub struct SweepSnapshot {
     /// Keys that belong to a VM, each with that VM's ID.
     vm_keys: Vec<(KeyValue, VmId)>,
+    /// Each node's claims. Here and below, a `String` is the record's key.
     allocs: Vec<(String, Stored<AllocRecord>)>,
     groups: Vec<(String, Stored<GroupRecord>)>,
     /// The stored usage of each project that has a quota record.
@@ -47,6 +48,7 @@ pub struct SweepSnapshot {
     pub vms: Vec<Stored<VmRecord>>,
     /// Orphaned VMs, which keep their claims although they belong to no project.
     orphans: Vec<VmRecord>,
+    /// A node is alive while its session key exists.
     session_keys: BTreeSet<String>,
     volumes: VolumeSnapshot,
 }
@@ -66,6 +68,25 @@ pub struct SweepStats {
     pub aborted: u64,
 }
 
+/// Returns the key and alloc record of each node in a listing of all nodes' keys.
+fn decode_allocs(node_kvs: &[KeyValue]) -> Result<Vec<(String, Stored<AllocRecord>)>, StoreError> {
+    let mut allocs: Vec<(String, Stored<AllocRecord>)> = Vec::new();
+    for kv in node_kvs {
+        if node::node_name_from_key(&kv.key, "/alloc").is_some() {
+            allocs.push((kv.key_text().into_owned(), decode(kv)?));
+        } else if let Some(name) = node::node_name_from_key(&kv.key, "/info") {
+            // Keys are sorted, so a node's `/alloc` comes directly before its `/info`.
+            let key = keys::node_alloc(&name);
+            let has_alloc = allocs.last().is_some_and(|(last, _)| *last == key);
+            // Include nodes without an alloc record, because they may be missing replica claims.
+            if !has_alloc {
+                allocs.push((key, Stored::absent(node::empty_alloc_record())));
+            }
+        }
+    }
+    Ok(allocs)
+}
+
 impl Store {
     /// Corrects a node's volume claims immediately. Replica claims are otherwise updated only by the next
     /// sweep, which is too late for deciding whether the node can be removed.
@@ -77,13 +98,9 @@ impl Store {
             let Some((_, alloc)) = snapshot.allocs.iter().find(|(other, _)| *other == key) else {
                 return Ok(Some(()));
             };
-            let trimmed = self.trim_volume_claims(
-                &key,
-                alloc,
-                &snapshot.volumes,
-                snapshot.incoming_claims(&key),
-                None,
-            );
+            let incoming = snapshot.incoming_claims(&key);
+            let leader_guard = None;
+            let trimmed = self.trim_volume_claims(&key, alloc, &snapshot.volumes, incoming, leader_guard);
             // `None` means that the snapshot was outdated, so `retry` takes a new one.
             Ok(trimmed.await?.map(drop))
         })
@@ -140,19 +157,7 @@ impl Store {
         }
 
         // Records that list or count VMs.
-        let mut allocs = Vec::new();
-        // Keys are sorted, so a node's `/alloc` comes directly before its `/info`.
-        for kv in list(keys::NODES).await? {
-            if node::node_name_from_key(&kv.key, "/alloc").is_some() {
-                allocs.push((kv.key_text().into_owned(), decode(&kv)?));
-            } else if let Some(key) =
-                node::node_name_from_key(&kv.key, "/info").map(|name| keys::node_alloc(&name))
-                && allocs.last().is_none_or(|(last, _)| *last != key)
-            {
-                // Include nodes without an alloc record, because they may be missing replica claims.
-                allocs.push((key, Stored::absent(node::empty_alloc_record())));
-            }
-        }
+        let allocs = decode_allocs(&list(keys::NODES).await?)?;
         let mut groups = Vec::new();
         for kv in list(keys::GROUPS).await? {
             groups.push((kv.key_text().into_owned(), decode(&kv)?));
@@ -199,8 +204,10 @@ impl Store {
         now_ms: i64,
         stuck_ms: i64,
     ) -> Result<SweepStats, StoreError> {
-        // Check for a restore of Chainfire first, while the sessions from the backup still exist.
-        self.cluster(None).await?;
+        // Reading the cluster record detects a restore of Chainfire. Do that first, while the sessions from
+        // the backup still exist.
+        let connected_node = None;
+        self.cluster(connected_node).await?;
         let snapshot = self.sweep_snapshot().await?;
         let mut stats = self.advance_vms(&snapshot, leader, now_ms, stuck_ms).await?;
 
@@ -453,8 +460,8 @@ impl SweepSnapshot {
         if matches!(self.phase_of(vm), Phase::Failed | Phase::Gone) {
             return Some("the VM has failed on its node".to_owned());
         }
-        let has_stalled =
-            now_ms - migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms) > MIGRATION_STALL_MS;
+        let last_progress_ms = migration.progress_at_ms.unwrap_or(migration.state.begun_at_ms);
+        let has_stalled = now_ms - last_progress_ms > MIGRATION_STALL_MS;
         has_stalled.then(|| {
             format!(
                 "timed out after {} minutes without progress",
@@ -484,11 +491,13 @@ impl SweepSnapshot {
                         .map(|copy| (copy.location.pool.as_deref(), copy.volume, copy.size_bytes)),
                 );
             }
-            if vm.disks.replication.as_ref().is_some_and(|replica| {
-                keys::node_alloc(&replica.node) == alloc_key
-                    && (self.is_alive(replica.node.as_str()) || !self.is_alive(vm.placement.node.as_str()))
-            }) {
-                claims.extend(vm.replica_claims());
+            if let Some(replica) = &vm.disks.replication
+                && keys::node_alloc(&replica.node) == alloc_key
+            {
+                let may_be_last_copy = || !self.is_alive(vm.placement.node.as_str());
+                if self.is_alive(replica.node.as_str()) || may_be_last_copy() {
+                    claims.extend(vm.replica_claims());
+                }
             }
         }
         claims

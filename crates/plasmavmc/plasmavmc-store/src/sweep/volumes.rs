@@ -26,7 +26,9 @@ const MAX_COMPARES: usize = 100;
 /// The volume records that a sweep examines. Name claims and work entries are read before the volumes.
 #[derive(Debug, Default)]
 pub struct VolumeSnapshot {
+    /// The name claims, each with the volume that it names.
     names: Vec<(KeyValue, VolumeId)>,
+    /// The work entries by key, each with its volume.
     work: BTreeMap<String, (KeyValue, VolumeId)>,
     orphans: Vec<Stored<OrphanVolume>>,
     pub volumes: Vec<Stored<VolumeRecord>>,
@@ -66,8 +68,18 @@ impl Store {
         snapshot: &VolumeSnapshot,
         leader: &Compare,
     ) -> Result<(u64, u64), StoreError> {
+        let leftovers = self.delete_leftover_volume_keys(snapshot, leader).await?;
+        let assigned = self.ensure_reconcilers(snapshot, leader).await?;
+        Ok((leftovers, assigned))
+    }
+
+    /// Deletes outdated name claims and work entries. Returns the number deleted.
+    async fn delete_leftover_volume_keys(
+        &self,
+        snapshot: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
         let mut leftovers = 0;
-        let mut assigned = 0;
         let volumes_by_id: BTreeMap<VolumeId, &VolumeRecord> = snapshot
             .volumes
             .iter()
@@ -85,10 +97,22 @@ impl Store {
             }
         }
 
+        Ok(leftovers)
+    }
+
+    /// Gives each volume with pending work a reconciler. Returns the number of work entries written.
+    async fn ensure_reconcilers(
+        &self,
+        snapshot: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<u64, StoreError> {
+        let mut assigned = 0;
         // The nodes are read only if a volume has pending work.
         let mut nodes = None;
         for stored in &snapshot.volumes {
-            if !(stored.value.volume.needs_reconciler() || stored.value.volume.reconciler().is_some()) {
+            let volume = &stored.value.volume;
+            let has_pending_work = volume.needs_reconciler() || volume.reconciler().is_some();
+            if !has_pending_work {
                 continue;
             }
             let nodes = match &mut nodes {
@@ -99,7 +123,7 @@ impl Store {
                 assigned += 1;
             }
         }
-        Ok((leftovers, assigned))
+        Ok(assigned)
     }
 
     /// Assigns or replaces a volume's reconciler, or recreates a missing work entry. Returns true if it wrote
@@ -151,7 +175,17 @@ impl Store {
             return self.change_volume(change).await;
         }
 
-        // The reconciler stays. Recreate its work entry if that is missing.
+        self.recreate_work_entry(stored, snapshot, leader).await
+    }
+
+    /// Recreates the current reconciler's work entry if it is missing. Returns true if it did.
+    async fn recreate_work_entry(
+        &self,
+        stored: &Stored<VolumeRecord>,
+        snapshot: &VolumeSnapshot,
+        leader: &Compare,
+    ) -> Result<bool, StoreError> {
+        let record = &stored.value;
         let Some(node) = record.volume.reconciler() else {
             return Ok(false);
         };

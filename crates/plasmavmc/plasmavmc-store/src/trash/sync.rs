@@ -29,6 +29,7 @@ struct Listing<'a> {
     class: StorageClass,
     /// The entries by the IDs of their item and disk.
     entries: BTreeMap<(Uuid, Uuid), ListedEntry>,
+    /// The names of the entries that the node has purged.
     purged: &'a [String],
     retention_ms: i64,
 }
@@ -37,6 +38,12 @@ struct ListedEntry {
     /// `None` if the node has purged the entry.
     reason: Option<TrashReason>,
     used_bytes: u64,
+}
+
+impl ListedEntry {
+    const fn is_purged(&self) -> bool {
+        self.reason.is_none()
+    }
 }
 
 impl Listing<'_> {
@@ -57,7 +64,7 @@ impl Listing<'_> {
             match item.state {
                 TrashItemState::Purging => !self.purged.contains(&item.entry(&part.disk)),
                 TrashItemState::Restoring { at_ms } => {
-                    let is_still_in_trash = entry.is_some_and(|entry| entry.reason.is_some());
+                    let is_still_in_trash = entry.is_some_and(|entry| !entry.is_purged());
                     if is_still_in_trash && now_ms() - at_ms > RESTORE_TIMEOUT_MS {
                         after.state = TrashItemState::Retained;
                         // The retention period starts again.
@@ -70,7 +77,7 @@ impl Listing<'_> {
                         part.used_bytes = entry.used_bytes;
                         part.listed = Some(true);
                         // The node has purged this entry on its own, so the rest of the item follows.
-                        if entry.reason.is_none() {
+                        if entry.is_purged() {
                             after.state = TrashItemState::Purging;
                         }
                     } else if part.listed.is_some() {
@@ -112,34 +119,35 @@ impl Store {
             purged: &report.purged,
             retention_ms,
         };
-        retry(ACTION, || async {
-            let stored: BTreeMap<_, _> = self
-                .trash(None)
-                .await?
-                .into_iter()
-                .map(|item| (item.value.id, item))
-                .collect();
-            let mut items: BTreeMap<_, _> = stored
-                .iter()
-                .map(|(id, item)| (*id, item.value.clone()))
-                .collect();
-            let mut purges = self.add_unknown_entries(&listing, &mut items).await?;
+        retry(ACTION, || self.try_sync_trash(&listing)).await
+    }
 
-            let mut is_written = true;
-            for (id, value) in items {
-                let after = listing.apply_to(&value);
-                let before = stored.get(&id).cloned().unwrap_or(Stored::absent(value));
-                if before.revision == ABSENT_REVISION || after != before.value {
-                    is_written &= self
-                        .commit(ACTION, self.update_trash_item_writes(&before, &after).await?)
-                        .await?;
-                }
-                purges.extend(self.purges_for_item(&listing, &after).await?);
+    /// Makes one attempt to apply a report. Returns `None` after a conflict, which makes `retry` start over.
+    async fn try_sync_trash(&self, listing: &Listing<'_>) -> Result<Option<Vec<Purge>>, StoreError> {
+        let stored: BTreeMap<_, _> = self
+            .trash(None)
+            .await?
+            .into_iter()
+            .map(|item| (item.value.id, item))
+            .collect();
+        let mut items: BTreeMap<_, _> = stored
+            .iter()
+            .map(|(id, item)| (*id, item.value.clone()))
+            .collect();
+        let mut purges = self.add_unknown_entries(listing, &mut items).await?;
+
+        let mut all_committed = true;
+        for (id, item) in items {
+            let after = listing.apply_to(&item);
+            let before = stored.get(&id).cloned().unwrap_or(Stored::absent(item));
+            let is_new = before.revision == ABSENT_REVISION;
+            if is_new || after != before.value {
+                let write_set = self.update_trash_item_writes(&before, &after).await?;
+                all_committed &= self.commit(ACTION, write_set).await?;
             }
-            // After a conflict, `None` makes `retry` start over.
-            Ok(is_written.then_some(purges))
-        })
-        .await
+            purges.extend(self.purges_for_item(listing, &after).await?);
+        }
+        Ok(all_committed.then_some(purges))
     }
 
     /// Returns the entries of `item` that the reporting node must purge now.
@@ -191,6 +199,21 @@ impl Store {
         Ok(purges)
     }
 
+    /// Returns all VMs and volumes: first those that exist, then those that are in the trash themselves.
+    async fn possible_entry_owners(
+        &self,
+        items: &BTreeMap<Uuid, TrashRecord>,
+    ) -> Result<(Vec<VmRecord>, Vec<VolumeRecord>), StoreError> {
+        let stored_vms = self.list_all::<VmRecord>(keys::VMS).await?;
+        let mut vms: Vec<_> = stored_vms.into_iter().map(|vm| vm.value).collect();
+        vms.extend(items.values().filter_map(|item| item.vm.as_deref().cloned()));
+
+        let stored_volumes = self.list_all::<VolumeRecord>(keys::VOLUMES).await?;
+        let mut volumes: Vec<_> = stored_volumes.into_iter().map(|volume| volume.value).collect();
+        volumes.extend(items.values().flat_map(|item| item.volumes.clone()));
+        Ok((vms, volumes))
+    }
+
     /// Adds entries that have no record to `items`, in the project that owns their VM or volume. Such entries
     /// hold disks that were overwritten, or are newer than a restored backup.
     ///
@@ -214,21 +237,7 @@ impl Store {
             return Ok(purges);
         }
 
-        // The owner of an entry may exist, or may be in the trash itself.
-        let mut vms: Vec<VmRecord> = self
-            .list_all(keys::VMS)
-            .await?
-            .into_iter()
-            .map(|vm| vm.value)
-            .collect();
-        let mut volumes: Vec<VolumeRecord> = self
-            .list_all(keys::VOLUMES)
-            .await?
-            .into_iter()
-            .map(|volume| volume.value)
-            .collect();
-        vms.extend(items.values().filter_map(|item| item.vm.as_deref().cloned()));
-        volumes.extend(items.values().flat_map(|item| item.volumes.clone()));
+        let (vms, volumes) = self.possible_entry_owners(items).await?;
         let restores = vms
             .iter()
             .map(|vm| &vm.disks.restore)

@@ -291,8 +291,9 @@ impl Store {
             .map(|copy| copy.volume)
             .take(report.copied_volumes)
             .collect();
-        let replication = after.redirect_replication(from)?;
-        let Some(volumes) = self.move_volumes_writes(&mut after, &copies, None).await? else {
+        let replication_ops = after.redirect_replication(from)?;
+        let trash_item = None;
+        let Some(volume_writes) = self.move_volumes_writes(&mut after, &copies, trash_item).await? else {
             let reason = "one of its volumes cannot leave its node";
             return self.abort_migration(vm, reason, None, now_ms).await;
         };
@@ -328,12 +329,8 @@ impl Store {
             )?,
         ];
         let alloc_revision = revision_of(alloc.as_ref());
-        if let Some(mut alloc) = alloc {
-            alloc.value.alloc.release(before.id);
-            for copy in &migration.volumes {
-                alloc.value.alloc.release_volume(copy.volume);
-            }
-            writes.push(alloc_op(&alloc_key, &alloc.value)?);
+        if let Some(alloc) = alloc {
+            writes.push(release_claims_op(&alloc_key, alloc.value, before.id, &migration)?);
         }
 
         let txn = Txn::new()
@@ -342,11 +339,11 @@ impl Store {
                 unchanged(&vm_key, vm.revision),
                 unchanged(&alloc_key, alloc_revision),
             ])
-            .when(volumes.guards)
+            .when(volume_writes.guards)
             .when(operation_writes.guards)
             .then(writes)
-            .then(volumes.writes)
-            .then(replication)
+            .then(volume_writes.writes)
+            .then(replication_ops)
             .then(operation_writes.writes);
         self.fail_points().reach("migrate.handed").await;
         let outcome = self
@@ -400,16 +397,13 @@ impl Store {
                 &migration_eviction_record(before, migration.state.epoch),
             )?,
         ];
+        let trash_item = None;
         for copy in &migration.volumes {
-            writes.push(copy.clone().discard(to.as_str(), None)?);
+            writes.push(copy.clone().discard(to.as_str(), trash_item)?);
         }
         let alloc_revision = revision_of(alloc.as_ref());
-        if let Some(mut alloc) = alloc {
-            alloc.value.alloc.release(before.id);
-            for copy in &migration.volumes {
-                alloc.value.alloc.release_volume(copy.volume);
-            }
-            writes.push(alloc_op(&alloc_key, &alloc.value)?);
+        if let Some(alloc) = alloc {
+            writes.push(release_claims_op(&alloc_key, alloc.value, before.id, &migration)?);
         }
 
         let txn = Txn::new()
@@ -436,6 +430,20 @@ impl Store {
         }
         Ok(outcome.succeeded)
     }
+}
+
+/// Returns the write that releases one node's claims for the VM and the volumes that migrate with it.
+fn release_claims_op(
+    alloc_key: &str,
+    mut claims: AllocRecord,
+    vm: VmId,
+    migration: &MigrationRecord,
+) -> Result<Op, StoreError> {
+    claims.alloc.release(vm);
+    for copy in &migration.volumes {
+        claims.alloc.release_volume(copy.volume);
+    }
+    alloc_op(alloc_key, &claims)
 }
 
 /// Returns the target's assignment: the VM's usual one, in the migration's epoch.

@@ -43,58 +43,75 @@ impl Store {
         observation: &ObservedRecord,
         volumes: &ReportedVolumes,
     ) -> Result<ObservationOutcome, StoreError> {
-        retry("accepting an observation", || async {
-            let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
-                return Ok(Some(ObservationOutcome::NotAssigned));
-            };
-            let Some((record, previous)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
-                return Ok(Some(ObservationOutcome::NotAssigned));
-            };
-            let verdict = accept(
-                &tracked_state(&record.value, previous.as_ref()),
-                &to_report(observation),
-            );
-            let effects = match verdict {
-                Ok(effects) => effects,
-                Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
-            };
-
-            // Each of these returns true if it tried to change the VM's record, so that it must be read
-            // again.
-            if self.settle_update(&record, observation).await?
-                || self.settle_ports(&record, observation).await?
-                || self.pin_machine_type(&record, observation).await?
-                || self.record_reported_disks(&record, observation).await?
-            {
-                return Ok(None);
-            }
-            if self.release_stopped_vms {
-                // Update the claim before the report ends the operation, so that the capacity is already free
-                // when a stop completes.
-                let change = self.idle_claim_writes(&record, Some(observation)).await?;
-                if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
-                    return Ok(None);
-                }
-            }
-
-            let outcome = if effects.release {
-                self.release_vm(&record, None, observation.meter, observation.accepted_at_ms)
-                    .await?
-                    .then_some(ObservationOutcome::Released)
-            } else {
-                self.store_observation(
-                    &record,
-                    previous.as_ref(),
-                    observation,
-                    volumes,
-                    effects.publication,
-                )
-                .await?
-                .then_some(ObservationOutcome::Accepted)
-            };
-            Ok(outcome)
+        retry("accepting an observation", || {
+            self.try_observe(node, vm, observation, volumes)
         })
         .await
+    }
+
+    /// Makes one attempt of [`Self::observe`]. Returns `None` if the VM must be read again.
+    async fn try_observe(
+        &self,
+        node: &Name,
+        vm: VmId,
+        observation: &ObservedRecord,
+        volumes: &ReportedVolumes,
+    ) -> Result<Option<ObservationOutcome>, StoreError> {
+        let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
+            return Ok(Some(ObservationOutcome::NotAssigned));
+        };
+        let Some((record, previous)) = self.vm_and_observed(assign.value.project_id, vm).await? else {
+            return Ok(Some(ObservationOutcome::NotAssigned));
+        };
+        let verdict = accept(
+            &tracked_state(&record.value, previous.as_ref()),
+            &to_report(observation),
+        );
+        let effects = match verdict {
+            Ok(effects) => effects,
+            Err(refused) => return Ok(Some(ObservationOutcome::Refused(refused))),
+        };
+
+        // Each of these returns true if it tried to change the VM's record, so that it must be read
+        // again.
+        if self.settle_update(&record, observation).await?
+            || self.settle_ports(&record, observation).await?
+            || self.pin_machine_type(&record, observation).await?
+            || self.record_reported_disks(&record, observation).await?
+        {
+            return Ok(None);
+        }
+        if self.release_stopped_vms {
+            // Update the claim before the report ends the operation, so that the capacity is already free
+            // when a stop completes.
+            let change = self.idle_claim_writes(&record, Some(observation)).await?;
+            if !change.writes.is_empty() && !self.commit("updating a VM's claim", change).await? {
+                return Ok(None);
+            }
+        }
+
+        if effects.release {
+            let leader_guard = None;
+            let committed = self
+                .release_vm(
+                    &record,
+                    leader_guard,
+                    observation.meter,
+                    observation.accepted_at_ms,
+                )
+                .await?;
+            return Ok(committed.then_some(ObservationOutcome::Released));
+        }
+        let committed = self
+            .store_observation(
+                &record,
+                previous.as_ref(),
+                observation,
+                volumes,
+                effects.publication,
+            )
+            .await?;
+        Ok(committed.then_some(ObservationOutcome::Accepted))
     }
 
     /// Records the machine type that a guest runs with, so that other nodes start it with the same type.

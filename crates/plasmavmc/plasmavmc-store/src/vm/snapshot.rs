@@ -21,8 +21,8 @@ use super::identity::Identity;
 use crate::db::codec::{Record, base_version, newest_version};
 use crate::operation::replace_operation_writes;
 use crate::quota::quota_op;
-use crate::records::{AssignRecord, Snapshots, VmRecord};
-use crate::{Store, StoreError, WriteSet, encode, keys, retry, unchanged};
+use crate::records::{AssignRecord, OperationRecord, Snapshots, VmRecord};
+use crate::{Store, StoreError, Stored, WriteSet, encode, keys, retry, unchanged};
 
 /// Feature in a VM's node requirements that marks its disks as possibly layered. Every agent reports this
 /// feature.
@@ -61,10 +61,16 @@ pub fn key(vm: &VmRecord, snapshot: Uuid) -> String {
     format!("{}{snapshot}", keys_of(vm.project_id, vm.id))
 }
 
+/// An operation that a node's report ends.
+struct EndedOperation {
+    id: Uuid,
+    /// `None` if it succeeded.
+    error: Option<String>,
+}
+
 impl Snapshots {
-    /// Applies a node's report. Returns the operations that the report ends, each with its error if it
-    /// failed.
-    fn apply_report(&mut self, report: &SnapshotReport) -> Vec<(Uuid, Option<String>)> {
+    /// Applies a node's report. Returns the operations that the report ends.
+    fn apply_report(&mut self, report: &SnapshotReport) -> Vec<EndedOperation> {
         let mut ended = Vec::new();
         let truncate_error = |error: &str| (!error.is_empty()).then(|| truncate(error, MAX_REASON_CHARS));
         // An entry is removed only when the node confirms its deletion.
@@ -76,7 +82,7 @@ impl Snapshots {
             let error: Option<String> = truncate_error(&reported.error);
             let mut end = |error| {
                 if let Some(operation) = entry.operation.take() {
-                    ended.push((operation, error));
+                    ended.push(EndedOperation { id: operation, error });
                 }
             };
             match (entry.state, reported.status()) {
@@ -116,7 +122,10 @@ impl Snapshots {
             // Only a failed rollback ends the operation here. After a successful one, it ends when the VM
             // runs again.
             if let Some(error) = truncate_error(&report.rollback_error) {
-                ended.push((rollback.operation, Some(error)));
+                ended.push(EndedOperation {
+                    id: rollback.operation,
+                    error: Some(error),
+                });
             }
         }
         ended
@@ -160,6 +169,7 @@ impl Store {
         report: &SnapshotReport,
         now_ms: i64,
     ) -> Result<(), StoreError> {
+        // An attempt returns `None` after a conflict, which makes `retry` start over.
         retry("accepting a report on snapshots", || async {
             let Some(assign) = self.get::<AssignRecord>(&keys::assign(node, vm)).await? else {
                 return Ok(Some(()));
@@ -175,7 +185,7 @@ impl Store {
             let old = &before.value;
             let mut write_set = WriteSet::default();
             let mut after = old.next_generation();
-            for (id, error) in after.snapshots.apply_report(report) {
+            for EndedOperation { id, error } in after.snapshots.apply_report(report) {
                 if let Some(open) = self
                     .operation(project, id)
                     .await?
@@ -194,16 +204,7 @@ impl Store {
                 && report.rollback_error.is_empty()
                 && let Some(operation) = self.operation(project, rollback.operation).await?
             {
-                let mut next = operation.value.clone();
-                next.detail = Some("the disks were rolled back".to_owned());
-                // If the operation has already timed out, mark it as done: a failure would suggest that the
-                // disks are unchanged.
-                let next = if next.is_open() {
-                    next
-                } else {
-                    next.end(None, now_ms)
-                };
-                write_set = write_set.and(replace_operation_writes(&operation, &next)?);
+                write_set = write_set.and(rollback_success_writes(&operation, now_ms)?);
             }
 
             // A clone that is being deleted no longer needs its source either.
@@ -271,4 +272,15 @@ impl Store {
             writes,
         })
     }
+}
+
+fn rollback_success_writes(operation: &Stored<OperationRecord>, now_ms: i64) -> Result<WriteSet, StoreError> {
+    let mut next = operation.value.clone();
+    next.detail = Some("the disks were rolled back".to_owned());
+    // If the operation has already timed out, mark it as done: a failure would suggest that the disks are
+    // unchanged.
+    if !next.is_open() {
+        next = next.end(None, now_ms);
+    }
+    replace_operation_writes(operation, &next)
 }

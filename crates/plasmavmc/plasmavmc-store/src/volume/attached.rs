@@ -70,18 +70,8 @@ impl Store {
                     }
                 }
                 Holder::Nobody | Holder::Keeper { .. } => {
-                    // The volume is detached. The settings list buses by position, so its bus goes too.
-                    let index = after
-                        .volumes
-                        .iter()
-                        .filter(|attachment| !attachment.boot)
-                        .position(|attachment| attachment.id == next.id);
-                    if let Some(index) = index
-                        && after.settings.remove_volume_bus(index)
-                    {
-                        needs_new_generation = true;
-                    }
-                    after.volumes.retain(|attachment| attachment.id != next.id);
+                    let settings_changed = remove_attachment(&mut after, next.id);
+                    needs_new_generation |= settings_changed;
                 }
             }
             write_set = write_set.and(
@@ -184,4 +174,16 @@ impl Store {
         }
         Ok(Some(write_set))
     }
+}
+
+/// Removes a detached volume from the VM. The settings list buses by position, so its bus goes too. Returns
+/// whether that changed the settings.
+fn remove_attachment(vm: &mut VmRecord, volume: VolumeId) -> bool {
+    let index = vm
+        .volumes
+        .iter()
+        .filter(|attachment| !attachment.boot)
+        .position(|attachment| attachment.id == volume);
+    vm.volumes.retain(|attachment| attachment.id != volume);
+    index.is_some_and(|index| vm.settings.remove_volume_bus(index))
 }

@@ -179,8 +179,8 @@ impl AdoptionPlan<'_> {
                     .admit_volume(self.quota.used, 0, vm.snapshots.size_bytes());
             self.quota.used = used.map_err(|over| quota_exceeded_error(&over))?;
         }
-        let usage = self.store.meter_restore(&mut vm, now_ms()).await?;
-        self.add(usage);
+        let usage_writes = self.store.meter_restore(&mut vm, now_ms()).await?;
+        self.add(usage_writes);
         Ok(vm)
     }
 
@@ -292,14 +292,8 @@ impl AdoptionPlan<'_> {
                 && existing
                     .as_ref()
                     .is_some_and(|existing| existing.value.operation.is_some_and(|last| last.id > item));
-            let is_free = existing.is_some_and(|existing| {
-                let volume = &existing.value.volume;
-                let is_reachable = volume
-                    .node
-                    .as_deref()
-                    .is_none_or(|node| node == vm.placement.node.as_str());
-                volume.holder == Holder::Nobody && !volume.deleting && volume.moving.is_none() && is_reachable
-            });
+            let is_free =
+                existing.is_some_and(|existing| is_attachable_on(&existing.value, &vm.placement.node));
 
             let attached = match restored.get(&attachment.id) {
                 Some(record) => Some(VmVolume {
@@ -366,7 +360,34 @@ impl AdoptionPlan<'_> {
         self.join_network(vm, conflict).await?;
         self.join_security_groups(vm).await?;
         self.claim_address(vm, config).await?;
-        // That was NIC 0. Each other NIC now gives up the addresses that another VM has taken.
+
+        self.reconnect_secondary_nics(vm, config).await?;
+
+        // The guest identifies a NIC by its MAC address, so keep that even if the IP address that it was
+        // derived from has changed.
+        for (former, mut port) in former.iter().zip(vm.ports()) {
+            if is_same_guest
+                && vm.placement.network_mode == NetworkMode::Routed
+                && port.bridge().is_none()
+                && port.mac() != former.mac()
+            {
+                port.options.mac = Some(former.mac());
+                if self.store.can_claim_port(vm, &port).await? {
+                    vm.set_port(port);
+                }
+            }
+        }
+        let port_writes = self.store.adopt_ports(&vm.clone(), vm, &mut self.notes).await?;
+        self.add(port_writes);
+        Ok(())
+    }
+
+    /// Makes each NIC after the first give up the addresses that another VM has taken.
+    async fn reconnect_secondary_nics(
+        &mut self,
+        vm: &mut VmRecord,
+        config: &PlasmaConfig,
+    ) -> Result<(), ApiError> {
         for mut port in vm.nics.secondary.clone() {
             let subnet = port
                 .network
@@ -403,23 +424,6 @@ impl AdoptionPlan<'_> {
             }
             vm.set_port(port);
         }
-
-        // The guest identifies a NIC by its MAC address, so keep that even if the IP address that it was
-        // derived from has changed.
-        for (former, mut port) in former.iter().zip(vm.ports()) {
-            if is_same_guest
-                && vm.placement.network_mode == NetworkMode::Routed
-                && port.bridge().is_none()
-                && port.mac() != former.mac()
-            {
-                port.options.mac = Some(former.mac());
-                if self.store.can_claim_port(vm, &port).await? {
-                    vm.set_port(port);
-                }
-            }
-        }
-        let ports = self.store.adopt_ports(&vm.clone(), vm, &mut self.notes).await?;
-        self.add(ports);
         Ok(())
     }
 
@@ -449,16 +453,16 @@ impl AdoptionPlan<'_> {
     async fn check_images(&mut self, vm: &mut VmRecord) -> Result<(), ApiError> {
         let images = self.store.images().await?;
         let mut used = BTreeSet::new();
-        // This also records each image that it finds in `used`.
-        let mut exists = |image: &ImageReference| {
+        let mut use_if_exists = |image: &ImageReference| {
             let record = images
                 .iter()
                 .find(|candidate| candidate.value.id == image.id && !candidate.value.deleting);
             used.extend(record.map(|candidate| (candidate.value.key(), candidate.revision)));
             record.is_some()
         };
-        vm.cdroms.retain(|_, image| exists(image));
-        if vm.image.as_ref().is_some_and(|image| !exists(image)) && vm.boot_volume().is_none() {
+        vm.cdroms.retain(|_, image| use_if_exists(image));
+        let is_image_deleted = vm.image.as_ref().is_some_and(|image| !use_if_exists(image));
+        if is_image_deleted && vm.boot_volume().is_none() {
             vm.ha = false;
             self.notes.push(format!(
                 "its image `{}` was deleted, so it cannot leave its node until the same file is \
@@ -509,4 +513,11 @@ impl AdoptionPlan<'_> {
         self.add(claims);
         Ok(())
     }
+}
+
+/// Whether the volume is unused and `node` can reach it.
+fn is_attachable_on(record: &VolumeRecord, node: &Name) -> bool {
+    let volume = &record.volume;
+    let is_reachable = volume.node.as_deref().is_none_or(|home| home == node.as_str());
+    volume.holder == Holder::Nobody && !volume.deleting && volume.moving.is_none() && is_reachable
 }

@@ -163,10 +163,12 @@ impl<'a> AdoptionPlan<'a> {
         {
             return Err(self.name_taken("volume", &record.name));
         }
-        let used = self
-            .placement_inputs
-            .limits
-            .admit_volume(self.quota.used, 1, record.volume.size_bytes);
+        let added_volumes = 1;
+        let used = self.placement_inputs.limits.admit_volume(
+            self.quota.used,
+            added_volumes,
+            record.volume.size_bytes,
+        );
         self.quota.used = used.map_err(|excess| quota_exceeded_error(&excess))?;
         let volume_write = VolumeWrite {
             before: None,
@@ -198,11 +200,11 @@ impl<'a> AdoptionPlan<'a> {
         self.join_network(&mut vm, orphan.value.conflict).await?;
         self.join_security_groups(&vm).await?;
         self.claim_address(&mut vm, config).await?;
-        let ports = self
+        let port_writes = self
             .store
             .adopt_ports(&orphan.value.vm, &mut vm, &mut self.notes)
             .await?;
-        self.add(ports);
+        self.add(port_writes);
         for reported in std::mem::take(&mut vm.volumes) {
             let attached = self.attach(&vm, &reported).await?;
             vm.volumes.extend(attached);
@@ -535,37 +537,17 @@ impl<'a> AdoptionPlan<'a> {
     /// the project. Otherwise this returns `None` and the VM loses the volume, or fails if it is the boot
     /// volume.
     pub async fn attach(&mut self, vm: &VmRecord, reported: &VmVolume) -> Result<Option<VmVolume>, ApiError> {
-        let attached = |mut record: VolumeRecord| {
-            // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
-            // higher, above any epoch that another node can have used.
-            if record.volume.epoch > reported.epoch {
-                record.volume.epoch += 1;
-            } else {
-                record.volume.epoch = reported.epoch;
-            }
-            record.volume.holder = Holder::Vm {
-                vm: vm.id,
-                node: vm.placement.node.to_string(),
-                leaving: false,
-                plugged: false,
-            };
-            if reported.boot && record.image.is_none() {
-                record.image.clone_from(&vm.image);
-            }
-            record
-        };
-
         let stored = self.store.volume(self.project_id, reported.id).await?;
         let detached = stored
             .filter(|stored| stored.value.volume.holder == Holder::Nobody && !stored.value.volume.deleting);
         let record = if let Some(orphan) = self.store.get::<OrphanVolume>(&volume_key(reported.id)).await? {
-            let record = attached(self.volume_record(&orphan.value));
+            let record = attached_record(self.volume_record(&orphan.value), vm, reported);
             self.create_volume(&orphan, &record).await?;
             self.notes
                 .push(format!("adopted its volume as `{}`", record.name));
             record
         } else if let Some(detached) = detached {
-            let record = attached(detached.value.clone());
+            let record = attached_record(detached.value.clone(), vm, reported);
             let volume_write = VolumeWrite {
                 before: Some(&detached),
                 after: &record,
@@ -593,6 +575,27 @@ impl<'a> AdoptionPlan<'a> {
             ..record.new_attachment(vm.generation)
         }))
     }
+}
+
+/// Returns `record` with `vm` as its holder, as the node has `reported` it.
+fn attached_record(mut record: VolumeRecord, vm: &VmRecord, reported: &VmVolume) -> VolumeRecord {
+    // Keep the epoch in which the node has the volume open. If the record's epoch is later, go one
+    // higher, above any epoch that another node can have used.
+    if record.volume.epoch > reported.epoch {
+        record.volume.epoch += 1;
+    } else {
+        record.volume.epoch = reported.epoch;
+    }
+    record.volume.holder = Holder::Vm {
+        vm: vm.id,
+        node: vm.placement.node.to_string(),
+        leaving: false,
+        plugged: false,
+    };
+    if reported.boot && record.image.is_none() {
+        record.image.clone_from(&vm.image);
+    }
+    record
 }
 
 /// Chooses another address for a port. It is unspecified if the LAN's DHCP server assigns it.

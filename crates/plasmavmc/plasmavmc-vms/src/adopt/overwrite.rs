@@ -37,14 +37,10 @@ pub(crate) async fn plan_overwrite(
     let now = now_ms();
     let stored = find_retained(cx.scope, id).await?;
     let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
-    let (restored, name) = plan
-        .overwrite(&restorable_part(store, &stored.value).await?)
-        .await?;
-    plan.add(
-        store
-            .set_trash_state_writes(&stored, TrashItemState::Restoring { at_ms: now })
-            .await?,
-    );
+    let item = restorable_part(store, &stored.value).await?;
+    let (resource_id, name) = plan.overwrite(&item).await?;
+    let restoring = TrashItemState::Restoring { at_ms: now };
+    plan.add(store.set_trash_state_writes(&stored, restoring).await?);
     let (write_set, notes) = plan.finish()?;
 
     // Older servers cannot read a new kind, so the operation is stored as a `Start` with another name.
@@ -67,7 +63,7 @@ pub(crate) async fn plan_overwrite(
         OrphanKind::Volume
     };
     let response = json!(Adoption {
-        id: restored.to_string(),
+        id: resource_id.to_string(),
         kind,
         project: project.name.clone(),
         name,
@@ -138,19 +134,7 @@ impl AdoptionPlan<'_> {
         if let Some(old) = &item.vm {
             let (before, mut vm) = self.overwritable_vm(old.id).await?;
             let name = vm.name.clone();
-            let node = &old.placement.node;
-            if vm.placement.node != *node {
-                return Err(precondition_error(
-                    format!("the data is on node {node}, and VM `{name}` is not"),
-                    &format!("move it with `hearth vm migrate {name} --to {node}`"),
-                ));
-            }
-            if vm.boot_volume().is_some() != old.boot_volume().is_some() {
-                return Err(precondition_error(
-                    format!("the root disk of VM `{name}` has moved to other storage since"),
-                    "restore a copy with `--name`",
-                ));
-            }
+            check_same_storage(old, &vm)?;
             vm.disks.restore = Some(trash_source(item, old.id.as_uuid(), replaced));
             // Restore the instance id with the disks, because a different one would make cloud-init run
             // again.
@@ -203,7 +187,7 @@ impl AdoptionPlan<'_> {
                     }
                 }
                 Holder::Nobody => self.assign_to_node(&mut record).await?,
-                _ => {
+                Holder::Vm { leaving: true, .. } | Holder::Keeper { .. } => {
                     return Err(precondition_error(
                         format!("the volume `{}` is busy", record.name),
                         "try again when its operation has finished",
@@ -240,11 +224,10 @@ impl AdoptionPlan<'_> {
         let vm = &view.record.value;
         check_unprotected(vm)?;
         check_replica_not_last_copy(&view)?;
-        if !view.stays_off()
-            || view
-                .current_observation()
-                .is_none_or(|seen| seen.generation < vm.generation)
-        {
+        let is_node_behind = view
+            .current_observation()
+            .is_none_or(|observed| observed.generation < vm.generation);
+        if !view.stays_off() || is_node_behind {
             return Err(precondition_error(
                 format!("VM `{}` is not stopped, or has a change in progress", vm.name),
                 &format!("run `hearth vm stop {} --wait` and try again", vm.name),
@@ -253,4 +236,23 @@ impl AdoptionPlan<'_> {
         let next = vm.next_generation();
         Ok((view.record, next))
     }
+}
+
+/// Fails if the VM or its root disk has moved since `old`, its record in the trash item.
+fn check_same_storage(old: &VmRecord, vm: &VmRecord) -> Result<(), ApiError> {
+    let name = &vm.name;
+    let node = &old.placement.node;
+    if vm.placement.node != *node {
+        return Err(precondition_error(
+            format!("the data is on node {node}, and VM `{name}` is not"),
+            &format!("move it with `hearth vm migrate {name} --to {node}`"),
+        ));
+    }
+    if vm.boot_volume().is_some() != old.boot_volume().is_some() {
+        return Err(precondition_error(
+            format!("the root disk of VM `{name}` has moved to other storage since"),
+            "restore a copy with `--name`",
+        ));
+    }
+    Ok(())
 }

@@ -178,6 +178,13 @@ pub async fn system_job(
     })
 }
 
+enum RunOutcome {
+    /// The change is committed, and the job is deleted.
+    Applied,
+    /// The request changes nothing any more. The runner still has to end the job.
+    NothingToDo,
+}
+
 /// Commits a queued request and deletes its job in one transaction, so the change is applied at most once.
 /// The operation then continues like that of a request that was never queued.
 #[hearth_service::boxed]
@@ -187,22 +194,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
     let record = &job.record;
     let request = QueuedRequest::from_job(record)
         .ok_or_else(|| precondition("a newer release queued this request").hint("repeat it"))?;
-    if store.cluster(None).await?.chainfire_cluster_id != request.chainfire_cluster_id {
-        // The request may already have run or been cancelled after Chainfire's backup was taken.
-        return Err(
-            precondition("Chainfire was restored after the request was queued")
-                .hint("repeat it if it is still needed"),
-        );
-    }
-    for id in &request.exports {
-        let backup = store.operation(record.project_id, *id).await?;
-        if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
-            return Err(precondition(format!(
-                "the backup or export that it waited for has failed (operation {id})"
-            ))
-            .hint("repeat that first, or repeat this request to discard the data without a copy"));
-        }
-    }
+    check_still_valid(job, &request).await?;
 
     let cx = Context {
         app: &job.app,
@@ -216,17 +208,16 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
         disk_move::move_to_vm_node(job, &cx, request.ids).await?;
     }
 
-    // The outer `Option` is `None` after a conflict. The inner one is `None` once the job is deleted.
-    retry("starting a queued request", || async {
-        let extra = WriteSet {
+    // An attempt returns `None` after a conflict, which makes `retry` start over.
+    let outcome = retry("starting a queued request", || async {
+        let delete_job = WriteSet {
             guards: job.guards().await?,
             writes: vec![Op::delete(record.key())],
         };
         let subject = Subject::read(store, record.project_id, request.ids, &[]).await?;
         let mut planned = request.change.plan(&cx, &subject).await?;
         let Some(operation) = &mut planned.operation else {
-            let success = ("nothing was left to do".to_owned(), WriteSet::default());
-            return Ok(Some(Some(success)));
+            return Ok(Some(RunOutcome::NothingToDo));
         };
 
         // The new operation replaces the queued one, and keeps its creation time and its first step.
@@ -247,8 +238,35 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
             .retain(|busy| busy.activity != Activity::Hold || planned.activity == Activity::Start);
         admission.check(Verdict::Refuse, ErrorKind::FailedPrecondition)?;
         admission.check(Verdict::Queue, ErrorKind::Unavailable)?;
-        let committed = apply(&job.app, &subject, planned, admission, extra).await?;
-        if committed { Ok(Some(None)) } else { Ok(None) }
+        let committed = apply(&job.app, &subject, planned, admission, delete_job).await?;
+        Ok::<_, ApiError>(committed.then_some(RunOutcome::Applied))
     })
-    .await
+    .await?;
+    Ok(match outcome {
+        RunOutcome::Applied => None,
+        RunOutcome::NothingToDo => Some(("nothing was left to do".to_owned(), WriteSet::default())),
+    })
+}
+
+/// Fails if Chainfire was restored since the request was queued, or an export that it waited for has failed.
+async fn check_still_valid(job: &Job, request: &QueuedRequest) -> Result<(), ApiError> {
+    let store = job.store();
+    let record = &job.record;
+    if store.cluster(None).await?.chainfire_cluster_id != request.chainfire_cluster_id {
+        // The request may already have run or been cancelled after Chainfire's backup was taken.
+        return Err(
+            precondition("Chainfire was restored after the request was queued")
+                .hint("repeat it if it is still needed"),
+        );
+    }
+    for id in &request.exports {
+        let backup = store.operation(record.project_id, *id).await?;
+        if backup.is_none_or(|backup| backup.value.state != OperationState::Done) {
+            return Err(precondition(format!(
+                "the backup or export that it waited for has failed (operation {id})"
+            ))
+            .hint("repeat that first, or repeat this request to discard the data without a copy"));
+        }
+    }
+    Ok(())
 }

@@ -135,6 +135,7 @@ impl Upload {
         let name = parse_name(&self.name)?;
         let files = app.images();
         let format = self.query.format;
+        // A public image has no project.
         let project = Some(owner.id).filter(|id| *id != CLUSTER);
         let request_with_digest = |sha256: &str| {
             IdempotentRequest::new(
@@ -271,21 +272,35 @@ pub async fn register<T: Serialize + DeserializeOwned>(
         return Ok(response);
     }
 
-    // The transaction failed. Remove the files unless another image uses them, and find out what conflicted.
+    // The transaction failed. Remove the files unless another image uses them.
     for image in data_disks.iter().chain([&record]) {
         delete_unreferenced_image_file(files, store, &image.sha256).await?;
     }
+    resolve_conflict(job, idempotent, name, &record, &data_disks, view).await
+}
+
+/// Finds out why `record` could not be created. Succeeds if the same import has already been made.
+async fn resolve_conflict<T: Serialize + DeserializeOwned>(
+    job: &Job,
+    idempotent: &IdempotentRequest<'_>,
+    name: &ImageName,
+    record: &ImageRecord,
+    data_disks: &[ImageRecord],
+    view: fn(&ImageRecord) -> T,
+) -> Result<T, ApiError> {
+    let store = job.store();
+    let project = record.project;
     if let Some(stored_response) = idempotent.stored_response().await? {
         return Ok(stored_response);
     }
     let existing = store.image_by_name(project, name.label()).await?;
     job.abandon_commit().await?;
     if existing.is_none()
-        && let Some(conflict) = name_conflict(store, &data_disks).await?
+        && let Some(conflict) = name_conflict(store, data_disks).await?
     {
         return Err(conflict);
     }
-    if let Some(existing) = existing.filter(|existing| is_same_import(&existing.value, &record)) {
+    if let Some(existing) = existing.filter(|existing| is_same_import(&existing.value, record)) {
         let response = view(&existing.value);
         // A failed guard is ignored: if the image has just changed, the response was still correct when it
         // was read.

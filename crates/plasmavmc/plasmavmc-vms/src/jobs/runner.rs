@@ -62,6 +62,15 @@ struct Runner {
     running: BTreeMap<Uuid, Worker>,
 }
 
+/// What [`Runner::advance`] found a job to need.
+enum JobStatus {
+    /// The job waits for other work, so it is checked again when a VM or operation changes.
+    Blocked,
+    /// Nothing is left to do until the job's records change or its worker ends.
+    Handled,
+}
+
+/// The state that the runner shares with its workers.
 struct Shared {
     executor: Box<dyn Executor>,
     backup_slots: Semaphore,
@@ -108,9 +117,8 @@ impl Runner {
         let mut failure = None;
         for job in &jobs.all {
             match self.advance(&job.value, &jobs, restored_revision).await {
-                // The job waits for other work, so check again when a VM or operation changes.
-                Ok(true) => next = Next::OnChange(keys::CHANGES, jobs.revision),
-                Ok(false) => {}
+                Ok(JobStatus::Blocked) => next = Next::OnChange(keys::CHANGES, jobs.revision),
+                Ok(JobStatus::Handled) => {}
                 Err(error) => failure = Some(error),
             }
         }
@@ -120,24 +128,23 @@ impl Runner {
         }
     }
 
-    /// Starts, stops or cleans up one job as its record requires. Returns whether the job is waiting for
-    /// other work.
+    /// Starts, stops or cleans up one job as its record requires.
     async fn advance(
         &mut self,
         record: &JobRecord,
         jobs: &Jobs,
         restored_revision: i64,
-    ) -> Result<bool, ApiError> {
+    ) -> Result<JobStatus, ApiError> {
         if let Some(worker) = self.running.get_mut(&record.id) {
             if record.outcome.is_some() && !worker.is_clean_up {
                 // The job was cancelled or has finished. Stop its worker, so that the clean-up can start.
                 worker.stop = None;
             }
-            return Ok(false);
+            return Ok(JobStatus::Handled);
         }
         // A transfer whose HTTP request is still alive is executed by that request.
         if jobs.live_transfers.contains(&record.id) {
-            return Ok(false);
+            return Ok(JobStatus::Handled);
         }
 
         let mut job = Job::new(&self.app, self.term.guard.clone(), record.clone());
@@ -145,7 +152,7 @@ impl Runner {
         // again.
         if jobs.existed_at(record, restored_revision) && stale::is_destructive(record) {
             stale::abandon(&job).await?;
-            return Ok(false);
+            return Ok(JobStatus::Handled);
         }
         // This transfer has lost its HTTP request, so only the clean-up remains.
         if matches!(record.task, Task::Transfer(_)) {
@@ -159,12 +166,12 @@ impl Runner {
         {
             return match job.report_waiting(&reason).await {
                 // The job was cancelled concurrently. That write wakes the runner again.
-                Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(false),
-                result => result.map(|()| true),
+                Err(error) if error.kind == ErrorKind::FailedPrecondition => Ok(JobStatus::Handled),
+                result => result.map(|()| JobStatus::Blocked),
             };
         }
         self.spawn(job);
-        Ok(false)
+        Ok(JobStatus::Handled)
     }
 
     fn spawn(&mut self, job: Job) {
@@ -217,21 +224,7 @@ impl Shared {
                 return Ok(());
             };
             let Some(delay) = retry_after(&job.record, error.kind, &mut errors) else {
-                if error.source.is_some() {
-                    tracing::warn!(
-                        operation = %job.record.id,
-                        error = %chain(&error),
-                        "a job's last attempt failed"
-                    );
-                }
-                let fail = |job: &mut JobRecord| {
-                    job.outcome = Some(Err(describe_error(&error)));
-                    job.error = Some((error.kind, error.message.clone(), error.hint.clone()));
-                };
-                return job
-                    .update(WriteSet::default(), &|job, _| fail(job))
-                    .await
-                    .map(drop);
+                return record_failure(job, &error).await;
             };
             job.step("retrying", Some(error.message)).await?;
             sleep(delay).await;
@@ -258,14 +251,27 @@ impl Shared {
             None => None,
         };
         job.record = job
-            .update(WriteSet::default(), &|job, _| job.attempts = attempts)
+            .update(WriteSet::default(), &|record, _| record.attempts = attempts)
             .await?;
         if let Some((result, extra)) = self.executor.attempt(job).await? {
-            job.update(extra, &|job, _| job.outcome = Some(Ok(result.clone())))
+            job.update(extra, &|record, _| record.outcome = Some(Ok(result.clone())))
                 .await?;
         }
         Ok(())
     }
+}
+
+/// Stores `error` as the job's outcome.
+async fn record_failure(job: &Job, error: &ApiError) -> Result<(), ApiError> {
+    if error.source.is_some() {
+        tracing::warn!(operation = %job.record.id, error = %chain(error), "a job's last attempt failed");
+    }
+    job.update(WriteSet::default(), &|record, _| {
+        record.outcome = Some(Err(describe_error(error)));
+        record.error = Some((error.kind, error.message.clone(), error.hint.clone()));
+    })
+    .await?;
+    Ok(())
 }
 
 /// Counts an error and returns the delay before the next attempt, or `None` if the job should fail.

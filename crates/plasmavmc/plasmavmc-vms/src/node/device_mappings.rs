@@ -51,12 +51,15 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
     for device in &mapping.devices {
         let state = match inventory.holder(device) {
             Some(vm) => format!("used by {}/{}", vm.project, vm.name),
-            None => inventory.verify(device).err().unwrap_or_else(|| FREE.to_owned()),
+            None => match inventory.verify(device) {
+                Ok(()) => {
+                    response.free += 1;
+                    FREE.to_owned()
+                }
+                Err(reason) => reason,
+            },
         };
         response.total += 1;
-        if state == FREE {
-            response.free += 1;
-        }
         let mut entry = MappedDevice::default();
         entry.node = device.node.to_string();
         entry.addresses = device.functions.keys().cloned().collect();
@@ -197,14 +200,10 @@ fn validate_mapping(
     let mut devices = Vec::new();
     for name in &config.projects {
         let project = app.authorizer().project(&parse_name(name)?);
-        projects.insert(
-            project
-                .ok_or_else(|| {
-                    invalid(format!("project `{name}` not found"))
-                        .hint("list projects with `hearth project list`")
-                })?
-                .id,
-        );
+        let project = project.ok_or_else(|| {
+            invalid(format!("project `{name}` not found")).hint("list projects with `hearth project list`")
+        })?;
+        projects.insert(project.id);
     }
     for entry in &config.devices {
         let device = resolve_device(inventory, entry, before)?;
@@ -261,7 +260,8 @@ fn resolve_device(
     })
 }
 
-/// Rejects a change that would leave a VM with a device that the mapping no longer offers to it.
+/// Rejects a change that would leave a VM with a device that the mapping no longer offers to it. `after` is
+/// `None` if the mapping is deleted.
 fn check_claims_remain_valid(
     inventory: &Inventory,
     name: &str,

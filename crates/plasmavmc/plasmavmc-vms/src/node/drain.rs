@@ -134,9 +134,14 @@ pub async fn run(job: &Job, name: &Name) -> Result<String, ApiError> {
             {
                 continue;
             }
+            let requested_node = None;
             let started = match migrator.blocking_reason(view, &node).await? {
                 Some(reason) => Err(precondition(reason)),
-                None => migrator.begin(view, &node, None, job.guards().await?).await,
+                None => {
+                    migrator
+                        .begin(view, &node, requested_node, job.guards().await?)
+                        .await
+                }
             };
             match started {
                 Ok(true) => in_progress += 1,
@@ -171,7 +176,8 @@ async fn end_maintenance(
     let mut remaining = record.value.clone();
     // An uncordon during maintenance cancels the return, and so does a cordon during the return.
     let node = store.node(name).await?;
-    match node.filter(|node| node.info.value.schedulable == remaining.returning) {
+    let should_be_schedulable = remaining.returning;
+    match node.filter(|node| node.info.value.schedulable == should_be_schedulable) {
         None => remaining.vms.clear(),
         // The maintenance is still on, or the node is not back yet.
         Some(node) if !remaining.returning || !node.alive => return Ok(()),
@@ -181,11 +187,11 @@ async fn end_maintenance(
                 if free_slots == 0 {
                     break;
                 }
-                let is_pending = match store.vm(*project, *vm).await? {
+                let status = match store.vm(*project, *vm).await? {
                     Some(view) => migrate_back(migrator, &view, name, leader).await?,
-                    None => false,
+                    None => ReturnStatus::Over,
                 };
-                if is_pending {
+                if status == ReturnStatus::Pending {
                     free_slots -= 1;
                 } else {
                     remaining.vms.remove(vm);
@@ -207,36 +213,45 @@ async fn end_maintenance(
     Ok(())
 }
 
-/// Starts migrating a VM back to `home` if it can. Returns whether its return is still pending.
+/// How far a VM is with its return to a node after maintenance.
+#[derive(PartialEq, Eq)]
+enum ReturnStatus {
+    /// The VM is migrating, or its migration must be tried again.
+    Pending,
+    /// The VM is back, or will not come back.
+    Over,
+}
+
+/// Starts migrating a VM back to `home` if it can.
 async fn migrate_back(
     migrator: &Migrator<'_>,
     view: &VmView,
     home: &Name,
     leader: &Compare,
-) -> Result<bool, ApiError> {
+) -> Result<ReturnStatus, ApiError> {
     let vm = &view.record.value;
     if vm.migration.is_some() {
-        return Ok(true);
+        return Ok(ReturnStatus::Pending);
     }
     let source = migrator.store.node(&vm.placement.node).await?;
     let Some(source) = source.filter(|source| source.name != *home) else {
-        return Ok(false);
+        return Ok(ReturnStatus::Over);
     };
     let reason = match migrator.blocking_reason(view, &source).await? {
         Some(obstacle) => obstacle,
         None if migration_failed_recently(migrator.store, view).await? => "its migration failed".to_owned(),
-        None if !is_settled(migrator.store, view).await? => return Ok(true),
+        None if !is_settled(migrator.store, view).await? => return Ok(ReturnStatus::Pending),
         None => match migrator
             .begin(view, &source, Some(home), vec![leader.clone()])
             .await
         {
             Err(error) if error.kind == ErrorKind::ResourceExhausted => error.message,
             // The return is pending whether the migration has started or must be tried again.
-            result => return result.map(|_| true),
+            result => return result.map(|_| ReturnStatus::Pending),
         },
     };
     tracing::warn!(vm = %vm.id, node = %home, why = reason, "the VM does not return after maintenance");
-    Ok(false)
+    Ok(ReturnStatus::Over)
 }
 
 /// Whether a VM is steadily running or stopped, with no open operation. A VM that is starting or stopping is

@@ -39,7 +39,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
         cx.app
             .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
-    Box::pin(place(cx, &before.record, clone, volumes)).await
+    Box::pin(claim_resources(cx, &before.record, clone, volumes)).await
 }
 
 /// Builds the records of the clone and its volumes. The clone still has its source's address.
@@ -100,11 +100,9 @@ async fn build_clone_records(
     }
 
     // Clone the boot volume, and the volumes that the snapshot covers or that are attached now.
-    let included = |volume: &&VmVolume| {
-        volume.boot
-            || source_snapshot.map_or(!volume.detaching, |source_snapshot| {
-                source_snapshot.volumes.contains(&volume.id)
-            })
+    let included = |volume: &&VmVolume| match source_snapshot {
+        Some(snapshot) => volume.boot || snapshot.volumes.contains(&volume.id),
+        None => volume.boot || !volume.detaching,
     };
     let mut volumes = Vec::new();
     let mut sources = BTreeMap::new();
@@ -178,7 +176,7 @@ async fn cloned_volume(
 }
 
 /// Claims quota, node capacity and addresses for the clone.
-async fn place(
+async fn claim_resources(
     cx: &Context<'_>,
     source: &Stored<VmRecord>,
     mut clone: VmRecord,
@@ -233,9 +231,11 @@ async fn place(
     let policy = app.config().policy();
     for VolumeRecord { id, volume, .. } in &volumes {
         let pool = volume.pool.as_deref();
-        if volume.class == StorageClass::Local
-            && !node.claim_disk(&policy, &mut alloc.alloc, pool, *id, volume.size_bytes)
-        {
+        if volume.class != StorageClass::Local {
+            continue;
+        }
+        let fits = node.claim_disk(&policy, &mut alloc.alloc, pool, *id, volume.size_bytes);
+        if !fits {
             return Err(no_space());
         }
     }

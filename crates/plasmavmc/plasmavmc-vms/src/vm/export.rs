@@ -27,6 +27,15 @@ use crate::jobs::{Job, Transfer, new_job};
 use crate::lookup::find_vm;
 use crate::volume::contents::download::{BodyWriter, stream_response};
 
+/// A finished OVA in a temporary file.
+struct OvaFile {
+    /// Dropping this deletes the temporary files.
+    directory: StagedUpload,
+    /// Positioned at its start.
+    file: std::fs::File,
+    length: u64,
+}
+
 /// An open export of a VM's disks, with the VM's description.
 struct VmExport {
     job: Job,
@@ -63,7 +72,11 @@ pub async fn export(
         });
         return Ok((None, body));
     }
-    let (directory, file, length) = transfer.run(Box::pin(vm_export.write_ova())).await?;
+    let OvaFile {
+        directory,
+        file,
+        length,
+    } = transfer.run(Box::pin(vm_export.write_ova())).await?;
     let body = stream_response(app, transfer, length, |out| {
         Box::pin(send_file(directory, file, out))
     });
@@ -127,7 +140,8 @@ impl VmExport {
     /// Returns the next chunk of data and its offset in the stream. Holes are skipped.
     async fn next(&mut self) -> Result<Option<(u64, Bytes)>, ApiError> {
         while let Some((index, offset, extent)) = self.export.next().await? {
-            if let (Some(Some(start)), Extent::Data(data)) = (self.item_offsets.get(index), extent) {
+            let item_offset = self.item_offsets.get(index).copied().flatten();
+            if let (Some(start), Extent::Data(data)) = (item_offset, extent) {
                 self.job
                     .progress("exporting", start + offset, self.vm.stream_bytes())
                     .await;
@@ -146,9 +160,7 @@ impl VmExport {
         out.write(encoder.finish()).await.map(|()| out)
     }
 
-    /// Writes the OVA to a temporary file. Returns the owner of the temporary directory, the rewound file and
-    /// its length.
-    async fn write_ova(mut self) -> Result<(StagedUpload, std::fs::File, u64), ApiError> {
+    async fn write_ova(mut self) -> Result<OvaFile, ApiError> {
         let files = self.job.app.images().clone();
         let (directory, file) = files.begin_upload().map_err(|error| import_error(error.into()))?;
         let mut writer = OvaWriter::new(file, self.vm.clone());
@@ -163,7 +175,11 @@ impl VmExport {
         let finish_task = run_blocking(move || {
             let mut file = writer.finish()?;
             let length = file.seek(io::SeekFrom::End(0))?;
-            file.rewind().map(|()| (directory, file, length))
+            file.rewind().map(|()| OvaFile {
+                directory,
+                file,
+                length,
+            })
         });
         finish_task.await.map_err(import_error)
     }

@@ -226,15 +226,12 @@ impl Migrator<'_> {
 
         // Claim capacity and devices on the target.
         let mut alloc = to.alloc.value.clone();
-        if alloc
+        alloc
             .alloc
             .claim(record.id, record.claim(), decision.limits)
-            .is_err()
-        {
-            return Err(contended());
-        }
+            .map_err(|_| contended())?;
         let mut vm = record.clone();
-        let devices = devices::claim(&inventory, &mut vm, &to.name)?;
+        let device_writes = devices::claim(&inventory, &mut vm, &to.name)?;
 
         let mut new_operation =
             operation::begin_with_id(id, self.actor, OperationKind::Migrate, &mut vm, now);
@@ -251,7 +248,7 @@ impl Migrator<'_> {
             source_downtime_ms: 0,
         });
 
-        let (volumes, reserved) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
+        let (volumes, volume_writes) = self.reserve_copies(record, &to.name, &mut alloc.alloc).await?;
         let migration = MigrationRecord {
             volumes,
             progress_at_ms: None,
@@ -274,8 +271,8 @@ impl Migrator<'_> {
             basis: &inputs,
         }
         .write_set(&migration)?
-        .and(reserved)
-        .and(devices);
+        .and(volume_writes)
+        .and(device_writes);
         Ok(PlannedChange {
             activity: Activity::Migrate,
             operation: Some(new_operation),
@@ -294,32 +291,30 @@ impl Migrator<'_> {
         alloc: &mut Alloc,
     ) -> Result<(Vec<VolumeCopy>, WriteSet), ApiError> {
         let mut copies = Vec::new();
-        let mut change = WriteSet::default();
+        let mut write_set = WriteSet::default();
         for before in self.store.volumes_of_vm(vm).await? {
-            if vm
+            let moves_with_vm = vm
                 .local_volumes()
-                .any(|attached| attached.id == before.value.id && !attached.detaching)
-            {
-                let mut after = before.value.clone();
-                let epoch = after.volume.reserve_copy();
-                alloc.set_volume(after.volume.pool.as_deref(), after.id, after.volume.size_bytes);
-                copies.push(after.copy_at(
-                    Location {
-                        node: Some(to.to_string()),
-                        ..after.volume.location()
-                    },
-                    epoch,
-                ));
-                change = change.and(
-                    VolumeWrite {
-                        before: Some(&before),
-                        after: &after,
-                    }
-                    .write_set()?,
-                );
+                .any(|attached| attached.id == before.value.id && !attached.detaching);
+            if !moves_with_vm {
+                continue;
             }
+            let mut after = before.value.clone();
+            let epoch = after.volume.reserve_copy();
+            alloc.set_volume(after.volume.pool.as_deref(), after.id, after.volume.size_bytes);
+
+            let destination = Location {
+                node: Some(to.to_string()),
+                ..after.volume.location()
+            };
+            copies.push(after.copy_at(destination, epoch));
+            let volume_write = VolumeWrite {
+                before: Some(&before),
+                after: &after,
+            };
+            write_set = write_set.and(volume_write.write_set()?);
         }
-        Ok((copies, change))
+        Ok((copies, write_set))
     }
 
     /// Chooses another node that meets all of the VM's current requirements.

@@ -114,7 +114,6 @@ async fn configure(
     vm: &mut VmRecord,
     settings: &ReplicationSettings,
 ) -> Result<WriteSet, ApiError> {
-    let store = cx.scope.store;
     let interval_s = settings
         .interval_s
         .or_else(|| vm.disks.replication.as_ref().map(|old| old.interval_s))
@@ -156,7 +155,18 @@ async fn configure(
         );
     }
     check_replica_not_last_copy(before)?;
+    place_replica(cx, vm, node.as_ref(), interval_s).await
+}
 
+/// Chooses the node for a new replica and records it in `vm`. Returns the writes that claim its space and
+/// delete the previous replica.
+async fn place_replica(
+    cx: &Context<'_>,
+    vm: &mut VmRecord,
+    requested_node: Option<&Name>,
+    interval_s: u32,
+) -> Result<WriteSet, ApiError> {
+    let store = cx.scope.store;
     // vCPUs and memory are needed only at failover, so the replica requests only disk space.
     let mut requirements = Placement {
         resources: Resources::default(),
@@ -169,8 +179,8 @@ async fn configure(
     let (_, target) = cx
         .app
         .nodes()
-        .decide_other_node(&requirements, &vm.placement.node, node.as_ref(), rand::random())
-        .map_err(|no_node| no_target_error(&no_node, node.as_ref()))?;
+        .decide_other_node(&requirements, &vm.placement.node, requested_node, rand::random())
+        .map_err(|no_node| no_target_error(&no_node, requested_node))?;
 
     let mut change = store
         .update_claims_writes(&target.name, |alloc| {
@@ -215,6 +225,26 @@ pub(crate) fn failover_target(
     Ok((node, claims))
 }
 
+/// Whether the node's fencing agent holds its lease. That shows that the host is up even without its agent.
+async fn has_fencing_lease(cx: &Context<'_>, node: &Name) -> Result<bool, ApiError> {
+    let fencing_agents = cx.scope.store.guards().await?;
+    Ok(fencing_agents.get(node).is_some_and(|agent| agent.has_lease))
+}
+
+/// Describes the replica's age and the volumes that it lacks, for the failover's operation.
+fn failover_detail(vm: &VmRecord, replica: &Replication, node: &Name) -> String {
+    let missing_volumes: Vec<_> = vm
+        .local_volumes()
+        .filter(|volume| !replica.contains_volume(volume))
+        .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
+        .collect();
+    format!(
+        "from a replica on node {node} that was {} s old{}",
+        replica.age_ms(now_ms()) / 1000,
+        missing_volumes.concat()
+    )
+}
+
 /// Plans a manual failover to the replica. No fencing is needed: even if the old guest is still running, it
 /// shares no disk with the new one. The failover is therefore rejected if the guest may still write to a
 /// shared volume.
@@ -222,14 +252,7 @@ pub(crate) fn failover_target(
 async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, ApiError> {
     let store = cx.scope.store;
     let vm = &before.record.value;
-    // The guard is the node's fencing agent. Its lease shows that the host is up even without its agent.
-    if before.node_alive
-        || store
-            .guards()
-            .await?
-            .get(&vm.placement.node)
-            .is_some_and(|guard| guard.has_lease)
-    {
+    if before.node_alive || has_fencing_lease(cx, &vm.placement.node).await? {
         return Err(precondition(format!(
             "node {} is up{}, and may have newer data than the replica",
             vm.placement.node,
@@ -265,21 +288,11 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
     let mut operation = cx
         .begin_operation(OperationKind::Start, &mut with_operation)
         .with_display_kind("failover");
-    let missing_volumes: Vec<_> = vm
-        .local_volumes()
-        .filter(|volume| !replica.contains_volume(volume))
-        .map(|volume| format!("; it lacks the volume `{}`, which is now detached", volume.name))
-        .collect();
-    operation.detail = Some(format!(
-        "from a replica on node {} that was {} s old{}",
-        node.name,
-        replica.age_ms(now_ms()) / 1000,
-        missing_volumes.concat()
-    ));
+    operation.detail = Some(failover_detail(vm, replica, &node.name));
 
     let mut record = before.record.clone();
     let inventory = store.device_inventory_for(&vm.settings.devices).await?;
-    let devices = devices::claim(&inventory, &mut record.value, &node.name)?;
+    let device_writes = devices::claim(&inventory, &mut record.value, &node.name)?;
     let (after, write_set) = store
         .prepare_failover(&record, &node, &claims, with_operation.operation)
         .await?
@@ -289,7 +302,7 @@ async fn fail_over(cx: &Context<'_>, before: &VmView) -> Result<PlannedChange, A
         activity: Activity::Start,
         operation: Some(operation),
         vm: Some(after),
-        write_set: write_set.and(devices),
+        write_set: write_set.and(device_writes),
         ..PlannedChange::no_op(response)
     })
 }

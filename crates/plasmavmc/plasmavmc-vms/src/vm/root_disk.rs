@@ -51,37 +51,39 @@ enum Kind {
     ExistingVolume(Box<Stored<VolumeRecord>>),
 }
 
+impl Kind {
+    fn of_new_disk(request: &VmConfig) -> Result<Self, ApiError> {
+        let has_named_pool = request
+            .pool
+            .as_ref()
+            .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL);
+        match request.volume_class.as_deref() {
+            // Only a volume can be in a named pool.
+            None if has_named_pool => Ok(Self::NewVolume {
+                class: StorageClass::Local,
+                pool: request.pool.clone(),
+            }),
+            None => Ok(Self::Overlay),
+            Some("shared") => Ok(Self::NewVolume {
+                class: StorageClass::Shared,
+                pool: None,
+            }),
+            Some("rbd") => Ok(Self::NewVolume {
+                class: StorageClass::Rbd,
+                pool: None,
+            }),
+            Some(other) => Err(invalid(format!("invalid root disk class `{other}`"))
+                .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node")),
+        }
+    }
+}
+
 impl RootDisk {
     pub async fn from_request(scope: &Scope<'_>, request: &VmConfig) -> Result<Self, ApiError> {
         if let Some(name) = &request.boot_volume {
             return Self::from_volume(scope, request, name).await;
         }
-        let kind = match request.volume_class.as_deref() {
-            // Only a volume can be in a named pool.
-            None if request
-                .pool
-                .as_ref()
-                .is_some_and(|pool| pool != plasmavmc_client::storage::DEFAULT_POOL) =>
-            {
-                Kind::NewVolume {
-                    class: StorageClass::Local,
-                    pool: request.pool.clone(),
-                }
-            }
-            None => Kind::Overlay,
-            Some("shared") => Kind::NewVolume {
-                class: StorageClass::Shared,
-                pool: None,
-            },
-            Some("rbd") => Kind::NewVolume {
-                class: StorageClass::Rbd,
-                pool: None,
-            },
-            Some(other) => {
-                return Err(invalid(format!("invalid root disk class `{other}`"))
-                    .hint("use `shared` or `rbd`, or omit the class for a disk on the VM's node"));
-            }
-        };
+        let kind = Kind::of_new_disk(request)?;
         if request.image.is_empty() {
             return Self::empty(request, kind);
         }
@@ -133,6 +135,7 @@ impl RootDisk {
         })
     }
 
+    /// Returns `None` if the root disk is not a volume.
     fn class(&self) -> Option<StorageClass> {
         match &self.kind {
             Kind::Overlay => None,
@@ -187,17 +190,11 @@ impl RootDisk {
         let (before, volume) = match &self.kind {
             Kind::Overlay => return Ok(self.image_guard.clone()),
             Kind::NewVolume { class, pool } => {
-                let volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
-                (
-                    None,
-                    Volume {
-                        class: *class,
-                        // A new root volume is local exactly if it has a pool.
-                        node: pool.as_ref().map(|_| node.to_owned()),
-                        pool: pool.clone(),
-                        ..volume
-                    },
-                )
+                let mut volume = Volume::new_attached(vm.id, node, round_up_to_mib(disk_bytes));
+                volume.class = *class;
+                volume.node = (*class == StorageClass::Local).then(|| node.to_owned());
+                volume.pool.clone_from(pool);
+                (None, volume)
             }
             Kind::ExistingVolume(volume) => {
                 let attached = volume
@@ -249,13 +246,13 @@ impl RootDisk {
             );
             return Err(invalid(text).hint("use the hypervisor `kvm`, or omit the boot volume"));
         }
-        if matches!(self.kind, Kind::NewVolume { .. }) {
-            check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
-                .map_err(|error| volume_error(&error))?;
+        if !matches!(self.kind, Kind::NewVolume { .. }) {
+            return Ok(());
         }
-        if matches!(self.kind, Kind::NewVolume { .. })
-            && let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await?
-        {
+
+        check_volume_size(round_up_to_mib(validated.resources.disk_bytes))
+            .map_err(|error| volume_error(&error))?;
+        if let Some(existing) = scope.store.volume_by_name(scope.project.id, vm).await? {
             if existing.value.volume.deleting {
                 let message = format!(
                     "the VM's root volume would be named `{vm}`, \

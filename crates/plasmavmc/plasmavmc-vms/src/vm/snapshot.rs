@@ -150,12 +150,8 @@ pub async fn get(
     ))
 }
 
-pub(crate) async fn plan_create(
-    cx: &Context<'_>,
-    before: &VmView,
-    request: &VmSnapshotCreate,
-) -> Result<PlannedChange, ApiError> {
-    let scope = cx.scope;
+/// Checks the request and the VM's limit on snapshots. Returns the new snapshot's name.
+fn validate_create(vm: &VmRecord, request: &VmSnapshotCreate) -> Result<Name, ApiError> {
     let name: Name = request
         .name
         .parse()
@@ -166,20 +162,30 @@ pub(crate) async fn plan_create(
         ))
         .hint("shorten it"));
     }
-    let old = &before.record.value;
-    if find_entry(old, name.as_str()).is_ok() {
-        let message = format!("VM `{}` already has a snapshot `{name}`", old.name);
+    if find_entry(vm, name.as_str()).is_ok() {
+        let message = format!("VM `{}` already has a snapshot `{name}`", vm.name);
         return Err(ApiError::new(ErrorKind::AlreadyExists, message)
             .hint("choose another name, or delete that snapshot first"));
     }
-    if old.snapshots.entries.len() >= MAX_SNAPSHOTS {
+    if vm.snapshots.entries.len() >= MAX_SNAPSHOTS {
         let message = format!(
             "VM `{}` has reached its limit of {MAX_SNAPSHOTS} snapshots",
-            old.name
+            vm.name
         );
         return Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("delete one with `hearth vm snapshot delete`"));
     }
+    Ok(name)
+}
+
+pub(crate) async fn plan_create(
+    cx: &Context<'_>,
+    before: &VmView,
+    request: &VmSnapshotCreate,
+) -> Result<PlannedChange, ApiError> {
+    let scope = cx.scope;
+    let old = &before.record.value;
+    let name = validate_create(old, request)?;
     check_can_snapshot(before)?;
     before.check_disks_present()?;
 
@@ -196,9 +202,10 @@ pub(crate) async fn plan_create(
         .limits(old.project_id)
         .await?
         .admit_one(ResourceKind::Snapshots, snapshots)?;
+    let added_volumes = 0;
     quota.value.used = inputs
         .limits
-        .admit_volume(quota.value.used, 0, size_bytes)
+        .admit_volume(quota.value.used, added_volumes, size_bytes)
         .map_err(|over| {
             ApiError::new(ErrorKind::ResourceExhausted, over.to_string()).hint(
                 "a snapshot counts as volume storage with the size of its disks; \
@@ -340,8 +347,8 @@ pub(crate) async fn plan_rollback(
     // Disks never shrink.
     config.disk_bytes = old.resources.disk_bytes;
     let (mut vm, write_set) = update::reconfigure(app, scope, before, &config).await?;
-    let write_set =
-        write_set.and(Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?);
+    let identity_writes = Box::pin(identity::restore(app, scope, before, &mut vm, &saved_identity)).await?;
+    let write_set = write_set.and(identity_writes);
 
     // A running guest boots again from the rolled-back disks.
     vm.boot_generation = vm.generation;

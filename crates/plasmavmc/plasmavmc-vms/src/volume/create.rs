@@ -97,28 +97,17 @@ pub async fn plan(
     };
     let kind = OperationKind::CreateVolume;
     let create_operation = operation::begin_on_volume(cx, kind, &mut record, VolumeGoal::Provisioned, None);
-    let response = wire::volume(&record, &Default::default());
+    let no_vm_names = Default::default();
+    let response = wire::volume(&record, &no_vm_names);
 
-    let (quota, used) = charge_quota(scope, 1, validated.size_bytes).await?;
+    let added_volumes = 1;
+    let (quota, used) = charge_quota(scope, added_volumes, validated.size_bytes).await?;
     let alloc = match validated.class {
         StorageClass::Shared | StorageClass::Rbd => None,
         StorageClass::Local => Some(claim_on(app, &node, &record)?),
     };
 
-    let mut write_set = WriteSet::default();
-    write_set.guards.push(Compare::exists(keys::session(&node.name)));
-    if let Some(image) = &validated.image {
-        write_set
-            .guards
-            .push(unchanged(&image.value.key(), image.revision));
-    }
-    if let Some(source) = &validated.source {
-        // Rewrite the source unchanged to bump its revision. A concurrent deletion then fails its guard,
-        // retries and sees the copy.
-        let key = keys::volume(source.value.project_id, source.value.id);
-        write_set.guards.push(unchanged(&key, source.revision));
-        write_set.writes.push(encode(&key, &source.value)?);
-    }
+    let write_set = dependency_writes(&validated, &node)?;
     let change = VolumeChange {
         before: None,
         after: Some(&record),
@@ -134,6 +123,25 @@ pub async fn plan(
         fail_points: FAIL_POINTS,
         ..PlannedChange::no_op(json!(response))
     })
+}
+
+/// Returns the guards and writes that make the creation conflict with the loss of its node, image or source.
+fn dependency_writes(validated: &ValidatedRequest, node: &NodeSnapshot) -> Result<WriteSet, ApiError> {
+    let mut write_set = WriteSet::default();
+    write_set.guards.push(Compare::exists(keys::session(&node.name)));
+    if let Some(image) = &validated.image {
+        write_set
+            .guards
+            .push(unchanged(&image.value.key(), image.revision));
+    }
+    if let Some(source) = &validated.source {
+        // Rewrite the source unchanged to bump its revision. A concurrent deletion then fails its guard,
+        // retries and sees the copy.
+        let key = keys::volume(source.value.project_id, source.value.id);
+        write_set.guards.push(unchanged(&key, source.revision));
+        write_set.writes.push(encode(&key, &source.value)?);
+    }
+    Ok(write_set)
 }
 
 async fn validate(

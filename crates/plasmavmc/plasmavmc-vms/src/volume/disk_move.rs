@@ -261,10 +261,15 @@ impl Disk<'_> {
         if vm.ha && vm.disks.replication.is_none() && !to.class.is_shared() && from.is_shared() {
             return Err(volume_error(&VolumeRequestError::PinsHaVm));
         }
-        // The remaining checks concern only moves to or from Ceph.
-        if ![from, to.class].contains(&StorageClass::Rbd) {
-            return Ok(());
+        if [from, to.class].contains(&StorageClass::Rbd) {
+            self.check_ceph_move(view)?;
         }
+        Ok(())
+    }
+
+    /// A move to or from Ceph needs a stopped VM, and a disk that is in none of its snapshots.
+    fn check_ceph_move(&self, view: &VmView) -> Result<(), ApiError> {
+        let vm = &view.record.value;
         if !view.is_off() {
             return Err(
                 precondition("a disk moves to or from Ceph only while its VM is stopped")
@@ -317,7 +322,7 @@ impl Disk<'_> {
         let mut after = self.record.clone();
         let mut claims = receiver.alloc.value.clone();
         let mut quota = None;
-        if to.node.is_some() {
+        if !to.class.is_shared() {
             pools::claim(
                 cx.app,
                 receiver,
@@ -334,7 +339,8 @@ impl Disk<'_> {
             volume.class = to.class;
             volume.node = to.node.clone();
             volume.pool = to.pool.clone();
-            quota = Some(charge_quota(cx.scope, 1, volume.size_bytes).await?);
+            let added_volumes = 1;
+            quota = Some(charge_quota(cx.scope, added_volumes, volume.size_bytes).await?);
         } else if self.vm.is_none() {
             // Two nodes must never open a shared volume in the same epoch.
             volume.holder = Holder::Nobody;

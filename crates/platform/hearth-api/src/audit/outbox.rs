@@ -152,26 +152,9 @@ impl Outbox {
         if bytes < MAX_TENANT_BYTES {
             return Ok(());
         }
-        let limit = match (access.is_administrator(), is_deletion) {
-            (true, true) => usize::MAX,
-            (true, false) => MAX_ADMINISTRATOR_BYTES,
-            // Deletions get a higher limit, so that a leaked key that has filled the outbox can still be
-            // revoked.
-            (false, true) => 2 * MAX_TENANT_BYTES,
-            (false, false) => MAX_TENANT_BYTES,
-        };
+        let limit = limit_bytes(access, is_deletion);
         if bytes >= limit && measured_at.is_none_or(|time| time.elapsed() > MEASURE_INTERVAL) {
-            let listing = self.0.client.list(format!("{}{tenant}/", self.0.prefix)).await;
-            bytes = listing
-                .map_err(TableError::from)?
-                .kvs
-                .iter()
-                .map(|kv| kv.value.len())
-                .sum();
-            self.with_usage(&tenant, |usage| {
-                usage.bytes = bytes;
-                usage.measured_at = Some(Instant::now());
-            });
+            bytes = self.remeasure(&tenant).await?;
         }
         if bytes < limit {
             return Ok(());
@@ -180,6 +163,18 @@ impl Outbox {
             "too many of your requests are waiting to be added to the audit log; nothing was changed";
         Err(ApiError::new(ErrorKind::ResourceExhausted, message)
             .hint("retry later; `hearth status` shows whether Aegis and FlareDB are running"))
+    }
+
+    /// Replaces the estimate of a tenant's outbox with its size in Chainfire, and returns that size.
+    async fn remeasure(&self, tenant: &str) -> Result<usize, ApiError> {
+        let prefix = format!("{}{tenant}/", self.0.prefix);
+        let listing = self.0.client.list(prefix).await.map_err(TableError::from)?;
+        let bytes: usize = listing.kvs.iter().map(|kv| kv.value.len()).sum();
+        self.with_usage(tenant, |usage| {
+            usage.bytes = bytes;
+            usage.measured_at = Some(Instant::now());
+        });
+        Ok(bytes)
     }
 
     /// Returns the writes that store `(tenant, event)` pairs, and adds their size to each tenant's usage.
@@ -241,15 +236,19 @@ impl Outbox {
         drop(state);
         // Requests are also dropped while the runtime shuts down, when no task can be spawned.
         if !was_writing && tokio::runtime::Handle::try_current().is_ok() {
-            let outbox = self.clone();
-            self.0.tasks.spawn("audit outbox", Kind::Background, async move {
-                while let Some(batch) = outbox.next_batch() {
-                    outbox.write(batch).await;
-                }
-                Ok(())
-            });
+            self.spawn_writer();
         }
         Some(Receipt(receipt))
+    }
+
+    fn spawn_writer(&self) {
+        let outbox = self.clone();
+        self.0.tasks.spawn("audit outbox", Kind::Background, async move {
+            while let Some(batch) = outbox.next_batch() {
+                outbox.write(batch).await;
+            }
+            Ok(())
+        });
     }
 
     /// Takes the next batch, or marks the writer as stopped. Both happen under one lock, so an event that is
@@ -302,6 +301,22 @@ impl Outbox {
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
         self.state().last_failure = None;
+    }
+}
+
+/// Returns the size of uncollected records at which a request is refused. Deletions get a higher limit, so
+/// that a leaked key that has filled the outbox can still be revoked.
+fn limit_bytes(access: &RequestAccess, is_deletion: bool) -> usize {
+    if access.is_administrator() {
+        if is_deletion {
+            usize::MAX
+        } else {
+            MAX_ADMINISTRATOR_BYTES
+        }
+    } else if is_deletion {
+        2 * MAX_TENANT_BYTES
+    } else {
+        MAX_TENANT_BYTES
     }
 }
 

@@ -28,7 +28,8 @@ const MAX_ATTEMPTS: usize = 8;
 /// Chainfire.
 const MAX_RECORD_BYTES: usize = 32 << 10;
 
-/// Creates a VM in one transaction with the other VMs queued in its project.
+/// Creates a VM in one transaction with the other VMs queued in its project. Returns `Ok(None)` if the
+/// caller must create the VM on its own.
 pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
     let is_small = serde_json::to_vec(&prepared.vm).is_ok_and(|record| record.len() <= MAX_RECORD_BYTES);
     if !is_small || prepared.ops() > MAX_OPS {
@@ -46,29 +47,33 @@ pub async fn create(app: &App, store: &Store, prepared: PreparedVm) -> Outcome {
     if is_first {
         // Use a separate task, so that a client that disconnects cannot cancel the transaction of the other
         // requests.
-        let task_app = app.clone();
-        let store = store.clone();
-        app.tasks().spawn("VM creations", Kind::Background, async move {
-            loop {
-                let _lock = task_app.project_locks().acquire(project).await?;
-                let Some(batch) = task_app.creation_queues().take(project) else {
-                    return Ok(());
-                };
-
-                // A spawned task may use Chainfire's reserved space by default, but creating VMs must not.
-                let may_use_reserve = false;
-                chainfire_client::with_reserve(
-                    may_use_reserve,
-                    Box::pin(commit(&task_app, &store, project, batch)),
-                )
-                .await;
-            }
-        });
+        spawn_committer(app, store.clone(), project);
     }
     finished.await.unwrap_or_else(|_| {
         let message = "the server is shutting down, so the request may or may not have taken effect";
         Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry it with the same idempotency key"))
     })
+}
+
+/// Starts the task that commits the project's queued VMs in batches, until its queue is empty.
+fn spawn_committer(app: &App, store: Store, project: ProjectId) {
+    let task_app = app.clone();
+    app.tasks().spawn("VM creations", Kind::Background, async move {
+        loop {
+            let _lock = task_app.project_locks().acquire(project).await?;
+            let Some(batch) = task_app.creation_queues().take(project) else {
+                return Ok(());
+            };
+
+            // A spawned task may use Chainfire's reserved space by default, but creating VMs must not.
+            let may_use_reserve = false;
+            chainfire_client::with_reserve(
+                may_use_reserve,
+                Box::pin(commit(&task_app, &store, project, batch)),
+            )
+            .await;
+        }
+    });
 }
 
 async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<QueuedVm>) {
@@ -86,7 +91,8 @@ async fn commit(app: &App, store: &Store, project: ProjectId, mut batch: Vec<Que
             return;
         }
     }
-    return_to_requests(&mut batch, |_| true);
+    let every_vm = |_: &mut PreparedVm| true;
+    return_to_requests(&mut batch, every_vm);
 }
 
 /// Removes the VMs that match the predicate from the batch, and tells their requests to create them on their

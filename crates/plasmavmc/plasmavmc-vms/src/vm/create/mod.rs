@@ -170,16 +170,7 @@ impl PendingCreation<'_> {
         let app = self.app;
         let scope = self.scope;
         let request = self.request;
-        let is_plain = self.extension.is_empty()
-            && self.valid.groups.is_empty()
-            && request.volume_class.is_none()
-            && request.pool.is_none()
-            && request.boot_volume.is_none()
-            && request.cdroms.is_empty()
-            && request.settings.devices.is_empty()
-            && request.data_disks.as_deref().unwrap_or_default().is_empty()
-            && request.nics.is_empty();
-        if !is_plain {
+        if !self.is_batchable() {
             return None;
         }
         let nics = PortsDraft::from_config(app, scope, request).await.ok()?;
@@ -209,6 +200,20 @@ impl PendingCreation<'_> {
         })
     }
 
+    /// Whether the VM needs nothing but a node and an address.
+    fn is_batchable(&self) -> bool {
+        let request = self.request;
+        self.extension.is_empty()
+            && self.valid.groups.is_empty()
+            && request.volume_class.is_none()
+            && request.pool.is_none()
+            && request.boot_volume.is_none()
+            && request.cdroms.is_empty()
+            && request.settings.devices.is_empty()
+            && request.data_disks.as_deref().unwrap_or_default().is_empty()
+            && request.nics.is_empty()
+    }
+
     /// Chooses a node and commits the creation, retrying when a concurrent change causes a conflict.
     async fn run(&self, mut root: RootDisk) -> Result<VmDetails, ApiError> {
         let app = self.app;
@@ -233,7 +238,8 @@ impl PendingCreation<'_> {
 
             // Choose a node.
             let mut placement = self.placement(&inputs, &root, &media, &nics)?;
-            let inventory = devices::admit(scope, &[], &self.request.settings.devices).await?;
+            let previous_devices = &[];
+            let inventory = devices::admit(scope, previous_devices, &self.request.settings.devices).await?;
             placement.excluded = inventory.excluded_nodes(&self.request.settings.devices);
             // After a conflict, choose among more nodes, so that competing requests are less likely to
             // collide again.

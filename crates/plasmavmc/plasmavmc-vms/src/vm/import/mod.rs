@@ -93,9 +93,10 @@ pub async fn import(
     );
     let transfer = Transfer::begin(app, record, &plan.name).await?;
     let work = async {
-        let job = create_held_vm(&transfer.job, ctx, &plan).await?;
-        write_disks(&job, &source, upload).await?;
-        release_hold(&job, &plan, &idempotent).await
+        let job_with_vm = create_held_vm(&transfer.job, ctx, &plan).await?;
+        let vm = wait_until_prepared(&job_with_vm).await?;
+        write_disks(&job_with_vm, &vm, &source, upload).await?;
+        release_hold(&job_with_vm, &plan, &idempotent).await
     };
     let report = transfer.run(Box::pin(work)).await?;
     transfer
@@ -141,7 +142,7 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
     );
     // The import stores its own response at the end, so the creation uses no idempotency key.
     let unkeyed = scope.idempotent_request(&IdempotencyKey::default(), "create_vm", &())?;
-    let id = Box::pin(create::place(
+    let vm_id = Box::pin(create::place(
         &job.app,
         &ctx,
         &scope,
@@ -151,24 +152,23 @@ async fn create_held_vm(job: &Job, ctx: &OpContext, plan: &ImportPlan) -> Result
     ))
     .await?
     .id;
-    let mut job = job.clone();
-    job.record = job
-        .update(WriteSet::default(), &|job, operation| {
-            job.vm = Some(id);
-            operation.vm = id;
+    let mut job_with_vm = job.clone();
+    job_with_vm.record = job
+        .update(WriteSet::default(), &|record, operation| {
+            record.vm = Some(vm_id);
+            operation.vm = vm_id;
         })
         .await?;
-    Ok(job)
+    Ok(job_with_vm)
 }
 
-/// Waits for the node to prepare the VM, then writes the upload to its disks and firmware state and commits
-/// them all at once.
-async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) -> Result<(), ApiError> {
+/// Waits until the node reports the new VM as stopped, and returns the VM's record.
+async fn wait_until_prepared(job: &Job) -> Result<VmRecord, ApiError> {
     let deadline = Instant::now() + WAIT_TIMEOUT;
-    let vm = loop {
+    loop {
         let view = job.vm().await?;
         if view.phase() == Phase::Stopped {
-            break view.record.value;
+            return Ok(view.record.value);
         }
         if Instant::now() > deadline {
             return Err(precondition(format!(
@@ -178,9 +178,12 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
             .hint("see `hearth status`"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
-    };
+    }
+}
 
-    // The stream's parts are the root disk, the data disks and the firmware state, in that order.
+/// Returns the destination of each part of the upload, in the stream's order: the root disk, the data disks
+/// and the firmware state.
+fn destinations(vm: &VmRecord, source: &Description) -> impl Iterator<Item = Item> {
     let volumes = vm
         .volumes
         .iter()
@@ -190,21 +193,28 @@ async fn write_disks(job: &Job, source: &Description, mut upload: Upload<'_>) ->
         uefi_variables(source.secure_boot),
         Item::State("tpm2-00.permall".to_owned()),
     ];
-    let items_with_parts = [Item::Root]
-        .into_iter()
-        .chain(volumes)
-        .chain(state)
-        .zip(source.parts());
+    [Item::Root].into_iter().chain(volumes).chain(state)
+}
+
+/// Writes the upload to the VM's disks and firmware state, and commits them all at once.
+async fn write_disks(
+    job: &Job,
+    vm: &VmRecord,
+    source: &Description,
+    mut upload: Upload<'_>,
+) -> Result<(), ApiError> {
+    // The node is told `items`, and each write names one by its index. `parts[index]` is where that item lies
+    // in the stream.
     let mut items = Vec::new();
     let mut parts = Vec::new();
-    for (item, part) in items_with_parts {
+    for (item, part) in destinations(vm, source).zip(source.parts()) {
         if part.size_bytes > 0 {
             items.push((item, part.size_bytes));
             parts.push(part);
         }
     }
 
-    let mut import = job.app.hub().import_vm(&vm, &items).await?;
+    let mut import = job.app.hub().import_vm(vm, &items).await?;
     while let Some((offset, mut data)) = upload.next().await? {
         let target = parts
             .iter()
@@ -239,16 +249,21 @@ async fn release_hold(
             // An earlier iteration committed, but Chainfire's response was lost.
             return Ok(report);
         }
-        let serials = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
-        let change = serials
+        let serial_writes = identity::restore_serials(job.store(), &mut vm, &plan.identity).await?;
+        let write_set = serial_writes
             .and(vm_rewrite(&view.record, &vm)?)
             .and(idempotent.write_set(&report)?);
-        // The job's record stays as it is. Committing through it fails if the job was cancelled.
-        match job.update(change, &|_, _| {}).await {
+        match commit_unless_cancelled(job, write_set).await {
             Err(error) if error.kind == ErrorKind::Unavailable && Instant::now() < deadline => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
-            result => return result.map(|_| report),
+            result => return result.map(|()| report),
         }
     }
+}
+
+/// Commits `write_set` under the job's guards, without changing the job's record.
+async fn commit_unless_cancelled(job: &Job, write_set: WriteSet) -> Result<(), ApiError> {
+    job.update(write_set, &|_record, _operation| {}).await?;
+    Ok(())
 }

@@ -75,6 +75,11 @@ fn derived_name(text: &str) -> String {
         .to_owned()
 }
 
+fn is_valid_serial(serial: &str) -> bool {
+    let is_printable_ascii = serial.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    (1..=MAX_SERIAL_BYTES).contains(&serial.len()) && is_printable_ascii
+}
+
 impl ImportPlan {
     pub(super) async fn new(
         scope: &Scope<'_>,
@@ -94,7 +99,11 @@ impl ImportPlan {
         plan.report.warnings.clone_from(&source.warnings);
         plan.set_machine(source, query)?;
         plan.add_disks(source, query)?;
-        let keeps_identity = !query.new_identity && plan.keep_uuid(scope, source).await?;
+        let keeps_identity = if query.new_identity {
+            false
+        } else {
+            plan.keep_uuid(scope, source).await?
+        };
         plan.add_nics(scope, source, query, keeps_identity).await?;
         let report = &mut plan.report;
         let config = &plan.config;
@@ -149,11 +158,7 @@ impl ImportPlan {
                 .find(|(bus, _)| *bus == disk.bus)
                 .map(|(_, setting)| *setting);
             let mut bus = query.disk_bus.or(source_bus);
-            let is_valid = |serial: &String| {
-                (1..=MAX_SERIAL_BYTES).contains(&serial.len())
-                    && serial.bytes().all(|byte| matches!(byte, b' '..=b'~'))
-            };
-            let serial = disk.serial.clone().filter(is_valid);
+            let serial = disk.serial.clone().filter(|serial| is_valid_serial(serial));
             if serial != disk.serial {
                 self.warn(format!(
                     "not kept: the serial number of disk {}, \
@@ -242,9 +247,8 @@ impl ImportPlan {
             let mut request = NicCreate::default();
             let index = self.config.nics.len() as u8;
             request.index = Some(index);
-            request.network = self
-                .choose_network(scope, nic, target, source.nics.len() == 1)
-                .await?;
+            let is_only_nic = source.nics.len() == 1;
+            request.network = self.choose_network(scope, nic, target, is_only_nic).await?;
 
             let source_mac = if keeps_macs { nic.mac.as_ref() } else { None };
             let mac: Option<MacAddress> = match source_mac {
@@ -267,7 +271,8 @@ impl ImportPlan {
                     "not kept: the MAC address {text:.20}, which needs to be unicast and needs \
                      routed networking"
                 )),
-                _ => request.mac = mac.map(|mac| mac.to_string()),
+                (_, Some(mac)) => request.mac = Some(mac.to_string()),
+                (None, None) => request.mac = None,
             }
             if query.nic_model.is_none() {
                 self.keep_model(nic);
@@ -281,12 +286,14 @@ impl ImportPlan {
             self.report.nics.push(imported_nic);
             self.config.nics.push(request);
         }
-        self.warn(if self.config.nics.is_empty() {
-            "the VM gets a NIC in the shared network, because every VM has one"
+        if self.config.nics.is_empty() {
+            self.warn("the VM gets a NIC in the shared network, because every VM has one");
         } else {
-            "not kept: PCI addresses, so the guest may give its NICs other names; \
-             see docs/guides/moving-from-proxmox.md"
-        });
+            self.warn(
+                "not kept: PCI addresses, so the guest may give its NICs other names; \
+                 see docs/guides/moving-from-proxmox.md",
+            );
+        }
         Ok(())
     }
 

@@ -92,7 +92,8 @@ pub async fn upload(
         .end(Ok(format!("replaced the contents of volume `{name}`")))
         .await;
     let response = volume_response(&scope, &volume).await?.volume;
-    idempotent.store_response(&response, Vec::new()).await?;
+    let no_guards = Vec::new();
+    idempotent.store_response(&response, no_guards).await?;
     Ok(response)
 }
 
@@ -159,8 +160,24 @@ impl Upload<'_> {
             None => self.send_raw(&mut import, first, raw).await?,
         }
 
-        // The upload may have taken long, so check again before committing that the volume is the same, is
-        // held by the same VM and node, and may still be overwritten.
+        let current = self.recheck(&volume).await?;
+
+        self.job.begin_commit().await?;
+        import.commit().await?;
+        // A reconciler is a node with unfinished work on the volume, such as a resize.
+        if current.volume.reconciler().is_none() {
+            return Ok(current);
+        }
+        let resumed = resume_pending_work(self.scope, &current).await;
+        Ok(resumed.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
+            current
+        }))
+    }
+
+    /// The upload may have taken long. Checks that the volume is still the same, is held by the same VM and
+    /// node, and may be overwritten. Returns its current record.
+    async fn recheck(&mut self, volume: &VolumeRecord) -> Result<VolumeRecord, ApiError> {
         let current = find_volume(self.scope, volume.name.as_str()).await?.value;
         // A node that has finished its work on the volume releases it within the same epoch, which is not a
         // move.
@@ -174,18 +191,7 @@ impl Upload<'_> {
         if let Some(vm) = attached_vm(self.scope, &current).await? {
             check_volume_replica_not_last_copy(&vm, current.id)?;
         }
-
-        self.job.begin_commit().await?;
-        import.commit().await?;
-        // A reconciler is a node with unfinished work on the volume, such as a resize.
-        if current.volume.reconciler().is_none() {
-            return Ok(current);
-        }
-        let resumed = resume_pending_work(self.scope, &current).await;
-        Ok(resumed.unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot resume the work on an uploaded volume; its node will retry");
-            current
-        }))
+        Ok(current)
     }
 
     fn volume_changed_error(&self) -> ApiError {
