@@ -97,7 +97,7 @@ impl Memory {
         }
     }
 
-    fn shared(&self) -> Result<MutexGuard<'_, Shared>, EngineError> {
+    fn lock_unless_crashed(&self) -> Result<MutexGuard<'_, Shared>, EngineError> {
         let shared = lock(&self.disk.shared);
         if shared.generation == self.generation {
             Ok(shared)
@@ -107,7 +107,7 @@ impl Memory {
     }
 
     pub(crate) fn create(&self, name: &str) -> Result<(), EngineError> {
-        let mut shared = self.shared()?;
+        let mut shared = self.lock_unless_crashed()?;
         if !shared.current.contains_key(name) {
             let name: Arc<str> = name.into();
             apply(&mut shared.current, Change::Create(name.clone()));
@@ -117,11 +117,12 @@ impl Memory {
     }
 
     pub(crate) fn write(&self, batch: Batch) -> Result<(), EngineError> {
-        let mut shared = self.shared()?;
+        let mut shared = self.lock_unless_crashed()?;
         let resolved = batch.resolve(|keyspace, bounds| {
             let map = find_keyspace(&shared.current, keyspace)?;
             Ok(map.range::<[u8], _>(bounds).map(|(key, _)| key.clone()).collect())
         })?;
+        // Refuse an unknown keyspace, which `apply` would create.
         for keyspace in resolved.keys() {
             find_keyspace(&shared.current, keyspace)?;
         }
@@ -132,25 +133,25 @@ impl Memory {
 
     pub(crate) fn snapshot(&self) -> Result<MemorySnapshot, EngineError> {
         Ok(MemorySnapshot {
-            state: self.shared()?.current.clone(),
+            state: self.lock_unless_crashed()?.current.clone(),
         })
     }
 
     pub(crate) fn persist(&self) -> Result<(), EngineError> {
-        let mut shared = self.shared()?;
+        let mut shared = self.lock_unless_crashed()?;
         shared.durable = shared.current.clone();
         shared.unsynced.clear();
         Ok(())
     }
 
     pub(crate) fn disk_bytes(&self) -> Result<u64, EngineError> {
-        let shared = self.shared()?;
+        let shared = self.lock_unless_crashed()?;
         let pairs = shared.current.values().flat_map(|map| map.iter());
         Ok(pairs.map(|(k, v)| (k.len() + v.len()) as u64).sum())
     }
 
     pub(crate) fn begin_replace(&self, keyspaces: &[Keyspace]) -> Result<MemoryReplace, EngineError> {
-        let shared = self.shared()?;
+        let shared = self.lock_unless_crashed()?;
         let mut imported = BTreeMap::new();
         for keyspace in keyspaces {
             find_keyspace(&shared.current, keyspace)?;
@@ -188,7 +189,7 @@ impl MemoryReplace {
     }
 
     pub(crate) fn finish(self) -> Result<(), EngineError> {
-        let mut shared = self.memory.shared()?;
+        let mut shared = self.memory.lock_unless_crashed()?;
         for (name, map) in self.imported {
             shared.current.insert(name, Arc::new(map));
         }
@@ -233,8 +234,14 @@ pub(crate) struct MemoryRange {
     done: bool,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RangeEnd {
+    Front,
+    Back,
+}
+
 impl MemoryRange {
-    fn step(&mut self, from_back: bool) -> Option<(Bytes, Bytes)> {
+    fn take_from(&mut self, end: RangeEnd) -> Option<(Bytes, Bytes)> {
         let bounds = (
             self.from.as_ref().map(|b| b.as_ref()),
             self.to.as_ref().map(|b| b.as_ref()),
@@ -243,7 +250,7 @@ impl MemoryRange {
             return None;
         }
         let mut range = self.map.range::<[u8], _>(bounds);
-        let pair = if from_back {
+        let pair = if end == RangeEnd::Back {
             range.next_back()
         } else {
             range.next()
@@ -251,17 +258,17 @@ impl MemoryRange {
         let pair = pair.map(|(k, v)| (k.clone(), v.clone()));
         match &pair {
             None => self.done = true,
-            Some((key, _)) if from_back => self.to = Bound::Excluded(key.clone()),
+            Some((key, _)) if end == RangeEnd::Back => self.to = Bound::Excluded(key.clone()),
             Some((key, _)) => self.from = Bound::Excluded(key.clone()),
         }
         pair
     }
 
     pub(crate) fn next(&mut self) -> Option<(Bytes, Bytes)> {
-        self.step(false)
+        self.take_from(RangeEnd::Front)
     }
 
     pub(crate) fn next_back(&mut self) -> Option<(Bytes, Bytes)> {
-        self.step(true)
+        self.take_from(RangeEnd::Back)
     }
 }

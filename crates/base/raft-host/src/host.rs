@@ -13,6 +13,7 @@ use crate::group::{Group, ReplayMode};
 use crate::log::Log;
 use crate::nodes::NodeLiveness;
 use crate::round::{Input, Output, Reply};
+use crate::wire::PeerMessage;
 use crate::{
     ConfChangeError, Fatal, GroupConfig, GroupId, HostConfig, LeaderInfo, Membership, NodeId, OpenError,
     ProposeError, RESERVED_GROUP, ReadError, Status, TransferError,
@@ -293,24 +294,7 @@ impl<F: FileSystem> Host<F> {
                     Ok(())
                 })?;
             }
-            Input::Peer(message) => {
-                if message.to != self.config.node || message.from == self.config.node {
-                    tracing::debug!(
-                        to = message.to,
-                        from = message.from,
-                        "a message for somebody else is dropped"
-                    );
-                } else if message.group == RESERVED_GROUP {
-                    self.nodes.record_heartbeat(&message, self.now);
-                } else if let Some(group) = self.groups.get_mut(&message.group) {
-                    if !group.has_ended() {
-                        self.touched.insert(message.group);
-                        group.handle_peer_message(*message, self.now, out)?;
-                    }
-                } else if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
-                    out.unknown_groups.push((message.group, message.from));
-                }
-            }
+            Input::Peer(message) => self.route_peer_message(*message, out)?,
             Input::Campaign { group } => {
                 if let Some(group) = self.wake_group(group) {
                     group.campaign();
@@ -338,6 +322,27 @@ impl<F: FileSystem> Host<F> {
                     .replies
                     .push(Reply::Transferred(id, Err(TransferError::NoGroup(group)))),
             },
+        }
+        Ok(())
+    }
+
+    fn route_peer_message(&mut self, message: PeerMessage, out: &mut Output) -> Result<(), Fatal> {
+        if message.to != self.config.node || message.from == self.config.node {
+            tracing::debug!(
+                to = message.to,
+                from = message.from,
+                "a message for somebody else is dropped"
+            );
+        } else if message.group == RESERVED_GROUP {
+            // Node heartbeats belong to no group, so they use the reserved id.
+            self.nodes.record_heartbeat(&message, self.now);
+        } else if let Some(group) = self.groups.get_mut(&message.group) {
+            if !group.has_ended() {
+                self.touched.insert(message.group);
+                group.handle_peer_message(message, self.now, out)?;
+            }
+        } else if out.unknown_groups.len() < MAX_UNKNOWN_GROUPS {
+            out.unknown_groups.push((message.group, message.from));
         }
         Ok(())
     }

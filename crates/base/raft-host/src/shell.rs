@@ -1,6 +1,9 @@
 //! Runs a [`Host`] on a dedicated thread, and provides [`HostHandle`] to communicate with it.
 //!
 //! The thread stops ticking when a tick finds that no group needs the next one. Any input or new group starts the ticks again.
+//!
+//! A *round* is one call of [`Host::round`] with the queued inputs. A *barrier* is a read-index request that
+//! concurrent readers share ([`HostHandle::read_barrier`]).
 
 use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -379,6 +382,12 @@ impl HostHandle {
     }
 }
 
+struct RoundInputs {
+    inputs: Vec<Input>,
+    /// Whether the host stops after this round.
+    stop: bool,
+}
+
 /// The state owned by the host thread.
 struct HostThread<F: FileSystem, T> {
     host: Host<F>,
@@ -400,7 +409,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         }
         let mut next_tick = Some(Instant::now() + tick);
         loop {
-            let (inputs, stop) = self.collect_inputs(&mut next_tick, tick);
+            let RoundInputs { inputs, stop } = self.collect_inputs(&mut next_tick, tick);
             let ticked = matches!(inputs.last(), Some(Input::Tick));
             let mut before_sync = |output: &mut Output| self.dispatcher.deliver(std::mem::take(output));
             // The underlying libraries can panic (raft-engine does so on a failed fsync). A panic must stop
@@ -483,9 +492,9 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         true
     }
 
-    /// Waits for a request or the next tick, then drains the queue. Returns the round's inputs and whether
-    /// the host should stop. `next_tick` is `None` while ticks are stopped; any new work restarts them.
-    fn collect_inputs(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> (Vec<Input>, bool) {
+    /// Waits for a request or the next tick, then drains the queue. `next_tick` is `None` while ticks are
+    /// stopped; any new work restarts them.
+    fn collect_inputs(&mut self, next_tick: &mut Option<Instant>, tick: Duration) -> RoundInputs {
         let mut inputs = Vec::new();
         let mut stop = false;
         let mut group_added = false;
@@ -497,7 +506,7 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
         let mut request = match self.receiver.recv_timeout(wait) {
             Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => return (inputs, true),
+            Err(RecvTimeoutError::Disconnected) => return RoundInputs { inputs, stop: true },
         };
 
         while let Some(current) = request {
@@ -530,15 +539,9 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             request = self.receiver.try_recv().ok();
         }
 
-        // Request one read index for each group's waiting readers.
         let due_tick = next_tick.filter(|at| Instant::now() >= *at);
-        for (group, readers) in self.dispatcher.barriers.take_due(due_tick.is_some()) {
-            let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-            self.dispatcher
-                .waiters
-                .insert(id, Waiter::Barrier(group, readers));
-            inputs.push(Input::ReadIndex { group, id });
-        }
+        let is_tick_due = due_tick.is_some();
+        self.add_barrier_requests(&mut inputs, is_tick_due);
 
         // The clock is read after all requests have arrived, as leases require. The tick comes last.
         let now = Instant::now();
@@ -558,7 +561,18 @@ impl<F: FileSystem, T: Transport> HostThread<F, T> {
             // would trigger elections although all peers are healthy.
             *next_tick = Some((due + tick).max(now));
         }
-        (inputs, stop)
+        RoundInputs { inputs, stop }
+    }
+
+    /// Requests one read index for each group's waiting readers.
+    fn add_barrier_requests(&mut self, inputs: &mut Vec<Input>, is_tick_due: bool) {
+        for (group, readers) in self.dispatcher.barriers.take_due(is_tick_due) {
+            let id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
+            self.dispatcher
+                .waiters
+                .insert(id, Waiter::Barrier(group, readers));
+            inputs.push(Input::ReadIndex { group, id });
+        }
     }
 }
 
@@ -618,7 +632,12 @@ impl<T: Transport> OutputDispatcher<T> {
                 watch.send_replace(info);
             }
         }
-        for reply in output.replies {
+        self.answer_waiters(output.replies, has_no_messages);
+    }
+
+    /// Passes each reply to its caller. `has_no_messages` is set if the same output sent nothing to any peer.
+    fn answer_waiters(&mut self, replies: Vec<Reply>, has_no_messages: bool) {
+        for reply in replies {
             // A send fails only if the caller has stopped waiting.
             match (self.waiters.remove(&reply.id()), reply) {
                 (Some(Waiter::Propose(tx)), Reply::Proposed(_, result)) => drop(tx.send(result)),

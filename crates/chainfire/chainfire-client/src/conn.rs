@@ -267,13 +267,7 @@ impl Client {
                     Ok(Err(status)) => classify_status(&status),
                     Err(_) => AttemptFailure::Unknown("no answer within the deadline".into()),
                 },
-                // Only the sign-in was sent, so the call itself was not applied.
-                Ok(Err(status)) => match classify_status(&status) {
-                    AttemptFailure::Unknown(detail) => {
-                        AttemptFailure::NotApplied(Error::Unavailable { detail })
-                    }
-                    other => other,
-                },
+                Ok(Err(status)) => classify_sign_in_status(&status),
                 Err(_) => AttemptFailure::NotApplied(Error::Unavailable {
                     detail: "no answer to the sign-in within the deadline".into(),
                 }),
@@ -307,6 +301,14 @@ impl Client {
                 sleep_until(retry_at).await;
             }
         }
+    }
+}
+
+/// Classifies a failed sign-in. The call itself was not sent yet, so its outcome is never unknown.
+fn classify_sign_in_status(status: &Status) -> AttemptFailure {
+    match classify_status(status) {
+        AttemptFailure::Unknown(detail) => AttemptFailure::NotApplied(Error::Unavailable { detail }),
+        other => other,
     }
 }
 

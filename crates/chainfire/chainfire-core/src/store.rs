@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use crate::{
     Alarm, AlarmChange, Alarms, Command, DeleteOutcome, DeleteRange, Event, EventKind, EventRevision,
-    KeyIndex, KeyRange, KeyValue, Leases, OpError, Page, Put, PutOutcome, Range, RangeOutcome, RangePlan,
-    Reply, SavedLease, Txn, TxnOutcome, Version,
+    KeyIndex, KeyRange, KeyValue, LeaseRef, Leases, OpError, Page, Put, PutOutcome, Range, RangeOutcome,
+    RangePlan, Reply, SavedLease, Txn, TxnOutcome, Version,
     auth::{Auth, AuthChange, Principal},
     check, plan,
     planted::{self, Bug},
@@ -293,18 +293,7 @@ impl<S: RevisionStore> Store<S> {
                 id,
                 ttl_s,
                 generation,
-            } => match self.leases.grant(*id, *ttl_s, *generation) {
-                Ok(ttl_s) => {
-                    applied.granted = Some(SavedLease {
-                        id: *id,
-                        generation: *generation,
-                        ttl_s,
-                        remaining_s: 0,
-                    });
-                    Ok(Reply::Granted { id: *id, ttl_s })
-                }
-                Err(error) => Err(error.into()),
-            },
+            } => self.grant_lease(*id, *ttl_s, *generation, &mut applied),
             Command::LeaseRevoke { id } => match self.end_lease(*id, &mut applied) {
                 Ok(true) => Ok(Reply::Revoked),
                 Ok(false) => Err(OpError::LeaseNotFound.into()),
@@ -317,20 +306,7 @@ impl<S: RevisionStore> Store<S> {
                 applied.checkpoints.extend(checkpoints);
                 Ok(Reply::Checkpointed)
             }
-            Command::LeaseExpire { leases } => {
-                let mut ended = 0;
-                for lease in leases {
-                    // The lease may have been revoked, and its ID reused, since the expiry was proposed.
-                    if !self.leases.contains(*lease) {
-                        continue;
-                    }
-                    let has_ended = self.end_lease(lease.id, &mut applied)?;
-                    if has_ended {
-                        ended += 1;
-                    }
-                }
-                Ok(Reply::Expired { ended })
-            }
+            Command::LeaseExpire { leases } => Ok(self.expire_leases(leases, &mut applied)?),
             Command::Auth(command) => match self.auth.apply(command) {
                 Ok(changes) => {
                     applied.auth = changes;
@@ -423,6 +399,39 @@ impl<S: RevisionStore> Store<S> {
                 vec![alarm]
             }
         }
+    }
+
+    fn grant_lease(
+        &mut self,
+        id: i64,
+        requested_ttl_s: i64,
+        generation: u64,
+        applied: &mut ApplyOutcome,
+    ) -> Result<Reply, StoreFailure<S::Error>> {
+        let ttl_s = self.leases.grant(id, requested_ttl_s, generation)?;
+        applied.granted = Some(SavedLease {
+            id,
+            generation,
+            ttl_s,
+            // A new lease has no checkpoint.
+            remaining_s: 0,
+        });
+        Ok(Reply::Granted { id, ttl_s })
+    }
+
+    fn expire_leases(&mut self, leases: &[LeaseRef], applied: &mut ApplyOutcome) -> Result<Reply, S::Error> {
+        let mut ended = 0;
+        for lease in leases {
+            // The lease may have been revoked, and its ID reused, since the expiry was proposed.
+            if !self.leases.contains(*lease) {
+                continue;
+            }
+            let has_ended = self.end_lease(lease.id, applied)?;
+            if has_ended {
+                ended += 1;
+            }
+        }
+        Ok(Reply::Expired { ended })
     }
 
     /// Ends a lease and deletes its keys in one revision. Returns `false` if the lease does not exist.

@@ -63,6 +63,10 @@ fn compare_holds<S: RevisionStore>(
             return Ok(false);
         }
     }
+    if has_keys {
+        return Ok(true);
+    }
+
     // If no key exists, a value comparison fails, and the numeric fields compare as 0.
     let missing = Version {
         revision: crate::EventRevision { main: 0, sub: 0 },
@@ -70,11 +74,10 @@ fn compare_holds<S: RevisionStore>(
         version: 0,
         lease: 0,
     };
-    match (&compare.target, has_keys) {
-        (_, true) => Ok(true),
-        (CompareTarget::Value(_), false) if planted::is(Bug::MissingValueHolds) => Ok(true),
-        (CompareTarget::Value(_), false) => Ok(false),
-        (_, false) => version_holds(store, compare, missing),
+    match &compare.target {
+        CompareTarget::Value(_) if planted::is(Bug::MissingValueHolds) => Ok(true),
+        CompareTarget::Value(_) => Ok(false),
+        _ => version_holds(store, compare, missing),
     }
 }
 
@@ -185,8 +188,16 @@ fn read_ops<S: RevisionStore>(
 impl<S: RevisionStore> Writer<'_, S> {
     pub(crate) fn txn(&mut self, txn: &Txn) -> Result<TxnOutcome, StoreFailure<S::Error>> {
         let path = choose_path(self.store, txn)?;
+        self.validate_ops(txn, &path)?;
+        let mut outcome = self.run(txn, &path)?;
+        outcome.revision = self.visible_revision();
+        Ok(outcome)
+    }
+
+    /// Finds every refusal on the chosen path before anything is written.
+    fn validate_ops(&self, txn: &Txn, path: &BranchPath) -> Result<(), OpError> {
         // Writes and reads are validated in separate passes, so a write's error takes precedence.
-        check_each_op(txn, &path, &mut |op| match op {
+        check_each_op(txn, path, &mut |op| match op {
             Op::Put(put) => {
                 let needs_key = put.ignore_value || put.ignore_lease;
                 if needs_key && self.store.index().get(&put.key).is_none() {
@@ -198,13 +209,10 @@ impl<S: RevisionStore> Writer<'_, S> {
             Op::Unset => Err(OpError::KeyNotFound),
             _ => Ok(()),
         })?;
-        check_each_op(txn, &path, &mut |op| match op {
+        check_each_op(txn, path, &mut |op| match op {
             Op::Range(range) => check_range(self.store, range),
             _ => Ok(()),
-        })?;
-        let mut outcome = self.run(txn, &path)?;
-        outcome.revision = self.visible_revision();
-        Ok(outcome)
+        })
     }
 
     /// Returns the revision that a range in this transaction reads at.

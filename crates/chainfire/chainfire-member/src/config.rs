@@ -212,6 +212,8 @@ pub(crate) const DEFAULT_REQUEST_BYTES: usize = 1536 << 10;
 pub(crate) const MAX_REQUEST_BYTES: usize = 128 << 20;
 /// etcd's limit.
 const MAX_ELECTION_TIMEOUT_MS: u64 = 50_000;
+/// The election timeout must be at least this many heartbeat intervals.
+const MIN_HEARTBEATS_PER_ELECTION: u64 = 5;
 
 /// etcd's default.
 fn default_watch_progress_notify_interval_ms() -> u64 {
@@ -374,12 +376,12 @@ impl Chainfire {
             (
                 "heartbeat_interval_ms",
                 heartbeat_ms,
-                1..=MAX_ELECTION_TIMEOUT_MS / 5,
+                1..=MAX_ELECTION_TIMEOUT_MS / MIN_HEARTBEATS_PER_ELECTION,
             ),
             (
                 "election_timeout_ms",
                 self.election_timeout_ms,
-                heartbeat_ms.saturating_mul(5)..=MAX_ELECTION_TIMEOUT_MS,
+                heartbeat_ms.saturating_mul(MIN_HEARTBEATS_PER_ELECTION)..=MAX_ELECTION_TIMEOUT_MS,
             ),
         ];
         if let Some((key, value, range)) = ranges

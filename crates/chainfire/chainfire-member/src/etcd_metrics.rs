@@ -33,11 +33,18 @@ type IntGauge = Gauge<i64, AtomicI64>;
 
 /// The histogram of Raft log sync durations from `raft-host`: the count in each bucket, and the total time.
 #[derive(Debug, Default)]
-struct WalSyncCollector(Mutex<(Vec<u64>, Duration)>);
+struct WalSyncCollector(Mutex<SyncHistogram>);
+
+#[derive(Clone, Debug, Default)]
+struct SyncHistogram {
+    bucket_counts: Vec<u64>,
+    total: Duration,
+}
 
 impl Collector for WalSyncCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
-        let (bucket_counts, total) = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let SyncHistogram { bucket_counts, total } =
+            self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let bounds = SYNC_BUCKETS_US
             .iter()
             .map(|us| Duration::from_micros(*us).as_secs_f64())
@@ -217,8 +224,12 @@ impl EtcdMetrics {
             self.last_leader = leader;
             self.leader_changes.inc();
         }
-        let times = (raft.sync_buckets.clone(), raft.sync_total);
+        let times = SyncHistogram {
+            bucket_counts: raft.sync_buckets.clone(),
+            total: raft.sync_total,
+        };
         *self.syncs.0.lock().unwrap_or_else(PoisonError::into_inner) = times;
+        // The leader sends heartbeats on ticks. A counter cannot be set, so add what it lacks.
         self.late_heartbeats
             .inc_by(node.raft.late_ticks() - self.late_heartbeats.get());
         self.committed.set(saturating_i64(raft.commit));

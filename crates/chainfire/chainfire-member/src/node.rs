@@ -88,6 +88,7 @@ pub struct NodeInner {
     /// Serializes defragmentations.
     pub(crate) defragmenting: Arc<tokio::sync::Mutex<()>>,
     pub(crate) proposals: ProposalMetrics,
+    /// The remaining key counts of paged lists, so that the next page need not count again.
     pub(crate) continuations: Continuations,
 }
 
@@ -192,7 +193,8 @@ impl Node {
         let page = self.shared.store().page(&range.keys, range.revision, limit);
         let page = page.map_err(status)?;
         let revision = page.store_revision;
-        let fetch = move |tables: &Tables| page.fetch(tables, keys_only, usize::MAX);
+        let max_bytes = usize::MAX;
+        let fetch = move |tables: &Tables| page.fetch(tables, keys_only, max_bytes);
         let fetched = self.scan(fetch).await?;
         let (kvs, more) = fetched.ok_or_else(|| status(OpError::Compacted))?;
         Ok(RangeOutcome {
@@ -359,21 +361,26 @@ impl Node {
             match nix::sys::statvfs::statvfs(&self.data_dir) {
                 Ok(stat) => {
                     let free = stat.blocks_available() * stat.fragment_size();
-                    let is_low = free < MIN_FREE_BYTES;
-                    let was_low = self.is_disk_full.swap(is_low, Ordering::Relaxed);
-                    if is_low != was_low {
-                        if is_low {
-                            tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
-                        } else {
-                            tracing::info!(free, "disk space is available again: writes are accepted");
-                        }
-                    }
+                    self.update_disk_full(free);
                 }
                 Err(error) => tracing::warn!(%error, "cannot determine free disk space"),
             }
             tokio::select! {
                 () = self.tasks.stopping() => return,
                 () = next_tick(SPACE_CHECK_INTERVAL) => {}
+            }
+        }
+    }
+
+    /// Sets the disk-full flag from the number of `free` bytes, and logs when it changes.
+    fn update_disk_full(&self, free: u64) {
+        let is_low = free < MIN_FREE_BYTES;
+        let was_low = self.is_disk_full.swap(is_low, Ordering::Relaxed);
+        if is_low != was_low {
+            if is_low {
+                tracing::error!(dir = %self.data_dir.display(), free, "the disk is full: writes are refused until there is space again");
+            } else {
+                tracing::info!(free, "disk space is available again: writes are accepted");
             }
         }
     }

@@ -113,7 +113,7 @@ pub async fn start(
     let health = Health::new(&config.service.name);
     // Client calls get half of the shutdown grace period.
     let drain_timeout = Duration::from_secs(config.service.shutdown_grace_s) / 2;
-    let (node, file) = open_node(config, tuning, dialer, tasks, storage).await?;
+    let (node, member_file) = open_node(config, tuning, dialer, tasks, storage).await?;
     let (lessor, renewals) = Lessor::new(node.clone());
     let changer = MembershipChanger::new(node.clone());
     let limits = HubLimits {
@@ -121,10 +121,11 @@ pub async fn start(
         progress_ms: node.config.watch_progress_notify_interval_ms,
     };
     let hub = Hub::new(node.shared.clone(), limits);
+    spawn_raft_supervisor(tasks, &node);
     spawn_maintenance_tasks(tasks, &node, &health, &reporter);
     spawn_lessor(tasks, &lessor, renewals);
     spawn_watch_hub(tasks, &hub);
-    spawn_membership_tasks(tasks, &node, file);
+    spawn_membership_tasks(tasks, &node, member_file);
     spawn_shutdown_handover(tasks, &node, drain_timeout);
 
     let kv = KvServer::new(KvService::new(node.clone()))
@@ -236,7 +237,8 @@ async fn open_state_and_log(
             initial,
             machine: Box::new(machine),
         };
-        let raft = (storage.0)(host, outbox, group)?;
+        let LogStorage(start_raft) = storage;
+        let raft = start_raft(host, outbox, group)?;
         Ok((raft, shared))
     });
     open_task
@@ -384,9 +386,8 @@ fn spawn_lessor(tasks: &Tasks, lessor: &Lessor, renewals: Renewals) {
     });
 }
 
-/// Spawns the Raft supervisor and the maintenance tasks: disk space, consistency check, quota, compaction and
-/// metrics.
-fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
+/// Spawns the task that fails if the Raft thread does, and that stops the thread at shutdown.
+fn spawn_raft_supervisor(tasks: &Tasks, node: &Node) {
     let raft = node.raft.clone();
     let dependency_tasks = tasks.dependency_group();
     let stop = dependency_tasks.clone();
@@ -408,7 +409,10 @@ fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter
         while failed.changed().await.is_ok() {}
         Ok(())
     });
+}
 
+/// Spawns the maintenance tasks: disk space, consistency check, quota, compaction and metrics.
+fn spawn_maintenance_tasks(tasks: &Tasks, node: &Node, health: &Health, reporter: &HealthReporter) {
     let member = node.clone();
     tasks.spawn("disk space", Kind::Critical, async move {
         member.watch_space().await;

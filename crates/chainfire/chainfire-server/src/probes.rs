@@ -141,28 +141,7 @@ impl Check {
 /// other members, and `exclude=NOSPACE` ignores that alarm.
 async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response {
     let query = query.as_deref();
-    let serializable = query_values(query, "serializable").contains("true");
-    let excluded = query_values(query, "exclude");
-    let alarms = node.alarms().into_iter().map(|alarm| match alarm.kind {
-        AlarmKind::NoSpace => "NOSPACE",
-        AlarmKind::Corrupt => "CORRUPT",
-    });
-    let alarm = alarms.into_iter().find(|name| !excluded.contains(name));
-    let failure = if let Some(name) = alarm {
-        Some(format!("ALARM {name}"))
-    } else if !serializable && node.leader_info().leader.is_none() {
-        Some("RAFT NO LEADER".to_owned())
-    } else if !node.has_state() {
-        Some(NO_STATE_MESSAGE.to_owned())
-    } else {
-        let consistency = if serializable {
-            Consistency::Serializable
-        } else {
-            Consistency::Linearizable
-        };
-        let result = read(&node, consistency).await;
-        result.err().map(|error| format!("RANGE ERROR:{error}"))
-    };
+    let failure = health_failure(&node, query).await;
     let reason = failure.clone().unwrap_or_default();
     let healthy = failure.is_none();
     let text = format!(
@@ -178,6 +157,32 @@ async fn health(State(node): State<Node>, RawQuery(query): RawQuery) -> Response
     }
 }
 
+/// Returns why `/health` fails, or `None` if the member is healthy.
+async fn health_failure(node: &Node, query: Option<&str>) -> Option<String> {
+    let serializable = query_values(query, "serializable").contains("true");
+    let excluded = query_values(query, "exclude");
+    let alarms = node.alarms().into_iter().map(|alarm| match alarm.kind {
+        AlarmKind::NoSpace => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+    });
+    let alarm = alarms.into_iter().find(|name| !excluded.contains(name));
+    if let Some(name) = alarm {
+        Some(format!("ALARM {name}"))
+    } else if !serializable && node.leader_info().leader.is_none() {
+        Some("RAFT NO LEADER".to_owned())
+    } else if !node.has_state() {
+        Some(NO_STATE_MESSAGE.to_owned())
+    } else {
+        let consistency = if serializable {
+            Consistency::Serializable
+        } else {
+            Consistency::Linearizable
+        };
+        let result = read(node, consistency).await;
+        result.err().map(|error| format!("RANGE ERROR:{error}"))
+    }
+}
+
 async fn run_all_checks(
     State(node): State<Node>,
     RawQuery(query): RawQuery,
@@ -185,7 +190,7 @@ async fn run_all_checks(
 ) -> Response {
     let excluded = query_values(query.as_deref(), "exclude");
     let selected = checks.iter().filter(|check| !excluded.contains(check.name()));
-    report(&node, selected.copied().collect(), query.as_deref()).await
+    run_checks(&node, selected.copied().collect(), query.as_deref()).await
 }
 
 async fn run_named_check(
@@ -195,12 +200,12 @@ async fn run_named_check(
     checks: &'static [Check],
 ) -> Response {
     match checks.iter().find(|check| check.name() == name) {
-        Some(check) => report(&node, vec![*check], query.as_deref()).await,
+        Some(check) => run_checks(&node, vec![*check], query.as_deref()).await,
         None => text_response(StatusCode::NOT_FOUND, "404 page not found\n".to_owned()),
     }
 }
 
-async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Response {
+async fn run_checks(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Response {
     let mut lines = String::new();
     let mut failed = false;
     for check in checks {
@@ -215,11 +220,7 @@ async fn report(node: &Node, checks: Vec<Check>, query: Option<&str>) -> Respons
     if failed {
         return text_response(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");
     }
-    let verbose = query.is_some_and(|query| {
-        query
-            .split('&')
-            .any(|pair| pair.split('=').next() == Some("verbose"))
-    });
+    let verbose = !query_values(query, "verbose").is_empty();
     let details = if verbose { lines } else { String::new() };
     text_response(StatusCode::OK, details + "ok\n")
 }

@@ -107,25 +107,10 @@ pub(crate) fn on_revoked(world: &mut World<'_, Chainfire>, id: i64) {
 /// Sends the owner's next renewal. Occasionally the owner abandons the lease instead.
 pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     let is_draining = world.service.clients.is_draining;
-    let up = world.running_nodes();
     let now = world.now;
+    let should_abandon = world.service.leases.rng.chance(40);
+    let node = choose_renewal_target(world);
     let leases = &mut world.service.leases;
-    let should_abandon = leases.rng.chance(40);
-    let random_node = leases.rng.pick(&up).copied();
-    let prefer_leader = leases.rng.chance(400);
-    // Often pick a member that considers itself the leader. It may be deposed, which is the interesting case.
-    let claimed_leaders: Vec<u64> = up
-        .iter()
-        .copied()
-        .filter(|node| {
-            prefer_leader
-                && world
-                    .leader_of(*node)
-                    .is_some_and(|info| info.leader == Some(*node))
-        })
-        .collect();
-    let leases = &mut world.service.leases;
-    let node = leases.rng.pick(&claimed_leaders).copied().or(random_node);
     let Some(state) = leases.all.get_mut(lease).filter(|lease| !lease.is_abandoned) else {
         return;
     };
@@ -150,6 +135,26 @@ pub(crate) fn keep_alive(world: &mut World<'_, Chainfire>, lease: usize) {
     if let Some(node) = node {
         send_renewal(world, node, attempt);
     }
+}
+
+fn choose_renewal_target(world: &mut World<'_, Chainfire>) -> Option<u64> {
+    let up = world.running_nodes();
+    let leases = &mut world.service.leases;
+    let random_node = leases.rng.pick(&up).copied();
+    let prefer_leader = leases.rng.chance(400);
+    // Often pick a member that considers itself the leader. It may be deposed, which is the interesting case.
+    let claimed_leaders: Vec<u64> = up
+        .iter()
+        .copied()
+        .filter(|node| {
+            prefer_leader
+                && world
+                    .leader_of(*node)
+                    .is_some_and(|info| info.leader == Some(*node))
+        })
+        .collect();
+    let leases = &mut world.service.leases;
+    leases.rng.pick(&claimed_leaders).copied().or(random_node)
 }
 
 /// Sends a renewal to `node`, which forwards it unless it considers itself the leader.
@@ -386,21 +391,7 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
             world.schedule(world.now + wait, next_check);
         }
         LeaseStep::Expire(command, ids) => {
-            let rng = &mut world.service.leases.rng;
-            // Between the decision and the proposal, the task may be descheduled and the member may lose its
-            // leadership.
-            let mut delay = rng.below(MS);
-            if rng.chance(300) {
-                delay += rng.below(1_500) * MS;
-            }
-            let pause_us = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
-            let at = world.now + delay;
-            if let Some(pause_us) = pause_us
-                && !world.healed
-            {
-                // Pause the process at the worst moment: after the decision, but before the proposal.
-                world.pause(node, pause_us);
-            }
+            let at = delay_expiry_proposal(world, node);
             world.schedule(
                 at,
                 Event::ProposeLeaseCommand {
@@ -426,6 +417,26 @@ pub(crate) fn check_timers(world: &mut World<'_, Chainfire>, node: u64, incarnat
             );
         }
     }
+}
+
+/// Returns when the leader proposes the expiry that it has just decided on. Sometimes also pauses its process.
+fn delay_expiry_proposal(world: &mut World<'_, Chainfire>, node: u64) -> u64 {
+    let rng = &mut world.service.leases.rng;
+    // Between the decision and the proposal, the task may be descheduled and the member may lose its
+    // leadership.
+    let mut delay = rng.below(MS);
+    if rng.chance(300) {
+        delay += rng.below(1_500) * MS;
+    }
+    let pause_us = rng.chance(120).then(|| rng.between(1_000, 4_000) * MS);
+    let at = world.now + delay;
+    if let Some(pause_us) = pause_us
+        && !world.healed
+    {
+        // Pause the process at the worst moment: after the decision, but before the proposal.
+        world.pause(node, pause_us);
+    }
+    at
 }
 
 /// Proposes a lease expiry or checkpoint.

@@ -10,6 +10,8 @@ use testkit::sim::SimRng;
 
 /// Number of keys that all clients share.
 const KEY_COUNT: u64 = 6;
+/// Maximum nesting of generated transactions. The outermost has depth 0.
+const MAX_TXN_DEPTH: u64 = 2;
 /// Number of registers in use at a time. A register is a key that gets only single-key operations.
 const REGISTER_COUNT: u64 = 2;
 /// The registers move to fresh keys at this interval. Otherwise, an operation with an unknown outcome would
@@ -54,6 +56,16 @@ fn key(number: u64) -> Bytes {
     format!("k/{number}").into()
 }
 
+fn value_equals(key: Bytes, value: Bytes) -> pb::Compare {
+    pb::Compare {
+        result: CompareResult::Equal.into(),
+        target: CompareTarget::Value.into(),
+        key,
+        range_end: Bytes::new(),
+        target_union: Some(TargetUnion::Value(value)),
+    }
+}
+
 impl OpGenerator {
     pub(crate) fn new(rng: SimRng) -> OpGenerator {
         OpGenerator {
@@ -90,12 +102,12 @@ impl OpGenerator {
             66..=68 => ClientRequest::Write(Command::Compact(self.compaction())),
             69..=74 => ClientRequest::Write(self.grant()),
             75..=76 => self.revoke(),
-            _ => self.register(now),
+            _ => self.register_operation(now),
         }
     }
 
     /// Returns a value that no other operation writes.
-    fn value(&mut self) -> Bytes {
+    fn unique_value(&mut self) -> Bytes {
         self.next_value += 1;
         format!("v{}", self.next_value).into()
     }
@@ -123,7 +135,7 @@ impl OpGenerator {
         };
         let ignore_value = self.rng.chance(80);
         let ignore_lease = lease == 0 && self.rng.chance(80);
-        let value = self.value();
+        let value = self.unique_value();
         pb::PutRequest {
             key: self.any_key(),
             value: if ignore_value { Bytes::new() } else { value },
@@ -263,7 +275,7 @@ impl OpGenerator {
                         prev_kv: self.rng.chance(300),
                     })
                 }
-                7 if depth < 2 => Request::RequestTxn(self.txn(depth + 1, kind)),
+                7 if depth < MAX_TXN_DEPTH => Request::RequestTxn(self.txn(depth + 1, kind)),
                 _ => {
                     let mut range = self.range();
                     range.revision = 0;
@@ -289,13 +301,7 @@ impl OpGenerator {
     /// transaction. The comparison must see the state before the put.
     fn put_then_nested_compare(&mut self) -> pb::TxnRequest {
         let put = self.put();
-        let compare = pb::Compare {
-            result: CompareResult::Equal.into(),
-            target: CompareTarget::Value.into(),
-            key: put.key.clone(),
-            range_end: Bytes::new(),
-            target_union: Some(TargetUnion::Value(put.value.clone())),
-        };
+        let compare = value_equals(put.key.clone(), put.value.clone());
         let nested = pb::TxnRequest {
             compare: vec![compare],
             ..Default::default()
@@ -358,11 +364,11 @@ impl OpGenerator {
     }
 
     /// Generates a put, a get or a compare-and-swap of one register.
-    fn register(&mut self, now: u64) -> ClientRequest {
+    fn register_operation(&mut self, now: u64) -> ClientRequest {
         let slot = self.rng.below(REGISTER_COUNT);
         let epoch = now / REGISTER_EPOCH_US;
         let key: Bytes = format!("r/{}", epoch * REGISTER_COUNT + slot).into();
-        let value = self.value();
+        let value = self.unique_value();
         let last = self.registers.get_mut(usize::try_from(slot).unwrap_or(0));
         let old = last.as_ref().map(|last| (**last).clone()).unwrap_or_default();
         let record_write = |value: &Bytes| {
@@ -385,13 +391,7 @@ impl OpGenerator {
             }),
             _ => {
                 record_write(&value);
-                let compare = pb::Compare {
-                    result: CompareResult::Equal.into(),
-                    target: CompareTarget::Value.into(),
-                    key: key.clone(),
-                    range_end: Bytes::new(),
-                    target_union: Some(TargetUnion::Value(old)),
-                };
+                let compare = value_equals(key.clone(), old);
                 let put = Request::RequestPut(pb::PutRequest {
                     key,
                     value,

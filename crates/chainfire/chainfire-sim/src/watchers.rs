@@ -111,6 +111,21 @@ impl Watchers {
             .filter(|session| session.number == session_number)
     }
 
+    /// Gives the client a new read speed. At the end of a run (`is_draining`), every client reads quickly.
+    fn vary_read_speed(&mut self, client: usize, is_draining: bool) {
+        if let Some(session) = self
+            .clients
+            .get_mut(client)
+            .and_then(|state| state.session.as_mut())
+        {
+            session.max_read_delay_us = match self.rng.below(6) {
+                0 if !is_draining => 900 * MS,
+                1 if !is_draining => 200 * MS,
+                _ => 3 * MS,
+            };
+        }
+    }
+
     /// Whether any watcher may still receive a response.
     pub(crate) fn is_busy(&self, published: impl Fn(u64) -> Option<i64>) -> bool {
         self.clients.iter().any(|client| {
@@ -186,18 +201,7 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
     create_missing_watchers(world, client);
     let watchers = &mut world.service.watchers;
     let roll = watchers.rng.below(100);
-    if let Some(session) = watchers
-        .clients
-        .get_mut(client)
-        .and_then(|state| state.session.as_mut())
-    {
-        // Vary the client's read speed over time.
-        session.max_read_delay_us = match watchers.rng.below(6) {
-            0 if !is_draining => 900 * MS,
-            1 if !is_draining => 200 * MS,
-            _ => 3 * MS,
-        };
-    }
+    watchers.vary_read_speed(client, is_draining);
     match roll {
         0..=9 if !is_draining => drop_session(world, client),
         10..=15 if !is_draining => replace_subscription(world, client),
@@ -205,6 +209,16 @@ pub(crate) fn step_client(world: &mut World<'_, Chainfire>, client: usize) {
         46..=65 => trigger_progress(world, client, ProgressKind::Periodic),
         _ => {}
     }
+}
+
+/// Returns the id of the watcher at `index` in `Watchers::all`. Ids start at 1.
+fn watch_id_of(index: usize) -> i64 {
+    i64::try_from(index).unwrap_or(0) + 1
+}
+
+/// The reverse of [`watch_id_of`]. Returns `None` for a response to the whole stream.
+fn watcher_index_of(watch_id: i64) -> Option<usize> {
+    usize::try_from(watch_id - 1).ok()
 }
 
 fn is_connected(world: &World<'_, Chainfire>, client: usize) -> bool {
@@ -299,8 +313,7 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
         subscription.current = Some(watchers.all.len());
         let spec = &subscription.spec;
         let create = CreateWatcher {
-            // The id is the watcher's index plus one, so that a response can be mapped back to its watcher.
-            watch_id: i64::try_from(watchers.all.len()).unwrap_or(0) + 1,
+            watch_id: watch_id_of(watchers.all.len()),
             filter: WatchFilter {
                 keys: KeyRange::new(spec.key.clone(), spec.range_end.clone()),
                 no_put: spec.no_put,
@@ -322,7 +335,8 @@ fn create_missing_watchers(world: &mut World<'_, Chainfire>, client: usize) {
             responses: Vec::new(),
             open: false,
         });
-        if let Some(registration) = session.stream.create(create, revision, Ok(())) {
+        let permitted = Ok(());
+        if let Some(registration) = session.stream.create(create, revision, permitted) {
             let run_at = at + watchers.rng.below(5 * MS);
             session.pending_registrations += 1;
             registrations.push((run_at, registration.watch_id));
@@ -361,7 +375,7 @@ fn replace_subscription(world: &mut World<'_, Chainfire>, client: usize) {
         .map(|session| session.notified_revision)
         .unwrap_or(0);
     if let (Some(current), Some(session)) = (old.current, client_state.session.as_mut()) {
-        let watch_id = i64::try_from(current).unwrap_or(0) + 1;
+        let watch_id = watch_id_of(current);
         session.stream.cancel(watch_id, current_revision);
     }
     world.faults.add_service_event("WatchCancelled", 1);
@@ -605,13 +619,12 @@ pub(crate) fn on_response(
     let Some(client_state) = watchers.clients.get_mut(client) else {
         return;
     };
-    // A watch id is the watcher's index plus one. A response for the whole stream has no index.
-    let index = usize::try_from(response.watch_id - 1).ok();
+    let index = watcher_index_of(response.watch_id);
     if let ResponseKind::Refused { reason } = response.kind {
         return world.fail(format!("a watcher was refused: {reason}"));
     }
     let stream_wide = response.watch_id == NO_WATCHER && response.kind == ResponseKind::Progress;
-    let mut kind = None;
+    let mut delivered_kind = None;
     for subscription in &mut client_state.subscriptions {
         let Some(watcher) = subscription
             .current
@@ -625,16 +638,16 @@ pub(crate) fn on_response(
             .any(|(_, received)| received.kind == ResponseKind::Created);
         if (stream_wide && created) || subscription.current == index {
             watcher.responses.push((now, response.clone()));
-            kind = Some(subscription.advance(&response));
+            delivered_kind = Some(subscription.advance(&response));
         }
     }
     if let Some(watcher) = index.and_then(|index| watchers.all.get_mut(index))
-        && kind.is_none()
+        && delivered_kind.is_none()
     {
         // The watcher was cancelled while the response was in flight.
         watcher.responses.push((now, response));
     }
-    if let Some(kind) = kind {
+    if let Some(kind) = delivered_kind {
         world.faults.add_service_event(kind, 1);
     }
     schedule_pump(world, client, now);

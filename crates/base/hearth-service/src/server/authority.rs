@@ -55,30 +55,32 @@ struct Filter {
 impl Filter {
     fn feed(&mut self, bytes: &[u8]) {
         self.input.extend_from_slice(bytes);
-        while self.step().is_some() {}
+        if self.state == State::Preface {
+            self.forward_preface();
+        }
+        while matches!(self.state, State::FirstRequest | State::Repairing) {
+            if self.forward_frame().is_none() {
+                break;
+            }
+        }
         if self.state == State::PassThrough {
             self.output.unsplit(std::mem::take(&mut self.input));
         }
     }
 
-    /// Moves the preface or one frame to the output. Returns `None` if nothing more can be inspected now.
-    fn step(&mut self) -> Option<()> {
-        match self.state {
-            State::PassThrough => return None,
-            State::Preface if self.input.starts_with(PREFACE) => {
-                self.output.extend_from_slice(&self.input.split_to(PREFACE.len()));
-                self.state = State::FirstRequest;
-                return Some(());
-            }
-            State::Preface => {
-                // Wait for the rest of a partial preface. Anything else is not HTTP/2.
-                if !PREFACE.starts_with(&self.input) {
-                    self.state = State::PassThrough;
-                }
-                return None;
-            }
-            State::FirstRequest | State::Repairing => {}
+    /// Moves the preface to the output once all of it has arrived.
+    fn forward_preface(&mut self) {
+        if self.input.starts_with(PREFACE) {
+            self.output.extend_from_slice(&self.input.split_to(PREFACE.len()));
+            self.state = State::FirstRequest;
+        } else if !PREFACE.starts_with(&self.input) {
+            // The client does not speak HTTP/2.
+            self.state = State::PassThrough;
         }
+    }
+
+    /// Moves one frame to the output. Returns `None` if the next frame is incomplete or too large.
+    fn forward_frame(&mut self) -> Option<()> {
         let [high, middle, low, kind, ..] = *self.input.first_chunk::<FRAME_HEADER_BYTES>()?;
         let length = u32::from_be_bytes([0, high, middle, low]) as usize;
         if length > MAX_FRAME_BYTES {
@@ -207,18 +209,28 @@ impl HeaderBlockReader<'_> {
         None
     }
 
-    /// Reads a string literal. Returns whether it is Huffman-coded, and its encoded bytes.
-    fn string(&mut self) -> Option<(bool, &[u8])> {
-        let huffman = self.frame.get(self.offset)? & FLAG_HUFFMAN != 0;
+    /// Reads a string literal. The caller decodes it only if it needs the text.
+    fn string(&mut self) -> Option<StringLiteral<'_>> {
+        let is_huffman_coded = self.frame.get(self.offset)? & FLAG_HUFFMAN != 0;
         let length = self.integer(7)?;
         self.offset += length;
-        Some((huffman, self.frame.get(self.offset - length..self.offset)?))
+        let bytes = self.frame.get(self.offset - length..self.offset)?;
+        Some(StringLiteral {
+            is_huffman_coded,
+            bytes,
+        })
     }
 }
 
-fn decode(literal: (bool, &[u8])) -> Option<Vec<u8>> {
-    let (huffman, bytes) = literal;
-    if huffman {
+#[derive(Clone, Copy)]
+struct StringLiteral<'a> {
+    is_huffman_coded: bool,
+    bytes: &'a [u8],
+}
+
+fn decode(literal: StringLiteral<'_>) -> Option<Vec<u8>> {
+    let bytes = literal.bytes;
+    if literal.is_huffman_coded {
         HuffmanDecoder::new().decode(bytes).ok()
     } else {
         Some(bytes.to_vec())

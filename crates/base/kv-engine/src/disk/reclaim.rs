@@ -10,6 +10,9 @@
 //!
 //! A pass scans each keyspace to measure its live data, and compacts those that are *sparse*: at least a third
 //! of their data is dead. [`ReclaimMode::Now`] treats every keyspace that is not empty as sparse.
+//!
+//! Here a *compaction* is the rewrite of a whole keyspace, which this module starts. A *merge* is what fjall does
+//! by itself when enough flushed tables have accumulated.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -50,8 +53,10 @@ const TOUCHED_KEY: &[u8] = b"#flush";
 
 /// Results of earlier reclaim passes.
 pub(super) struct History {
-    /// When the last pass ran, and the total bytes written by then.
-    last_pass: (Instant, u64),
+    last_pass_at: Instant,
+    /// The total bytes that the engine had written at `last_pass_at`.
+    written_at_last_pass: u64,
+    /// The latest scan of each keyspace.
     scans: BTreeMap<Arc<str>, Scan>,
 }
 
@@ -83,9 +88,17 @@ impl Scan {
 impl History {
     pub(super) fn new() -> History {
         History {
-            last_pass: (Instant::now(), 0),
+            last_pass_at: Instant::now(),
+            written_at_last_pass: 0,
             scans: BTreeMap::new(),
         }
+    }
+
+    /// Records the start of a pass. Returns the bytes written per second since the previous pass.
+    fn start_pass(&mut self, total_written: u64) -> f64 {
+        let previous_pass_at = std::mem::replace(&mut self.last_pass_at, Instant::now());
+        let written_before = std::mem::replace(&mut self.written_at_last_pass, total_written);
+        (total_written - written_before) as f64 / previous_pass_at.elapsed().as_secs_f64()
     }
 }
 
@@ -99,12 +112,9 @@ impl Disk {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let total_written = self.lock_writer().written_bytes;
-        let (last_pass_at, written_before) =
-            std::mem::replace(&mut history.last_pass, (Instant::now(), total_written));
+        let recent_write_rate = history.start_pass(total_written);
         let write_rate = match mode {
-            ReclaimMode::Background => {
-                (total_written - written_before) as f64 / last_pass_at.elapsed().as_secs_f64()
-            }
+            ReclaimMode::Background => recent_write_rate,
             // The past write rate is ignored, because the operator may just have stopped the writers.
             ReclaimMode::Now => 0.0,
         };
@@ -131,7 +141,8 @@ impl Disk {
             let compaction_result = match scan.sparse_live_bytes {
                 Some(live_size) if !is_busy => self.compact(keyspace, live_size, scan.newest_write),
                 Some(_) if mode == ReclaimMode::Now => Err(self.busy_error()),
-                _ => Ok(()),
+                // A background pass leaves a busy keyspace to a later pass.
+                Some(_) | None => Ok(()),
             };
             // Keep the first error but continue, because a smaller keyspace may still fit on the disk.
             outcome = outcome.and(compaction_result);
@@ -266,15 +277,23 @@ impl Disk {
             0
         };
         self.require_space(keyspace.tree.active_memtable().size() + merge_output_bytes)?;
-        let writer = self.lock_writer();
+        self.write_no_op(keyspace)?;
+        keyspace.rotate_memtable().map_err(|e| self.error(e))?;
+        self.wait_for_flush(keyspace)
+    }
+
+    /// Writes the current state of [`TOUCHED_KEY`] again. The lock prevents a real write from being undone.
+    fn write_no_op(&self, keyspace: &fjall::Keyspace) -> Result<(), EngineError> {
+        let _writer = self.lock_writer();
         let mut batch = self.inner.db.batch();
         match keyspace.get(TOUCHED_KEY).map_err(|e| self.error(e))? {
             Some(value) => batch.insert(keyspace, TOUCHED_KEY, value),
             None => batch.remove(keyspace, TOUCHED_KEY),
         }
-        batch.commit().map_err(|e| self.error(e))?;
-        drop(writer);
-        keyspace.rotate_memtable().map_err(|e| self.error(e))?;
+        batch.commit().map_err(|e| self.error(e))
+    }
+
+    fn wait_for_flush(&self, keyspace: &fjall::Keyspace) -> Result<(), EngineError> {
         let started = Instant::now();
         while keyspace.sealed_memtable_count() > 0 {
             if started.elapsed() > FLUSH_TIMEOUT {

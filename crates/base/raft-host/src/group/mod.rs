@@ -4,6 +4,8 @@
 //! `now` and all deadlines are in ticks. The methods that check for a planted bug return true only in tests
 //! of the simulator, which enable a deliberate bug to prove that it is detected.
 //!
+//! A *round* is one call of [`crate::Host::round`], which handles all inputs that arrived since the previous call.
+//!
 //! The log shrinks in two ways. It is compacted whenever it holds too many entries. The service can also request
 //! a *trim* ([`crate::Input::TrimLog`]), which frees the space of old entries however few they are.
 
@@ -129,20 +131,7 @@ impl<F: FileSystem> Group<F> {
         if machine_index < group_log.truncated_index() && group_log.is_uncompacted() {
             machine_index = group_log.truncated_index();
         }
-        let reason = if machine_index < group_log.truncated_index() {
-            Some(format!(
-                "its state ends at entry {machine_index}, its log begins after {}",
-                group_log.truncated_index()
-            ))
-        } else if machine_index > group_log.last_entry_index() {
-            Some(format!(
-                "its state ends at entry {machine_index}, its log already at {}",
-                group_log.last_entry_index()
-            ))
-        } else {
-            None
-        };
-        if let Some(reason) = reason {
+        if let Some(reason) = describe_mismatch(&group_log, machine_index) {
             return Err(OpenError::Mismatch {
                 group: group.id,
                 reason,
@@ -224,7 +213,13 @@ impl<F: FileSystem> Group<F> {
         self.reads
             .retry(now.saturating_sub(self.config.election_ticks as u64 / 2));
 
-        // Fail the requests that have timed out.
+        self.expire_reads_and_proposals(now, out);
+        self.resend_forwarded(now, out);
+        self.expire_conf_changes_and_transfers(now, out);
+        self.tick_snapshots(now, out)
+    }
+
+    fn expire_reads_and_proposals(&mut self, now: u64, out: &mut Output) {
         let leader = self.leader.leader;
         for id in self.reads.take_expired(now) {
             out.replies
@@ -233,7 +228,9 @@ impl<F: FileSystem> Group<F> {
         for id in self.proposals.take_expired(now) {
             out.replies.push(Reply::Proposed(id, Err(ProposeError::Unknown)));
         }
-        self.resend_forwarded(now, out);
+    }
+
+    fn expire_conf_changes_and_transfers(&mut self, now: u64, out: &mut Output) {
         for (_, change) in self
             .conf_changes
             .extract_if(.., |_, change| change.deadline <= now)
@@ -248,7 +245,6 @@ impl<F: FileSystem> Group<F> {
             let error = TransferError::TimedOut(transfer.target);
             out.replies.push(Reply::Transferred(transfer.request, Err(error)));
         }
-        self.tick_snapshots(now, out)
     }
 
     /// Publishes a change of leader, term or role. A new leader or term invalidates every read context.
@@ -292,7 +288,12 @@ impl<F: FileSystem> Group<F> {
     pub(crate) fn end_round(&mut self, log: &mut Log<F>, now: u64, out: &mut Output) -> Result<bool, Fatal> {
         self.update_leader(out);
         self.complete_reads(out);
+        self.shrink_entry_cache();
+        self.compact_if_due(log, now)
+    }
 
+    /// Lets the cache drop the entries that are applied and, on a leader, that every member has.
+    fn shrink_entry_cache(&mut self) {
         let mut min_matched = self.applied;
         if self.is_leader() {
             for (_, progress) in self.node.raft.prs().iter() {
@@ -300,7 +301,10 @@ impl<F: FileSystem> Group<F> {
             }
         }
         self.node.mut_store().evict_before(min_matched);
+    }
 
+    /// Compacts the log once at least `compact_entries` entries can be dropped. Returns whether it did.
+    fn compact_if_due(&mut self, log: &mut Log<F>, now: u64) -> Result<bool, Fatal> {
         let truncated = self.node.store().truncated_index();
         let compact_index = self.applied.saturating_sub(self.config.keep_entries);
         if compact_index.saturating_sub(truncated) < self.config.compact_entries {
@@ -527,6 +531,23 @@ impl<F: FileSystem> Group<F> {
         return self.config.planted == Some(crate::PlantedBug::AckBeforeCommit);
         #[cfg(not(feature = "planted-bugs"))]
         false
+    }
+}
+
+/// Returns why the log cannot be replayed onto a state machine at `machine_index`, or `None` if it can.
+fn describe_mismatch<F: FileSystem>(group_log: &GroupLog<F>, machine_index: u64) -> Option<String> {
+    if machine_index < group_log.truncated_index() {
+        Some(format!(
+            "its state ends at entry {machine_index}, its log begins after {}",
+            group_log.truncated_index()
+        ))
+    } else if machine_index > group_log.last_entry_index() {
+        Some(format!(
+            "its state ends at entry {machine_index}, its log already at {}",
+            group_log.last_entry_index()
+        ))
+    } else {
+        None
     }
 }
 

@@ -25,6 +25,8 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Size to which the cache shrinks once all members have its entries. The remainder serves a member that
 /// turns out to lag after an election.
 const IDLE_CACHE_BYTES: usize = 256 << 10;
+/// Approximate memory that an entry takes in addition to its data and context.
+const ENTRY_OVERHEAD_BYTES: usize = 64;
 /// Index and term at which a new group's log starts. It is not 0, so that a member that joins with an empty
 /// log always gets a snapshot, which includes the membership.
 const INITIAL_INDEX_AND_TERM: u64 = 1;
@@ -281,7 +283,7 @@ impl<F: FileSystem> GroupLog<F> {
             self.cache.push_back(entry);
         }
         while self.cache_bytes > CACHE_BYTES && self.cache.len() > 1 {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
+            self.evict_oldest();
         }
         Ok(())
     }
@@ -290,7 +292,7 @@ impl<F: FileSystem> GroupLog<F> {
     /// needs.
     pub(crate) fn evict_before(&mut self, index: u64) {
         while self.cache_bytes > IDLE_CACHE_BYTES && self.cache.front().is_some_and(|e| e.index < index) {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
+            self.evict_oldest();
         }
     }
 
@@ -334,7 +336,7 @@ impl<F: FileSystem> GroupLog<F> {
             .records
             .add_command(self.group, Command::Compact { index: index + 1 });
         while self.cache.front().is_some_and(|e| e.index <= index) {
-            self.cache_bytes -= self.cache.pop_front().map_or(0, |e| entry_size(&e));
+            self.evict_oldest();
         }
         Ok(())
     }
@@ -419,6 +421,12 @@ impl<F: FileSystem> GroupLog<F> {
         batch.put(self.group, KEY_HARD_STATE, bytes, &mut self.hard_state_digest)
     }
 
+    fn evict_oldest(&mut self) {
+        if let Some(entry) = self.cache.pop_front() {
+            self.cache_bytes -= entry_size(&entry);
+        }
+    }
+
     fn cached(&self, index: u64) -> Option<&Entry> {
         let first = self.cache.front()?.index;
         self.cache.get(usize::try_from(index.checked_sub(first)?).ok()?)
@@ -433,7 +441,7 @@ impl<F: FileSystem> GroupLog<F> {
 
 /// Returns an entry's approximate size in memory.
 fn entry_size(entry: &Entry) -> usize {
-    entry.data.len() + entry.context.len() + 64
+    entry.data.len() + entry.context.len() + ENTRY_OVERHEAD_BYTES
 }
 
 impl<F: FileSystem> Storage for GroupLog<F> {

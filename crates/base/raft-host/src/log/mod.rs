@@ -67,7 +67,9 @@ impl MessageExt for EntryExt {
 pub(crate) struct Log<F: FileSystem> {
     engine: Arc<Engine<F>>,
     mark: Mark<F>,
+    /// The sequence number of the last batch, or 0 if none was ever written.
     seq: u64,
+    /// The current value of [`MetaRecord::digest`].
     digest: u32,
     dir: PathBuf,
     times: SyncTimes,
@@ -270,10 +272,11 @@ impl<F: FileSystem> Log<F> {
         };
         let started_at = Instant::now();
         self.latency.begin(started_at);
+        let sync = true;
         let write_result = batch
             .records
             .put(META_GROUP, KEY_META.to_vec(), meta.encode_to_vec())
-            .and_then(|()| self.engine.write(&mut batch.records, true));
+            .and_then(|()| self.engine.write(&mut batch.records, sync));
         if let Err(e) = write_result {
             let reason = format!("writing the raft log in `{}` failed: {e}", self.dir.display());
             return Err(Fatal { reason });
@@ -311,6 +314,7 @@ fn open_error(dir: &Path, error: raft_engine::Error) -> OpenError {
     let reason = error.to_string();
     match error {
         E::Io(_) => OpenError::Io { dir, reason },
+        // raft-engine has no error variant for a locked directory.
         E::Other(_) if reason.contains("lock") => OpenError::Locked { dir },
         E::Other(_) => OpenError::Io { dir, reason },
         _ => OpenError::Damaged { dir, reason },

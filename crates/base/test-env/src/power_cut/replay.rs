@@ -15,10 +15,15 @@ const ROOT_DIR: &str = "";
 /// An annotation that a scenario records between system calls.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mark {
+    /// Everything so far counts as synced, and a new step begins.
     AssumeDurable,
+    /// The program has reported success, which ends a step.
     Acknowledge,
+    /// Changes to the paths that match a pattern are not checked.
     Ignore,
+    /// The ordering rules do not apply to the paths that match a pattern.
     AnyOrder,
+    /// Until the step ends, some file that matches a pattern must be durable at every moment.
     Protect,
 }
 
@@ -75,9 +80,9 @@ pub(super) fn replay(calls: &[Call], marks: &str) -> Result<Vec<String>, String>
     for call in calls {
         if *call == Call::Mark {
             let (mark, text) = marks.next().and_then(Mark::parse).ok_or("a mark is unreadable")?;
-            replay.mark(mark, text);
+            replay.handle_mark(mark, text);
         } else {
-            replay.call(call)?;
+            replay.handle_call(call)?;
         }
     }
     if marks.next().is_some() {
@@ -90,7 +95,7 @@ pub(super) fn replay(calls: &[Call], marks: &str) -> Result<Vec<String>, String>
 }
 
 impl<'a> Replay<'a> {
-    fn mark(&mut self, mark: Mark, text: &'a str) {
+    fn handle_mark(&mut self, mark: Mark, text: &'a str) {
         match mark {
             Mark::AssumeDurable => {
                 self.step = Step::default();
@@ -103,7 +108,7 @@ impl<'a> Replay<'a> {
         }
     }
 
-    fn call(&mut self, call: &Call) -> Result<(), String> {
+    fn handle_call(&mut self, call: &Call) -> Result<(), String> {
         self.check_before(call);
         if self.apply(call).is_none() {
             return Err(format!(

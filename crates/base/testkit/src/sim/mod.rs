@@ -153,13 +153,19 @@ impl Summary {
     }
 }
 
-/// Runs one seed, twice if it is due for a determinism check. Returns the report and whether the seed ran
-/// twice. The error includes the seed's options and the command that reproduces it.
+struct PassedSeed {
+    report: Report,
+    /// Whether the seed ran a second time, with the same trace.
+    is_repeated: bool,
+}
+
+/// Runs one seed, twice if it is due for a determinism check. The error includes
+/// the seed's options and the command that reproduces it.
 fn run_checked(
     seed: u64,
     run: &dyn Fn(u64) -> std::io::Result<Report>,
     repro_command: &dyn Fn(u64) -> String,
-) -> Result<(Report, bool), String> {
+) -> Result<PassedSeed, String> {
     let run_once = || run(seed).map_err(|e| format!("seed {seed} could not run: {e}"));
     let report = run_once()?;
     if let Some(violation) = &report.violation {
@@ -173,7 +179,7 @@ fn run_checked(
             &repro_command(seed),
         ));
     }
-    Ok((report, is_repeated))
+    Ok(PassedSeed { report, is_repeated })
 }
 
 /// Runs `seeds` consecutive seeds starting at `first`, on `jobs` threads, and stops at the first failure.
@@ -198,7 +204,7 @@ pub fn run_many(
             let result = run_checked(seed, run, repro_command);
             let mut outcome = outcome.lock().unwrap_or_else(PoisonError::into_inner);
             match (&mut *outcome, result) {
-                (Ok(summary), Ok((report, is_repeated))) => {
+                (Ok(summary), Ok(PassedSeed { report, is_repeated })) => {
                     summary.add(&report);
                     if is_repeated {
                         summary.repeated += 1;
@@ -207,8 +213,10 @@ pub fn run_many(
                 }
                 (Ok(_), Err(failure)) => {
                     *outcome = Err(failure);
+                    // Leave no seeds for the other workers.
                     next_seed.store(end, Ordering::Relaxed);
                 }
+                // Only the first failure is reported.
                 (Err(_), _) => {}
             }
         }

@@ -18,6 +18,8 @@ use super::world::{Event, MS, World};
 
 /// The administrator adds no learner once the group has this many members.
 const MAX_MEMBERS: usize = 7;
+/// How long the administrator waits for a reply before it starts another action.
+const ADMIN_TIMEOUT_US: u64 = 3_000 * MS;
 /// The number of the partition that never ends. All others are numbered from 1.
 const PERMANENT_PARTITION: u64 = 0;
 
@@ -213,15 +215,15 @@ impl<S: Service> World<'_, S> {
         }
     }
 
-    /// Starts a random leadership transfer or membership change, unless one began less than 3 s ago and is
-    /// still pending.
+    /// Starts a random leadership transfer or membership change, unless an earlier one is pending and has
+    /// not timed out.
     pub(crate) fn run_admin_step(&mut self) {
         let delay_us = self.nemesis.rng.between(400, 2_000) * MS;
         self.enqueue(self.now + delay_us, Event::Admin);
         if self
             .nemesis
             .pending_action
-            .is_some_and(|(_, since)| self.now < since + 3_000 * MS)
+            .is_some_and(|(_, since)| self.now < since + ADMIN_TIMEOUT_US)
         {
             return;
         }
@@ -239,16 +241,20 @@ impl<S: Service> World<'_, S> {
             return;
         }
 
-        // Choose a weighted random action, preferring the removal of a member whose log is corrupt.
-        let action = match (dead, self.nemesis.rng.below(10)) {
+        let action = self.choose_admin_action(dead);
+        self.start_admin_action(action, leader, &members, dead);
+    }
+
+    /// Chooses a weighted random action, preferring the removal of the `dead` member.
+    fn choose_admin_action(&mut self, dead: Option<u64>) -> AdminAction {
+        match (dead, self.nemesis.rng.below(10)) {
             (Some(_), 0..=5) => AdminAction::Remove,
             (_, 0..=3) => AdminAction::Transfer,
             (_, 4..=5) => AdminAction::AddLearner,
             (_, 6..=7) => AdminAction::Promote,
             (_, 8) => AdminAction::Remove,
             _ => AdminAction::Joint,
-        };
-        self.start_admin_action(action, leader, &members, dead);
+        }
     }
 
     /// Sends `action` to the leader, or does nothing if the membership does not allow it.
@@ -329,6 +335,12 @@ impl<S: Service> World<'_, S> {
             id,
             address: format!("sim:{id}"),
         }
+    }
+
+    fn is_up_and_intact(&self, id: u64) -> bool {
+        self.nodes
+            .get(&id)
+            .is_some_and(|node| node.state == State::Up && !node.has_flipped_bit)
     }
 
     fn is_dead(&self, id: u64) -> bool {
@@ -424,11 +436,7 @@ impl<S: Service> World<'_, S> {
         let can_lose_voter = members.outgoing.is_empty()
             && voters.len() >= 3
             && self.nodes.values().all(|node| node.state != State::Dead)
-            && voters.iter().all(|v| {
-                self.nodes
-                    .get(v)
-                    .is_some_and(|node| node.state == State::Up && !node.has_flipped_bit)
-            });
+            && voters.iter().all(|voter| self.is_up_and_intact(*voter));
         let Some(victim) = self.nemesis.rng.pick(&voters).copied() else {
             return;
         };

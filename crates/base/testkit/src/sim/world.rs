@@ -2,6 +2,7 @@
 //!
 //! Times are in microseconds, and the argument of `chance` is per mille. A member's *generation* changes whenever
 //! its process starts or stops, so that events for an earlier process are ignored. The *nemesis* injects faults.
+//! A *round* is one run of a member's Raft host over its queued inputs.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -217,25 +218,7 @@ impl<'a, S: Service> World<'a, S> {
 
     fn step(&mut self, event: Event<S::Event>) {
         match event {
-            Event::Tick { node, generation } => {
-                let Some(member) = self
-                    .nodes
-                    .get_mut(&node)
-                    .filter(|member| member.generation == generation)
-                else {
-                    return;
-                };
-                let tick_interval_us = member.tick_us;
-                // A paused process gets no ticks, and the missed ones are not delivered later.
-                if self.now >= member.paused_until {
-                    member.inbox.push(Input::Tick);
-                    if (self.now / tick_interval_us).is_multiple_of(TRIM_TICKS) {
-                        member.inbox.push(Input::TrimLog);
-                    }
-                    self.wake(node);
-                }
-                self.enqueue(self.now + tick_interval_us, Event::Tick { node, generation });
-            }
+            Event::Tick { node, generation } => self.tick_node(node, generation),
             Event::Wake { node, generation } => self.run_round(node, generation),
             Event::Deliver(message) => self.deliver(message),
             Event::Restart { node, generation } => {
@@ -252,10 +235,30 @@ impl<'a, S: Service> World<'a, S> {
             Event::Admin => self.run_admin_step(),
             Event::EndPartition { number } => drop(self.partitions.remove(&number)),
             Event::EndDiskFull { node } => self.with_node(node, |member| member.disk.set_full(false)),
-            Event::EndSlowSync { node } => {
-                self.with_node(node, |member| member.disk.set_sync_delay(Default::default()))
-            }
+            Event::EndSlowSync { node } => self.with_node(node, |member| {
+                member.disk.set_sync_delay(std::time::Duration::ZERO)
+            }),
         }
+    }
+
+    fn tick_node(&mut self, node: u64, generation: u64) {
+        let Some(member) = self
+            .nodes
+            .get_mut(&node)
+            .filter(|member| member.generation == generation)
+        else {
+            return;
+        };
+        let tick_interval_us = member.tick_us;
+        // A paused process gets no ticks, and the missed ones are not delivered later.
+        if self.now >= member.paused_until {
+            member.inbox.push(Input::Tick);
+            if (self.now / tick_interval_us).is_multiple_of(TRIM_TICKS) {
+                member.inbox.push(Input::TrimLog);
+            }
+            self.wake(node);
+        }
+        self.enqueue(self.now + tick_interval_us, Event::Tick { node, generation });
     }
 
     pub(crate) fn with_node(&mut self, node: u64, action: impl FnOnce(&mut Node<S>)) {
@@ -414,13 +417,7 @@ impl<'a, S: Service> World<'a, S> {
         for (group, info) in &output.leaders {
             self.record_trace(&[info.term, info.leader.unwrap_or(0)]);
             if info.role == Role::Leader {
-                let known_leader = *self.leaders.entry((*group, info.term)).or_insert(id);
-                if known_leader != id {
-                    let term = info.term;
-                    self.fail(format!(
-                        "nodes {known_leader} and {id} both lead term {term} of group {group}"
-                    ));
-                }
+                self.check_sole_leader(id, *group, info.term);
             }
         }
         for message in output.messages {
@@ -434,6 +431,16 @@ impl<'a, S: Service> World<'a, S> {
         }
         self.track_log_changes(id);
         S::after_round(self, id, leader, at);
+    }
+
+    /// Records that node `id` leads `term`. It is a violation if another node has led the same term.
+    fn check_sole_leader(&mut self, id: u64, group: GroupId, term: u64) {
+        let known_leader = *self.leaders.entry((group, term)).or_insert(id);
+        if known_leader != id {
+            self.fail(format!(
+                "nodes {known_leader} and {id} both lead term {term} of group {group}"
+            ));
+        }
     }
 
     fn dispatch_reply(&mut self, id: u64, reply: Reply, at: u64) {

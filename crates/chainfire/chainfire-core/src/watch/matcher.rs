@@ -24,7 +24,7 @@ pub struct Matcher<W> {
     ranges: IntervalTree,
     groups: Vec<Group<W>>,
     /// Indices of the unused slots in `groups`.
-    free: Vec<usize>,
+    free_slots: Vec<usize>,
     group_of: HashMap<W, usize>,
 }
 
@@ -41,7 +41,7 @@ impl<W> Default for Matcher<W> {
             single_keys: HashMap::new(),
             ranges: IntervalTree::default(),
             groups: Vec::new(),
-            free: Vec::new(),
+            free_slots: Vec::new(),
             group_of: HashMap::new(),
         }
     }
@@ -54,8 +54,17 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
         self.remove(watcher);
         // Copy the keys: they are slices of a whole request, and would keep that buffer alive.
         let keys = keys.to_owned_bytes();
-        // Find the group of these keys. If there is none, the keys are assigned the next unused slot.
-        let next_slot = self.free.last().copied().unwrap_or(self.groups.len());
+        let slot = self.find_or_create_group(keys);
+        if let Some(group) = self.groups.get_mut(slot) {
+            group.members.insert(watcher);
+        }
+        self.group_of.insert(watcher, slot);
+    }
+
+    /// Returns the slot of the group that watches exactly `keys`.
+    fn find_or_create_group(&mut self, keys: KeyRange) -> usize {
+        // Keys without a group are assigned the next unused slot.
+        let next_slot = self.free_slots.last().copied().unwrap_or(self.groups.len());
         let slot = if keys.is_single() {
             *self.single_keys.entry(keys.start().clone()).or_insert(next_slot)
         } else {
@@ -67,7 +76,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
                 keys: Some(keys),
                 members: BTreeSet::new(),
             };
-            match self.free.pop() {
+            match self.free_slots.pop() {
                 Some(_) => {
                     if let Some(unused) = self.groups.get_mut(slot) {
                         *unused = new_group;
@@ -76,10 +85,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
                 None => self.groups.push(new_group),
             }
         }
-        if let Some(group) = self.groups.get_mut(slot) {
-            group.members.insert(watcher);
-        }
-        self.group_of.insert(watcher, slot);
+        slot
     }
 
     /// Removes a watcher. Returns `false` if it was not registered.
@@ -99,7 +105,7 @@ impl<W: Copy + Ord + std::hash::Hash> Matcher<W> {
             } else {
                 self.ranges.remove(keys.start(), keys.exclusive_end());
             }
-            self.free.push(slot);
+            self.free_slots.push(slot);
         }
         true
     }

@@ -72,7 +72,7 @@ pub fn router(routes: &Routes, node: &Node, policy: Policy) -> Result<Router, De
         methods: methods_by_path,
         tasks: node.tasks.clone(),
         policy,
-        // base64 encodes three bytes as four.
+        // base64 encodes three bytes as four. The rest is an allowance for the JSON around them.
         max_json_bytes: node.config.max_message_bytes() * 4 / 3 + 4096,
     };
     Ok(Router::new()
@@ -90,11 +90,11 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         Some(method) if gateway.policy.enabled => method,
         _ => return error_reply(&Status::not_found("Not Found")),
     };
-    let cors = match gateway.policy.check(&parts) {
-        Ok(cors) => cors,
+    let cors_headers = match gateway.policy.check(&parts) {
+        Ok(headers) => headers,
         Err(status) => return error_reply(&status),
     };
-    let is_from_browser = !cors.is_empty();
+    let is_from_browser = !cors_headers.is_empty();
     if is_from_browser {
         // A browser presents its client certificate whichever page makes the request, so a page must
         // authenticate with a token instead.
@@ -121,7 +121,7 @@ async fn handle_request(State(gateway): State<Arc<Gateway>>, request: Request) -
         )
             .into_response()
     };
-    response.headers_mut().extend(cors);
+    response.headers_mut().extend(cors_headers);
     response
 }
 
@@ -146,17 +146,7 @@ impl Call<'_> {
                 .to_bytes();
             Body::from(json::to_frame(&self.method.input(), &text)?)
         };
-        let mut grpc = http::Request::new(body);
-        *grpc.method_mut() = Method::POST;
-        let service = self.method.parent_service();
-        let uri = format!("/{}/{}", service.full_name(), self.method.name());
-        *grpc.uri_mut() = uri
-            .parse()
-            .map_err(|_| Status::internal("the call has no address"))?;
-        *grpc.version_mut() = http::Version::HTTP_2;
-        *grpc.headers_mut() = grpc_headers(&parts.headers);
-        // The extensions carry the identity of the client's connection.
-        *grpc.extensions_mut() = parts.extensions;
+        let grpc = self.grpc_request(parts, body)?;
         let Ok(reply) = self.gateway.routes.clone().oneshot(grpc).await;
         let mut replies = GrpcResponseReader::new(reply);
         if self.method.is_server_streaming() {
@@ -173,6 +163,22 @@ impl Call<'_> {
                 Body::from(json::to_json(&self.method.output(), message)?),
             ))
         }
+    }
+
+    /// Builds the gRPC request from the head of the HTTP request and a `body` of gRPC frames.
+    fn grpc_request(&self, parts: http::request::Parts, body: Body) -> Result<Request, Status> {
+        let mut grpc = http::Request::new(body);
+        *grpc.method_mut() = Method::POST;
+        let service = self.method.parent_service();
+        let uri = format!("/{}/{}", service.full_name(), self.method.name());
+        *grpc.uri_mut() = uri
+            .parse()
+            .map_err(|_| Status::internal("the call has no address"))?;
+        *grpc.version_mut() = http::Version::HTTP_2;
+        *grpc.headers_mut() = grpc_headers(&parts.headers);
+        // The extensions carry the identity of the client's connection.
+        *grpc.extensions_mut() = parts.extensions;
+        Ok(grpc)
     }
 
     /// Converts a body of JSON objects to a stream of gRPC frames. The first object is parsed eagerly, so

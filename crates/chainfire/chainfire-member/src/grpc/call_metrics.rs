@@ -208,44 +208,9 @@ impl Collector for CallMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut methods: Vec<&MethodMetrics> = self.methods.values().map(Arc::as_ref).collect();
         methods.sort_by_key(|method| (&method.service, &method.name));
-        // Export every counter even at zero, because `rate()` needs an initial sample.
-        let mut started = encoder.encode_descriptor(
-            "grpc_server_started",
-            "gRPC calls started",
-            None,
-            MetricType::Counter,
-        )?;
-        for method in &methods {
-            let labels = method_labels(method);
-            let count = ConstCounter::new(method.started.load(Ordering::Relaxed));
-            count.encode(started.encode_family(&labels)?)?;
-        }
-        let mut handled = encoder.encode_descriptor(
-            "grpc_server_handled",
-            "gRPC calls completed, by status code",
-            None,
-            MetricType::Counter,
-        )?;
-        for method in &methods {
-            for (code, count) in CODE_NAMES.iter().zip(&method.handled) {
-                let count = ConstCounter::new(count.load(Ordering::Relaxed));
-                count.encode(handled.encode_family(&labels_with_code(method, code))?)?;
-            }
-        }
-        let mut seconds = encoder.encode_descriptor(
-            "grpc_server_handling_seconds",
-            "Duration of gRPC calls",
-            None,
-            MetricType::Histogram,
-        )?;
-        for method in methods
-            .iter()
-            .filter(|method| method.started.load(Ordering::Relaxed) > 0)
-        {
-            method
-                .seconds
-                .encode(seconds.encode_family(&method_labels(method))?)?;
-        }
+        encode_started(&mut encoder, &methods)?;
+        encode_handled(&mut encoder, &methods)?;
+        encode_durations(&mut encoder, &methods)?;
         for (name, help, bytes) in [
             (
                 "etcd_network_client_grpc_received_bytes",
@@ -262,6 +227,57 @@ impl Collector for CallMetrics {
         }
         Ok(())
     }
+}
+
+fn encode_started(encoder: &mut DescriptorEncoder<'_>, methods: &[&MethodMetrics]) -> fmt::Result {
+    // Export every counter even at zero, because `rate()` needs an initial sample.
+    let mut started = encoder.encode_descriptor(
+        "grpc_server_started",
+        "gRPC calls started",
+        None,
+        MetricType::Counter,
+    )?;
+    for method in methods {
+        let labels = method_labels(method);
+        let count = ConstCounter::new(method.started.load(Ordering::Relaxed));
+        count.encode(started.encode_family(&labels)?)?;
+    }
+    Ok(())
+}
+
+fn encode_handled(encoder: &mut DescriptorEncoder<'_>, methods: &[&MethodMetrics]) -> fmt::Result {
+    let mut handled = encoder.encode_descriptor(
+        "grpc_server_handled",
+        "gRPC calls completed, by status code",
+        None,
+        MetricType::Counter,
+    )?;
+    for method in methods {
+        for (code, count) in CODE_NAMES.iter().zip(&method.handled) {
+            let count = ConstCounter::new(count.load(Ordering::Relaxed));
+            count.encode(handled.encode_family(&labels_with_code(method, code))?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Encodes the histogram of each method that has been called.
+fn encode_durations(encoder: &mut DescriptorEncoder<'_>, methods: &[&MethodMetrics]) -> fmt::Result {
+    let mut seconds = encoder.encode_descriptor(
+        "grpc_server_handling_seconds",
+        "Duration of gRPC calls",
+        None,
+        MetricType::Histogram,
+    )?;
+    for method in methods
+        .iter()
+        .filter(|method| method.started.load(Ordering::Relaxed) > 0)
+    {
+        method
+            .seconds
+            .encode(seconds.encode_family(&method_labels(method))?)?;
+    }
+    Ok(())
 }
 
 fn labels_with_code<'a>(method: &'a MethodMetrics, code: &'a str) -> [Label<'a>; 4] {

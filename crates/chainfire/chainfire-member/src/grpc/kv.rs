@@ -156,39 +156,55 @@ pub(super) async fn txn(
         if !is_serializable(&message) {
             node.read_barrier().await.map_err(status)?;
         }
-        // As in `range`, repeat the read if auth changes meanwhile.
-        let outcome = loop {
-            let caller = node.caller(&credential).await.map_err(status)?;
-            let store = node.shared.store();
-            caller.check_txn(store.leases(), &txn).map_err(status)?;
-            let outcome = store.read_txn(&txn);
-            if caller.is_auth_unchanged() {
-                break outcome;
-            }
-        };
-        convert::txn_reply(outcome.map_err(|failure| match failure {
-            StoreFailure::Refused(error) => status(error),
-            StoreFailure::Storage(error) => storage_status(&error),
-        })?)
+        read_txn(&node, &credential, &txn).await?
     } else {
-        let caller = node.caller(&credential).await.map_err(status)?;
-        caller.check_propose_txn(&txn).map_err(status)?;
-        if writes_data(&txn) {
-            node.check_leases(&credential, &leases_in(&txn))
-                .await
-                .map_err(status)?;
-            node.check_space_for(&credential, message.encoded_len())
-                .await
-                .map_err(status)?;
-        }
-        let command = LogBody::Txn(message);
-        let reply = node.propose_for(&caller, command).await.map_err(status)?;
-        let ReplyBody::Txn(reply) = reply else {
-            return Err(unexpected_reply());
-        };
-        reply
+        propose_txn(&node, &credential, &txn, message).await?
     };
     node.fill_header(&mut reply.header);
+    Ok(reply)
+}
+
+/// Runs a read-only transaction on this member's state.
+async fn read_txn(node: &Node, credential: &Credential, txn: &Txn) -> Result<pb::TxnResponse, Status> {
+    // As in `range`, repeat the read if auth changes meanwhile.
+    let outcome = loop {
+        let caller = node.caller(credential).await.map_err(status)?;
+        let store = node.shared.store();
+        caller.check_txn(store.leases(), txn).map_err(status)?;
+        let outcome = store.read_txn(txn);
+        if caller.is_auth_unchanged() {
+            break outcome;
+        }
+    };
+    let outcome = outcome.map_err(|failure| match failure {
+        StoreFailure::Refused(error) => status(error),
+        StoreFailure::Storage(error) => storage_status(&error),
+    })?;
+    Ok(convert::txn_reply(outcome))
+}
+
+/// Runs a transaction that may write through the Raft log. `txn` is the converted form of `message`.
+async fn propose_txn(
+    node: &Node,
+    credential: &Credential,
+    txn: &Txn,
+    message: pb::TxnRequest,
+) -> Result<pb::TxnResponse, Status> {
+    let caller = node.caller(credential).await.map_err(status)?;
+    caller.check_propose_txn(txn).map_err(status)?;
+    if writes_data(txn) {
+        node.check_leases(credential, &leases_in(txn))
+            .await
+            .map_err(status)?;
+        node.check_space_for(credential, message.encoded_len())
+            .await
+            .map_err(status)?;
+    }
+    let command = LogBody::Txn(message);
+    let reply = node.propose_for(&caller, command).await.map_err(status)?;
+    let ReplyBody::Txn(reply) = reply else {
+        return Err(unexpected_reply());
+    };
     Ok(reply)
 }
 

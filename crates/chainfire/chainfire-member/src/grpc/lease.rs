@@ -88,6 +88,24 @@ impl LeaseService {
         LeaseService { node, lessor }
     }
 
+    /// Returns the keys of a lease. Fails unless the caller may read all of them.
+    async fn readable_keys_of(&self, id: i64, credential: &Credential) -> Result<Vec<bytes::Bytes>, Status> {
+        loop {
+            // Repeat if auth changes, so that the permissions checked are those of the state that the
+            // keys come from.
+            let caller = self.node.caller(credential).await.map_err(status)?;
+            let keys = self.keys_of(id).unwrap_or_default();
+            for key in &keys {
+                caller
+                    .check_read(&KeyRange::single(key.clone()))
+                    .map_err(status)?;
+            }
+            if caller.is_auth_unchanged() {
+                return Ok(keys);
+            }
+        }
+    }
+
     fn keys_of(&self, id: i64) -> Option<Vec<bytes::Bytes>> {
         self.node
             .shared
@@ -242,20 +260,7 @@ impl Lease for LeaseService {
             keys: Vec::new(),
         };
         if message.keys {
-            reply.keys = loop {
-                // Repeat if auth changes, so that the permissions checked are those of the state that the
-                // keys come from.
-                let caller = self.node.caller(&credential).await.map_err(status)?;
-                let keys = self.keys_of(message.id).unwrap_or_default();
-                for key in &keys {
-                    caller
-                        .check_read(&KeyRange::single(key.clone()))
-                        .map_err(status)?;
-                }
-                if caller.is_auth_unchanged() {
-                    break keys;
-                }
-            };
+            reply.keys = self.readable_keys_of(message.id, &credential).await?;
         }
         Ok(Response::new(reply))
     }

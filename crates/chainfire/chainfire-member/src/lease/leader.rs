@@ -36,6 +36,11 @@ const CHECKPOINT_INTERVAL_MS: u64 = 1000;
 const MAX_LEASES_PER_CLEAR: usize = 5000;
 /// Longest wait before the next step. It bounds the delay that a missed wake-up can cause.
 const MAX_WAIT: Duration = Duration::from_secs(60);
+/// The remaining TTL that turns a checkpoint into a clear.
+const CLEAR_CHECKPOINT: i64 = 0;
+// etcd reports a missing lease with these TTLs, not with an error.
+const RENEWED_TTL_IF_MISSING: i64 = 0;
+const REMAINING_TTL_IF_MISSING: i64 = -1;
 
 /// The leader's next action on leases. After performing it, call [`SharedState::next_lease_action`] again.
 #[derive(Debug)]
@@ -76,7 +81,7 @@ impl LeaderLeases {
             return None;
         }
         Some(CheckpointLeases {
-            remaining_s: vec![0; ids.len()],
+            remaining_s: vec![CLEAR_CHECKPOINT; ids.len()],
             grant_indexes: grant_indexes(leases, &ids),
             ids,
             term: self.term,
@@ -185,7 +190,7 @@ impl SharedState {
             return;
         };
         for (id, remaining_s) in checkpoint.ids.iter().zip(&checkpoint.remaining_s) {
-            if *remaining_s == 0 {
+            if *remaining_s == CLEAR_CHECKPOINT {
                 leading.to_clear.remove(id);
                 leading.timers.checkpoint_cleared(*id);
             }
@@ -210,11 +215,11 @@ impl SharedState {
             .iter()
             .map(|id| {
                 let Some(lease) = store.leases().get(*id) else {
-                    return Some(0);
+                    return Some(RENEWED_TTL_IF_MISSING);
                 };
                 match leading.timers.renew(*id, now_ms) {
                     Renewal::Renewed => Some(lease.ttl_s),
-                    Renewal::Unknown => Some(0),
+                    Renewal::Unknown => Some(RENEWED_TTL_IF_MISSING),
                     Renewal::Checkpointed => {
                         leading.to_clear.insert(*id);
                         needs_clear = true;
@@ -241,7 +246,7 @@ impl SharedState {
             .ok_or(OpError::NotLeader)?;
         match leading.timers.remaining_s(id, now_ms) {
             Some(ttl_s) if exists => Ok(ttl_s),
-            _ => Ok(-1),
+            _ => Ok(REMAINING_TTL_IF_MISSING),
         }
     }
 }

@@ -65,10 +65,10 @@ fn admit(request: &JoinRequest, table: &MemberTable, members: &Membership) -> Re
     if table.is_removed(request.member) {
         return Err(PeerRejection::Removed.to_status());
     }
-    // A member that joins for the first time sends the id 0, and is matched by its address alone.
+    // A member that has no id yet is matched by its address alone.
+    let is_first_join = request.member == 0;
     let matching_member = members.members.iter().find(|member| {
-        (request.member == 0 || member.id == request.member)
-            && urls::overlap(&member.address, &request.address)
+        (is_first_join || member.id == request.member) && urls::overlap(&member.address, &request.address)
     });
     let Some(matching_member) = matching_member else {
         return Err(Status::not_found(format!(

@@ -36,10 +36,12 @@ use crate::{
     status::status,
 };
 
+/// The cluster id of a sender that runs an earlier release, which sends none.
+const NO_CLUSTER_ID: u64 = 0;
+
 /// Refuses a sender of another cluster, a removed member, and a member that has lost its disk.
 fn check_identity(sender: &Sender, cluster: u64, table: &MemberTable) -> Result<(), PeerRejection> {
-    // Earlier releases send no cluster id, which arrives as 0.
-    if sender.cluster != 0 && sender.cluster != cluster {
+    if sender.cluster != NO_CLUSTER_ID && sender.cluster != cluster {
         return Err(PeerRejection::WrongCluster);
     }
     if table.is_removed(sender.member) {
@@ -68,8 +70,9 @@ impl PeerService {
     }
 
     /// Checks that this sender's messages may be accepted. It runs for every frame, because a member can be
-    /// removed, or publish its disk id, while a stream is open.
-    fn check_sender(&self, sender: &Sender) -> Result<(), Status> {
+    /// removed, or publish its disk id, while a stream is open. A sender that is not in the local
+    /// configuration also gets a temporary route, so that it receives the responses.
+    fn admit_sender(&self, sender: &Sender) -> Result<(), Status> {
         let table = self.node.shared.members();
         check_identity(sender, self.node.config.cluster_id(), &table).map_err(PeerRejection::to_status)?;
         drop(table);
@@ -80,7 +83,7 @@ impl PeerService {
         // member's certificate and is not known to be removed, so either it was added while this member was
         // down, or this member is still joining. This is safe because Raft does not count nodes outside its
         // configuration.
-        if sender.cluster == 0 {
+        if sender.cluster == NO_CLUSTER_ID {
             return Err(PeerRejection::UnknownMember.to_status());
         }
         let node = &self.node;
@@ -110,7 +113,7 @@ impl PeerService {
                 return Err(PeerRejection::UnknownMember.to_status());
             }
             if verified_peer != Some(message.from) {
-                self.check_sender(sender)?;
+                self.admit_sender(sender)?;
                 verified_peer = Some(message.from);
             }
             // The message is dropped if Raft's queue is full. Raft retransmits.

@@ -259,6 +259,7 @@ impl Machine {
             leases_changed: Notify::new(),
             reclaimer: Reclaimer::new(tables.clone())?,
             digests: Mutex::new(Digests::new(loaded.state_hash)),
+            // From 125 µs to about 8 s.
             commit_times: Histogram::new(exponential_buckets(0.000_125, 2.0, 17)),
             tables,
             clock,
@@ -447,18 +448,14 @@ fn apply_entry(
             return Ok(EntryOutcome::Nothing);
         }
     };
-    let record = LogRecord::decode(bytes).map_err(|error| {
-        format!(
-            "log entry {} cannot be read ({error}); was it written by a newer release?",
-            entry.index
-        )
-    })?;
+    let record = decode_record(entry, bytes)?;
     let body = record.body.ok_or_else(|| {
         format!(
             "log entry {} is of a kind that this release does not know; upgrade this member",
             entry.index
         )
     })?;
+
     // Expiries and checkpoints are based on one leader's clock. If the entry was committed in another term,
     // that leader had been deposed and may have missed renewals, so the entry is ignored.
     let decided_in_term = match &body {
@@ -489,6 +486,7 @@ fn apply_entry(
         }
         body => body,
     };
+
     // The grant's log index distinguishes this lease from earlier ones with the same id.
     // It stays 0 until all members run a release that stores it.
     let grant_index = if members.level() >= LEASE_GRANT_INDEX_LEVEL {
@@ -505,7 +503,23 @@ fn apply_entry(
     for id in &applied.ended_leases {
         store.storage_mut().delete_lease(*id);
     }
-    state_hash.digest.add_applied(&applied);
+    hash_effects(state_hash, store, &applied);
+    Ok(EntryOutcome::Command(applied))
+}
+
+fn decode_record(entry: &Committed<'_>, bytes: &[u8]) -> Result<LogRecord, MachineError> {
+    let record = LogRecord::decode(bytes).map_err(|error| {
+        format!(
+            "log entry {} cannot be read ({error}); was it written by a newer release?",
+            entry.index
+        )
+    })?;
+    Ok(record)
+}
+
+/// Adds a command's effects to the running hash. An auth change is hashed as the record that it stores.
+fn hash_effects(state_hash: &mut StateHash, store: &Store<EngineStore>, applied: &ApplyOutcome) {
+    state_hash.digest.add_applied(applied);
     for change in &applied.auth {
         if let Some((key, record)) = crate::auth::record::encode_change(store.auth(), change) {
             let exists = i64::from(record.is_some());
@@ -516,7 +530,6 @@ fn apply_entry(
             );
         }
     }
-    Ok(EntryOutcome::Command(applied))
 }
 
 fn encode_reply(reply: Reply, revision: i64) -> Bytes {
@@ -570,6 +583,7 @@ impl StateMachine for Machine {
         let mut members = self.shared.members_mut();
         #[cfg(feature = "planted-bugs")]
         let applied_before = self.applied;
+
         // Apply the entries in memory, and stage their writes.
         for entry in entries {
             let reply = match apply_entry(&mut store, &mut members, entry, &mut state_hash)? {
@@ -595,6 +609,7 @@ impl StateMachine for Machine {
             hashes.push(state_hash);
             self.applied = entry.index;
         }
+
         // Commit the staged writes together with the applied index.
         let revision = store.revision();
         let meta = meta_record(&store, state_hash);
@@ -618,6 +633,7 @@ impl StateMachine for Machine {
         self.shared.cache_no_space_alarm(&store);
         drop(members);
         drop(store);
+
         // Wake the reclaimer and the watchers, which do not need the locks.
         self.shared.record_batch(meta.stored_bytes, hashes, compacted);
         self.shared.publish(changes, revision);

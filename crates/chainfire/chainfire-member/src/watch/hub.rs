@@ -88,6 +88,7 @@ struct WatcherIndex {
 
 struct HubInner {
     index: Mutex<WatcherIndex>,
+    /// Announces [`WatcherIndex::matched`] to the streams, which read it without the index lock.
     matched: watch::Sender<i64>,
     catch_up_permits: Arc<Semaphore>,
     limits: HubLimits,
@@ -119,7 +120,7 @@ impl Hub {
     }
 
     /// Updates the gauges and the `is_unwatched` flag after the index has changed.
-    fn update_gauges(&self, index: &WatcherIndex) {
+    fn on_index_changed(&self, index: &WatcherIndex) {
         self.0
             .shared
             .is_unwatched
@@ -160,7 +161,7 @@ impl Hub {
                 watch_ids: BTreeSet::new(),
             },
         );
-        self.update_gauges(&index);
+        self.on_index_changed(&index);
         drop(index);
         StreamRegistration {
             hub: self.clone(),
@@ -198,8 +199,8 @@ impl Hub {
                     }
                 };
                 match page {
-                    Some(page) => self.publish(&page),
-                    None => self.publish_all(Mark {
+                    Some(page) => self.mark_affected_watchers(&page),
+                    None => self.mark_all_watchers(Mark {
                         first: from,
                         last: newest,
                     }),
@@ -213,7 +214,7 @@ impl Hub {
     }
 
     /// Marks the watchers that the page affects, then announces that its revisions are matched.
-    fn publish(&self, page: &Page) {
+    fn mark_affected_watchers(&self, page: &Page) {
         let mut index = self.index();
         index
             .matcher
@@ -227,8 +228,8 @@ impl Hub {
         self.0.matched.send_replace(page.through);
     }
 
-    /// Like [`Self::publish`], for revisions whose changes are unknown: every watcher is marked.
-    fn publish_all(&self, mark: Mark) {
+    /// Like [`Self::mark_affected_watchers`], for revisions whose changes are unknown: every watcher is marked.
+    fn mark_all_watchers(&self, mark: Mark) {
         let mut index = self.index();
         index
             .streams
@@ -265,7 +266,7 @@ impl StreamRegistration {
         if let Some(entry) = index.streams.get_mut(&self.stream) {
             entry.watch_ids.insert(id);
         }
-        self.hub.update_gauges(&index);
+        self.hub.on_index_changed(&index);
         index.matched
     }
 
@@ -275,7 +276,7 @@ impl StreamRegistration {
         if let Some(entry) = index.streams.get_mut(&self.stream) {
             entry.watch_ids.remove(&id);
         }
-        self.hub.update_gauges(&index);
+        self.hub.on_index_changed(&index);
     }
 
     /// Passes the pending marks to the stream, along with the revision up to which they are complete.
@@ -318,6 +319,6 @@ impl Drop for StreamRegistration {
                 index.matcher.remove((self.stream, id));
             }
         }
-        self.hub.update_gauges(&index);
+        self.hub.on_index_changed(&index);
     }
 }

@@ -88,7 +88,7 @@ pub(super) struct Session {
     catch_up_permits: Arc<Semaphore>,
     progress_ms: u64,
     /// The core may have a response ready.
-    needs_poll: bool,
+    needs_pull: bool,
     /// The next response, held until the queue has space for it.
     pending_response: Option<Response>,
     /// Free space in the response queue, one permit per byte.
@@ -123,7 +123,7 @@ impl Session {
             node,
             credential,
             caller: None,
-            needs_poll: false,
+            needs_pull: false,
             pending_response: None,
             queue_space: Arc::new(Semaphore::new(QUEUE_BYTES)),
             responses,
@@ -185,12 +185,7 @@ impl Session {
                 // other streams.
                 catch_up_permit = None;
             } else if self.core.needs_storage() && catch_up_permit.is_none() {
-                let permits = self.catch_up_permits.clone();
-                catch_up_permit = Some(Box::pin(async move {
-                    let catch_up_permit = permits.acquire_owned().await.ok();
-                    sleep(PAGE_PAUSE).await;
-                    catch_up_permit
-                }));
+                catch_up_permit = Some(self.request_catch_up_permit());
             }
             let accepts_requests = requests_open && self.core.queued_response_count() < MAX_CONTROL_RESPONSES;
             let can_pull = self.pending_response.is_none();
@@ -202,11 +197,11 @@ impl Session {
                     Err(_) => return Err(StreamEnded),
                 },
                 permit = reserve_queue_space(&self.queue_space, self.pending_response.as_ref()) => self.send(permit)?,
-                () = self.registration.wait_for_mark() => self.needs_poll = true,
+                () = self.registration.wait_for_mark() => self.needs_pull = true,
                 // While a response is pending the core gets no marks, so this branch would be ready again
                 // immediately.
                 () = self.registration.wait_for_revision(self.core.awaited_revision()), if can_pull => {
-                    self.needs_poll = true;
+                    self.needs_pull = true;
                 }
                 permit = async { catch_up_permit.as_mut()?.await }, if catch_up_permit.is_some() && can_pull => {
                     catch_up_permit = None;
@@ -215,7 +210,7 @@ impl Session {
                 signal = signals.next() => match signal {
                     Some(Signal::ProgressDue) => {
                         self.core.notify_progress();
-                        self.needs_poll = true;
+                        self.needs_pull = true;
                     }
                     Some(Signal::AuthChanged) => self.recheck_permissions(),
                     Some(Signal::LeaderLost) => {
@@ -228,14 +223,24 @@ impl Session {
         }
     }
 
+    /// Returns a future that waits for a catch-up permit, and holds it for [`PAGE_PAUSE`] before yielding it.
+    fn request_catch_up_permit(&self) -> CatchUpPermitFuture {
+        let permits = self.catch_up_permits.clone();
+        Box::pin(async move {
+            let permit = permits.acquire_owned().await.ok();
+            sleep(PAGE_PAUSE).await;
+            permit
+        })
+    }
+
     /// Pulls responses from the core and sends them while the queue has space.
     async fn send_ready_responses(&mut self) -> Result<(), StreamEnded> {
-        while self.needs_poll && self.pending_response.is_none() {
+        while self.needs_pull && self.pending_response.is_none() {
             self.registration.deliver_marks(&mut self.core);
             match self.core.pull(&self.reader) {
                 Ok(PullOutcome::Response(response)) => self.pending_response = Some(response),
                 Ok(PullOutcome::Again) => tokio::task::yield_now().await,
-                Ok(PullOutcome::Idle) => self.needs_poll = false,
+                Ok(PullOutcome::Idle) => self.needs_pull = false,
                 Err(error) => return self.fail_on_storage_error(&error),
             }
             self.unregister_cancelled_watchers();
@@ -257,7 +262,8 @@ impl Session {
             watchers: 0,
             page_bytes: 0,
         };
-        let mut core = std::mem::replace(&mut self.core, Core::new(limits, 0));
+        let placeholder = Core::new(limits, 0);
+        let mut core = std::mem::replace(&mut self.core, placeholder);
         self.reader.adjust_page_size();
         let reader = self.reader.clone();
         let read_task = tokio::task::spawn_blocking(move || {
@@ -269,7 +275,7 @@ impl Session {
         };
         drop(permit);
         self.core = core;
-        self.needs_poll = true;
+        self.needs_pull = true;
         match result {
             Ok(response) => self.pending_response = response,
             Err(error) => return self.fail_on_storage_error(&error),
@@ -298,7 +304,7 @@ impl Session {
             Some(RequestUnion::ProgressRequest(_)) => self.core.request_progress(current_revision),
             None => {}
         }
-        self.needs_poll = true;
+        self.needs_pull = true;
     }
 
     async fn create(&mut self, create: WatchCreateRequest, current_revision: i64) {
@@ -355,7 +361,7 @@ impl Session {
         let current_revision = self.node.shared.revision();
         self.core
             .recheck_permissions(current_revision, |keys| caller.recheck_read(keys).is_ok());
-        self.needs_poll = true;
+        self.needs_pull = true;
         for id in self.core.take_removed() {
             self.registration.remove_watcher(id);
             let has_watcher_events = |response: &mut Response| {

@@ -30,6 +30,15 @@ pub(crate) struct AuthService {
     hasher: Hasher,
 }
 
+enum TokenOutcome {
+    Issued {
+        store_revision: i64,
+        token: String,
+    },
+    /// The auth state has changed since the password was checked, so the check must be repeated.
+    AuthChanged,
+}
+
 fn unexpected_reply() -> Status {
     Status::internal("the state machine returned an unexpected response")
 }
@@ -100,14 +109,16 @@ impl AuthService {
         }
     }
 
-    /// Issues a token for a user whose password was checked at auth revision `revision`. Returns the store
-    /// revision and the token, or `None` if the auth state has changed since the check.
-    async fn issue_token(&self, name: &str, revision: u64) -> Result<Option<(i64, String)>, Status> {
+    /// Issues a token for a user whose password was checked at auth revision `revision`.
+    async fn issue_token(&self, name: &str, revision: u64) -> Result<TokenOutcome, Status> {
         if let TokenProvider::Jwt(jwt) = &self.node.tokens {
             let token = jwt
                 .sign(name, revision)
                 .ok_or_else(|| Status::unknown("auth: token signing attempted with verify-only key"))?;
-            return Ok(Some((self.node.shared.store().revision(), token)));
+            return Ok(TokenOutcome::Issued {
+                store_revision: self.node.shared.store().revision(),
+                token,
+            });
         }
         let body = AuthBody::Authenticate(AuthenticateRecord {
             name: name.to_owned(),
@@ -116,9 +127,12 @@ impl AuthService {
         });
         let body = LogBody::Auth(AuthRecord { body: Some(body) });
         match self.node.propose(body).await {
-            Ok(ReplyBody::Token(issued)) => Ok(Some((issued.revision, issued.token))),
+            Ok(ReplyBody::Token(issued)) => Ok(TokenOutcome::Issued {
+                store_revision: issued.revision,
+                token: issued.token,
+            }),
             Ok(_) => Err(unexpected_reply()),
-            Err(OpError::AuthOldRevision) => Ok(None),
+            Err(OpError::AuthOldRevision) => Ok(TokenOutcome::AuthChanged),
             Err(error) => Err(status(error)),
         }
     }
@@ -169,9 +183,14 @@ impl AuthRpc for AuthService {
         self.node.read_barrier().await.map_err(status)?;
         for _ in 0..MAX_PASSWORD_CHECKS {
             let auth_revision = self.check_password(&message.name, &message.password).await?;
-            if let Some((revision, token)) = self.issue_token(&message.name, auth_revision).await? {
+            let outcome = self.issue_token(&message.name, auth_revision).await?;
+            if let TokenOutcome::Issued {
+                store_revision,
+                token,
+            } = outcome
+            {
                 return Ok(Response::new(pb::AuthenticateResponse {
-                    header: self.node.header_at(revision),
+                    header: self.node.header_at(store_revision),
                     token,
                 }));
             }

@@ -193,6 +193,12 @@ impl Election for ElectionService {
     }
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ClientState {
+    Connected,
+    Disconnected,
+}
+
 /// Streams an election's current leader and all later leaders to one client.
 struct Observer {
     local: LocalServices,
@@ -212,17 +218,18 @@ impl Observer {
                     .await?
                 {
                     Some(leader) => leader,
+                    // The watch was compacted, so read the candidates again.
                     None => continue,
                 },
             };
             let key = kv.key.clone();
             let from = revision_of(header.as_ref()) + 1;
-            let is_connected = self.send_leader(header, kv).await;
-            if !is_connected {
+            let client = self.send_leader(header, kv).await;
+            if client == ClientState::Disconnected {
                 return Ok(());
             }
-            let is_connected = self.follow_leader(key, from).await?;
-            if !is_connected {
+            let client = self.follow_leader(key, from).await?;
+            if client == ClientState::Disconnected {
                 return Ok(());
             }
         }
@@ -253,30 +260,32 @@ impl Observer {
         Ok(None)
     }
 
-    /// Sends each value that the leader proclaims until its key is deleted. Returns `false` if the client has
-    /// disconnected.
-    async fn follow_leader(&self, key: Bytes, from: i64) -> Result<bool, Status> {
+    /// Sends each value that the leader proclaims until its key is deleted.
+    async fn follow_leader(&self, key: Bytes, from: i64) -> Result<ClientState, Status> {
         let mut stream = watch(&self.local, key, Bytes::new(), from).await?;
         while let Some(reply) = next_watch_response(&mut stream).await? {
             for event in reply.events {
                 match (event.r#type(), event.kv) {
                     (EventType::Put, Some(kv)) => {
-                        let is_connected = self.send_leader(reply.header, kv).await;
-                        if !is_connected {
-                            return Ok(false);
+                        let client = self.send_leader(reply.header, kv).await;
+                        if client == ClientState::Disconnected {
+                            return Ok(ClientState::Disconnected);
                         }
                     }
                     // The leader's key was deleted.
-                    _ => return Ok(true),
+                    _ => return Ok(ClientState::Connected),
                 }
             }
         }
-        Ok(true)
+        Ok(ClientState::Connected)
     }
 
-    /// Sends one update. Returns `false` if the client has disconnected.
-    async fn send_leader(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> bool {
+    /// Sends one update.
+    async fn send_leader(&self, header: Option<pb::ResponseHeader>, kv: KeyValue) -> ClientState {
         let reply = LeaderResponse { header, kv: Some(kv) };
-        self.leaders.send(Ok(reply)).await.is_ok()
+        match self.leaders.send(Ok(reply)).await {
+            Ok(()) => ClientState::Connected,
+            Err(_) => ClientState::Disconnected,
+        }
     }
 }

@@ -78,19 +78,16 @@ pub struct RecoveryReport {
 pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryReport, OfflineError> {
     build::check_configs(configs)?;
     if let Some(incarnation) = interrupted_incarnation(configs)? {
-        let mut report = finish(configs, &incarnation, options)?;
-        report.resumed = true;
-        if let Some(config) = configs.first() {
-            report.revision = stored_revision(config)?;
-        }
-        return Ok(report);
+        return resume(configs, &incarnation, options);
     }
+
     // No run can be resumed, so any marker in a data directory is stale.
     for config in configs {
         data_dir::remove_marker(&config.service.data_dir)?;
     }
     let inspections: Vec<Inspection> = configs.iter().map(inspect).collect();
     let survivor = choose_survivor(configs, &inspections, options)?;
+
     // Keep the states open, and thereby locked, until the end, so that no member starts on a directory that
     // is being replaced.
     let survivor_state = open_state(survivor)?;
@@ -103,12 +100,14 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         .iter()
         .map(|config| config.chainfire.member.clone())
         .collect();
+
     // Build the new state from a copy of the survivor's state and log.
     let survivor_build = DataDirBuilder::begin(survivor)?;
     survivor_build.copy_from(&survivor_state)?;
     let replayed = replay(survivor, &survivor_build)?;
     let revision = survivor_build.rebase(options.bump)?;
     survivor_build.begin_log(&options.incarnation, &names)?;
+
     // Every other member starts with a copy of that state.
     let mut builds = Vec::new();
     for other in others {
@@ -121,7 +120,7 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
     for build in builds {
         build.complete(&options.incarnation)?;
     }
-    let recovered = finish(configs, &options.incarnation, options)?;
+    let recovered = swap_in_all(configs, &options.incarnation, options)?;
     Ok(RecoveryReport {
         survivor: Some(survivor.chainfire.member.clone()),
         inspections,
@@ -129,6 +128,20 @@ pub fn recover(configs: &[Config], options: &RecoverOptions) -> Result<RecoveryR
         replayed,
         ..recovered
     })
+}
+
+/// Finishes the swaps of the interrupted run that built `incarnation`.
+fn resume(
+    configs: &[Config],
+    incarnation: &str,
+    options: &RecoverOptions,
+) -> Result<RecoveryReport, OfflineError> {
+    let mut report = swap_in_all(configs, incarnation, options)?;
+    report.resumed = true;
+    if let Some(config) = configs.first() {
+        report.revision = stored_revision(config)?;
+    }
+    Ok(report)
 }
 
 /// Returns the incarnation of an earlier run that completed all staging directories but was interrupted while
@@ -172,7 +185,7 @@ fn stored_revision(config: &Config) -> Result<i64, OfflineError> {
 
 /// Swaps in all staging directories and builds the report. The caller adds the revision and what it knows
 /// about the survivor.
-fn finish(
+fn swap_in_all(
     configs: &[Config],
     incarnation: &str,
     options: &RecoverOptions,
@@ -308,13 +321,13 @@ fn replay(survivor: &Config, build: &DataDirBuilder<'_>) -> Result<u64, OfflineE
         initial: Vec::new(),
         machine: Box::new(machine),
     };
-    let settled = raft_host::offline::force_apply(&host, Arc::new(DefaultFileSystem), group);
-    let settled = settled.map_err(|error| OfflineError::Log {
+    let log_summary = raft_host::offline::force_apply(&host, Arc::new(DefaultFileSystem), group);
+    let log_summary = log_summary.map_err(|error| OfflineError::Log {
         member: member.clone(),
         reason: error.to_string(),
     })?;
     fs::remove_dir_all(&copy).map_err(data_dir::io_error("remove", &copy))?;
     // A state that was never written has applied index 0, although the log starts later.
-    let replayed_after = applied_before.max(settled.first_index - 1);
-    Ok(settled.last_index.saturating_sub(replayed_after))
+    let replayed_after = applied_before.max(log_summary.first_index - 1);
+    Ok(log_summary.last_index.saturating_sub(replayed_after))
 }

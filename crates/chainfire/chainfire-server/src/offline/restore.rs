@@ -19,6 +19,10 @@ use crate::offline::{
 
 /// Maximum length of [`RestoreOptions::token`].
 const MAX_TOKEN_BYTES: usize = 40;
+/// Data that a restore replaces is kept in `DIR.before-STAMP`.
+const OLD_DATA_STAMP: &str = "restore";
+/// Number of digest bytes in an incarnation.
+const INCARNATION_DIGEST_BYTES: usize = 8;
 
 /// Options for [`restore`].
 #[derive(Clone, Debug)]
@@ -105,7 +109,7 @@ pub fn restore_with(
         }
     }
     for config in configs {
-        data_dir::swap_in(&config.service.data_dir, "restore")?;
+        data_dir::swap_in(&config.service.data_dir, OLD_DATA_STAMP)?;
     }
 
     let is_restored = |name: &String| members.contains(name) || already_restored.contains(name);
@@ -147,7 +151,7 @@ pub(crate) fn replace_with_etcd_database(
     // After an interrupted exchange, the previous data is in the staging directory, which the build would
     // delete. Finish that exchange first.
     if data_dir::read_marker(dir)? != Marker::None {
-        data_dir::swap_in(dir, "restore")?;
+        data_dir::swap_in(dir, OLD_DATA_STAMP)?;
     }
     let names = Vec::from_iter(config.chainfire.members.iter().map(|member| member.name.clone()));
     build_data_dir(
@@ -157,14 +161,14 @@ pub(crate) fn replace_with_etcd_database(
         &incarnation_of(&info, &options, configs)?,
         options.bump,
     )?;
-    Ok(data_dir::swap_in(dir, "restore")?)
+    Ok(data_dir::swap_in(dir, OLD_DATA_STAMP)?)
 }
 
 /// Checks that a restore would overwrite neither data nor the result of another, interrupted run.
 fn check_target(config: &Config, incarnation: &str) -> Result<(), OfflineError> {
     let dir = &config.service.data_dir;
     match data_dir::read_marker(&data_dir::staging_path(dir))? {
-        Marker::Complete(token) if token != incarnation => {
+        Marker::Complete(staged_incarnation) if staged_incarnation != incarnation => {
             return Err(OfflineError::Interrupted {
                 path: data_dir::staging_path(dir),
             });
@@ -229,7 +233,7 @@ fn incarnation_of(
     let hex: String = digest
         .finalize()
         .iter()
-        .take(8)
+        .take(INCARNATION_DIGEST_BYTES)
         .map(|byte| format!("{byte:02x}"))
         .collect();
     match &options.token {

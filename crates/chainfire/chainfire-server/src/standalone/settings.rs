@@ -60,36 +60,25 @@ impl Settings {
         let data_dir = PathBuf::from(data_dir);
 
         // Adds the sockets of a listen flag to `ports`, and returns its URLs.
-        let listen = |ports: &mut Vec<Port>, flag, default: &[&str]| {
+        let add_ports = |ports: &mut Vec<Port>, flag, default: &[&str]| {
             let urls = urls::from_flag(options, flag, default)?;
             urls::add_ports(ports, options, flag, &urls).map(|()| urls)
         };
         let mut client_ports = Vec::new();
         let mut peer_ports = Vec::new();
         let mut metrics_ports = Vec::new();
-        let client_urls = listen(
+        let client_urls = add_ports(
             &mut client_ports,
             "listen-client-urls",
             &["http://localhost:2379"],
         )?;
-        listen(&mut client_ports, "listen-client-http-urls", &[])?;
-        listen(&mut metrics_ports, "listen-metrics-urls", &[])?;
-        let peer_urls = listen(&mut peer_ports, "listen-peer-urls", &["http://localhost:2380"])?;
+        add_ports(&mut client_ports, "listen-client-http-urls", &[])?;
+        add_ports(&mut metrics_ports, "listen-metrics-urls", &[])?;
+        let peer_urls = add_ports(&mut peer_ports, "listen-peer-urls", &["http://localhost:2380"])?;
         let members = initial_members(options, name, &client_urls, &peer_urls, &mut warnings)?;
-        for (flag, ports) in [
-            ("client-cert-auth", &client_ports),
-            ("peer-client-cert-auth", &peer_ports),
-        ] {
-            if let Some(port) = ports.iter().find(|port| port.plaintext)
-                && matches!(options.is_on(flag), Ok(true))
-            {
-                warnings.push(format!(
-                    "{} does not apply to plain text on {}",
-                    options.source(flag),
-                    port.address
-                ));
-            }
-        }
+
+        warn_of_plain_text(options, "client-cert-auth", &client_ports, &mut warnings);
+        warn_of_plain_text(options, "peer-client-cert-auth", &peer_ports, &mut warnings);
         let clients_use_tls = client_ports.iter().chain(&metrics_ports).any(|port| port.tls);
         let peers_use_tls = peer_ports.iter().any(|port| port.tls);
         let tls = Tls::new(options, clients_use_tls, peers_use_tls, &mut warnings)?;
@@ -132,9 +121,24 @@ impl Settings {
     }
 }
 
+/// Warns if `flag` requires certificates although one of `ports` accepts connections without TLS.
+fn warn_of_plain_text(options: &Options, flag: &str, ports: &[Port], warnings: &mut Vec<String>) {
+    if let Some(port) = ports.iter().find(|port| port.plaintext)
+        && matches!(options.is_on(flag), Ok(true))
+    {
+        warnings.push(format!(
+            "{} does not apply to plain text on {}",
+            options.source(flag),
+            port.address
+        ));
+    }
+}
+
 fn log_level(options: &Options) -> Result<&str, StandaloneError> {
+    if options.is_on("debug")? {
+        return Ok(DEBUG_FILTER);
+    }
     match options.text("log-level") {
-        _ if options.is_on("debug")? => Ok(DEBUG_FILTER),
         None => Ok("info"),
         Some("debug") => Ok(DEBUG_FILTER),
         Some(level @ ("info" | "warn" | "error")) => Ok(level),

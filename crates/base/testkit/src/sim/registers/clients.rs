@@ -30,7 +30,7 @@ const FAILURE_PAUSE_US: u64 = 50 * MS;
 enum OpRequest {
     Put(u64),
     Get,
-    Cas(u64, u64),
+    Cas { old: u64, new: u64 },
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -100,7 +100,7 @@ impl Clients {
     fn record_unknown_outcome(&mut self, client: u32, running: InFlightOp) -> bool {
         let op = match running.request {
             OpRequest::Put(value) => Op::Put(value),
-            OpRequest::Cas(old, new) => Op::Cas(old, new, None),
+            OpRequest::Cas { old, new } => Op::Cas(old, new, None),
             OpRequest::Get => return false,
         };
         self.records.push(Record {
@@ -126,21 +126,14 @@ impl World<'_, Registers> {
             return;
         }
 
-        // Choose a member, with a bias towards the leader.
-        let running_nodes = self.running_nodes();
         let leader = self.leader();
-        let clients = &mut self.service.clients;
-        let target = if leader.is_some() && clients.rng.chance(500) {
-            leader
-        } else {
-            clients.rng.pick(&running_nodes).copied()
-        };
-        let Some(node) = target else {
+        let Some(node) = self.choose_member(leader) else {
             self.schedule(self.now + 100 * MS, Event::StartOperation { client });
             return;
         };
 
         // Choose a register and an operation. A write stores the operation's unique number.
+        let clients = &mut self.service.clients;
         let slot = clients.rng.below(ACTIVE_KEYS);
         let key = self.now / KEY_EPOCH_US * ACTIVE_KEYS + slot;
         let op = clients.next_op;
@@ -149,9 +142,12 @@ impl World<'_, Registers> {
         let request = match clients.rng.below(10) {
             0..=3 => OpRequest::Put(op),
             4..=7 => OpRequest::Get,
-            _ => OpRequest::Cas(last_written.as_ref().map_or(0, |r| **r), op),
+            _ => OpRequest::Cas {
+                old: last_written.as_ref().map_or(0, |r| **r),
+                new: op,
+            },
         };
-        if let (Some(last_written), OpRequest::Put(_) | OpRequest::Cas(..)) = (last_written, request) {
+        if let (Some(last_written), OpRequest::Put(_) | OpRequest::Cas { .. }) = (last_written, request) {
             *last_written = op;
         }
         if let Some(running) = clients.running.get_mut(client as usize) {
@@ -164,7 +160,7 @@ impl World<'_, Registers> {
         }
         self.schedule(self.now + REQUEST_TIMEOUT_US, Event::Timeout { client, op });
 
-        // With the planted bug, a read does not consult the leader.
+        // With this deliberate bug, which the checker must detect, a read does not consult the leader.
         if matches!(request, OpRequest::Get) && self.service.stale_reads {
             self.finish_read(client, op, node, self.now + 50);
             return;
@@ -178,7 +174,7 @@ impl World<'_, Registers> {
         let command = match request {
             OpRequest::Get => None,
             OpRequest::Put(value) => Some(Command::Put { op, key, value }),
-            OpRequest::Cas(old, new) => Some(Command::Cas { op, key, old, new }),
+            OpRequest::Cas { old, new } => Some(Command::Cas { op, key, old, new }),
         };
         self.send_request(node, waiter, |id| match command {
             None => Input::ReadIndex { group: GROUP, id },
@@ -188,6 +184,18 @@ impl World<'_, Registers> {
                 data: command.encode(),
             },
         });
+    }
+
+    /// Chooses the leader in half of the cases, and otherwise any running node.
+    fn choose_member(&mut self, leader: Option<u64>) -> Option<u64> {
+        let running_nodes = self.running_nodes();
+        let rng = &mut self.service.clients.rng;
+        let leader_per_mille = 500;
+        if leader.is_some() && rng.chance(leader_per_mille) {
+            leader
+        } else {
+            rng.pick(&running_nodes).copied()
+        }
     }
 
     /// Completes a read with the register's current value on `node`.
@@ -230,7 +238,7 @@ impl World<'_, Registers> {
                 let exchanged = applied.response.first().map(|byte| *byte == 1);
                 let observed = match running.request {
                     OpRequest::Put(value) => Op::Put(value),
-                    OpRequest::Cas(old, new) => Op::Cas(old, new, exchanged),
+                    OpRequest::Cas { old, new } => Op::Cas(old, new, exchanged),
                     OpRequest::Get => return,
                 };
                 self.record_success(client, running, observed, at);

@@ -59,6 +59,19 @@ fn decode_stored_event(key: &[u8], value: Bytes) -> Result<(EventRevision, Event
     Ok((at, record.into_event(at)))
 }
 
+/// Converts a record of the `leases` keyspace to etcd's encoding.
+fn to_etcd_lease(key: &[u8], value: &[u8]) -> Result<Vec<u8>, String> {
+    let id = key.try_into().map(i64::from_be_bytes).ok();
+    let lease = id
+        .and_then(|id| decode_lease(id, value))
+        .ok_or("a lease is malformed")?;
+    let record = schema::Lease {
+        id: lease.id,
+        ttl_s: lease.ttl_s,
+    };
+    Ok(record.encode_to_vec())
+}
+
 impl<'a> Export<'a> {
     /// Prepares an export. Reads the records twice: once to collect the small buckets, and once to compute
     /// the file's layout.
@@ -74,13 +87,7 @@ impl<'a> Export<'a> {
                         compacted_away.extend(obsolete_events(at, &event, compacted));
                     }
                     "leases" => {
-                        let id = key.as_ref().try_into().map(i64::from_be_bytes).ok();
-                        let lease = id
-                            .and_then(|id| decode_lease(id, &value))
-                            .ok_or("a lease is malformed")?;
-                        let id = lease.id;
-                        let ttl_s = lease.ttl_s;
-                        leases.insert(key.to_vec(), schema::Lease { id, ttl_s }.encode_to_vec());
+                        leases.insert(key.to_vec(), to_etcd_lease(&key, &value)?);
                     }
                     "auth" => auth.push((key, value)),
                     _ => {}
@@ -104,7 +111,10 @@ impl<'a> Export<'a> {
             small_buckets,
             layout: Layout::default(),
         };
-        export.layout = export.write_database(&mut |_| Ok(()))?;
+
+        // The first pages describe the whole file, so a dry run has to find its layout.
+        let discard: Sink<'_> = &mut |_| Ok(());
+        export.layout = export.write_database(discard)?;
         Ok(export)
     }
 
@@ -223,7 +233,7 @@ pub fn export(backup: &Path, target: &Path) -> Result<BackupInfo, OfflineError> 
 }
 
 fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineError> {
-    let failed = || data_dir::io_error("write", path);
+    let to_write_error = || data_dir::io_error("write", path);
     let mut options = File::options();
     let file = options
         .write(true)
@@ -231,11 +241,11 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
         .truncate(true)
         .mode(0o600)
         .open(path);
-    let mut file = BufWriter::new(file.map_err(failed())?);
+    let mut file = BufWriter::new(file.map_err(to_write_error())?);
     if snapshot::is_snapshot(backup) {
         // The file is already in etcd's format.
         let copied = File::open(backup).and_then(|mut source| std::io::copy(&mut source, &mut file));
-        copied.map_err(failed())?;
+        copied.map_err(to_write_error())?;
     } else {
         let records: Records<'_> = &|on_records| {
             read_backup(backup, on_records)
@@ -250,10 +260,10 @@ fn write_file(backup: &Path, compacted: i64, path: &Path) -> Result<(), OfflineE
         };
         let write_result = Export::plan(records, compacted).and_then(|export| export.write(&mut sink));
         if let Some(error) = write_error {
-            return Err(failed()(error).into());
+            return Err(to_write_error()(error).into());
         }
         let path = backup.to_owned();
         write_result.map_err(|reason| BackupError::Content { path, reason })?;
     }
-    Ok(file.flush().map_err(failed())?)
+    Ok(file.flush().map_err(to_write_error())?)
 }

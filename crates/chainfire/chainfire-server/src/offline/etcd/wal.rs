@@ -142,9 +142,9 @@ pub(crate) fn restored_cluster(wal_dir: &Path) -> io::Result<Option<RestoredClus
 
 fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
     let mut cluster = RestoredCluster::default();
-    let mut last_kind = 0;
+    let mut last_kind = None;
     while let Some(record) = next_record(&mut wal).ok()? {
-        last_kind = record.kind;
+        last_kind = Some(record.kind);
         match record.kind {
             METADATA => {
                 let metadata = Metadata::decode(record.data).ok()?;
@@ -164,7 +164,7 @@ fn parse_restored_wal(mut wal: &[u8]) -> Option<RestoredCluster> {
         }
     }
     let lists_itself = cluster.members.iter().any(|member| member.id == cluster.own_id);
-    (last_kind == SNAPSHOT && lists_itself).then_some(cluster)
+    (last_kind == Some(SNAPSHOT) && lists_itself).then_some(cluster)
 }
 
 /// Returns the index of a WAL file's first entry, from its name `SEQUENCE-INDEX.wal`.
@@ -193,15 +193,12 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         let mut previous_crc = 0u32;
         let mut wal = BufReader::new(File::open(path)?);
         while let Some(record) = next_record(&mut wal)? {
-            // The CRC is cumulative, so continue from the previous record's value.
-            // Undoing the CRC's final inversion and bit reflection yields its internal state.
-            let mut digest = castagnoli.digest_with_initial((!previous_crc).reverse_bits());
-            digest.update(&record.data);
+            let expected_crc = continue_crc(&castagnoli, previous_crc, &record.data);
             previous_crc = record.crc;
             match record.kind {
                 // Each file starts with a record that carries the cumulative CRC of the earlier files.
                 CHECKSUM if record.data.is_empty() => {}
-                _ if digest.finalize() != record.crc => return Err(corrupt()),
+                _ if expected_crc != record.crc => return Err(corrupt()),
                 METADATA => {
                     let metadata = Metadata::decode(record.data)?;
                     cluster.id = metadata.cluster;
@@ -211,10 +208,8 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
                     let entry = Entry::decode(record.data)?;
                     // An entry overwrites all earlier entries at or after its index.
                     first_unapplied.take_if(|index| *index >= entry.index);
-                    // An entry beyond the applied index is a problem if it follows a gap or changes data.
-                    if entry.index > applied
-                        && (entry.index - 1 > last_index.max(applied) || changes_data(&entry))
-                    {
+                    let follows_gap = entry.index.saturating_sub(1) > last_index.max(applied);
+                    if entry.index > applied && (follows_gap || changes_data(&entry)) {
                         first_unapplied.get_or_insert(entry.index);
                     }
                     last_index = entry.index;
@@ -244,6 +239,14 @@ pub(super) fn check_applied(wal_dir: &Path, applied: u64) -> io::Result<Restored
         ))),
         None => Ok(cluster),
     }
+}
+
+/// Extends a finished CRC by `data`. Each record's CRC continues that of the previous record.
+fn continue_crc(algorithm: &crc::Crc<u32>, previous_crc: u32, data: &[u8]) -> u32 {
+    // Undoing the CRC's final inversion and bit reflection yields its internal state.
+    let mut digest = algorithm.digest_with_initial((!previous_crc).reverse_bits());
+    digest.update(data);
+    digest.finalize()
 }
 
 /// Whether an entry may change keys, leases, users or members. Unknown entries are assumed to.
