@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 
 use super::{Api, NEW_PASSWORD, SSH_KEY, sign_in};
 use crate::common::browser::encode;
-use crate::common::{PASSWORD, RequestAuth, bootstrapped, memory_store};
+use crate::common::{PASSWORD, RequestAuth, Server, bootstrapped, memory_store};
 
 #[tokio::test]
 async fn real_names_work_in_any_case_and_unicode_form() {
