@@ -116,9 +116,10 @@ impl<'a> Catalog<'a> {
         };
         // `from_vm` selects one VM of a cluster backup, which holds the data of all projects.
         if locator.from_vm.is_some() {
-            self.app.in_cluster(self.ctx, target_lookup::MANAGE_PERMISSION)?;
             self.app
-                .in_cluster(self.ctx, cluster::permissions::CREATE_PERMISSION)?;
+                .authorize_in_cluster(self.ctx, target_lookup::MANAGE_PERMISSION)?;
+            self.app
+                .authorize_in_cluster(self.ctx, cluster::permissions::CREATE_PERMISSION)?;
         }
         let id = id.parse::<Uuid>().map_err(|_| not_found())?.to_string();
         let targets = self.targets(locator.target.as_deref()).await?;
@@ -269,9 +270,9 @@ pub async fn list(
     filter: &BackupFilter,
     page: &Pagination,
 ) -> Result<BackupList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.list", project)?;
     if filter.all_projects {
-        app.in_cluster(ctx, target_lookup::MANAGE_PERMISSION)?;
+        app.authorize_in_cluster(ctx, target_lookup::MANAGE_PERMISSION)?;
     }
     let catalog = Catalog::new(app, ctx, &scope);
     let targets = catalog.targets(filter.target.as_deref()).await?;
@@ -310,7 +311,7 @@ pub async fn get(
     id: &str,
     locator: &BackupLocator,
 ) -> Result<Backup, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.list", project)?;
     let catalog = Catalog::new(app, ctx, &scope);
     let located = catalog.find(id, locator).await?;
     let (manifest, metadata) = located.manifest_and_metadata()?;
@@ -325,7 +326,7 @@ pub async fn delete(
     locator: &BackupLocator,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.delete", project)?;
     cluster::single_vm::reject_single_vm(locator, "delete")?;
     let idempotent = scope.idempotent_request(key, "delete_backup", &(id, locator))?;
     if let Some(()) = idempotent.stored_response().await? {

@@ -22,7 +22,7 @@ pub async fn download(
     id: &str,
     query: BackupDownload,
 ) -> Result<(u64, Body), ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.restore", project)?;
     let mut locator = BackupLocator::default();
     locator.target = query.target;
     locator.from_vm = query.from_vm;

@@ -254,7 +254,7 @@ pub async fn create(
     request: &BackupScheduleCreate,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    let scope = app.authorize_in_project(ctx, WRITE_PERMISSION, project)?;
     let idempotent = scope.idempotent_request(key, "create_backup_schedule", request)?;
     let name = parse_name(&request.name)?;
     let cron = normalize_cron(&request.schedule)?;
@@ -306,7 +306,7 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext, project: &str) -> Result<Vec<BackupSchedule>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedules = scope.store.backup_schedules(Some(scope.project.id)).await?;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     let restored_at_ms = scope.store.restored_at_ms().await?;
@@ -323,7 +323,7 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backupschedule.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backupschedule.list", project)?;
     let schedule = find(&scope, name).await?.value;
     load_schedule_view(&scope, &schedule).await
 }
@@ -336,7 +336,7 @@ pub async fn update(
     update: &BackupScheduleUpdate,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    let scope = app.authorize_in_project(ctx, WRITE_PERMISSION, project)?;
     let idempotent = scope.idempotent_request(key, "update_backup_schedule", &(name, update))?;
     idempotent
         .run(|| async {
@@ -394,7 +394,7 @@ pub async fn run_now(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<BackupSchedule, ApiError> {
-    let scope = app.in_project(ctx, WRITE_PERMISSION, project)?;
+    let scope = app.authorize_in_project(ctx, WRITE_PERMISSION, project)?;
     app.repositories.check_not_drill()?;
     let idempotent = scope.idempotent_request(key, "run_backup_schedule", &name)?;
     idempotent
@@ -426,7 +426,7 @@ pub async fn delete(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.backupschedule.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backupschedule.delete", project)?;
     let idempotent = scope.idempotent_request(key, "delete_backup_schedule", &name)?;
     idempotent
         .run(|| async {

@@ -180,7 +180,7 @@ pub async fn create(
     request: &BackupTargetCreate,
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
     let name = parse_name(&request.name)?;
     let location = requested_location(request)?;
     let secrets = Secrets {
@@ -288,7 +288,7 @@ pub(super) async fn relocate(
 
 #[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<Vec<BackupTarget>, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.backuptarget.list")?;
     let mut views = Vec::new();
     for target in store.backup_targets().await? {
         views.push(admin_view(app, store, &target.value).await?);
@@ -302,7 +302,7 @@ pub async fn list_in_project(
     ctx: &OpContext,
     project: &str,
 ) -> Result<Vec<BackupTarget>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backuptarget.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backuptarget.list", project)?;
     let targets = scope.store.backup_targets().await?;
     let offered = targets
         .iter()
@@ -319,7 +319,7 @@ pub async fn list_in_project(
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.backuptarget.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.backuptarget.list")?;
     admin_view(app, store, &find(store, name).await?.value).await
 }
 
@@ -331,7 +331,7 @@ pub async fn update(
     update: &BackupTargetUpdate,
     key: &IdempotencyKey,
 ) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
     let access_key = update.s3_credentials.as_ref().map(|s3| &s3.access_key);
     let non_secret_fields = (
         name,
@@ -437,7 +437,7 @@ async fn update_secrets(
 
 #[hearth_service::boxed]
 pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTargetCheck, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
     let target = find(store, name).await?.value;
     with_target_timeout(&target.name, async {
         let repositories = &app.repositories;
@@ -457,7 +457,7 @@ pub async fn check(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupT
 
 #[hearth_service::boxed]
 pub async fn collect_garbage(app: &Backups, ctx: &OpContext, name: &str) -> Result<BackupTarget, ApiError> {
-    let store = app.in_cluster(ctx, MANAGE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, MANAGE_PERMISSION)?;
     let target = find(store, name).await?.value;
     app.repositories.check_not_drill()?;
     let namespaces = async {
@@ -481,7 +481,7 @@ pub async fn delete(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.backuptarget.delete")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.backuptarget.delete")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_backup_target", &name)?;
     idempotent
         .run(|| async {

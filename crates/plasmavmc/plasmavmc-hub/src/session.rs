@@ -295,7 +295,7 @@ impl Session {
     /// Takes this node off the list of nodes that the cluster waits for after a Chainfire restore. The agent
     /// has already reported what the node stores, before opening this session.
     async fn mark_node_heard_from(&self) -> Result<(), SessionEnd> {
-        self.store().cluster(Some(&self.node)).await?;
+        self.store().mark_node_reported(&self.node).await?;
         Ok(())
     }
 

@@ -293,7 +293,7 @@ pub async fn create(
     request: &BridgedNetworkCreate,
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.bridge.set")?;
     let name = parse_name(&request.name)?;
     let settings = parse_settings(app, &request.config)?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "create_bridged_network", request)?;
@@ -342,7 +342,7 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<BridgedNetwork>, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.bridge.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.bridge.list")?;
     let networks = store.bridges().await?.value.networks;
     let nodes = store.nodes().await?;
     Ok(networks
@@ -357,7 +357,7 @@ pub async fn list_in_project(
     ctx: &OpContext,
     project: &str,
 ) -> Result<Vec<BridgedNetwork>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.bridge.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.bridge.list", project)?;
     let networks = scope.store.bridges().await?.value.networks;
     let offered = networks
         .iter()
@@ -367,7 +367,7 @@ pub async fn list_in_project(
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<BridgedNetwork, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.bridge.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.bridge.list")?;
     let (name, bridge) = find(&store.bridges().await?.value, name)?;
     let mut view = admin_view(app, &name, &bridge, &store.nodes().await?);
     for port in store.bridged_ports(bridge.number).await? {
@@ -400,7 +400,7 @@ pub async fn update(
     config: &BridgedNetworkConfig,
     key: &IdempotencyKey,
 ) -> Result<BridgedNetwork, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.bridge.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.bridge.set")?;
 
     // Reject an invalid request before reading the stored networks.
     parse_settings(app, config)?;
@@ -436,7 +436,7 @@ pub async fn update(
 
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.bridge.delete")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.bridge.delete")?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "delete_bridged_network", &name)?;
     idempotent_request
         .run(|| async {

@@ -73,7 +73,7 @@ pub async fn create(
     request: &NetworkConfig,
     key: &IdempotencyKey,
 ) -> Result<NetworkDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.create", project)?;
     let name: Name = request
         .name
         .parse()
@@ -158,7 +158,7 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<NetworkDetails>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
     let items = networks
         .iter()
@@ -173,7 +173,7 @@ pub async fn get(
     project: &str,
     network: &str,
 ) -> Result<NetworkDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.list", project)?;
     let networks = scope.store.networks(scope.project.id).await?.value.networks;
     let record = networks.iter().find(|(name, _)| name.as_str() == network);
     let (name, record) = record.ok_or_else(|| network_not_found(network, &scope.project.name))?;
@@ -195,7 +195,7 @@ pub async fn delete(
     network: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.delete", project)?;
     let idempotent_request = scope.idempotent_request(key, "delete_network", &network)?;
     idempotent_request
         .run(|| async {

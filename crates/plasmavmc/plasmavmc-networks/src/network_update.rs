@@ -60,7 +60,7 @@ pub async fn update(
     request: &NetworkUpdate,
     key: &IdempotencyKey,
 ) -> Result<NetworkDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.update", project)?;
     let idempotent_request = scope.idempotent_request(key, "update_network", &(network, request))?;
     let not_found = || network_not_found(network, &scope.project.name);
     let name: Name = network.parse().map_err(|_| not_found())?;

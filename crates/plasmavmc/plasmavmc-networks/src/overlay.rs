@@ -45,7 +45,7 @@ fn overlay_view(settings: OverlayRecord, nodes: &[NodeSnapshot]) -> Overlay {
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext) -> Result<Overlay, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.overlay.get")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.overlay.get")?;
     Ok(overlay_view(store.overlay().await?.value, &store.nodes().await?))
 }
 
@@ -56,7 +56,7 @@ pub async fn update(
     update: &OverlayUpdate,
     key: &IdempotencyKey,
 ) -> Result<Overlay, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.overlay.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.overlay.set")?;
     let idempotent_request = IdempotentRequest::new(store, None, key, "update_overlay", update)?;
     idempotent_request
         .run(|| async {

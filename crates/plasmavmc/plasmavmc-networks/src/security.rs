@@ -135,7 +135,7 @@ pub async fn create(
     request: &SecurityGroupCreate,
     key: &IdempotencyKey,
 ) -> Result<SecurityGroup, ApiError> {
-    let scope = app.in_project(ctx, "vmc.securitygroup.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.create", project)?;
     let name: Name = request
         .name
         .parse()
@@ -169,7 +169,7 @@ pub async fn create(
         // A group that is marked for deletion is replaced, and its VMs stay in it, so this also needs the
         // update permission. The deletion marker records the creation time, so a later creation time
         // invalidates it.
-        app.in_project(ctx, "vmc.securitygroup.update", project)?;
+        app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
         revision = old.revision;
         created_at_ms = created_at_ms.max(old.value.created_at_ms + 1);
     }
@@ -239,7 +239,7 @@ async fn accept_identical_group(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<SecurityGroupList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.list", project)?;
     let groups = scope.store.security_groups(scope.project.id).await?;
     let items = groups
         .iter()
@@ -272,7 +272,7 @@ pub async fn get(
     project: &str,
     group: &str,
 ) -> Result<SecurityGroupDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.securitygroup.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.list", project)?;
     let group = find(&scope, group).await?.value;
     let (_, vms) = scope.store.vms_of(scope.project.id).await?;
     Ok(SecurityGroupDetails {
@@ -292,7 +292,7 @@ pub async fn change_rules(
     change: &SecurityRulesChange,
     key: &IdempotencyKey,
 ) -> Result<SecurityGroup, ApiError> {
-    let scope = app.in_project(ctx, "vmc.securitygroup.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.update", project)?;
     let idempotent_request = scope.idempotent_request(key, "change_security_rules", &(group, change))?;
     let add = parse_rules(&change.add)?;
     let remove = parse_rules(&change.remove)?;
@@ -333,7 +333,7 @@ pub async fn delete(
     when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.securitygroup.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.securitygroup.delete", project)?;
     let store = scope.store;
     let project = scope.project.id;
     let idempotent_request = scope.idempotent_request(key, "delete_security_group", &group)?;
@@ -401,7 +401,7 @@ pub async fn set_groups(
     request: &VmSecurityGroups,
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.update", project)?;
     let idempotent_request = scope.idempotent_request(key, "set_vm_security_groups", &(vm, request))?;
     let groups = group_names(&request.groups)?;
     let response = idempotent_request

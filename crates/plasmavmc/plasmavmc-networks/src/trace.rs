@@ -273,7 +273,7 @@ pub async fn trace(
     project: &str,
     request: &TraceRequest,
 ) -> Result<Trace, ApiError> {
-    let scope = app.in_project(ctx, "vmc.network.trace", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.network.trace", project)?;
     if [&request.from, &request.to, &request.traffic]
         .iter()
         .any(|text| text.len() > MAX_FIELD_BYTES)

@@ -32,7 +32,7 @@ async fn report(ctx: OpContext, State(app): State<Backups>) -> Result<Json<Value
     let store = if ctx.actor().is_service("monitor") || ctx.actor().is_service("kindling") {
         app.store()
     } else {
-        app.in_cluster(&ctx, "cluster.health.get")?
+        app.authorize_in_cluster(&ctx, "cluster.health.get")?
     };
     let nodes = store.nodes().await?;
     let disconnected = nodes

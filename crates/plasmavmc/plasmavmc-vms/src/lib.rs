@@ -4,8 +4,8 @@
 //!
 //! Entry points: [`App`], [`dispatch::request`], and one module per resource.
 //!
-//! Invariants: a request reaches the store only through a permission check ([`App::in_project`],
-//! [`App::in_cluster`]).
+//! Invariants: a request reaches the store only through a permission check ([`App::authorize_in_project`],
+//! [`App::authorize_in_cluster`]).
 //!
 //! # Layers
 //!

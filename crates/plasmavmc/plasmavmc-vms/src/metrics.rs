@@ -33,7 +33,7 @@ pub async fn vm_history(
     vm: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     history(app, &vm.placement.node, Some(&vm), since_s).await
 }
@@ -44,7 +44,7 @@ pub async fn node_history(
     name: &str,
     since_s: u64,
 ) -> Result<MetricHistory, ApiError> {
-    let snapshot = find_node(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let snapshot = find_node(app.authorize_in_cluster(ctx, "vmc.node.list")?, name).await?;
     history(app, &snapshot.name, None, since_s).await
 }
 
@@ -64,7 +64,7 @@ async fn history(
 
 /// Returns the current usage of a project's VMs as OpenMetrics text.
 pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result<String, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let mut by_node: BTreeMap<Name, Vec<String>> = BTreeMap::new();
     let mut after = None;
     loop {
@@ -88,7 +88,7 @@ pub async fn scrape_project(app: &App, ctx: &OpContext, project: &str) -> Result
 /// Returns the current usage of all nodes and their VMs as OpenMetrics text. `node_name` restricts the result
 /// to one node.
 pub async fn scrape_cluster(app: &App, ctx: &OpContext, node_name: Option<&str>) -> Result<String, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     let nodes = match node_name {
         Some(name) => vec![find_node(store, name).await?],
         None => store.nodes().await?,

@@ -21,7 +21,7 @@ use crate::{App, trash};
 const REQUIRED_PERMISSION: &str = "vmc.node.update";
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<OrphanList, ApiError> {
-    let store = app.in_cluster(ctx, REQUIRED_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, REQUIRED_PERMISSION)?;
     // Read the awaited nodes first. Any node that is not among them has already had its orphans recorded, so
     // the lists below include them.
     let awaited_nodes = store.awaited_nodes().await?;
@@ -50,7 +50,7 @@ pub async fn adopt(
     request: &OrphanAdopt,
     key: &IdempotencyKey,
 ) -> Result<Adoption, ApiError> {
-    let store = app.in_cluster(ctx, REQUIRED_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, REQUIRED_PERMISSION)?;
     let name = request.name.as_deref().map(str::parse::<Name>).transpose();
     let name = name.map_err(|error| invalid(error.to_string()))?;
     let idempotent = IdempotentRequest::new(store, None, key, "adopt_orphan", &(id, request))?;
@@ -62,7 +62,7 @@ pub async fn adopt(
                 OrphanEntry::Volume(_) => (OrphanKind::Volume, "vmc.volume.create"),
             };
             let project = app
-                .in_project(ctx, action, &target_project(app, &orphan, request)?)?
+                .authorize_in_project(ctx, action, &target_project(app, &orphan, request)?)?
                 .project;
 
             let mut plan = AdoptionPlan::new(store, project.id, project.name.clone()).await?;
@@ -111,7 +111,7 @@ pub async fn adopt(
 }
 
 pub async fn delete(app: &App, ctx: &OpContext, id: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, REQUIRED_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, REQUIRED_PERMISSION)?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_orphan", &id)?;
     idempotent
         .run(|| async {

@@ -52,14 +52,17 @@ impl<'a> TrashAccess<'a> {
     /// Fails unless the caller has at least one of the two actions in the project.
     fn new(app: &'a App, ctx: &'a OpContext, project: &str, actions: Actions) -> Result<Self, ApiError> {
         let scope = app
-            .in_project(ctx, actions.vm, project)
-            .or_else(|denied| app.in_project(ctx, actions.volume, project).map_err(|_| denied))?;
+            .authorize_in_project(ctx, actions.vm, project)
+            .or_else(|denied| {
+                app.authorize_in_project(ctx, actions.volume, project)
+                    .map_err(|_| denied)
+            })?;
         Ok(Self { app, ctx, scope })
     }
 
     fn require(&self, action: &'static str) -> Result<(), ApiError> {
         self.app
-            .in_project(self.ctx, action, self.scope.project.name.as_str())?;
+            .authorize_in_project(self.ctx, action, self.scope.project.name.as_str())?;
         Ok(())
     }
 

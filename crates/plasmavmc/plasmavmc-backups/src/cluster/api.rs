@@ -104,7 +104,7 @@ pub async fn create(
     ctx: &OpContext,
     request: ClusterBackupCreate,
 ) -> Result<ClusterBackupRun, ApiError> {
-    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
     app.repositories.check_not_drill()?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {
         return Err(invalid(format!(
@@ -124,7 +124,7 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackupRun, ApiError> {
-    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
     let target = locate(app, id).await?.target;
     start_run(
         store,
@@ -141,7 +141,7 @@ pub async fn verify(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterB
 
 #[hearth_service::boxed]
 pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, CREATE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
     let reason = format!("cancelled by {}", ctx.actor().name());
     let not_found = || {
         ApiError::new(
@@ -159,7 +159,7 @@ pub async fn cancel(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
 
 #[hearth_service::boxed]
 pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, ApiError> {
-    let store = app.in_cluster(ctx, LIST_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, LIST_PERMISSION)?;
     let mut list = ClusterBackupList::default();
     for target in store.backup_targets().await? {
         let name = &target.value.name;
@@ -191,7 +191,7 @@ pub async fn list(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupList, A
 
 #[hearth_service::boxed]
 pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBackup, ApiError> {
-    app.in_cluster(ctx, LIST_PERMISSION)?;
+    app.authorize_in_cluster(ctx, LIST_PERMISSION)?;
     let BackupLocation {
         target,
         repository,
@@ -205,7 +205,7 @@ pub async fn get(app: &Backups, ctx: &OpContext, id: &str) -> Result<ClusterBack
 
 #[hearth_service::boxed]
 pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, DELETE_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, DELETE_PERMISSION)?;
     let BackupLocation {
         target,
         repository,
@@ -224,7 +224,7 @@ pub async fn delete(app: &Backups, ctx: &OpContext, id: &str) -> Result<(), ApiE
 
 #[hearth_service::boxed]
 pub async fn status(app: &Backups, ctx: &OpContext) -> Result<ClusterBackupStatus, ApiError> {
-    super::status(app.in_cluster(ctx, LIST_PERMISSION)?).await
+    super::status(app.authorize_in_cluster(ctx, LIST_PERMISSION)?).await
 }
 
 #[hearth_service::boxed]
@@ -233,9 +233,9 @@ pub async fn set_schedule(
     ctx: &OpContext,
     request: &ClusterBackupSchedule,
 ) -> Result<ClusterBackupStatus, ApiError> {
-    let store = app.in_cluster(ctx, SET_PERMISSION)?;
+    let store = app.authorize_in_cluster(ctx, SET_PERMISSION)?;
     // A schedule takes backups, and may delete them, so the caller must be allowed to do the same.
-    app.in_cluster(ctx, CREATE_PERMISSION)?;
+    app.authorize_in_cluster(ctx, CREATE_PERMISSION)?;
     let schedule = Schedule {
         cron: schedule_settings::normalize_cron(&request.schedule)?,
         retention: schedule_settings::merge_retention(request.retention, Retention::default())?,
@@ -247,7 +247,7 @@ pub async fn set_schedule(
     };
     let deletes_backups = schedule.retention != Retention::default();
     if deletes_backups {
-        app.in_cluster(ctx, DELETE_PERMISSION)?;
+        app.authorize_in_cluster(ctx, DELETE_PERMISSION)?;
     }
     state::update(store, None, &|state| {
         // If the cron expression is unchanged, keep the timestamps. Resetting them would skip a due run or
@@ -269,7 +269,7 @@ pub async fn set_schedule(
 #[hearth_service::boxed]
 pub async fn delete_schedule(app: &Backups, ctx: &OpContext) -> Result<(), ApiError> {
     let not_found = || ApiError::new(ErrorKind::NotFound, "the cluster has no backup schedule");
-    state::update(app.in_cluster(ctx, SET_PERMISSION)?, None, &|state| {
+    state::update(app.authorize_in_cluster(ctx, SET_PERMISSION)?, None, &|state| {
         state.schedule.take().map(drop).ok_or_else(not_found)
     })
     .await

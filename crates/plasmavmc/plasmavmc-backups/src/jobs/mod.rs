@@ -120,7 +120,7 @@ pub async fn create_backup(
     request: &BackupCreate,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
     app.repositories.check_not_drill()?;
     let idempotent = scope.idempotent_request(key, "create_backup", request)?;
     if request.description.chars().count() > MAX_DESCRIPTION_CHARS {

@@ -29,7 +29,7 @@ pub async fn request(
     options: &BackupVerify,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.verify", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.verify", project)?;
     let idempotent = scope.idempotent_request(key, "verify_backup", &(id, locator, options))?;
     if options
         .boot_timeout_s

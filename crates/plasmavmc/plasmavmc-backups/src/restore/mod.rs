@@ -45,7 +45,7 @@ pub async fn request(
     options: &BackupRestore,
     key: &IdempotencyKey,
 ) -> Result<BackupJob, ApiError> {
-    let scope = app.in_project(ctx, "vmc.backup.restore", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.backup.restore", project)?;
     let idempotent = scope.idempotent_request(key, "restore_backup", &(id, locator, options))?;
     if let Some(previous_response) = idempotent.stored_response().await? {
         return Ok(previous_response);

@@ -153,12 +153,12 @@ pub async fn create(
     request: &FloatingIpCreate,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.floatingip.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.create", project)?;
     let name = parse_name(&request.name)?;
     check_description(&request.description)?;
     let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
     if request.vm.is_some() {
-        app.in_project(ctx, "vmc.floatingip.update", project)?;
+        app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
         check_agents(scope.store).await?;
     } else if request.nic != 0 {
         return Err(invalid("`nic` needs `vm`").hint("name the VM to attach the floating IP to"));
@@ -192,7 +192,8 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<FloatingIpView>, ApiError> {
-    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let project =
+        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let ips = project.record.floating_ips.iter();
     Ok(ips
         .map(|(name, ip)| project.floating_ip_view(app, name, ip))
@@ -201,7 +202,8 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<Float
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str, name: &str) -> Result<FloatingIpView, ApiError> {
-    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.floatingip.list", project)?).await?;
+    let project =
+        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.floatingip.list", project)?).await?;
     let (name, ip) = project.floating_ip(name)?;
     Ok(project.floating_ip_view(app, &name, &ip))
 }
@@ -214,7 +216,7 @@ pub async fn update(
     request: &FloatingIpUpdate,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
     if let Some(description) = &request.description {
         check_description(description)?;
     }
@@ -238,7 +240,7 @@ pub async fn attach(
     request: &FloatingIpAttach,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
     check_agents(scope.store).await?;
     let change = AddressChange::new(&scope, key, "attach_floating_ip", &(name, request))?;
     let edit = |project: &mut ProjectAddresses| {
@@ -256,7 +258,7 @@ pub async fn detach(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<FloatingIpView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.floatingip.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.update", project)?;
     let change = AddressChange::new(&scope, key, "detach_floating_ip", &name)?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;
@@ -275,7 +277,7 @@ pub async fn delete(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.floatingip.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.floatingip.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_floating_ip", &name)?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, ip) = project.floating_ip(name)?;

@@ -40,7 +40,7 @@ pub async fn create(
     request: &PortForwardCreate,
     key: &IdempotencyKey,
 ) -> Result<PortForward, ApiError> {
-    let scope = app.in_project(ctx, "vmc.portforward.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.portforward.create", project)?;
     let (last_port, target_port) = validate_ports(request)?;
     check_agents(scope.store).await?;
 
@@ -105,7 +105,8 @@ pub async fn list(
     project: &str,
     name: &str,
 ) -> Result<Vec<PortForward>, ApiError> {
-    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.portforward.list", project)?).await?;
+    let project =
+        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.portforward.list", project)?).await?;
     let (_, ip) = project.floating_ip(name)?;
     Ok(ip
         .forwards
@@ -123,7 +124,7 @@ pub async fn delete(
     port: u16,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.portforward.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.portforward.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_port_forward", &(name, protocol, port))?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, mut ip) = project.floating_ip(name)?;

@@ -106,7 +106,7 @@ pub async fn create(
     request: &LoadBalancerCreate,
     key: &IdempotencyKey,
 ) -> Result<LoadBalancerView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.loadbalancer.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.create", project)?;
     let name = parse_name(&request.name)?;
     let address_request = AddressRequest::new(request.pool.as_deref(), request.address.as_deref())?;
     let listeners = settings::listeners(&request.listeners)?;
@@ -148,7 +148,8 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<LoadBalancerView>, ApiError> {
-    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let project =
+        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let balancers = project.record.load_balancers.iter();
     Ok(balancers
         .map(|(name, balancer)| project.load_balancer_view(app, name, balancer))
@@ -162,7 +163,8 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<LoadBalancerView, ApiError> {
-    let project = ProjectAddresses::read(&app.in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
+    let project =
+        ProjectAddresses::read(&app.authorize_in_project(ctx, "vmc.loadbalancer.list", project)?).await?;
     let (name, balancer) = project.load_balancer(name)?;
     Ok(project.load_balancer_view(app, &name, &balancer))
 }
@@ -175,7 +177,7 @@ pub async fn update(
     request: &LoadBalancerUpdate,
     key: &IdempotencyKey,
 ) -> Result<LoadBalancerView, ApiError> {
-    let scope = app.in_project(ctx, "vmc.loadbalancer.update", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.update", project)?;
     let change = AddressChange::new(&scope, key, "update_load_balancer", &(name, request))?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, mut balancer) = project.load_balancer(name)?;
@@ -204,7 +206,7 @@ pub async fn delete(
     name: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.loadbalancer.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.loadbalancer.delete", project)?;
     let change = AddressChange::new(&scope, key, "delete_load_balancer", &name)?;
     let edit = |project: &mut ProjectAddresses| {
         let (name, _) = project.load_balancer(name)?;

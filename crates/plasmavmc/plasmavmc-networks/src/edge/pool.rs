@@ -278,7 +278,7 @@ pub async fn create(
     request: &IpPoolCreate,
     key: &IdempotencyKey,
 ) -> Result<IpPool, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.ippool.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.set")?;
     let name = parse_name(&request.name)?;
     let pool = Pool {
         ranges: parse_ranges(app, &request.ranges)?,
@@ -318,7 +318,10 @@ pub async fn create(
 
 #[hearth_service::boxed]
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
-    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(ALL_PROJECTS).await?;
+    let snapshot = app
+        .authorize_in_cluster(ctx, "vmc.ippool.list")?
+        .edge(ALL_PROJECTS)
+        .await?;
     let to_view = |(name, pool): (&Name, &Pool)| {
         let mut view = pool_view(&snapshot, name, pool);
         view.allocations.clear();
@@ -330,7 +333,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<IpPool>, ApiError> {
 /// Lists the pools that a project may allocate from, omitting the names and allocations of projects.
 #[hearth_service::boxed]
 pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<Vec<IpPool>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.ippool.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.ippool.list", project)?;
     let snapshot = scope.store.edge(ALL_PROJECTS).await?;
     let to_view = |(name, pool): (&Name, &Pool)| {
         let mut view = pool_view(&snapshot, name, pool);
@@ -347,7 +350,10 @@ pub async fn list_offered(app: &App, ctx: &OpContext, project: &str) -> Result<V
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<IpPool, ApiError> {
-    let snapshot = app.in_cluster(ctx, "vmc.ippool.list")?.edge(ALL_PROJECTS).await?;
+    let snapshot = app
+        .authorize_in_cluster(ctx, "vmc.ippool.list")?
+        .edge(ALL_PROJECTS)
+        .await?;
     let (name, pool) = find_pool(&snapshot, name)?;
     Ok(pool_view(&snapshot, &name, &pool))
 }
@@ -360,7 +366,7 @@ pub async fn update(
     request: &IpPoolUpdate,
     key: &IdempotencyKey,
 ) -> Result<IpPool, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.ippool.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.set")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, mut pool) = find_pool(snapshot, name)?;
         if let Some(texts) = &request.ranges {
@@ -385,7 +391,7 @@ pub async fn update(
 
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, _) = find_pool(snapshot, name)?;
         let allocated = pool_allocations(snapshot, &name).len();
@@ -413,7 +419,7 @@ pub async fn release(
     address: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.ippool.delete")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.ippool.delete")?;
     let edit = |snapshot: &mut EdgeSnapshot| {
         let (name, pool) = find_pool(snapshot, name)?;
         let address = parse_address(address)?;

@@ -20,7 +20,7 @@ fn quota_view(record: &EdgeRecord) -> NetworkQuota {
 
 #[hearth_service::boxed]
 pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<NetworkQuota, ApiError> {
-    let scope = app.in_project(ctx, "vmc.quota.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.quota.get", project)?;
     let snapshot = scope.store.edge(Some(scope.project.id)).await?;
     let record = snapshot.projects.get(&scope.project.id);
     Ok(record.map(|record| quota_view(&record.value)).unwrap_or_default())
@@ -34,7 +34,7 @@ pub async fn set(
     limits: NetworkQuotaLimits,
     key: &IdempotencyKey,
 ) -> Result<NetworkQuota, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.quota.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.quota.set")?;
     let resolved = project
         .parse::<Name>()
         .ok()

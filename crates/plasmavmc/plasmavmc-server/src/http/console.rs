@@ -44,7 +44,7 @@ pub(super) async fn open(
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
+    let scope = app.authorize_in_project(&ctx, CONSOLE_PERMISSION, &project)?;
     let vm = find_running_vm(&scope, &vm).await?.record.value;
     connect(&app, &vm, None, &uri, upgrade, stream).await
 }
@@ -65,7 +65,7 @@ pub(super) async fn vnc(
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, CONSOLE_PERMISSION, &project)?;
+    let scope = app.authorize_in_project(&ctx, CONSOLE_PERMISSION, &project)?;
     let vm = find_running_vm(&scope, &vm).await?.record.value;
     connect(&app, &vm, Some(Tunnel::Screen(Screen {})), &uri, upgrade, stream).await
 }
@@ -102,7 +102,7 @@ pub(super) async fn backup(
     stream: OpenStream,
     upgrade: Upgrade,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, "vmc.vm.backup", &project)?;
+    let scope = app.authorize_in_project(&ctx, "vmc.vm.backup", &project)?;
     let vm = find_running_vm(&scope, &vm).await?.record.value;
     let volume_id_of = |name: String| {
         let volume = vm.volumes.iter().find(|volume| volume.name.as_str() == name);

@@ -42,7 +42,7 @@ pub(super) async fn upload(
     key: IdempotencyKey,
     body: Body,
 ) -> Result<Response, ApiError> {
-    let scope = app.in_project(&ctx, "vmc.volume.upload", &project)?;
+    let scope = app.authorize_in_project(&ctx, "vmc.volume.upload", &project)?;
     // Reject an upload whose declared length is too large before reading its body.
     if !query.sparse
         && let Ok(stored) = find_volume(&scope, &volume).await

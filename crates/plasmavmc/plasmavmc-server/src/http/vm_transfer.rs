@@ -41,7 +41,7 @@ async fn import(
     key: IdempotencyKey,
     body: Body,
 ) -> Result<Response, ApiError> {
-    app.in_project(&ctx, "vmc.vm.create", &project)?;
+    app.authorize_in_project(&ctx, "vmc.vm.create", &project)?;
     let limit = app.config().max_image_bytes;
     if !query.sparse && body.size_hint().lower() > limit {
         return Ok(hearth_api::too_large(

@@ -42,8 +42,21 @@ impl Record for ClusterRecord {}
 
 impl Store {
     /// Returns the record for the current Chainfire cluster, and creates it on the first call after a
-    /// restore. `connected_node` names a node that has just connected and is no longer awaited.
-    pub async fn cluster(&self, connected_node: Option<&Name>) -> Result<ClusterRecord, StoreError> {
+    /// restore.
+    pub async fn cluster_record(&self) -> Result<ClusterRecord, StoreError> {
+        self.update_cluster_record(None).await
+    }
+
+    /// Stops waiting for `node` to report after a restore.
+    pub async fn mark_node_reported(&self, node: &Name) -> Result<(), StoreError> {
+        self.update_cluster_record(Some(node)).await?;
+        Ok(())
+    }
+
+    async fn update_cluster_record(
+        &self,
+        connected_node: Option<&Name>,
+    ) -> Result<ClusterRecord, StoreError> {
         const ACTION: &str = "looking for a restore";
         retry(ACTION, || async {
             let request = RangeRequest {
@@ -102,14 +115,14 @@ impl Store {
     /// Returns when the last restore of Chainfire was detected.
     #[hearth_service::boxed]
     pub async fn restored_at_ms(&self) -> Result<Option<i64>, StoreError> {
-        Ok(self.cluster(None).await?.restored_at_ms)
+        Ok(self.cluster_record().await?.restored_at_ms)
     }
 
     /// Returns the nodes that may hold VMs without records. An administrator can stop waiting for a node by
     /// cordoning or deleting it.
     pub async fn awaited_nodes(&self) -> Result<Vec<Name>, StoreError> {
         let mut awaited = Vec::new();
-        for name in self.cluster(None).await?.unreported_nodes {
+        for name in self.cluster_record().await?.unreported_nodes {
             if self
                 .node(&name)
                 .await?
@@ -137,7 +150,7 @@ impl Store {
     /// Returns an unused network number. After a restore the search starts at a random number, because a node
     /// that joined after the backup is unknown and cannot be awaited.
     pub async fn free_network_number(&self) -> Result<Option<u16>, StoreError> {
-        let restored = self.cluster(None).await?.restored;
+        let restored = self.cluster_record().await?.restored;
         let first = if restored {
             rand::random_range(1..=u16::MAX)
         } else {

@@ -105,7 +105,8 @@ impl Store {
     /// Whether a copy of the VM in `epoch` on another node has been replaced. Equal epochs count after a
     /// restore, because a failover can then reuse the epoch of a node that reports late.
     async fn is_superseded(&self, vm: &VmRecord, epoch: u64) -> Result<bool, StoreError> {
-        Ok(epoch < vm.placement.epoch || (epoch == vm.placement.epoch && self.cluster(None).await?.restored))
+        Ok(epoch < vm.placement.epoch
+            || (epoch == vm.placement.epoch && self.cluster_record().await?.restored))
     }
 
     /// Tells a node to move its outdated copy of a VM to the trash. Such a copy remains if its directory was

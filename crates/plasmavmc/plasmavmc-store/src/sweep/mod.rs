@@ -206,8 +206,7 @@ impl Store {
     ) -> Result<SweepStats, StoreError> {
         // Reading the cluster record detects a restore of Chainfire. Do that first, while the sessions from
         // the backup still exist.
-        let connected_node = None;
-        self.cluster(connected_node).await?;
+        self.cluster_record().await?;
         let snapshot = self.sweep_snapshot().await?;
         let mut stats = self.advance_vms(&snapshot, leader, now_ms, stuck_ms).await?;
 

@@ -118,7 +118,7 @@ impl App {
 
     /// Checks that the caller may perform `action` in a project, and grants access to the store. A project
     /// that does not exist and one that the caller may not see produce the same error.
-    pub fn in_project(
+    pub fn authorize_in_project(
         &self,
         ctx: &OpContext,
         action: &'static str,
@@ -139,7 +139,7 @@ impl App {
     }
 
     /// Checks that the caller may perform a cluster-wide `action`, and returns the store.
-    pub fn in_cluster(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
+    pub fn authorize_in_cluster(&self, ctx: &OpContext, action: &'static str) -> Result<&Store, ApiError> {
         ctx.check(action, &ResourceRef::Root)?;
         Ok(&self.0.store)
     }

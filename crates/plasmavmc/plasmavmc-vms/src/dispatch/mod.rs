@@ -41,7 +41,7 @@ pub async fn request<T: DeserializeOwned>(
     change: Change,
     key: &IdempotencyKey,
 ) -> Result<T, ApiError> {
-    let scope = app.in_project(ctx, change.permission(), project)?;
+    let scope = app.authorize_in_project(ctx, change.permission(), project)?;
     let idempotent = change.idempotent_request(&scope, key, name)?;
     let response = submit(app, ctx, &scope, name, &change, &idempotent).await?;
     serde_json::from_value(response).map_err(|error| ApiError::internal("reading a response", error))

@@ -87,7 +87,7 @@ pub(crate) async fn enqueue(
     let Some(planned_operation) = &planned.operation else {
         return Ok(WriteSet::default());
     };
-    let cluster_id = cx.scope.store.cluster(None).await?.chainfire_cluster_id;
+    let cluster_id = cx.scope.store.cluster_record().await?.chainfire_cluster_id;
     let earlier_jobs = || jobs.iter().filter(|job| subject.is_used_by(job));
     let queued_count = earlier_jobs()
         .filter(|job| matches!(job.task, Task::Request { .. }))
@@ -164,7 +164,7 @@ pub async fn system_job(
         request: json!(QueuedRequest {
             activity,
             change,
-            chainfire_cluster_id: scope.store.cluster(None).await?.chainfire_cluster_id,
+            chainfire_cluster_id: scope.store.cluster_record().await?.chainfire_cluster_id,
             ids: SubjectIds {
                 vm: Some(vm),
                 volume: None
@@ -252,7 +252,7 @@ pub async fn run(job: &Job) -> Result<Option<Success>, ApiError> {
 async fn check_still_valid(job: &Job, request: &QueuedRequest) -> Result<(), ApiError> {
     let store = job.store();
     let record = &job.record;
-    if store.cluster(None).await?.chainfire_cluster_id != request.chainfire_cluster_id {
+    if store.cluster_record().await?.chainfire_cluster_id != request.chainfire_cluster_id {
         // The request may already have run or been cancelled after Chainfire's backup was taken.
         return Err(
             precondition("Chainfire was restored after the request was queued")

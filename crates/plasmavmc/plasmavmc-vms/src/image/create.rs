@@ -27,9 +27,9 @@ pub async fn create(
     request: &ImageCreate,
     key: &IdempotencyKey,
 ) -> Result<ProjectImage, ApiError> {
-    let scope = app.in_project(ctx, "vmc.projectimage.import", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
     // The image exposes the disk's contents, so the caller also needs the permission to back up the VM.
-    app.in_project(ctx, "vmc.vm.backup", project)?;
+    app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
     let store = scope.store;
     let project = Some(scope.project.id);
     let name = parse_name(&request.name)?;

@@ -27,7 +27,7 @@ use crate::{App, Scope};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub fn catalog(app: &App, ctx: &OpContext) -> Result<CatalogImageList, ApiError> {
-    app.in_cluster(ctx, "vmc.image.list")?;
+    app.authorize_in_cluster(ctx, "vmc.image.list")?;
     let items = image_catalog::images(None);
     Ok(CatalogImageList { items })
 }
@@ -42,7 +42,7 @@ pub async fn download(
     let scope = project_scope(app, ctx, project, "vmc.projectimage.import", "vmc.image.import")?;
     let checksum_is_url = request.checksum.as_deref().is_some_and(is_url);
     if request.url.is_some() || request.mirror.is_some() || checksum_is_url {
-        app.in_cluster(ctx, "vmc.image.import")?;
+        app.authorize_in_cluster(ctx, "vmc.image.import")?;
     }
     let name = parse_name(&request.name)?;
     let key = key_or_generate(key);

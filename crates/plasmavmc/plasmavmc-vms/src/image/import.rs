@@ -90,7 +90,7 @@ pub fn import_error(error: ImageError) -> ApiError {
 }
 
 pub async fn import_public(app: &App, ctx: &OpContext, mut upload: Upload) -> Result<Image, ApiError> {
-    let outcome = match app.in_cluster(ctx, "vmc.image.import") {
+    let outcome = match app.authorize_in_cluster(ctx, "vmc.image.import") {
         Ok(_) => upload.import(app, ctx, &cluster_project(), wire::image).await,
         Err(denied) => Err(denied),
     };

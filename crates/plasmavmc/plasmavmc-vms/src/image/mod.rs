@@ -56,12 +56,12 @@ pub(crate) fn project_scope<'a>(
     action: &'static str,
     cluster_action: &'static str,
 ) -> Result<Scope<'a>, ApiError> {
-    app.in_project(ctx, action, project).or_else(|denied| {
+    app.authorize_in_project(ctx, action, project).or_else(|denied| {
         let project_ref = project
             .parse()
             .ok()
             .and_then(|name| app.authorizer().project(&name));
-        match (project_ref, app.in_cluster(ctx, cluster_action)) {
+        match (project_ref, app.authorize_in_cluster(ctx, cluster_action)) {
             (Some(project), Ok(store)) => Ok(Scope { store, project }),
             _ => Err(denied),
         }
@@ -106,7 +106,7 @@ async fn visible_images<T>(
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<ImageList, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
     let items = visible_images(store, None, wire::image).await?;
     Ok(ImageList { items })
 }
@@ -122,7 +122,7 @@ pub async fn list_in_project(
 }
 
 pub async fn get(app: &App, ctx: &OpContext, name: &str) -> Result<Image, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.image.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.image.list")?;
     let image = find(store, None, name)
         .await?
         .ok_or_else(|| image_not_found(name))?;
@@ -152,8 +152,12 @@ pub async fn set_public(
     public: bool,
     key: &IdempotencyKey,
 ) -> Result<ProjectImage, ApiError> {
-    let project_id = Some(app.in_project(ctx, "vmc.projectimage.list", project)?.project.id);
-    let store = app.in_cluster(ctx, "vmc.image.publish")?;
+    let project_id = Some(
+        app.authorize_in_project(ctx, "vmc.projectimage.list", project)?
+            .project
+            .id,
+    );
+    let store = app.authorize_in_cluster(ctx, "vmc.image.publish")?;
     let (from, to, call) = if public {
         (project_id, None, "publish_image")
     } else {
@@ -218,7 +222,7 @@ pub async fn delete(
     when_unused: bool,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.image.delete")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.image.delete")?;
     delete_from(app, store, None, name, when_unused, key).await?;
     after_deletion(app, None).await;
     Ok(())

@@ -112,7 +112,7 @@ impl Runner {
         // workers wrote.
         self.running.retain(|_, worker| !worker.ended.is_cancelled());
         let jobs = self.app.store().jobs(None).await?;
-        let restored_revision = self.app.store().cluster(None).await?.restored_revision;
+        let restored_revision = self.app.store().cluster_record().await?.restored_revision;
         let mut next = Next::Idle;
         let mut failure = None;
         for job in &jobs.all {

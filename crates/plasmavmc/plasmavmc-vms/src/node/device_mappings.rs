@@ -79,7 +79,10 @@ fn mapping_response(app: &App, inventory: &Inventory, name: &str, mapping: &Mapp
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<DeviceMapping>, ApiError> {
-    let inventory = app.in_cluster(ctx, "vmc.node.list")?.device_inventory().await?;
+    let inventory = app
+        .authorize_in_cluster(ctx, "vmc.node.list")?
+        .device_inventory()
+        .await?;
     Ok(inventory
         .mappings
         .iter()
@@ -92,7 +95,7 @@ pub async fn list_in_project(
     ctx: &OpContext,
     project: &str,
 ) -> Result<Vec<DeviceMapping>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let inventory = scope.store.device_inventory().await?;
     let offered = inventory
         .mappings
@@ -125,7 +128,7 @@ pub async fn set(
     is_new: bool,
     key: &IdempotencyKey,
 ) -> Result<DeviceMapping, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
     let call = if is_new {
         "create_device_mapping"
     } else {
@@ -160,7 +163,7 @@ pub async fn set(
 
 #[hearth_service::boxed]
 pub async fn delete(app: &App, ctx: &OpContext, name: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_device_mapping", &name)?;
     idempotent
         .run(|| async {

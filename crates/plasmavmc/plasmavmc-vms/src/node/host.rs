@@ -13,7 +13,7 @@ use crate::placement::platform::hosts;
 
 /// Returns a node's host capabilities, and the CPU models that all nodes support.
 pub async fn node_host(app: &App, ctx: &OpContext, name: &str) -> Result<NodeHost, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     let info = find_node(store, name).await?.info.value;
     let host = info.host.unwrap_or_default();
     let nodes = store.nodes().await?;

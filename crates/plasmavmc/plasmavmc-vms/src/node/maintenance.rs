@@ -26,7 +26,7 @@ fn maintenance_response(record: Option<&MaintenanceRecord>) -> Maintenance {
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<Maintenance, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     let stored = store
         .get(&keys::maintenance(&find_node(store, node).await?.name))
         .await?;
@@ -40,7 +40,7 @@ pub async fn set(
     enabled: bool,
     key: &IdempotencyKey,
 ) -> Result<Maintenance, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "set_node_maintenance", &(node, enabled))?;
     idempotent
         .run(|| async {

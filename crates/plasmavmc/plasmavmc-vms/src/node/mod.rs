@@ -43,7 +43,7 @@ fn details(app: &App, node: &NodeSnapshot) -> NodeDetails {
 }
 
 pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     Ok(store
         .nodes()
         .await?
@@ -53,7 +53,7 @@ pub async fn list(app: &App, ctx: &OpContext) -> Result<Vec<NodeDetails>, ApiErr
 }
 
 pub async fn get(app: &App, ctx: &OpContext, node: &str) -> Result<NodeDetails, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     Ok(details(app, &find_node(store, node).await?))
 }
 
@@ -65,7 +65,7 @@ pub async fn update(
     change: &NodeUpdate,
     key: &IdempotencyKey,
 ) -> Result<Node, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "update_node", &(node, change))?;
     idempotent
         .run(|| async {
@@ -128,7 +128,7 @@ fn apply_update(record: &NodeRecord, change: &NodeUpdate) -> Result<NodeRecord, 
 /// Deletes a node that is down and empty, including its cordon and labels. An agent that later joins under
 /// the same name is a new node.
 pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey) -> Result<(), ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.update")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.update")?;
     let idempotent = IdempotentRequest::new(store, None, key, "delete_node", &node)?;
     let precondition_error =
         |reason: &str| ApiError::new(ErrorKind::FailedPrecondition, format!("node `{node}` {reason}"));
@@ -154,7 +154,7 @@ pub async fn delete(app: &App, ctx: &OpContext, node: &str, key: &IdempotencyKey
 
 /// Lists the VMs on a node. For each VM that cannot be migrated away, the response gives the reason.
 pub async fn vms(app: &App, ctx: &OpContext, node: &str) -> Result<NodeVmList, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.node.list")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.node.list")?;
     let source = find_node(store, node).await?;
     let migrator = Migrator {
         store,

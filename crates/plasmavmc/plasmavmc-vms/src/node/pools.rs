@@ -16,7 +16,7 @@ const USAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Lists a node's pools. Actual usage is requested from the agent, so only the allocation is shown for a node
 /// that is down.
 pub async fn list(app: &App, ctx: &OpContext, name: &str) -> Result<StoragePoolList, ApiError> {
-    let node = find_node(app.in_cluster(ctx, "vmc.node.list")?, name).await?;
+    let node = find_node(app.authorize_in_cluster(ctx, "vmc.node.list")?, name).await?;
     let info = &node.info.value;
     let alloc = &node.alloc.value.alloc;
     let usage_request = async {

@@ -21,8 +21,8 @@ fn authorized_scope<'a>(
     project: Option<&str>,
 ) -> Result<Scope<'a>, ApiError> {
     match project {
-        Some(project) => app.in_project(ctx, action, project),
-        None => app.in_cluster(ctx, "vmc.node.list").map(|store| Scope {
+        Some(project) => app.authorize_in_project(ctx, action, project),
+        None => app.authorize_in_cluster(ctx, "vmc.node.list").map(|store| Scope {
             store,
             project: jobs::cluster_project(),
         }),
@@ -31,7 +31,8 @@ fn authorized_scope<'a>(
 
 /// Cluster backup operations are visible only to callers that may list cluster backups.
 fn is_visible(app: &App, ctx: &OpContext, operation: &OperationRecord) -> bool {
-    !operation.kind_name().starts_with("cluster_") || app.in_cluster(ctx, "cluster.backup.list").is_ok()
+    !operation.kind_name().starts_with("cluster_")
+        || app.authorize_in_cluster(ctx, "cluster.backup.list").is_ok()
 }
 
 pub async fn find<'a>(

@@ -53,7 +53,7 @@ pub async fn follow(
     project: &str,
     after: Option<&str>,
 ) -> Result<impl Stream<Item = Result<EventStreamItem, StoreError>> + Send + use<>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let after: Option<i64> = after.map(str::parse).transpose().map_err(|_| {
         invalid("the event id is not a number").hint("pass the id of the last event, or omit it")
     })?;

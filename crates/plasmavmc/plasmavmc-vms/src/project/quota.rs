@@ -11,7 +11,7 @@ use crate::App;
 use crate::app::idempotency::{IdempotencyKey, IdempotentRequest};
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str) -> Result<QuotaResponse, ApiError> {
-    let scope = app.in_project(ctx, "vmc.quota.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.quota.get", project)?;
     let quota = scope.store.quota(scope.project.id).await?;
     Ok(quota_response(&scope.project.name, &quota))
 }
@@ -25,7 +25,7 @@ pub async fn set(
     limits: QuotaLimits,
     key: &IdempotencyKey,
 ) -> Result<QuotaResponse, ApiError> {
-    let store = app.in_cluster(ctx, "vmc.quota.set")?;
+    let store = app.authorize_in_cluster(ctx, "vmc.quota.set")?;
     let not_found = || {
         ApiError::new(ErrorKind::NotFound, format!("project `{project}` not found"))
             .hint("list projects with `hearth iam project list`")

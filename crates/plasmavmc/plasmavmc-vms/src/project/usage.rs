@@ -16,7 +16,7 @@ pub async fn list(
     project: &str,
     page: &Pagination,
 ) -> Result<VmUsageList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let after = page.after();
     let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let (records, next) = scope.store.usage_page(scope.project.id, after, size).await?;

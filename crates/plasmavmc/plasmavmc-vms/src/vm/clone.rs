@@ -37,7 +37,7 @@ pub async fn plan(cx: &Context<'_>, before: &VmView, request: &VmClone) -> Resul
     // A queued request has no caller. Its permissions were checked when it was accepted.
     if has_volumes && let Some(caller) = cx.caller {
         cx.app
-            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+            .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
     Box::pin(claim_resources(cx, &before.record, clone, volumes)).await
 }

@@ -23,7 +23,7 @@ pub async fn creation(
     project: &str,
     request: &VmConfig,
 ) -> Result<Explanation, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
     let ValidCreation { config, valid, root } = validate::creation(app, &scope, request).await?;
     let request = &config;
     let inputs = scope
@@ -52,7 +52,7 @@ pub async fn creation(
 
 /// Explains how an existing VM would be placed now, with the verdict for each node.
 pub async fn vm(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Explanation, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
     let record = find_vm(&scope, vm).await?.record.value;
     let mut inputs = scope
         .store

@@ -55,7 +55,7 @@ pub async fn export(
     name: &str,
     sparse: bool,
 ) -> Result<(Option<u64>, Body), ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.backup", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.backup", project)?;
     let vm = find_vm(&scope, name).await?.record.value;
     let mut job = new_job(
         &scope.project,
@@ -110,7 +110,7 @@ impl VmExport {
             .any(|volume| !(volume.boot && volume.is_root_disk))
         {
             job.app
-                .in_project(ctx, "vmc.volume.download", record.project.as_str())?;
+                .authorize_in_project(ctx, "vmc.volume.download", record.project.as_str())?;
         }
 
         let export = job.app.hub().export_vm(record, ExportOptions::default()).await?;

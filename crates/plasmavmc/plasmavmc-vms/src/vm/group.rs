@@ -23,7 +23,7 @@ pub async fn create(
     request: &GroupCreate,
     key: &IdempotencyKey,
 ) -> Result<Group, ApiError> {
-    let scope = app.in_project(ctx, "vmc.group.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.group.create", project)?;
     let name: Name = request
         .name
         .parse()
@@ -86,7 +86,7 @@ pub async fn create(
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.group.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let groups = scope.store.groups(scope.project.id).await?;
     let items = groups
         .iter()
@@ -96,7 +96,7 @@ pub async fn list(app: &App, ctx: &OpContext, project: &str) -> Result<GroupList
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, group: &str) -> Result<Group, ApiError> {
-    let scope = app.in_project(ctx, "vmc.group.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.group.list", project)?;
     let group = find(&scope, group).await?;
     group_response(&scope, group.value).await
 }
@@ -109,7 +109,7 @@ pub async fn delete(
     group: &str,
     key: &IdempotencyKey,
 ) -> Result<(), ApiError> {
-    let scope = app.in_project(ctx, "vmc.group.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.group.delete", project)?;
     let idempotent = scope.idempotent_request(key, "delete_group", &group)?;
     idempotent
         .run(|| async {

@@ -32,7 +32,7 @@ const KILL_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn info(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<GuestInfo, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     app.hub()
         .guest_info(&find_running_vm(&scope, vm).await?.record.value)
         .await
@@ -46,7 +46,7 @@ pub struct Guest {
 
 impl Guest {
     pub async fn open(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Self, ApiError> {
-        let scope = app.in_project(ctx, "vmc.vm.exec", project)?;
+        let scope = app.authorize_in_project(ctx, "vmc.vm.exec", project)?;
         let vm = find_running_vm(&scope, vm).await?.record.value;
         let node = app.hub().node_calls(&vm.placement.node).await?;
         Ok(Self { vm, node })

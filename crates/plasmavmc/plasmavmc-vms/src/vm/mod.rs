@@ -34,7 +34,7 @@ use crate::lookup::{DEFAULT_PAGE_SIZE, find_vm};
 use crate::{App, Scope, wire};
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let (view, edge) = tokio::try_join!(find_vm(&scope, vm), external_addresses(&scope))?;
     Ok(with_floating_ips(app, &view, edge.as_ref()))
 }
@@ -70,7 +70,7 @@ pub async fn list(
     project: &str,
     page: &Pagination,
 ) -> Result<(Vec<VmDetails>, Option<PageToken>), ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.list", project)?;
     let after = page.after();
     let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let (views, next) = scope.store.vms_page(scope.project.id, after, size).await?;

@@ -44,14 +44,14 @@ fn find_port(vm: &VmRecord, index: &str) -> Result<Port, ApiError> {
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<NicList, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     let items = vm.ports().iter().map(|port| wire::nic(&vm, port)).collect();
     Ok(NicList { items })
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, vm: &str, index: &str) -> Result<Nic, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.get", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     Ok(wire::nic(&vm, &find_port(&vm, index)?))
 }

@@ -38,7 +38,7 @@ pub async fn get(
     project: &str,
     name: &str,
 ) -> Result<wire::Replication, ApiError> {
-    let vm = find_vm(&app.in_project(ctx, "vmc.vm.get", project)?, name)
+    let vm = find_vm(&app.authorize_in_project(ctx, "vmc.vm.get", project)?, name)
         .await?
         .record
         .value;

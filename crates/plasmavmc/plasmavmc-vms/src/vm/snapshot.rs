@@ -120,7 +120,7 @@ fn side_operation(cx: &Context<'_>, vm: &VmRecord, kind: &'static str) -> Operat
 }
 
 pub async fn list(app: &App, ctx: &OpContext, project: &str, vm: &str) -> Result<Vec<VmSnapshot>, ApiError> {
-    let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     let mut snapshots = Vec::new();
     for entry in &vm.snapshots.entries {
@@ -140,7 +140,7 @@ pub async fn get(
     vm: &str,
     name: &str,
 ) -> Result<VmSnapshot, ApiError> {
-    let scope = app.in_project(ctx, "vmc.snapshot.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.snapshot.list", project)?;
     let vm = find_vm(&scope, vm).await?.record.value;
     let entry = find_entry(&vm, name)?;
     Ok(snapshot_response(

@@ -132,7 +132,7 @@ pub async fn plan_root(
 async fn root_as_volume(cx: &Context<'_>, vm: &VmRecord) -> Result<VolumeRecord, ApiError> {
     if let Some(caller) = cx.caller {
         cx.app
-            .in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
+            .authorize_in_project(caller, "vmc.volume.create", cx.scope.project.name.as_str())?;
     }
     if vm.hypervisor != Hypervisor::KVM {
         return Err(precondition(format!(

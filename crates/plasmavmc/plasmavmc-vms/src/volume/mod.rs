@@ -28,7 +28,7 @@ pub async fn volume_response(scope: &Scope<'_>, record: &VolumeRecord) -> Result
 }
 
 pub async fn get(app: &App, ctx: &OpContext, project: &str, volume: &str) -> Result<VolumeDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.get", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.volume.get", project)?;
     let stored = find_volume(&scope, volume).await?;
     volume_response(&scope, &stored.value).await
 }
@@ -39,7 +39,7 @@ pub async fn list(
     project: &str,
     page: &Pagination,
 ) -> Result<VolumePage, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.list", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.volume.list", project)?;
     let after = page.after();
     let size = page.limit.unwrap_or(DEFAULT_PAGE_SIZE);
     let (records, next) = scope.store.volumes_page(scope.project.id, after, size).await?;

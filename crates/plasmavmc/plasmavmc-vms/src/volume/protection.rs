@@ -23,7 +23,7 @@ pub async fn update(
     request: &VolumeUpdate,
     key: &IdempotencyKey,
 ) -> Result<VolumeDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.delete", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.volume.delete", project)?;
     let idempotent = scope.idempotent_request(key, "update_volume", &(name, request))?;
     idempotent
         .run(|| async {

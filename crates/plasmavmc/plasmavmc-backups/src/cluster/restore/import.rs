@@ -83,7 +83,7 @@ pub async fn run(app: &Backups, job: &Job, id: Uuid) -> Result<String, ApiError>
         let Some(pending) = item.pending.clone() else {
             return job_result(item);
         };
-        let last_restore_revision = store.cluster(None).await?.restored_revision;
+        let last_restore_revision = store.cluster_record().await?.restored_revision;
         let mut importer = Importer {
             app,
             job,

@@ -153,7 +153,7 @@ pub async fn get(app: &Backups, ctx: &OpContext) -> Result<ClusterRestore, ApiEr
     // `hearth cluster restore` polls the progress with the operator certificate, before any user has signed
     // in.
     if ctx.actor().workload().is_none() || ctx.actor().name() != ROOT_OPERATOR {
-        app.in_cluster(ctx, super::permissions::LIST_PERMISSION)?;
+        app.authorize_in_cluster(ctx, super::permissions::LIST_PERMISSION)?;
     }
     let not_found = || {
         ApiError::new(

@@ -152,7 +152,7 @@ impl Preparation<'_> {
 
         // Record this restore of Chainfire first, so that the record below is not taken for part of the
         // backup.
-        store.cluster(None).await?;
+        store.cluster_record().await?;
         let target = targets::relocate(store, repositories, HANDOVER_FILE, &self.handover.target).await?;
         let record = RestoreRecord {
             version: VERSION,
@@ -193,7 +193,7 @@ impl Preparation<'_> {
     /// Records that the node has reported its VMs since the restore. It is empty, so no addresses need to be
     /// reserved for VMs that it might report.
     async fn mark_as_reported(&self, node: &Name) -> Result<(), ApiError> {
-        self.store.cluster(Some(node)).await?;
+        self.store.mark_node_reported(node).await?;
         Ok(())
     }
 

@@ -232,10 +232,10 @@ async fn restore_and_shutdown_markers_remain_until_the_node_reports_again() {
     fixture.reset().await;
     store.check_all_reported().await.unwrap();
     fixture.restore_cluster().await;
-    store.cluster(Some(&healthy_node())).await.unwrap();
+    store.mark_node_reported(&healthy_node()).await.unwrap();
     assert_eq!(store.awaited_nodes().await.unwrap(), [lost_node()]);
     assert!(store.check_all_reported().await.is_err());
-    store.cluster(Some(&lost_node())).await.unwrap();
+    store.mark_node_reported(&lost_node()).await.unwrap();
     store.check_all_reported().await.unwrap();
 
     // When a whole node shuts down, the other nodes count as shut down too.

@@ -117,7 +117,7 @@ impl StoreFixture {
     async fn reset(&self) {
         self.write(vec![chainfire_client::Op::delete_prefix("/plasmavmc/")])
             .await;
-        self.store.cluster(None).await.unwrap();
+        self.store.cluster_record().await.unwrap();
         let mut keys_and_values = vec![
             (LEADER.to_owned(), json!({})),
             (keys::session(&healthy_node()), json!({})),
@@ -210,7 +210,7 @@ impl StoreFixture {
 
     /// Marks the records as restored from a backup of Chainfire, with no node having reported since.
     async fn restore_cluster(&self) {
-        let mut info = json!(self.store.cluster(None).await.unwrap());
+        let mut info = json!(self.store.cluster_record().await.unwrap());
         // The server detects a restore by a recorded cluster id that differs from the store's own.
         info["chainfire"] = json!(1);
         self.put_text("/plasmavmc/v1/cluster/info", &info.to_string())

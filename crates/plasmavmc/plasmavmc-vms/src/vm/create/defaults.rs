@@ -37,7 +37,7 @@ pub async fn with_defaults(
     project: &str,
     request: VmConfig,
 ) -> Result<VmConfig, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
     let mut image_defaults = ImageDefaults::default();
     let mut boot_image = Some(request.image.as_str()).filter(|image| !image.is_empty());
     if let Some(name) = &request.boot_volume {
@@ -65,7 +65,7 @@ pub async fn with_defaults(
     if request.data_disks.is_some() {
         // Data disks are volumes that can be detached and outlive the VM, so they need the permission to
         // create volumes.
-        app.in_project(ctx, "vmc.volume.create", project)?;
+        app.authorize_in_project(ctx, "vmc.volume.create", project)?;
     }
     Ok(request)
 }

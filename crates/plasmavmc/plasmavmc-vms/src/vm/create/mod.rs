@@ -51,7 +51,7 @@ pub async fn create(
     request: &VmConfig,
     key: &IdempotencyKey,
 ) -> Result<VmDetails, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
     let idempotent = scope.idempotent_request(key, "create_vm", request)?;
     if let Some(replayed) = idempotent.stored_response().await? {
         return Ok(replayed);

@@ -59,10 +59,10 @@ pub async fn import(
     key: &IdempotencyKey,
     body: &mut BodyDataStream,
 ) -> Result<VmImport, ApiError> {
-    let scope = app.in_project(ctx, "vmc.vm.create", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.vm.create", project)?;
     // Importing a VM brings in arbitrary disk contents, so it needs the same permission as importing an
     // image.
-    app.in_project(ctx, "vmc.projectimage.import", project)?;
+    app.authorize_in_project(ctx, "vmc.projectimage.import", project)?;
     let (source, upload) = Upload::open(app, body, query.sparse).await?;
 
     // The CLI first sends a dry run with the same idempotency key. Ignore that flag here, so that the dry run
@@ -79,7 +79,7 @@ pub async fn import(
     }
     // Every disk after the first becomes a volume.
     if source.disks.len() > 1 {
-        app.in_project(ctx, "vmc.volume.create", project)?;
+        app.authorize_in_project(ctx, "vmc.volume.create", project)?;
     }
     let plan = ImportPlan::new(&scope, &source, query).await?;
     if query.dry_run {

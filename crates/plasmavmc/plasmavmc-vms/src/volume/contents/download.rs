@@ -47,7 +47,7 @@ pub async fn download(
     volume: &str,
     sparse: bool,
 ) -> Result<(u64, Body), ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.download", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.volume.download", project)?;
     let record = find_volume(&scope, volume).await?.value;
     let transfer = begin_transfer(app, ctx, &scope, &record, TransferKind::DownloadVolume).await?;
     let open_export = async {

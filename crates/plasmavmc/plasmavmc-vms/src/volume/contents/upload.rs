@@ -56,7 +56,7 @@ pub async fn upload(
     key: &IdempotencyKey,
     body: &mut BodyDataStream,
 ) -> Result<Volume, ApiError> {
-    let scope = app.in_project(ctx, "vmc.volume.upload", project)?;
+    let scope = app.authorize_in_project(ctx, "vmc.volume.upload", project)?;
     let sha256 = query.sha256.as_deref().map(str::to_ascii_lowercase);
     if sha256.as_deref().is_some_and(|sha256| !is_sha256(sha256)) {
         return Err(invalid("`sha256` is not a SHA-256 digest")
