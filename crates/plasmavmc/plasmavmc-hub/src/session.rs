@@ -278,7 +278,8 @@ impl Session {
         let status = self.hello.status.clone().unwrap_or_default();
         self.check_capabilities(&status).await?;
 
-        self.mark_node_heard_from().await?;
+        // The agent has reported what the node stores before opening this session.
+        self.store().mark_node_reported(&self.node).await?;
         self.register(&status).await?;
         self.become_current_session(session_id, replaced);
         tracing::info!(node = %self.node, incarnation = %self.incarnation, "agent connected");
@@ -290,13 +291,6 @@ impl Session {
         self.send_host_networks().await?;
         self.send_all_assignments().await?;
         self.send_all_volume_work().await
-    }
-
-    /// Takes this node off the list of nodes that the cluster waits for after a Chainfire restore. The agent
-    /// has already reported what the node stores, before opening this session.
-    async fn mark_node_heard_from(&self) -> Result<(), SessionEnd> {
-        self.store().mark_node_reported(&self.node).await?;
-        Ok(())
     }
 
     /// Routes the hub's messages for this node to this session, and ends the node's previous session.

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 
 use super::{
-    Change, KeyError, KeyResult, LockKind, LockView, Reader, TxnRecord, find_txn_record, roll_back_lock,
-    write_rollback_record,
+    Change, KeyError, KeyResult, Lock, LockKind, LockView, Reader, TxnRecord, find_txn_record,
+    roll_back_lock, write_rollback_record,
 };
 
 /// The commit timestamp reported for a transaction that has not committed.
