@@ -45,7 +45,7 @@ pub use keyspace::{Keyspace, MAX_KEY_BYTES};
 pub use memory::MemoryDisk;
 pub use range::Range;
 
-/// The free space that [`Engine::has_headroom`] requires.
+/// The free space that [`Engine::has_headroom`] requires, in addition to the engine's own headroom.
 const LOG_TRIM_BYTES: u64 = 64 << 20;
 
 /// An open engine. Clones are cheap and share the same engine.

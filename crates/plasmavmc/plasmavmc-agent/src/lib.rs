@@ -14,7 +14,7 @@
 //!
 //! Layers, each importing only from those after it: `hub`, `control` (inputs); `supervisor`,
 //! `volume_reconciler`; `vm`; `storage`, `copy`, `disks`; `node` (shared resources); `vm_table`, `net`,
-//! `images`, `volumes`, `journal`.
+//! `images`, `volumes`, `journal`. As the one exception, `Node` holds the state of `storage` and `copy`.
 //!
 //! Invariants:
 //! * An assignment is synced to the journal before it is acted on or acknowledged. An assignment whose epoch

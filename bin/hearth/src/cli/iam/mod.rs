@@ -270,7 +270,6 @@ pub(crate) struct AuditList {
     pub(crate) limit: usize,
 }
 
-// The scope that a command applies to.
 /// The scope that a command applies to.
 #[derive(clap::Args)]
 pub(crate) struct ScopeArgs {
@@ -279,7 +278,6 @@ pub(crate) struct ScopeArgs {
     pub(crate) on: Option<String>,
 }
 
-// The request attributes that a permission query assumes when it evaluates conditions.
 /// The request attributes that a permission query assumes.
 #[derive(clap::Args)]
 pub(crate) struct AssumedContextArgs {
@@ -294,7 +292,6 @@ pub(crate) struct AssumedContextArgs {
     pub(crate) at: Option<u64>,
 }
 
-// The condition under which a role binding applies, or a deny policy does not.
 /// Conditions under which a binding applies or a deny policy is lifted. All of them must hold.
 #[derive(clap::Args)]
 pub(crate) struct ConditionArgs {
