@@ -15,17 +15,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         collect(&images.join(source), &mut files)?;
     }
     files.sort();
-    let mut list = String::from("&[\n");
+
+    // Generate a Rust slice of `(path under images/, contents)`, which `cluster/tiny_image.rs` includes.
+    let mut code = String::from("&[\n");
     for file in &files {
         let name = file.strip_prefix(images)?;
-        let path = Path::new("/").join(file);
+        // The leading slash separates the relative path from `CARGO_MANIFEST_DIR`.
+        let path_suffix = Path::new("/").join(file);
         writeln!(
-            list,
-            "({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path:?}))),"
+            code,
+            "({name:?}, include_bytes!(concat!(env!(\"CARGO_MANIFEST_DIR\"), {path_suffix:?}))),"
         )?;
     }
+    code.push(']');
+
     let out = PathBuf::from(std::env::var_os("OUT_DIR").ok_or("no OUT_DIR")?);
-    Ok(std::fs::write(out.join("tiny_sources.rs"), list + "]")?)
+    std::fs::write(out.join("tiny_sources.rs"), code)?;
+    Ok(())
 }
 
 fn collect(path: &Path, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

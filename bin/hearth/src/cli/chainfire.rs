@@ -1,4 +1,7 @@
 //! Arguments of `hearth chainfire`.
+//!
+//! Chainfire is the etcd-compatible store of the cluster's state. A standalone member runs outside a Hearth
+//! cluster.
 
 use std::path::PathBuf;
 

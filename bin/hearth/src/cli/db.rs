@@ -1,4 +1,7 @@
 //! Arguments of `hearth db`.
+//!
+//! A database is a keyspace of FlareDB, Hearth's TiKV-compatible key-value store. `DEFAULT` is the keyspace
+//! of clients that name none.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

@@ -46,39 +46,44 @@ fn standard_names_are_aliases() {
 }
 
 /// Returns whether `words`, which follow `hearth`, name a command. The check stops at the first argument or
-/// placeholder.
+/// placeholder. A word may list alternatives, as in `start|stop`, and then each of them must exist.
 fn command_exists(command: &Command, words: &[&str]) -> bool {
-    let is_name = |word: &str| {
-        word.starts_with(|c: char| c.is_ascii_lowercase())
-            && word.chars().all(|c| c.is_ascii_lowercase() || "-|".contains(c))
+    let Some((word, rest)) = words.split_first() else {
+        return true;
     };
-    match words.split_first() {
-        Some((word, rest)) if command.has_subcommands() && is_name(word) && *word != "help" => {
-            word.split('|').all(|name| {
-                command
-                    .find_subcommand(name)
-                    .is_some_and(|subcommand| command_exists(subcommand, rest))
-            })
-        }
-        _ => true,
+    let looks_like_command = word.starts_with(|c: char| c.is_ascii_lowercase())
+        && word.chars().all(|c| c.is_ascii_lowercase() || "-|".contains(c));
+    if !command.has_subcommands() || !looks_like_command || *word == "help" {
+        return true;
     }
+    word.split('|').all(|name| {
+        command
+            .find_subcommand(name)
+            .is_some_and(|subcommand| command_exists(subcommand, rest))
+    })
 }
 
 /// Returns the nonexistent commands that `text` mentions in backticks or at the start of a line.
 fn unknown_commands(command: &Command, text: &str) -> Vec<String> {
-    let lines = text.lines().map(|line| line.trim_start_matches("./"));
-    let quoted = text.split('`').skip(1).map(|span| span.trim_start_matches("./"));
-    let mentions = lines
-        .chain(quoted)
-        .filter_map(|span| span.strip_prefix("hearth "));
-    mentions
-        .map(|mention| mention.split(['\n', '`', ';', '#']).next().unwrap())
-        .filter(|mention| !SCRIPT_COMMANDS.iter().any(|name| mention.starts_with(name)))
-        .filter(|mention| !command_exists(command, &mention.split_whitespace().collect::<Vec<_>>()))
-        .map(|mention| format!("hearth {mention}"))
-        .collect()
+    let spans_after_backticks = text.split('`').skip(1);
+    let mut unknown = vec![];
+    for span in text.lines().chain(spans_after_backticks) {
+        let Some(rest) = span.trim_start_matches("./").strip_prefix("hearth ") else {
+            continue;
+        };
+        // A mention ends with its line, at the closing backtick, or at a shell separator or comment.
+        let mention = rest.split(['\n', '`', ';', '#']).next().unwrap();
+        let words: Vec<&str> = mention.split_whitespace().collect();
+        let is_script_command = SCRIPT_COMMANDS.iter().any(|name| mention.starts_with(name));
+        if !is_script_command && !command_exists(command, &words) {
+            unknown.push(format!("hearth {mention}"));
+        }
+    }
+    unknown
 }
 
+/// Collects the Rust and Markdown files under `path`. This file is left out, because its samples mention
+/// nonexistent commands on purpose.
 fn collect_source_and_doc_files(path: &Path, files: &mut Vec<PathBuf>) {
     let name = path.file_name().unwrap().to_string_lossy();
     if path.is_dir() && name != "target" && name != "node_modules" {
@@ -93,11 +98,14 @@ fn collect_source_and_doc_files(path: &Path, files: &mut Vec<PathBuf>) {
 #[test]
 fn hints_and_docs_name_only_commands_that_exist() {
     let command = command();
+
+    // First prove that the check finds mistakes: neither `vm lost` nor `projects` exists.
     let sample = "run `hearth vm list|lost NAME` or `hearth vm create web`\n./hearth projects ls\n";
     assert_eq!(
         unknown_commands(&command, sample),
         ["hearth projects ls", "hearth vm list|lost NAME"]
     );
+
     let mut files = vec![];
     for path in [
         "README.md",
@@ -134,12 +142,14 @@ fn write_reference(command: &Command, path: &str, page: &mut String) {
     }
 
     // Global options are documented once at the root, and table options once at `hearth vm list`.
-    let is_documented = |arg: &&clap::Arg| {
-        let is_inherited = arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING) && path != "hearth";
-        let is_shared = arg.get_help_heading() == Some(TABLE_OPTIONS_HEADING) && path != "hearth vm list";
-        !arg.is_hide_set() && !is_inherited && !is_shared && arg.get_id() != "help"
+    let needs_row = |arg: &&clap::Arg| {
+        let is_global_option = arg.get_help_heading() == Some(GLOBAL_OPTIONS_HEADING);
+        let is_table_option = arg.get_help_heading() == Some(TABLE_OPTIONS_HEADING);
+        let is_documented_elsewhere =
+            (is_global_option && path != "hearth") || (is_table_option && path != "hearth vm list");
+        !arg.is_hide_set() && !is_documented_elsewhere && arg.get_id() != "help"
     };
-    for (row, arg) in command.get_arguments().filter(is_documented).enumerate() {
+    for (row, arg) in command.get_arguments().filter(needs_row).enumerate() {
         if row == 0 {
             page.push_str("\n| argument | description |\n|---|---|\n");
         }

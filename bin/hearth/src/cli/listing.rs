@@ -19,25 +19,31 @@ pub(super) fn with_table_options(command: Command) -> Command {
         return command.mut_subcommands(with_table_options);
     }
     let option = |name: &'static str| Arg::new(name).long(name).help_heading(TABLE_OPTIONS_HEADING);
-    command.args([
-        option("columns")
-            .short('c')
-            .value_name("NAMES")
-            .value_delimiter(',')
-            .action(ArgAction::Append)
-            .help("Columns to print, by heading or JSON field, such as name,id,labels.env (in every `list` command)"),
-        option("no-header").alias("no-headers").action(ArgAction::SetTrue).help("Omit the headings (in every `list` command)"),
-    ])
+    let columns = option("columns")
+.short('c')
+.value_name("NAMES")
+.value_delimiter(',')
+.action(ArgAction::Append)
+.help("Columns to print, by heading or JSON field, such as name,id,labels.env (in every `list` command)");
+    let no_header = option("no-header")
+        .alias("no-headers")
+        .action(ArgAction::SetTrue)
+        .help("Omit the headings (in every `list` command)");
+    command.args([columns, no_header])
 }
 
 /// Returns the table options of the `list` command in `matches`, or the defaults for any other command.
 pub(crate) fn table_options(matches: &ArgMatches) -> TableOptions {
     match matches.subcommand() {
-        Some(("list", list)) => TableOptions {
-            // Leaking the list, once per process, lets the options be `Copy`.
-            columns: Vec::from_iter(list.get_many::<String>("columns").into_iter().flatten().cloned()).leak(),
-            no_header: list.get_flag("no-header"),
-        },
+        Some(("list", list)) => {
+            let given_columns = list.get_many::<String>("columns").into_iter().flatten();
+            let columns: Vec<String> = given_columns.cloned().collect();
+            TableOptions {
+                // Leaking the list, once per process, lets the options be `Copy`.
+                columns: columns.leak(),
+                no_header: list.get_flag("no-header"),
+            }
+        }
         Some((_, subcommand)) => table_options(subcommand),
         None => TableOptions::default(),
     }

@@ -1,4 +1,7 @@
 //! The command tree. The arguments of each resource are defined in a separate module.
+//!
+//! Two services appear by name: Chainfire is the etcd-compatible store of the cluster's state, and FlareDB is
+//! the TiKV-compatible database.
 
 pub(crate) mod backup;
 pub(crate) mod chainfire;
@@ -92,6 +95,7 @@ pub(crate) struct Global {
 impl Global {
     /// Returns the project only if it was set with `--project`, not with `HEARTH_PROJECT`.
     pub(crate) fn project_flag(&self) -> Option<&Name> {
+        // clap fills the field from either source, so look for the flag in the raw arguments.
         let is_flag = |word: &str| word == "--project" || word.starts_with("--project=");
         let has_flag = std::env::args_os().any(|word| word.to_str().is_some_and(is_flag));
         if has_flag { self.project.as_ref() } else { None }

@@ -21,6 +21,7 @@ impl Selector {
     }
 }
 
+/// One condition of a selector, such as `env=prod` or `!tier`.
 #[derive(Clone)]
 struct Requirement {
     key: String,
@@ -50,25 +51,23 @@ impl FromStr for Requirement {
             None => (text, None),
         };
         // The `!` follows the key in `KEY!=VALUE`, and precedes it in `!KEY`.
-        let negated_key = if value.is_some() {
+        let key_without_negation = if value.is_some() {
             key.strip_suffix('!')
         } else {
             key.strip_prefix('!')
         };
+        let negated = key_without_negation.is_some();
         // Reject an empty value: `env!=$UNSET`, with an unset shell variable, would select nearly everything.
-        if negated_key.is_some() && value == Some("") {
+        if negated && value == Some("") {
             return Err("`!=` needs a value".to_owned());
         }
-        let key = negated_key.unwrap_or(key).trim().to_ascii_lowercase();
+        let key = key_without_negation.unwrap_or(key).trim().to_ascii_lowercase();
         let value = value.map(str::to_owned);
+
         // Validate the key and the value by the rules for labels.
-        Labels::try_from(BTreeMap::from([(key.clone(), value.clone().unwrap_or_default())]))
-            .map_err(|error| error.to_string())?;
-        Ok(Self {
-            key,
-            value,
-            negated: negated_key.is_some(),
-        })
+        let as_label = BTreeMap::from([(key.clone(), value.clone().unwrap_or_default())]);
+        Labels::try_from(as_label).map_err(|error| error.to_string())?;
+        Ok(Self { key, value, negated })
     }
 }
 

@@ -24,12 +24,15 @@ pub(crate) fn key_value_pair(text: &str) -> Result<(String, String), String> {
 
 /// Parses `KEY=VALUE`, which sets a label, or `KEY-`, which removes it.
 pub(crate) fn label_change(text: &str) -> Result<(String, Option<String>), String> {
-    match text.strip_suffix('-').filter(|key| !key.contains('=')) {
-        Some(key) => Ok((key.to_owned(), None)),
-        None => key_value_pair(text)
-            .map(|(key, value)| (key, Some(value)))
-            .map_err(|_| "use KEY=VALUE to set a label, or KEY- to remove one".to_owned()),
+    // A trailing dash after `=` belongs to the value.
+    if let Some(key) = text.strip_suffix('-')
+        && !key.contains('=')
+    {
+        return Ok((key.to_owned(), None));
     }
+    let (key, value) =
+        key_value_pair(text).map_err(|_| "use KEY=VALUE to set a label, or KEY- to remove one".to_owned())?;
+    Ok((key, Some(value)))
 }
 
 /// Parses a duration such as `90s`, `30m`, `1h 30m` or `2days` into whole seconds.
@@ -39,11 +42,12 @@ pub(crate) fn seconds(text: &str) -> Result<u64, String> {
     if text.contains('M') {
         return Err(format!("`M` is ambiguous; {hint}"));
     }
-    let duration = humantime::parse_duration(text.strip_prefix('+').unwrap_or(text));
-    match duration.map_err(|error| format!("{error}; {hint}"))? {
-        duration if duration.subsec_nanos() == 0 => Ok(duration.as_secs()),
-        _ => Err(format!("fractions of a second are not supported; {hint}")),
+    let unsigned = text.strip_prefix('+').unwrap_or(text);
+    let duration = humantime::parse_duration(unsigned).map_err(|error| format!("{error}; {hint}"))?;
+    if duration.subsec_nanos() != 0 {
+        return Err(format!("fractions of a second are not supported; {hint}"));
     }
+    Ok(duration.as_secs())
 }
 
 /// Like [`seconds`], but also accepts a bare number of seconds.
@@ -56,11 +60,11 @@ pub(crate) fn duration_in<T: TryFrom<u64>>(
     range: RangeInclusive<u64>,
 ) -> impl Fn(&str) -> Result<T, String> + Clone {
     move |text| {
-        let seconds = text.parse().or_else(|_| seconds(text))?;
-        if !range.contains(&seconds) {
+        let duration_s = text.parse::<u64>().or_else(|_| seconds(text))?;
+        if !range.contains(&duration_s) {
             return Err(format!("use {} to {} seconds", range.start(), range.end()));
         }
-        T::try_from(seconds).map_err(|_| "the duration is too long".to_owned())
+        T::try_from(duration_s).map_err(|_| "the duration is too long".to_owned())
     }
 }
 
@@ -91,8 +95,8 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     const MAX_DECIMALS: usize = 9;
     const MIB: u128 = 1 << 20;
     let text = text.trim();
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = text.get(digits.len()..).unwrap_or_default();
+    let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+    let unit = text.get(number.len()..).unwrap_or_default();
     let unit_bytes: u128 = match unit.to_ascii_lowercase().as_str() {
         "" | "b" => 1,
         "k" | "kb" | "ki" | "kib" => 1 << 10,
@@ -105,11 +109,11 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
             ));
         }
     };
-    if digits.contains(',') {
+    if number.contains(',') {
         return Err("a comma is ambiguous; write 1.5GiB or 1536MiB".to_owned());
     }
 
-    let (whole, fraction) = digits.trim().split_once('.').unwrap_or((digits.trim(), ""));
+    let (whole, fraction) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
     if unit_bytes == 1 && !fraction.is_empty() {
         return Err("a fraction needs a unit, as in 1.5GiB".to_owned());
     }
@@ -123,8 +127,8 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     };
     let divisor = 10_u128.pow(fraction.len() as u32);
     let bytes = (u128::from(scaled) * unit_bytes).div_ceil(divisor);
-    let step = if unit_bytes > MIB { MIB } else { 1 };
-    u64::try_from(bytes.next_multiple_of(step)).map_err(|_| "the size is too large".to_owned())
+    let granularity = if unit_bytes > MIB { MIB } else { 1 };
+    u64::try_from(bytes.next_multiple_of(granularity)).map_err(|_| "the size is too large".to_owned())
 }
 
 #[cfg(test)]
@@ -152,6 +156,7 @@ mod tests {
 
         assert_eq!(size("1.5GiB"), Ok(1536 << 20));
         assert_eq!(size(".5TB"), Ok(512 << 30));
+        // 1228.8 MiB is rounded up.
         assert_eq!(size("1.2GB"), Ok(1229 << 20));
         assert_eq!(size("1.5KiB"), Ok(1536));
         for bad in [

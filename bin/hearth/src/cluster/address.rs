@@ -2,8 +2,8 @@
 //! or so that other machines can join a single-machine cluster.
 //!
 //! Guests keep running. The services stop, get certificates for the new address and start again. Then the
-//! peer URL of the node's Chainfire member is updated. A marker file records that this update is pending, so
-//! the next `hearth up` completes it after an interruption.
+//! peer URL of the node's member of Chainfire (the cluster's Raft store) is updated. A marker file records
+//! that this update is pending, so the next `hearth up` completes it after an interruption.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -41,6 +41,7 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
         return Ok(());
     }
     let Some(layout) = Layout::with_address(data, address)? else {
+        // The node already has this address.
         return Ok(());
     };
     init::check_own_address(address)?;
@@ -53,8 +54,9 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
             ));
         }
         durable::write(&marker_path(&layout), b"", 0o666).context("cannot write to conf/")?;
-        // Try the update now, while the old address may still work. In a two-member cluster the other member
-        // has no quorum without this one, so the update cannot commit later.
+        // Try the update now, while the old address may still work. In a two-member cluster, the other member
+        // has no quorum once it cannot reach this node, so a later update could not commit. If this attempt
+        // fails, `announce` repeats it.
         let _ = tokio::time::timeout(EARLY_UPDATE_TIMEOUT, update_member(&layout, address)).await;
     }
     services::stop(&layout).await?;
@@ -67,9 +69,11 @@ pub(crate) async fn change(data: &Path, address: IpAddr) -> Result<()> {
 /// running.
 pub(crate) async fn announce(layout: &Layout) -> Result<()> {
     let Some(address) = layout.spec.address else {
+        // A single-machine cluster has no address to announce.
         return Ok(());
     };
-    if !marker_path(layout).exists() {
+    let is_change_pending = marker_path(layout).exists();
+    if !is_change_pending {
         return Ok(());
     }
     let started = Instant::now();
@@ -92,7 +96,8 @@ pub(crate) async fn announce(layout: &Layout) -> Result<()> {
 async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let local = format!("127.0.0.1:{}", layout.port(roles::CHAINFIRE_CLIENT));
-    // Use a non-linearizable read, because the leader may not be able to reach this member yet.
+    // Ask the local member for its ID and its peers. The read is not linearizable, because the leader may not
+    // be able to reach this member yet.
     let mut cluster = ClusterClient::new(channel(&local, Some(&identity), &ChannelOptions::default())?);
     let response = cluster
         .member_list(MemberListRequest { linearizable: false })
@@ -102,28 +107,27 @@ async fn update_member(layout: &Layout, address: IpAddr) -> Result<()> {
 
     // Send the update through the other members if possible, and through the local one last.
     let others = response.members.iter().filter(|member| member.id != own_id);
-    let mut endpoints: Vec<String> = others
-        .flat_map(|member| &member.client_ur_ls)
-        .map(|url| {
-            url.split_once("://")
-                .map_or(url.as_str(), |(_, endpoint)| endpoint)
-                .to_owned()
-        })
-        .collect();
+    let mut endpoints = vec![];
+    for client_url in others.flat_map(|member| &member.client_ur_ls) {
+        let host_and_port = match client_url.split_once("://") {
+            Some((_scheme, rest)) => rest,
+            None => client_url.as_str(),
+        };
+        endpoints.push(host_and_port.to_owned());
+    }
     endpoints.push(local);
-    let url = format!(
-        "https://{}",
-        SocketAddr::new(address, layout.port(roles::CHAINFIRE_PEER))
-    );
+    let peer_address = SocketAddr::new(address, layout.port(roles::CHAINFIRE_PEER));
+    let peer_url = format!("https://{peer_address}");
     let client = Client::connect(&ClientConfig::new(endpoints), Some(identity))?;
 
-    // Send a read first, because only reads fail over from an unresponsive member.
+    // The client fails over from an unresponsive member only on reads. This read therefore also finds a
+    // responsive member for the update.
     let members = client.member_list().await?;
-    if !members
+    let is_up_to_date = members
         .iter()
-        .any(|member| member.id == own_id && member.peer_urls.contains(&url))
-    {
-        client.member_update(own_id, &[url]).await?;
+        .any(|member| member.id == own_id && member.peer_urls.contains(&peer_url));
+    if !is_up_to_date {
+        client.member_update(own_id, &[peer_url]).await?;
     }
     Ok(())
 }

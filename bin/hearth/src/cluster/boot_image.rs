@@ -9,6 +9,7 @@ use kindling_client::manifest::{ARTIFACTS, INITRD, KERNEL};
 
 use crate::failure::fail;
 
+/// The iPXE script of a NixOS installer. A directory without it holds a Debian-based installer.
 const NIXOS_SCRIPT: &str = "netboot.ipxe";
 
 /// An installer's files.
@@ -40,24 +41,26 @@ impl BootImage {
                 kernel_args: Vec::new(),
             }
         };
-        match image.files.iter().find(|(_, path)| !path.is_file()) {
-            None => Ok(image),
-            Some((_, path)) => Err(fail(
+        if let Some((_, missing)) = image.files.iter().find(|(_, path)| !path.is_file()) {
+            return Err(fail(
                 ErrorKind::NotFound,
-                format!("file `{}` not found", path.display()),
+                format!("file `{}` not found", missing.display()),
                 "`./hearth metal image` builds the files and publishes them",
-            )),
+            ));
         }
+        Ok(image)
     }
 
+    /// Parses the script's line `kernel FILE ARGUMENT...`. Returns `None` if there is no such line, or if it
+    /// lacks `init=`.
     fn from_nixos_script(directory: &Path, script: &str) -> Option<Self> {
-        let mut words = script
+        let kernel_line = script
             .lines()
-            .find_map(|line| line.trim().strip_prefix("kernel "))?
-            .split_whitespace();
+            .find_map(|line| line.trim().strip_prefix("kernel "))?;
+        let mut words = kernel_line.split_whitespace();
         let kernel = directory.join(words.next()?);
-        // Drop `initrd=` and iPXE variables: Kindling's boot script names the initrd itself and sets no
-        // variables.
+        // Drop `initrd=` and iPXE variables. Kindling, the service that serves the installer, has its own
+        // boot script, which names the initrd itself and sets no variables.
         let words = words.filter(|word| !word.starts_with("initrd=") && !word.starts_with("${"));
         let kernel_args: Vec<String> = words.map(str::to_owned).collect();
         if !kernel_args.iter().any(|word| word.starts_with("init=")) {
@@ -79,14 +82,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let write = |name, text| std::fs::write(dir.path().join(name), text).unwrap();
         let error = || BootImage::find(dir.path()).unwrap_err().to_string();
+
         write(NIXOS_SCRIPT, "#!ipxe\nkernel bzImage quiet\n");
         assert!(error().contains("init="));
+
         write(
             NIXOS_SCRIPT,
             "#!ipxe\n# the kernel line\nkernel bzImage init=/nix/store/x/init initrd=initrd root=fstab ${cmdline}\ninitrd initrd\nboot\n",
         );
         write("bzImage", "");
         assert!(error().contains("initrd` not found"));
+
         write("initrd", "");
         let image = BootImage::find(dir.path()).unwrap();
         assert_eq!(image.kernel_args, ["init=/nix/store/x/init", "root=fstab"]);

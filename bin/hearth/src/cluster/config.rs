@@ -2,7 +2,8 @@
 //! configuration of each of the node's processes is derived.
 //!
 //! An *override* is a process's setting that is stored in the spec. An *edit* is a manual change to a
-//! generated file in conf/, and takes precedence over the spec.
+//! generated file in conf/, and takes precedence over the spec. `hearthd` is the binary that runs the
+//! processes, and only it knows the types of their settings.
 
 use std::fs::File;
 use std::path::Path;
@@ -31,10 +32,10 @@ impl Row for Setting {
             Source::Override => "override",
             Source::FileEdit => "file edit",
         };
-        let value = self
-            .value
-            .as_ref()
-            .map_or_else(|| "(removed)".to_owned(), Value::to_string);
+        let value = match &self.value {
+            Some(value) => value.to_string(),
+            None => "(removed)".to_owned(),
+        };
         vec![self.key.clone(), source.to_owned(), value]
     }
 }
@@ -75,10 +76,11 @@ pub(crate) async fn run(data: &Path, command: Config, out: Output) -> Result<()>
             apply(&layout).await
         }
         Config::Validate => {
+            // Fail early if there is no node, or if its spec cannot be loaded.
             Layout::load(data)?;
-            let processes = validate(&SpecFile::path(data), &[])?;
+            let process_count = validate(&SpecFile::path(data), &[])?;
             note(format!(
-                "the node spec and the configuration of all {processes} processes are valid"
+                "the node spec and the configuration of all {process_count} processes are valid"
             ));
             Ok(())
         }
@@ -91,11 +93,11 @@ fn show_spec(layout: &Layout, out: Output) -> Result<()> {
     }
     print(toml::to_string(&layout.spec)?.trim_end())?;
     for process in layout.processes() {
-        for setting in layout
-            .settings(&process)?
+        let settings = layout.settings(&process)?;
+        let edits = settings
             .iter()
-            .filter(|setting| setting.source == Source::FileEdit)
-        {
+            .filter(|setting| setting.source == Source::FileEdit);
+        for setting in edits {
             note(format!(
                 "`{}` is edited in {}",
                 setting.key,
@@ -106,14 +108,14 @@ fn show_spec(layout: &Layout, out: Output) -> Result<()> {
     Ok(())
 }
 
+/// Lists the effective settings of the processes that `name` selects: one process, a role, or `all`.
 fn show_settings(layout: &Layout, name: &str, out: Output) -> Result<()> {
     let processes = layout.processes();
     let mut settings = vec![];
-    for process in processes
-        .iter()
-        .filter(|process| ["all", &process.name, process.role.name].contains(&name))
-    {
-        settings.extend(layout.settings(process)?);
+    for process in &processes {
+        if name == "all" || name == process.name || name == process.role.name {
+            settings.extend(layout.settings(process)?);
+        }
     }
     if settings.is_empty() {
         let message = format!("this node has no process or role `{name}`");
@@ -158,23 +160,26 @@ fn parse_pairs(words: &[String]) -> Result<Vec<(&str, &str)>> {
 /// Returns the possible interpretations of a value, most specific first: TOML, plain text, and a
 /// comma-separated list of either.
 fn candidate_values(text: &str) -> Vec<Value> {
-    let scalar = |text: &str| text.parse().unwrap_or_else(|_| Value::from(text));
-    let list = text
+    let toml_or_text = |text: &str| text.parse::<Value>().unwrap_or_else(|_| Value::from(text));
+    let list_items = text
         .split(',')
         .map(str::trim)
         .filter(|item| !item.is_empty())
-        .map(scalar);
-    let mut candidates = vec![scalar(text)];
-    // A leading bracket or quote means that the user intended TOML, so a syntax error must not be stored as
-    // text. An IPv6 socket address is the exception.
-    if !text.starts_with(['[', '{', '"', '\'']) || text.parse::<std::net::SocketAddr>().is_ok() {
-        candidates.extend([Value::from(text), Value::Array(list.collect())]);
+        .map(toml_or_text);
+    let mut candidates = vec![toml_or_text(text)];
+
+    // A leading bracket or quote means that the user intended TOML, so no other interpretation is added. An
+    // IPv6 socket address such as `[::1]:53` is the exception.
+    let is_socket_address = text.parse::<std::net::SocketAddr>().is_ok();
+    let is_meant_as_toml = text.starts_with(['[', '{', '"', '\'']) && !is_socket_address;
+    if !is_meant_as_toml {
+        candidates.extend([Value::from(text), Value::Array(list_items.collect())]);
     }
     candidates.dedup();
     candidates
 }
 
-/// Runs `hearthd validate`, and returns the number of processes.
+/// Runs `hearthd validate`, and returns the number of processes. The command prints one line for each.
 fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
     let program = supervisor::hearthd_path()?;
     let output = Command::new(&program)
@@ -199,7 +204,9 @@ fn validate(spec: &Path, options: &[&str]) -> Result<usize> {
 fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
     let new = Layout::new(&old.data, file.parse()?)?;
     new.spec.validate()?;
+    // Some settings, such as the domain, are fixed when the node is created.
     new.check_unchanged()?;
+    // PlasmaVMC, the VM service, has a state directory once it has run.
     if new.spec.networks != old.spec.networks && old.state_dir("plasmavmc").exists() {
         return Err(fail(
             ErrorKind::FailedPrecondition,
@@ -207,17 +214,22 @@ fn check_spec(old: &Layout, file: &SpecFile) -> Result<Layout> {
             "delete all VMs, run `hearth down`, then edit `[networks]` in conf/node.toml on every node",
         ));
     }
+
+    // A new public certificate and its key must be readable.
     let public = &new.spec.public;
     if *public != old.spec.public {
         for path in public.certificate.iter().chain(&public.key) {
             File::open(path).with_context(|| format!("cannot read `{}`", path.display()))?;
         }
     }
-    let candidate = old.data.join("conf/node.toml.candidate");
-    write_private(&candidate, file.text().as_bytes())?;
-    let outcome = validate(&candidate, &["--spec-only"]);
-    let _ = std::fs::remove_file(&candidate);
-    outcome.map(|_| new)
+
+    // `--spec-only` makes `hearthd` ignore edits.
+    let temp_spec = old.data.join("conf/node.toml.candidate");
+    write_private(&temp_spec, file.text().as_bytes())?;
+    let outcome = validate(&temp_spec, &["--spec-only"]);
+    let _ = std::fs::remove_file(&temp_spec);
+    outcome?;
+    Ok(new)
 }
 
 /// Sets `key` to the first interpretation of `text` that `accept` allows. If none is allowed, returns the
@@ -260,11 +272,12 @@ fn changed_spec(old: &Layout, changes: &[SettingChange<'_>]) -> Result<Layout> {
             }
             continue;
         };
+
         // Only `hearthd` knows the type of an override, so validate each interpretation with it. If none
-        // passes, set the key anyway: it may be valid only together with a later key, which the final check
-        // decides.
-        let checked = set_first_accepted(&mut file, key, text, |changed| check_spec(old, changed).map(drop));
-        if checked.is_err() {
+        // passes, set the key anyway, because it may be valid only together with a later key. The check after
+        // the loop decides that.
+        let accept_valid = |changed: &SpecFile| check_spec(old, changed).map(drop);
+        if set_first_accepted(&mut file, key, text, accept_valid).is_err() {
             let accept_any = |_: &SpecFile| anyhow::Ok(());
             set_first_accepted(&mut file, key, text, accept_any)?;
         }
@@ -280,13 +293,13 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
             "chainfire" => "backup_dir",
             _ => continue,
         };
-        let setting = |layout: &Layout| {
+        let configured_directory = |layout: &Layout| {
             let config = layout.config_from_spec(&process);
             let value = config.get(process.role.table)?.get(key)?;
             value.as_str().map(str::to_owned)
         };
-        if let Some(directory) = setting(new)
-            && setting(old).as_ref() != Some(&directory)
+        if let Some(directory) = configured_directory(new)
+            && configured_directory(old).as_ref() != Some(&directory)
             && let Some(reason) = Volatility::relative_to(Path::new(&directory), &new.data)
         {
             let message = format!("data in `{directory}` would be lost: it is {reason}");
@@ -300,15 +313,18 @@ fn check_directories(old: &Layout, new: &Layout) -> Result<()> {
     Ok(())
 }
 
+/// Validates and saves `changes`. With `restart`, also restarts the processes that they affect.
 async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Result<()> {
-    // Lock the data directory before loading the spec, or one of two concurrent changes would be lost. A
-    // locking error is reported after the load, which has the better message for a missing node.
-    let lock = File::open(data).and_then(|directory| directory.lock().map(|()| directory));
+    // Lock the data directory before loading the spec, or one of two concurrent changes would be lost. If
+    // there is no node, both steps fail. The load has the better message, so its error is reported first.
+    let lock_result = lock_directory(data);
     let old = Layout::load(data)?;
-    let lock = lock.with_context(|| format!("cannot lock `{}`", data.display()))?;
+    let lock = lock_result.with_context(|| format!("cannot lock `{}`", data.display()))?;
+
     old.check_config_versions()?;
     let new = changed_spec(&old, changes)?;
     check_directories(&old, &new)?;
+
     new.save_spec()?;
     for SettingChange { key, .. } in changes {
         let was_edited = new.drop_edits(key)?;
@@ -330,15 +346,22 @@ async fn change(data: &Path, changes: &[SettingChange<'_>], restart: bool) -> Re
     Ok(())
 }
 
+/// Takes an exclusive lock on a directory, which lasts until the returned file is dropped.
+fn lock_directory(path: &Path) -> std::io::Result<File> {
+    let directory = File::open(path)?;
+    directory.lock()?;
+    Ok(directory)
+}
+
 /// Warns about new values that have no effect, because a manual edit of a generated file overrides them.
 fn warn_about_hidden_changes(old: &Layout, new: &Layout) {
     for process in &new.processes() {
         let old_config = old.config_from_spec(process);
         let new_config = new.config_from_spec(process);
-        for key in new
+        let hidden_keys = new
             .hidden_changes(process, &old_config, &new_config)
-            .unwrap_or_default()
-        {
+            .unwrap_or_default();
+        for key in hidden_keys {
             note(format!(
                 "warning: an edit in conf/ hides the new value of `{key}`; `hearth config unset {key}` reverts it"
             ));
@@ -365,9 +388,10 @@ fn print_restart_advice(old: &Layout, new: &Layout) {
 fn outdated_processes(layout: &Layout) -> Vec<Process> {
     let mut processes = layout.processes();
     processes.retain(|process| {
-        let started_with = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
+        let text = std::fs::read_to_string(layout.running_config(&process.name)).unwrap_or_default();
+        let config_at_start = text.parse::<toml::Table>().ok();
         let is_running = ProcessHandle::from_file(&layout.pid_file(&process.name)).is_some();
-        is_running && started_with.parse().ok() != layout.config(process).ok()
+        is_running && config_at_start != layout.config(process).ok()
     });
     processes.sort_by_key(|process| process.role.stage);
     processes
@@ -377,9 +401,10 @@ fn outdated_processes(layout: &Layout) -> Vec<Process> {
 async fn apply(layout: &Layout) -> Result<()> {
     validate(&SpecFile::path(&layout.data), &[])?;
     let outdated = outdated_processes(layout);
-    if !super::systemd::runs_per_process_units(layout)
-        && ProcessHandle::from_file(&layout.pid_file("supervisor")).is_none()
-    {
+    // A process is restarted either by its own systemd unit or by Hearth's supervisor.
+    let can_restart = super::systemd::runs_per_process_units(layout)
+        || ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some();
+    if !can_restart {
         if outdated.is_empty() {
             note("nothing to restart");
             return Ok(());
@@ -399,6 +424,7 @@ mod tests {
 
     #[test]
     fn values_are_read_as_toml_then_as_text_then_as_a_list() {
+        // The expected string lists the interpretations in order, in TOML syntax and separated by spaces.
         for (text, expected) in [
             ("8", r#"8 "8" [8]"#),
             ("tcg", r#""tcg" ["tcg"]"#),

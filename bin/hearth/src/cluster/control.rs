@@ -1,5 +1,8 @@
-//! Client for the control sockets of agents and guards (fencing agents). They serve HTTP over a Unix socket,
-//! to the local operator only.
+//! Client for the control sockets of agents and guards. They serve HTTP over a Unix socket, to the local
+//! operator only.
+//!
+//! An agent runs a node's guests. A guard is the node's fencing agent: it holds a lease, and pauses or kills
+//! the node's HA guests when it cannot renew the lease.
 
 use std::path::Path;
 use std::time::Duration;
@@ -20,12 +23,11 @@ pub(crate) async fn responds(socket: &Path) -> bool {
     )
 }
 
-/// Returns whether the agent's node is registered with the cluster, or `None` if the agent does not report
-/// it, as older agents do not.
+/// Returns whether the agent's node is registered with the cluster, or `None` if the request fails or the
+/// agent is too old to report it.
 pub(crate) async fn is_registered(socket: &Path) -> Option<bool> {
-    monitor_probe::control::is_registered(socket, RESPONSE_TIMEOUT)
-        .await
-        .ok()?
+    let response = monitor_probe::control::is_registered(socket, RESPONSE_TIMEOUT).await;
+    response.ok().flatten()
 }
 
 /// Shuts down the agent's guests, and powers off those that exceed the per-guest or the total timeout.
@@ -34,10 +36,12 @@ pub(crate) async fn stop_guests(
     guest_timeout_s: u64,
     total_timeout_s: u64,
 ) -> Result<StopReport> {
-    // Older agents, which do not report their registration, reject the `total_timeout_s` parameter.
-    let path = match is_registered(socket).await {
-        Some(_) => format!("/stop-guests?deadline_s={guest_timeout_s}&total_s={total_timeout_s}"),
-        None => format!("/stop-guests?deadline_s={}", guest_timeout_s.min(total_timeout_s)),
+    // Older agents reject the `total_s` parameter. They are recognised by not reporting their registration.
+    let supports_total_timeout = is_registered(socket).await.is_some();
+    let path = if supports_total_timeout {
+        format!("/stop-guests?deadline_s={guest_timeout_s}&total_s={total_timeout_s}")
+    } else {
+        format!("/stop-guests?deadline_s={}", guest_timeout_s.min(total_timeout_s))
     };
     let body = tokio::time::timeout(
         Duration::from_secs(total_timeout_s) + RESPONSE_TIMEOUT,
@@ -51,6 +55,7 @@ pub(crate) async fn stop_guests(
 /// A guard's response to `GET /status`.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct GuardStatus {
+    /// Says whether the guard has locked its memory against swapping.
     pub(crate) memory: String,
     #[serde(rename = "standing")]
     pub(crate) fencing: GuardFencingState,
@@ -59,6 +64,7 @@ pub(crate) struct GuardStatus {
 /// The state of the node's fencing lease and of its HA guests.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub(crate) struct GuardFencingState {
+    /// What the guard enforces on HA guests: `run`, `pause` or `kill`.
     pub(crate) level: String,
     pub(crate) lease_held: bool,
     pub(crate) fenced: bool,
@@ -68,7 +74,7 @@ pub(crate) struct GuardFencingState {
     pub(crate) paused_guests: u64,
     #[serde(rename = "trouble")]
     pub(crate) lease_error: String,
-    /// Empty for an older guard.
+    /// The state of the node's watchdog, as text. Empty for an older guard.
     #[serde(default)]
     pub(crate) watchdog: String,
 }
@@ -76,10 +82,12 @@ pub(crate) struct GuardFencingState {
 impl GuardFencingState {
     /// Returns a one-line summary for display.
     pub(crate) fn summary(&self) -> String {
-        let lease = match (self.fenced, self.lease_held) {
-            (true, _) => "fenced: its HA guests may run elsewhere".to_owned(),
-            (false, true) => "holds its lease".to_owned(),
-            (false, false) => format!("does not hold its lease: {}", self.lease_error),
+        let lease = if self.fenced {
+            "fenced: its HA guests may run elsewhere".to_owned()
+        } else if self.lease_held {
+            "holds its lease".to_owned()
+        } else {
+            format!("does not hold its lease: {}", self.lease_error)
         };
         let guests = match (self.ha_guests, self.paused_guests) {
             (0, _) => "no HA guests".to_owned(),

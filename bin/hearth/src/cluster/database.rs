@@ -1,5 +1,5 @@
-//! Waits until FlareDB is usable. Its processes report ready long before the placement drivers and the
-//! regions have elected leaders.
+//! Waits until FlareDB, the TiKV-compatible database, is usable. Its processes report ready long before the
+//! placement drivers and the regions have elected leaders.
 
 use std::time::{Duration, Instant};
 
@@ -93,47 +93,55 @@ pub(crate) async fn wait_ready(layout: &Layout) -> Result<()> {
 }
 
 async fn readiness(pd: &Pd) -> Readiness {
-    // The orphans are not needed, but their reply also says whether databases can be created.
+    // Orphans are databases without a record. The list is not needed here, but the same reply carries the
+    // placement driver's reason for refusing to create databases.
     match tokio::try_join!(pd.orphans(), pd.status()) {
-        Ok((orphans, status)) => evaluate_readiness(&status, &orphans.not_ready),
+        Ok((orphans_reply, status)) => evaluate_readiness(&status, &orphans_reply.not_ready),
         Err(error) => Readiness::Unavailable(format!("no placement driver is the leader ({error})")),
     }
 }
 
-/// Derives the readiness from FlareDB's status. `not_ready` is the placement driver's own reason for refusing
-/// to create databases; older releases leave it empty.
-fn evaluate_readiness(status: &StatusReply, not_ready: &str) -> Readiness {
-    let (live, silent): (Vec<_>, Vec<_>) = status.stores.iter().partition(|store| {
+/// Derives the readiness from FlareDB's status. `refusal` is the placement driver's own reason for refusing
+/// to create databases. It is empty if there is none, and always with older releases.
+fn evaluate_readiness(status: &StatusReply, refusal: &str) -> Readiness {
+    // `silent_s` is the time since a store's last heartbeat, or `None` if no heartbeat has arrived.
+    let (live_stores, silent_stores): (Vec<_>, Vec<_>) = status.stores.iter().partition(|store| {
         store
             .silent_s
             .is_some_and(|seconds| seconds < STORE_SILENCE_TIMEOUT_S)
     });
+    let is_live = |store_id: u64| live_stores.iter().any(|live| live.store == store_id);
     let (regions, covers_all_keys) = summary::regions(status);
-    let leaderless = regions
-        .iter()
-        .filter(|region| live.iter().all(|store| store.store != region.leader));
+    let leaderless: Vec<_> = regions.iter().filter(|region| !is_live(region.leader)).collect();
 
-    // New databases are split off the regions that belong to no keyspace.
-    let blocks_creation = leaderless.clone().any(|region| region.keyspace.is_none());
     let mut problems = Vec::new();
-    if !not_ready.is_empty() {
-        problems.push(not_ready.to_owned());
+    if !refusal.is_empty() {
+        problems.push(refusal.to_owned());
     }
-    match leaderless.count() {
-        0 if covers_all_keys => {}
-        0 => problems.push("not every region has been reported".to_owned()),
-        count => problems.push(format!("{count} of {} regions have no leader", regions.len())),
+    if !leaderless.is_empty() {
+        problems.push(format!(
+            "{} of {} regions have no leader",
+            leaderless.len(),
+            regions.len()
+        ));
+    } else if !covers_all_keys {
+        problems.push("not every region has been reported".to_owned());
     }
     if problems.is_empty() {
         return Readiness::Ready;
     }
 
-    problems.extend(
-        silent
-            .iter()
-            .map(|store| format!("store {} ({}) is not responding", store.name, store.store)),
-    );
-    if blocks_creation || !status.bootstrapped || !not_ready.is_empty() {
+    // A silent store is not a problem in itself, but it helps to explain the others.
+    for store in silent_stores {
+        problems.push(format!(
+            "store {} ({}) is not responding",
+            store.name, store.store
+        ));
+    }
+
+    // A new database is split off a region that belongs to no keyspace, so those regions need leaders.
+    let is_free_region_leaderless = leaderless.iter().any(|region| region.keyspace.is_none());
+    if is_free_region_leaderless || !status.bootstrapped || !refusal.is_empty() {
         Readiness::Unavailable(problems.join("; "))
     } else {
         Readiness::Degraded(problems.join("; "))
@@ -148,6 +156,7 @@ mod tests {
 
     #[test]
     fn ready_means_that_a_live_store_leads_every_region() {
+        // A cluster of one store, with ID 1, and one region that belongs to no keyspace.
         let status = |leader, silent_s| StatusReply {
             bootstrapped: true,
             stores: vec![StoreStatus {
@@ -164,22 +173,23 @@ mod tests {
             ..StatusReply::default()
         };
         let unavailable = |reason: &str| Readiness::Unavailable(reason.to_owned());
-        assert_eq!(evaluate_readiness(&status(1, Some(0)), ""), Readiness::Ready);
-        assert_eq!(
-            evaluate_readiness(&status(1, Some(0)), "not yet"),
-            unavailable("not yet")
-        );
+        let no_refusal = "";
+        let healthy = status(1, Some(0));
+        assert_eq!(evaluate_readiness(&healthy, no_refusal), Readiness::Ready);
+        assert_eq!(evaluate_readiness(&healthy, "not yet"), unavailable("not yet"));
+
         let no_leader = 0;
         assert_eq!(
-            evaluate_readiness(&status(no_leader, Some(0)), ""),
+            evaluate_readiness(&status(no_leader, Some(0)), no_refusal),
             unavailable("1 of 1 regions have no leader")
         );
+        let silent_leader = status(1, Some(60));
         assert_eq!(
-            evaluate_readiness(&status(1, Some(60)), ""),
+            evaluate_readiness(&silent_leader, no_refusal),
             unavailable("1 of 1 regions have no leader; store flaredb-1 (1) is not responding")
         );
         assert_eq!(
-            evaluate_readiness(&StatusReply::default(), ""),
+            evaluate_readiness(&StatusReply::default(), no_refusal),
             unavailable("not every region has been reported")
         );
     }

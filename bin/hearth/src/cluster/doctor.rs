@@ -1,4 +1,7 @@
 //! `hearth doctor`: checks for common problems, each with its fix.
+//!
+//! Some checks apply only if the node runs a certain process: the `agent` runs guests, the `guard` fences HA
+//! guests, and `plasmavmc` serves the VM API.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,6 +52,7 @@ struct Finding {
     details: String,
     #[serde(rename = "cure")]
     fix: String,
+    /// The node that a finding of the cluster's health report concerns. Empty if there is none.
     #[serde(skip_serializing_if = "String::is_empty")]
     node: String,
 }
@@ -62,18 +66,16 @@ impl Row for Finding {
             Verdict::Warning => "warning",
             Verdict::Fault => "FAULT",
         };
-        vec![
-            self.check.clone(),
-            verdict.to_owned(),
-            match self.node.as_str() {
-                "" => self.details.clone(),
-                node => format!("{node}: {}", self.details),
-            },
-            self.fix.clone(),
-        ]
+        let details = if self.node.is_empty() {
+            self.details.clone()
+        } else {
+            format!("{}: {}", self.node, self.details)
+        };
+        vec![self.check.clone(), verdict.to_owned(), details, self.fix.clone()]
     }
 }
 
+/// Builds a finding. `fix` is left out if the verdict is `Ok`.
 fn finding(check: &'static str, verdict: Verdict, details: impl Into<String>, fix: &str) -> Finding {
     let fix = if verdict == Verdict::Ok {
         String::new()
@@ -94,6 +96,8 @@ fn passed(check: &'static str, details: impl Into<String>) -> Finding {
     finding(check, Verdict::Ok, details, no_fix)
 }
 
+/// Prints the findings, and fails if any is a fault. With `local`, checks this machine even if the context
+/// points to a remote cluster.
 pub(crate) async fn run(
     data: &Path,
     options: &ClusterOptions,
@@ -102,7 +106,9 @@ pub(crate) async fn run(
     out: Output,
 ) -> Result<()> {
     let findings = if !local && health::is_remote(data, context) {
-        cluster_findings(health::report(None, context).await?)
+        // Without a local probe, the health report comes from the API.
+        let no_probe = None;
+        cluster_findings(health::report(no_probe, context).await?)
     } else {
         machine_findings(data, options, context).await?
     };
@@ -158,6 +164,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
                 format!("{error:#}"),
                 fix,
             ));
+            // Continue with a default spec, so that the remaining checks can run.
             Layout::new(data, hearth_node::NodeSpec::new("unknown".parse()?))?
         }
     };
@@ -169,7 +176,9 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
     findings.extend([check_disk(data), check_clock()]);
     findings.extend(check_ports(&layout));
     findings.extend(check_guards(&layout).await);
-    // If the probe cannot be opened, there is no node yet, or its invalid spec was reported above.
+
+    // The probe collects the cluster's health with this node's certificates. If it cannot be opened, there is
+    // no node yet, or its invalid spec was reported above.
     let Ok(probe) = Probe::open(data) else {
         return Ok(findings);
     };
@@ -188,16 +197,20 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
         if layout.spec.runs("plasmavmc") {
             findings.extend(check_nodes(context).await);
         }
-        let orphans = orphans::findings(&layout, context).await;
-        if !orphans.is_empty() {
-            // These findings replace the health report's own about orphans (resources without a record).
+        // Orphans are resources that exist but have no record, as after the restore of an older backup.
+        let orphan_messages = orphans::findings(&layout, context).await;
+        if !orphan_messages.is_empty() {
+            // Drop the health report's own finding about them, so that they are not reported twice.
             report.findings.retain(|item| item.check != "orphans");
         }
-        findings.extend(
-            orphans
-                .into_iter()
-                .map(|item| finding("orphans", Verdict::Warning, item, orphans::ORPHAN_HINT)),
-        );
+        for message in orphan_messages {
+            findings.push(finding(
+                "orphans",
+                Verdict::Warning,
+                message,
+                orphans::ORPHAN_HINT,
+            ));
+        }
     }
     findings.extend(cluster_findings(report));
     Ok(findings)
@@ -205,6 +218,7 @@ async fn machine_findings(data: &Path, options: &ClusterOptions, context: &Conte
 
 async fn check_packages() -> Vec<Finding> {
     let mut findings = vec![];
+    // Extras are installed only by those who use their feature, so missing ones are merely listed.
     let mut extras = vec![];
     for program in host_programs::failing_programs().await {
         let verdict = match program.need {
@@ -264,6 +278,7 @@ fn check_memory(mib: u64) -> Finding {
 }
 
 fn check_disk(data: &Path) -> Finding {
+    // The data directory may not exist yet.
     let dir = data.ancestors().find(|p| p.exists()).unwrap_or(Path::new("/"));
     match statvfs(dir) {
         Ok(stat) => {
@@ -296,15 +311,10 @@ fn check_clock() -> Finding {
         .duration_since(std::time::UNIX_EPOCH)
         .unwrap_or_default()
         .as_secs();
-    let verdict = if now < EARLIEST_CLOCK_S {
-        Verdict::Fault
+    let (verdict, details) = if now < EARLIEST_CLOCK_S {
+        (Verdict::Fault, "set in the past")
     } else {
-        Verdict::Ok
-    };
-    let details = if now < EARLIEST_CLOCK_S {
-        "set in the past"
-    } else {
-        "plausible"
+        (Verdict::Ok, "plausible")
     };
     finding(
         "clock",
@@ -349,14 +359,19 @@ async fn check_guards(layout: &Layout) -> Vec<Finding> {
         let (verdict, details) = match control::guard_status(&layout.control_socket(&process.name)).await {
             Ok(status) => {
                 let fencing = status.fencing;
-                let healthy = fencing.lease_held && fencing.level == "run" && !fencing.fenced;
-                let line = format!(
+                let may_run_guests = fencing.lease_held && fencing.level == "run" && !fencing.fenced;
+                let verdict = if may_run_guests {
+                    Verdict::Ok
+                } else {
+                    Verdict::Warning
+                };
+                let details = format!(
                     "{}: {}; memory {}",
                     process.name,
                     fencing.summary(),
                     status.memory
                 );
-                (if healthy { Verdict::Ok } else { Verdict::Warning }, line)
+                (verdict, details)
             }
             Err(error) => (Verdict::Fault, format!("{}: {error:#}", process.name)),
         };
@@ -375,8 +390,8 @@ async fn check_nodes(context: &Context) -> Vec<Finding> {
     let Ok(nodes) = client.list_nodes().await else {
         return vec![];
     };
-    let missing = missing_host_features(&client, &nodes.items).await;
-    let nodes = nodes.items.into_iter().map(|node| {
+    let feature_findings = missing_host_features(&client, &nodes.items).await;
+    let accelerator_findings = nodes.items.into_iter().map(|node| {
         let verdict = if node.accelerator == "kvm" {
             Verdict::Ok
         } else {
@@ -392,7 +407,7 @@ async fn check_nodes(context: &Context) -> Vec<Finding> {
             "guests are emulated; on physical hardware, enable virtualization in the firmware",
         )
     });
-    nodes.chain(missing).collect()
+    accelerator_findings.chain(feature_findings).collect()
 }
 
 /// Returns one finding for each pair of missing feature and reason, listing the affected nodes. KVM is
@@ -400,10 +415,10 @@ async fn check_nodes(context: &Context) -> Vec<Finding> {
 async fn missing_host_features(client: &PlasmaClient, nodes: &[Node]) -> Vec<Finding> {
     let mut missing: BTreeMap<(String, String), Vec<&str>> = BTreeMap::new();
     for node in nodes {
-        let features = host_features::fetch(client, &node.name)
-            .await
-            .into_iter()
-            .flat_map(|host| host.features);
+        let Some(host) = host_features::fetch(client, &node.name).await else {
+            continue;
+        };
+        let features = host.features.into_iter();
         for feature in features.filter(|feature| !feature.available && feature.name != "kvm") {
             missing
                 .entry((feature.name, feature.reason))

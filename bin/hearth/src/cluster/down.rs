@@ -1,4 +1,7 @@
-//! `hearth down`: shuts the guests down, stops every process, verifies that all are gone, and restores the host's network.
+//! `hearth down`: shuts the guests down, stops every process, verifies that all are gone, and restores the
+//! host's network.
+//!
+//! An agent is the process that runs a node's guests. The supervisor starts and stops the node's processes.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -24,7 +27,8 @@ const ALL_GUESTS_TIMEOUT_S: u64 = 1200;
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
-    // A mistake in the node spec must not prevent a clean shutdown.
+    // A mistake in the node spec must not prevent a clean shutdown, so fall back to the settings that were
+    // recorded when the node was created.
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
     let mut progress = Progress::new();
     let started = Instant::now();
@@ -35,9 +39,11 @@ pub(crate) async fn run(data: &Path, options: &Down) -> Result<()> {
     let deadline = started + Duration::from_secs(total_timeout_s);
     progress.show("stopping the guests");
     stop_guests::run(&layout, guest_timeout_s, deadline, &mut progress).await;
-    // Keep the Chainfire quorum while other nodes are still shutting their HA guests down.
-    let host_shutdown = options.host_shutdown.then_some(started);
-    if let Err(error) = quorum_hold::wait(&layout, host_shutdown, deadline, &mut progress).await {
+
+    // Other nodes that are still shutting their HA guests down need a quorum in Chainfire, the cluster's
+    // store. Keep this node's member running until they have finished.
+    let power_off_began_at = options.host_shutdown.then_some(started);
+    if let Err(error) = quorum_hold::wait(&layout, power_off_began_at, deadline, &mut progress).await {
         progress.done(format!(
             "warning: cannot check whether other nodes are shutting down: {error:#}"
         ));
@@ -72,20 +78,12 @@ async fn stop_processes(layout: &Layout) {
         wait_for_exit(supervisor, SUPERVISOR_STOP_TIMEOUT).await;
     }
 
-    // If the supervisor was killed, its processes are still running. Stop those that are not in the spec
-    // first, then the rest in reverse start order.
-    let pid_files = std::fs::read_dir(layout.data.join("run"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let mut names: Vec<String> = pid_files
-        .filter_map(|file| Some(file.file_name().to_str()?.strip_suffix(".pid")?.to_owned()))
-        .collect();
-    let after_all_stages = u32::MAX;
-    names.sort_by_key(|name| {
-        layout
-            .process(name)
-            .map_or(after_all_stages, |process| process.role.stage)
+    // If the supervisor was killed, its processes are still running. Sort them by their start stage and stop
+    // them in reverse. Those that are not in the spec sort last, so they stop first.
+    let mut names = names_with_pid_file(layout);
+    names.sort_by_key(|name| match layout.process(name) {
+        Some(process) => process.role.stage,
+        None => u32::MAX,
     });
     for name in names.iter().rev() {
         if let Some(process) = ProcessHandle::from_file(&layout.pid_file(name)) {
@@ -96,6 +94,21 @@ async fn stop_processes(layout: &Layout) {
             }
         }
     }
+}
+
+/// Returns the `NAME` of each file `run/NAME.pid`.
+fn names_with_pid_file(layout: &Layout) -> Vec<String> {
+    let Ok(entries) = std::fs::read_dir(layout.data.join("run")) else {
+        return vec![];
+    };
+    let mut names = vec![];
+    for entry in entries.flatten() {
+        let file_name = entry.file_name();
+        if let Some(name) = file_name.to_str().and_then(|name| name.strip_suffix(".pid")) {
+            names.push(name.to_owned());
+        }
+    }
+    names
 }
 
 /// Returns whether the process exited within the timeout.
@@ -112,17 +125,16 @@ pub(super) async fn wait_for_exit(process: ProcessHandle, timeout: Duration) -> 
 
 /// Undoes the agents' routes, rules and kernel settings.
 fn restore_host(layout: &Layout) -> Result<()> {
-    let agents = layout.processes_of("agent").into_iter();
-    for directory in agents
-        .map(|agent| layout.state_dir(&agent.name))
-        .filter(|directory| directory.exists())
-    {
-        let mut command = std::process::Command::new(super::supervisor::hearthd_path()?);
-        let output = command
+    for agent in layout.processes_of("agent") {
+        let directory = layout.state_dir(&agent.name);
+        if !directory.exists() {
+            continue;
+        }
+        let output = std::process::Command::new(super::supervisor::hearthd_path()?)
             .args(["restore-host", "--agent-dir"])
             .arg(directory)
-            .output();
-        let output = output.context("cannot run `hearthd restore-host`")?;
+            .output()
+            .context("cannot run `hearthd restore-host`")?;
         if !output.status.success() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             return Err(fail(

@@ -24,8 +24,10 @@ const CONSOLE_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// prompt.
 pub(crate) async fn run(layout: &Layout, client: &PlasmaClient, project: &Name) -> Result<Vm> {
     let name: Name = NAME.parse().context("the first VM's name")?;
-    let request = VmCreate::new(NAME, "tiny");
-    match client.create_vm(project, &request, None).await {
+    let image = "tiny";
+    let request = VmCreate::new(NAME, image);
+    let idempotency_key = None;
+    match client.create_vm(project, &request, idempotency_key).await {
         Ok(_) => {}
         Err(error) if error.kind() == Some(ErrorKind::AlreadyExists) => {}
         Err(error) => return Err(error).context("cannot create the VM `hello`"),
@@ -70,24 +72,24 @@ async fn follow_console(console: &mut Console) -> Result<()> {
     let started = Instant::now();
     let mut line = String::new();
     while started.elapsed() < BOOT_TIMEOUT {
-        match tokio::time::timeout(CONSOLE_IDLE_TIMEOUT, console.recv()).await {
-            Err(_) => console.send("\r").await?,
-            Ok(bytes) => {
-                let Some(bytes) = bytes? else {
-                    anyhow::bail!("the console ended before the login prompt")
-                };
-                for c in String::from_utf8_lossy(&bytes).chars() {
-                    match c {
-                        '\n' => flush_line(&mut line),
-                        c if !c.is_control() => line.push(c),
-                        _ => {}
-                    }
-                }
-                if line.contains("login:") {
-                    flush_line(&mut line);
-                    return Ok(());
-                }
+        let Ok(received) = tokio::time::timeout(CONSOLE_IDLE_TIMEOUT, console.recv()).await else {
+            console.send("\r").await?;
+            continue;
+        };
+        let Some(bytes) = received? else {
+            anyhow::bail!("the console ended before the login prompt")
+        };
+        for c in String::from_utf8_lossy(&bytes).chars() {
+            if c == '\n' {
+                flush_line(&mut line);
+            } else if !c.is_control() {
+                line.push(c);
             }
+        }
+        // The prompt does not end with a newline, so it is still in the buffer.
+        if line.contains("login:") {
+            flush_line(&mut line);
+            return Ok(());
         }
     }
     anyhow::bail!(

@@ -23,7 +23,7 @@ struct Route<'a> {
 
 /// Checks the guest range of a node that is being created.
 pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
-    // Only an agent that runs as root adds routes.
+    // Only the agent, which runs the guests, adds routes, and only when it runs as root.
     if !spec.runs("agent") || !nix::unistd::geteuid().is_root() {
         return Ok(());
     }
@@ -36,9 +36,11 @@ pub(crate) fn check(spec: &NodeSpec) -> Result<()> {
     let hint = if spec.joined {
         "the range is the same on all nodes; give this machine's network other addresses".to_owned()
     } else {
-        let free = find_free_range(&host_routes);
-        let free = free.map_or_else(|| "CIDR".to_owned(), |free| free.to_string());
-        format!("choose another with `hearth up --guest-network {free}`")
+        let suggestion = match find_free_range(&host_routes) {
+            Some(range) => range.to_string(),
+            None => "CIDR".to_owned(),
+        };
+        format!("choose another with `hearth up --guest-network {suggestion}`")
     };
     let message = format!(
         "the guests' range {guest_range} overlaps {} on `{}`",
@@ -59,52 +61,69 @@ fn find_free_range(routes: &[Route<'_>]) -> Option<Ipv4Net> {
 
 /// Returns whether the route's interface has an address in the route's network.
 fn is_attached_subnet(route: &Route<'_>) -> bool {
-    let mut addresses = nix::ifaddrs::getifaddrs().into_iter().flatten();
-    addresses.any(|entry| {
-        let address = entry
+    let Ok(mut entries) = nix::ifaddrs::getifaddrs() else {
+        return false;
+    };
+    entries.any(|entry| {
+        let ipv4 = entry
             .address
-            .and_then(|address| Some(address.as_sockaddr_in()?.ip()));
+            .as_ref()
+            .and_then(|address| address.as_sockaddr_in());
         entry.interface_name == route.interface
-            && address.is_some_and(|address| route.network.contains(&address))
+            && ipv4.is_some_and(|address| route.network.contains(&address.ip()))
     })
 }
 
 /// Parses the contents of `/proc/net/route`.
 fn parse_routes(table: &str) -> Vec<Route<'_>> {
-    // The kernel prints an address's four bytes as one native-endian integer.
-    let address = |hex| Some(Ipv4Addr::from(u32::from_str_radix(hex, 16).ok()?.to_ne_bytes()));
-    let routes = table.lines().filter_map(|line| {
-        let columns: Vec<&str> = line.split_whitespace().collect();
-        let [interface, destination, gateway, _, _, _, _, mask, ..] = columns[..] else {
-            return None;
-        };
-        Some(Route {
-            interface,
-            network: Ipv4Net::with_netmask(address(destination)?, address(mask)?).ok()?,
-            has_gateway: !address(gateway)?.is_unspecified(),
-        })
-    });
-    routes.collect()
+    table.lines().filter_map(parse_route).collect()
 }
 
-/// Returns the first route that conflicts with the guest range.
+/// Parses one line of the table. Returns `None` for the heading, or for a line that is malformed.
+fn parse_route(line: &str) -> Option<Route<'_>> {
+    let columns: Vec<&str> = line.split_whitespace().collect();
+    let [interface, destination, gateway, _, _, _, _, mask, ..] = columns[..] else {
+        return None;
+    };
+    let destination = parse_hex_address(destination)?;
+    let mask = parse_hex_address(mask)?;
+    let gateway = parse_hex_address(gateway)?;
+    Some(Route {
+        interface,
+        network: Ipv4Net::with_netmask(destination, mask).ok()?,
+        has_gateway: !gateway.is_unspecified(),
+    })
+}
+
+fn parse_hex_address(hex: &str) -> Option<Ipv4Addr> {
+    // The kernel prints an address's four bytes as one native-endian integer.
+    let integer = u32::from_str_radix(hex, 16).ok()?;
+    Some(Ipv4Addr::from(integer.to_ne_bytes()))
+}
+
+/// Returns the first route that conflicts with the guest range. `is_attached` is [`is_attached_subnet`],
+/// except in tests.
 fn find_conflict<'a>(
     routes: &'a [Route<'a>],
     guest_range: Ipv4Net,
     is_attached: impl Fn(&Route<'_>) -> bool,
 ) -> Option<&'a Route<'a>> {
     routes.iter().find(|route| {
-        let routes_range_elsewhere = route.network == guest_range && route.has_gateway;
         if route.interface.starts_with(GUEST_INTERFACE_PREFIX) {
             // The route leads to a guest of another cluster on this host.
-            false
-        } else if route.network.contains(&guest_range) && !routes_range_elsewhere {
+            return false;
+        }
+        if route.network == guest_range && route.has_gateway {
+            // Exactly this range is in use behind a router.
+            return true;
+        }
+        if route.network.contains(&guest_range) {
             // A route that covers the whole range is usually a default route, a summary route or one that an
             // earlier version of Hearth left behind. It conflicts only if it is a directly attached subnet.
-            route.network.prefix_len() >= MIN_SUBNET_PREFIX_LEN && is_attached(route)
-        } else {
-            guest_range.contains(&route.network)
+            return route.network.prefix_len() >= MIN_SUBNET_PREFIX_LEN && is_attached(route);
         }
+        // A route to a part of the range always conflicts.
+        guest_range.contains(&route.network)
     })
 }
 
@@ -115,7 +134,7 @@ mod tests {
     #[test]
     fn subnets_and_specific_routes_conflict_and_summary_routes_do_not() {
         let guests = "10.77.0.0/16".parse().unwrap();
-        for (interface, network, has_gateway, attached, expected) in [
+        for (interface, network, has_gateway, attached, conflicts) in [
             // Attached subnets inside, equal to and around the range conflict.
             ("eth0", "10.77.0.0/24", false, true, true),
             ("eth0", "10.77.0.0/16", false, true, true),
@@ -140,7 +159,7 @@ mod tests {
             }];
             assert_eq!(
                 find_conflict(&routes, guests, |_| attached).is_some(),
-                expected,
+                conflicts,
                 "{routes:?}"
             );
         }

@@ -1,8 +1,9 @@
 //! Collects and prints the health of the whole cluster, for `hearth status` and `hearth doctor`.
 //!
-//! On a node, the CLI collects the data itself with the node's certificates, so it needs neither a running
-//! service nor a sign-in. On other machines it queries a monitor. If that fails, it diagnoses what it can
-//! from the unauthenticated readiness endpoints of the API addresses.
+//! On a node, the CLI collects the data itself through a [`Probe`], which uses the node's certificates, so it
+//! needs neither a running service nor a sign-in. On other machines it queries a monitor, the service that
+//! serves the same report over the API. If that fails, it diagnoses what it can from the unauthenticated
+//! readiness endpoints of the API addresses.
 
 use std::path::Path;
 
@@ -40,13 +41,14 @@ pub(crate) async fn report(probe: Option<&Probe>, context: &Context) -> Result<H
     let Some(probe) = probe else {
         return remote_report(context).await;
     };
-    let (_, local_report) = probe.health().await;
+    let (_facts, local_report) = probe.health().await;
     if !probe.is_compute_only() {
         return Ok(local_report);
     }
     match report_from_monitor(context).await {
         Ok(mut report) => {
             report.add(local_report.findings);
+            // Replace the monitor's view of this node with the node's own.
             report.nodes.retain(|node| node.name != local_report.checked_by);
             report.nodes.extend(local_report.nodes);
             Ok(report)
@@ -60,26 +62,32 @@ pub(crate) async fn report(probe: Option<&Probe>, context: &Context) -> Result<H
     }
 }
 
+/// Fetches a monitor's report, and adds a finding if this machine's clock differs from the monitor's.
 async fn report_from_monitor(context: &Context) -> Result<HealthReport> {
     let client = context.monitor().await?;
     let sent_ms = now_ms();
     let mut report = client.health().await?;
-    let offset = clock_offset_ms((sent_ms, now_ms()), (report.checked_ms, report.checked_ms));
-    report.add(diagnose_client_clock(offset));
+    let request_interval_ms = (sent_ms, now_ms());
+    // The report has a single timestamp, which stands for both the start and the end of its handling.
+    let handling_interval_ms = (report.checked_ms, report.checked_ms);
+    let offset_ms = clock_offset_ms(request_interval_ms, handling_interval_ms);
+    report.add(diagnose_client_clock(offset_ms));
     Ok(report)
 }
 
+/// Returns a monitor's report, or else what the readiness endpoints reveal. Fails with the monitor's error if
+/// access was denied, or if the endpoints show no problem.
 async fn remote_report(context: &Context) -> Result<HealthReport> {
-    let error = match report_from_monitor(context).await {
+    let monitor_error = match report_from_monitor(context).await {
         Ok(report) => return Ok(report),
         Err(error) if failure::kind(&error) == Some(ErrorKind::PermissionDenied) => return Err(error),
         Err(error) => error,
     };
     let findings = diagnose_endpoints(&context.readiness().await?);
     if findings.is_empty() {
-        return Err(error);
+        return Err(monitor_error);
     }
-    note(format!("only the API addresses were checked: {error:#}"));
+    note(format!("only the API addresses were checked: {monitor_error:#}"));
     let mut report = HealthReport::default();
     report.add(findings);
     Ok(report)
@@ -125,14 +133,12 @@ pub(crate) fn show(report: &HealthReport, out: Output) -> Result<()> {
 }
 
 fn headline(finding: &Finding) -> String {
-    let separator = if finding.node.is_empty() { "" } else { " on " };
-    format!(
-        "{}: {}{separator}{}: {}",
-        finding.severity.as_str(),
-        finding.check,
-        finding.node,
-        finding.cause
-    )
+    let subject = if finding.node.is_empty() {
+        finding.check.clone()
+    } else {
+        format!("{} on {}", finding.check, finding.node)
+    };
+    format!("{}: {subject}: {}", finding.severity.as_str(), finding.cause)
 }
 
 /// Fails if a finding is critical.

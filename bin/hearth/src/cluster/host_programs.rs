@@ -10,12 +10,16 @@ use futures::future::join_all;
 const PROGRAM_LIST: &str = include_str!("../../../../packaging/host-programs");
 const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How much a node depends on a program. The header of `packaging/host-programs` defines the levels.
+/// How much a node depends on a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Necessity {
+    /// A node cannot run guests without it.
     Required,
+    /// It is always installed with Hearth, but only one feature fails without it.
     Optional,
+    /// It is installed only by those who use its feature.
     Extra,
+    /// It comes with the operating system, or is used only if it is there. It is never checked.
     System,
 }
 
@@ -35,7 +39,7 @@ fn rows() -> impl Iterator<Item = &'static str> {
 impl Program {
     fn parse(row: &'static str) -> Option<Self> {
         let fields: Vec<_> = row.split(';').map(str::trim).collect();
-        let [name, need, debian, rpm, _, purpose, check] = fields.try_into().ok()?;
+        let [name, need, debian, rpm, _nixpkgs, purpose, check] = fields.try_into().ok()?;
         let need = match need {
             "required" => Necessity::Required,
             "optional" => Necessity::Optional,
@@ -63,7 +67,8 @@ impl Program {
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        matches!(tokio::time::timeout(CHECK_TIMEOUT, shell.status()).await, Ok(Ok(status)) if status.success())
+        let outcome = tokio::time::timeout(CHECK_TIMEOUT, shell.status()).await;
+        matches!(outcome, Ok(Ok(status)) if status.success())
     }
 }
 
@@ -85,16 +90,25 @@ pub(super) async fn failing_programs() -> Vec<Program> {
     let programs = rows()
         .filter_map(Program::parse)
         .filter(|program| program.need != Necessity::System);
-    let checks = programs.map(|program| async { (!program.works().await).then_some(program) });
-    join_all(checks).await.into_iter().flatten().collect()
+    let checks = programs.map(|program| async move {
+        let works = program.works().await;
+        (program, works)
+    });
+    let mut failing = vec![];
+    for (program, works) in join_all(checks).await {
+        if !works {
+            failing.push(program);
+        }
+    }
+    failing
 }
 
 /// Returns advice on installing the named program with this host's package manager.
 pub(super) fn install_hint(name: &str) -> String {
-    match rows()
+    let listed = rows()
         .filter_map(Program::parse)
-        .find(|program| program.name == name)
-    {
+        .find(|program| program.name == name);
+    match listed {
         Some(program) if find("apt-get").is_some() => format!("apt-get install {}", program.debian_packages),
         Some(program) if find("dnf").is_some() => format!("dnf install {}", program.rpm_packages),
         _ => format!("install {name}, or a system image that has it"),
@@ -109,16 +123,14 @@ mod tests {
     fn every_row_is_complete() {
         for row in rows() {
             let program = Program::parse(row).expect(row);
-            assert_eq!(
-                [
-                    program.debian_packages,
-                    program.rpm_packages,
-                    program.check_command
-                ]
-                .contains(&"-"),
-                program.need == Necessity::System,
-                "{row}"
-            );
+            // A dash marks an empty field. Exactly the system programs lack a package or a check.
+            let fields = [
+                program.debian_packages,
+                program.rpm_packages,
+                program.check_command,
+            ];
+            let has_empty_field = fields.contains(&"-");
+            assert_eq!(has_empty_field, program.need == Necessity::System, "{row}");
         }
     }
 }

@@ -1,7 +1,10 @@
 //! `hearth cluster init`: creates everything that must exist before the first process runs.
 //!
-//! Idempotent and resumable: existing files are kept, missing ones are created atomically, and conf/cluster.toml,
-//! which marks a finished node, is written last.
+//! Idempotent and resumable: existing files are kept, missing ones are created atomically, and
+//! conf/cluster.toml, which marks a finished node, is written last.
+//!
+//! The node *spec* (conf/node.toml) holds a node's settings. A [`Layout`] derives the node's paths and
+//! processes from the spec.
 
 use std::fs;
 use std::net::{IpAddr, UdpSocket};
@@ -43,6 +46,7 @@ pub(crate) fn run(data: &Path, options: &ClusterOptions) -> Result<(Layout, bool
                 "run `hearth join`",
             ));
         }
+        // Do not create a node over the data of an earlier one.
         super::missing_data::check_unused(&layout)?;
         if let Some(address) = layout.spec.address {
             check_own_address(address)?;
@@ -77,7 +81,7 @@ fn new_spec(options: &ClusterOptions) -> Result<NodeSpec> {
     // Without an address or a choice of roles, one machine runs a whole three-node cluster.
     let simulates_cluster = options.address.is_none() && options.only.is_empty();
     spec.local_nodes = options.nodes.unwrap_or(if simulates_cluster { 3 } else { 1 });
-    // Never use two members: the failure of either would lose the quorum.
+    // These are the Raft members of the stores. Never use two: the failure of either would lose the quorum.
     spec.local_members = if spec.local_nodes >= 3 { 3 } else { 1 };
     spec.domain = options.domain.clone().unwrap_or(spec.domain);
     spec.base_port = options.base_port;
@@ -107,61 +111,101 @@ pub(crate) fn check_own_address(address: IpAddr) -> Result<()> {
     ))
 }
 
+/// A command-line option beside its counterpart in the existing spec.
+struct Comparison {
+    flag: &'static str,
+    /// The key with which `hearth config set` can change the setting, if there is one.
+    config_key: Option<&'static str>,
+    /// `None` if the option was not given.
+    requested: Option<String>,
+    /// `None` if the spec does not set it.
+    current: Option<String>,
+}
+
+fn compare_options(spec: &NodeSpec, options: &ClusterOptions) -> [Comparison; 9] {
+    [
+        Comparison {
+            flag: "--name",
+            config_key: None,
+            requested: options.name.as_ref().map(ToString::to_string),
+            current: Some(spec.name.to_string()),
+        },
+        Comparison {
+            flag: "--address",
+            config_key: None,
+            requested: options.address.map(|address| address.to_string()),
+            current: spec.address.map(|address| address.to_string()),
+        },
+        Comparison {
+            flag: "--nodes",
+            config_key: None,
+            requested: options.nodes.map(|count| count.to_string()),
+            current: Some(spec.local_nodes.to_string()),
+        },
+        Comparison {
+            flag: "--domain",
+            config_key: None,
+            requested: options.domain.clone(),
+            current: Some(spec.domain.clone()),
+        },
+        Comparison {
+            flag: "--base-port",
+            config_key: None,
+            requested: options.base_port.map(|port| port.to_string()),
+            current: spec.base_port.map(|port| port.to_string()),
+        },
+        Comparison {
+            flag: "--guest-network",
+            config_key: Some("networks.routed"),
+            requested: options.guest_network.map(|network| network.to_string()),
+            current: Some(spec.networks.routed.to_string()),
+        },
+        Comparison {
+            flag: "--guest-network6",
+            config_key: Some("networks.routed6"),
+            requested: options.guest_network6.map(|network| network.to_string()),
+            current: spec.networks.routed6.map(|network| network.to_string()),
+        },
+        Comparison {
+            flag: "--only",
+            config_key: Some("roles"),
+            requested: sorted_role_list(&options.only),
+            current: sorted_role_list(&spec.roles),
+        },
+        Comparison {
+            flag: "--public-name",
+            config_key: Some("public.name"),
+            requested: options.public_name.clone(),
+            current: spec.public.name.clone(),
+        },
+    ]
+}
+
+/// Joins the names of the roles with commas, in a canonical order. Returns `None` if there are no roles.
+fn sorted_role_list(roles: &[RoleSet]) -> Option<String> {
+    if roles.is_empty() {
+        return None;
+    }
+    let names: std::collections::BTreeSet<_> = roles.iter().map(|role| role.as_str()).collect();
+    Some(Vec::from_iter(names).join(","))
+}
+
 /// Checks that the options match the existing spec. Options can configure a new node, but cannot change an
 /// existing one.
 fn check_options(layout: &Layout, options: &ClusterOptions) -> Result<()> {
-    fn text(value: Option<impl ToString>) -> Option<String> {
-        value.map(|value| value.to_string())
-    }
-    let list = |sets: &[RoleSet]| {
-        let names: std::collections::BTreeSet<_> = sets.iter().map(|set| set.as_str()).collect();
-        (!names.is_empty()).then(|| Vec::from_iter(names).join(","))
-    };
-    let spec = &layout.spec;
-
-    // Each row has a flag, the key with which `hearth config set` can change it (if any), the requested value
-    // and the current value.
-    let comparisons = [
-        (
-            "--name",
-            None,
-            text(options.name.as_ref()),
-            text(Some(&spec.name)),
-        ),
-        ("--address", None, text(options.address), text(spec.address)),
-        ("--nodes", None, text(options.nodes), text(Some(spec.local_nodes))),
-        ("--domain", None, options.domain.clone(), text(Some(&spec.domain))),
-        ("--base-port", None, text(options.base_port), text(spec.base_port)),
-        (
-            "--guest-network",
-            Some("networks.routed"),
-            text(options.guest_network),
-            text(Some(spec.networks.routed)),
-        ),
-        (
-            "--guest-network6",
-            Some("networks.routed6"),
-            text(options.guest_network6),
-            text(spec.networks.routed6),
-        ),
-        ("--only", Some("roles"), list(&options.only), list(&spec.roles)),
-        (
-            "--public-name",
-            Some("public.name"),
-            options.public_name.clone(),
-            spec.public.name.clone(),
-        ),
-    ];
-    for (flag, key, requested, current) in comparisons {
-        if requested == current {
+    for comparison in compare_options(&layout.spec, options) {
+        if comparison.requested == comparison.current {
             continue;
         }
-        let Some(requested) = requested else { continue };
-        let current = match current {
+        let Some(requested) = comparison.requested else {
+            continue;
+        };
+        let flag = comparison.flag;
+        let current = match comparison.current {
             Some(value) => format!("with {flag} {value}"),
             None => format!("without {flag}"),
         };
-        let alternative = match key {
+        let alternative = match comparison.config_key {
             Some(key) => format!("change it with `hearth config set {key} {requested}`"),
             None => "stop it with `hearth down` and create another with --data-dir".to_owned(),
         };
@@ -187,8 +231,6 @@ pub(crate) fn complete_setup(layout: &Layout) -> Result<()> {
 }
 
 pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
-    // These directories hold keys, password hashes and guest disks, so they are made private. An existing
-    // data directory keeps its mode, because it may hold other files too.
     let is_new = !layout.data.exists();
     let data_dir_itself = "";
     for name in [data_dir_itself, "conf", "pki", "log", "run", "shared"] {
@@ -196,23 +238,29 @@ pub(crate) fn create_directories(layout: &Layout) -> Result<()> {
         durable::create_dir_all(&path, durable::DEFAULT_DIR_MODE)
             .with_context(|| format!("cannot create the directory `{}`", path.display()))?;
     }
+
+    // These directories hold keys, password hashes and guest disks, so they are made private. An existing
+    // data directory keeps its mode, because it may hold other files too.
     let private = || fs::Permissions::from_mode(0o700);
     if is_new {
         fs::set_permissions(&layout.data, private())?;
     }
     fs::set_permissions(layout.data.join("pki"), private())?;
+
     // With several machines, the directory is shared only if the operator mounts it on all of them, so the
-    // marker is not created automatically. Nor is it in a drill (a trial restore beside the live cluster).
+    // marker is not created automatically. A drill (a trial restore beside the live cluster) gets no marker
+    // either, because it must not write to shared storage.
+    let is_single_machine = layout.spec.address.is_none();
     let marker = layout.shared_dir().join(SHARED_MARKER_FILE);
-    if layout.spec.address.is_none() && !marker.exists() && !pki::is_drill(layout) {
+    if is_single_machine && !marker.exists() && !pki::is_drill(layout) {
         durable::write(&marker, SHARED_MARKER_TEXT.as_bytes(), 0o666)
             .with_context(|| format!("cannot write `{}`", marker.display()))?;
     }
     Ok(())
 }
 
-/// Creates the CA, certificates, seal keys and bootstrap token of the cluster's first node, unless they
-/// exist.
+/// Creates the secrets of the cluster's first node, unless they exist: the CA, the certificates, the seal
+/// keys that encrypt stored secrets, and the bootstrap token that creates the first administrator.
 fn create_secrets(layout: &Layout) -> Result<()> {
     let cert = layout.pki("ca.crt");
     let key = layout.pki("ca.key");
@@ -252,14 +300,14 @@ mod tests {
     use super::*;
     use crate::processes::port_holder;
 
+    const GROUP_AND_OTHER_BITS: u32 = 0o077;
+
+    /// Returns the name and contents of each file in pki/ and conf/, sorted by name.
     fn snapshot_files(data: &Path) -> Vec<(String, Vec<u8>)> {
         let mut files = vec![];
         for subdir in ["pki", "conf"] {
-            for entry in fs::read_dir(data.join(subdir))
-                .unwrap()
-                .flatten()
-                .filter(|entry| entry.path().is_file())
-            {
+            let entries = fs::read_dir(data.join(subdir)).unwrap().flatten();
+            for entry in entries.filter(|entry| entry.path().is_file()) {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 files.push((name, fs::read(entry.path()).unwrap()));
             }
@@ -277,16 +325,19 @@ mod tests {
     }
 
     /// Reserves 50 ports for the calling test and returns the first. Tests cannot share ports, because
-    /// checking a port binds it briefly. An abstract socket holds the reservation until the process exits.
-    /// The range is below the ports of test servers and outgoing connections.
+    /// checking a port binds it briefly. The range is below the ports of test servers and outgoing
+    /// connections.
     fn reserve_port_range() -> u16 {
-        let reserve = |base: u16| {
+        // An abstract socket that is named after the range serves as a lock. It is leaked, so that it holds
+        // until the process exits.
+        let try_reserve = |base: u16| {
             let name = SocketAddr::from_abstract_name(format!("hearth-test-ports-{base}")).unwrap();
             UnixListener::bind_addr(&name).map(std::mem::forget).is_ok()
         };
+        let is_unused = |base: u16| (base..base + 50).all(|port| port_holder(port).is_none());
         (12_000..20_000)
             .step_by(50)
-            .find(|base| reserve(*base) && (*base..base + 50).all(|port| port_holder(port).is_none()))
+            .find(|base| try_reserve(*base) && is_unused(*base))
             .unwrap()
     }
 
@@ -309,10 +360,11 @@ mod tests {
         let names = |state: &[(String, Vec<u8>)]| state.iter().map(|(n, _)| n.clone()).collect::<Vec<_>>();
         let second = snapshot_files(dir.path());
         assert_eq!(names(&second), names(&first));
+        // Only the lost certificate differs, because it was issued again with a new key.
         let changed: Vec<_> = first
             .iter()
             .zip(&second)
-            .filter(|(a, b)| a != b)
+            .filter(|(before, after)| before != after)
             .map(|((name, _), _)| name)
             .collect();
         assert_eq!(changed, ["plasmavmc.crt", "plasmavmc.key"]);
@@ -325,7 +377,7 @@ mod tests {
         for process in layout.processes() {
             let files = layout.tls(&process.name);
             let mode = fs::metadata(&files.key).unwrap().permissions().mode();
-            assert_eq!(mode & 0o077, 0, "{}", files.key.display());
+            assert_eq!(mode & GROUP_AND_OTHER_BITS, 0, "{}", files.key.display());
             assert_eq!(
                 Identity::load(&files).unwrap().local_identity().path,
                 process.identity
@@ -357,6 +409,7 @@ mod tests {
     fn a_port_in_use_is_reported_and_nothing_is_created() {
         let dir = tempfile::tempdir().unwrap();
         let options = options();
+        // Aegis, the identity service, listens at this offset from the base port.
         let aegis_offset = 10;
         let port = options.base_port.unwrap() + aegis_offset;
         let _listener = std::net::TcpListener::bind(("127.0.0.1", port)).unwrap();
@@ -369,6 +422,8 @@ mod tests {
 
     #[test]
     fn a_new_nodes_keys_and_configuration_survive_a_power_cut() {
+        // `begin` runs this test again under strace, and checks that everything is durable at `acknowledge`.
+        // Only that traced run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -378,6 +433,7 @@ mod tests {
 
     #[test]
     fn only_a_single_machine_outside_a_drill_marks_its_volumes_as_shared() {
+        // pki/incarnation identifies the restore that a cluster came from, and shows if it was a drill.
         let is_marked = |address: Option<IpAddr>, incarnation: &str| {
             let dir = tempfile::tempdir().unwrap();
             let mut spec = NodeSpec::new(DEFAULT_NAME.parse().unwrap());
@@ -388,9 +444,12 @@ mod tests {
             create_directories(&layout).unwrap();
             layout.shared_dir().join(SHARED_MARKER_FILE).exists()
         };
-        assert!(is_marked(None, ""));
-        assert!(!is_marked(None, "drill-0000000000000001"));
-        assert!(!is_marked(Some([192, 0, 2, 1].into()), ""));
+        let never_restored = "";
+        let single_machine = None;
+        let multi_machine = Some(IpAddr::from([192, 0, 2, 1]));
+        assert!(is_marked(single_machine, never_restored));
+        assert!(!is_marked(single_machine, "drill-0000000000000001"));
+        assert!(!is_marked(multi_machine, never_restored));
     }
 
     #[test]
@@ -400,7 +459,8 @@ mod tests {
         let layout = Layout::new(&dir.path().join("data"), spec).unwrap();
         complete_setup(&layout).unwrap();
         for private in [layout.data.clone(), layout.data.join("pki")] {
-            assert_eq!(fs::metadata(private).unwrap().permissions().mode() & 0o077, 0);
+            let mode = fs::metadata(private).unwrap().permissions().mode();
+            assert_eq!(mode & GROUP_AND_OTHER_BITS, 0);
         }
         fs::remove_file(layout.pki("seal.key")).unwrap();
         assert!(complete_setup(&layout).is_err());

@@ -3,8 +3,9 @@
 //! 1. Fetch the cluster's CA certificate and verify it against the hash in the join token.
 //! 2. Ask Kindling, the service that admits new machines, which roles the token grants.
 //! 3. Generate keys locally and exchange the token for their certificates.
-//! 4. Write the node spec, then conf/cluster.toml. From here on, `hearth up` also resumes the join.
-//! 5. Add this node's Chainfire member as a learner.
+//! 4. Write the node spec (conf/node.toml), then conf/cluster.toml, which marks the node as created. From
+//!    here on, `hearth up` also resumes the join.
+//! 5. Add this node's member to Chainfire, the cluster's Raft store, as a learner.
 //! 6. Start the processes.
 //! 7. Promote the learner to a voter.
 //!
@@ -56,6 +57,7 @@ pub(crate) struct Options {
     /// This machine's address. If `None`, it comes from an existing node spec or from the route to the
     /// cluster.
     pub(crate) address: Option<IpAddr>,
+    /// The file of the built-in guest image `tiny`, if the caller supplies it.
     pub(crate) image: Option<PathBuf>,
 }
 
@@ -91,27 +93,32 @@ fn load_joined_node(data: &Path, token: &Token) -> Result<Layout> {
 
 /// Starts a joined node that has its certificates. `hearth up` also calls this.
 pub(crate) async fn start(layout: &Layout, image: Option<&Path>, context: &Context) -> Result<()> {
-    // Create a context for this cluster, unless the user has one already.
-    if context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt"))) {
-        context.save_cluster(&super::sign_in::context_settings(layout, None))?;
+    // Create a CLI context for this cluster if the selected context is unusable. If the user named no context
+    // and another one already trusts this cluster's CA, a new one is not needed.
+    let needs_context =
+        context.settings().is_err() && (context.is_named() || !context.has_ca(&layout.pki("ca.crt")));
+    if needs_context {
+        let session = None;
+        context.save_cluster(&super::sign_in::context_settings(layout, session))?;
     }
     if layout.spec.runs("agent") {
         super::tiny_image::ensure_image(layout, image)?;
     }
     super::services::renew_lapsed_certificates(layout).await?;
-    let is_member = layout.spec.runs("chainfire");
-    if is_member {
+    let has_chainfire_member = layout.spec.runs("chainfire");
+    if has_chainfire_member {
         add_learner(layout).await?;
     }
 
     supervisor::start(layout)?;
     super::address::announce(layout).await?;
-    if is_member {
+    if has_chainfire_member {
         promote(layout).await?;
     }
     supervisor::wait_ready(layout).await?;
 
-    // FlareDB's readiness depends on the stores of other machines, so a failure here does not fail the join.
+    // The database's readiness depends on the stores of other machines, so a failure here does not fail the
+    // join.
     if let Err(error) = super::database::wait_ready(layout).await {
         note(format!(
             "warning: {error:#}; start the missing stores, or run `hearth db recover` if their disks are lost"
@@ -127,14 +134,18 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     let server = resolve_server(&options.cluster_address).await?;
     let token = &options.token;
     // A node spec may exist already, such as the one that NixOS links into place.
-    let existing_spec = SpecFile::read(&SpecFile::path(data))?
-        .map(|file| file.spec())
-        .transpose()?;
-    let address = match options.address.or_else(|| existing_spec.as_ref()?.address) {
+    let existing_spec = match SpecFile::read(&SpecFile::path(data))? {
+        Some(file) => Some(file.spec()?),
+        None => None,
+    };
+    let address_in_spec = existing_spec.as_ref().and_then(|spec| spec.address);
+    let address = match options.address.or(address_in_spec) {
         Some(address) => address,
         None => source_address(server)?,
     };
     init::check_own_address(address)?;
+
+    // Start with a provisional spec, which the following steps fill in.
     let spec = NodeSpec {
         address: Some(address),
         joined: true,
@@ -176,17 +187,18 @@ async fn enroll(data: &Path, options: &Options) -> Result<Layout> {
     store_credentials(&layout, &url, &response).await?;
 
     // Keep an existing spec, or derive a new one from the cluster's settings.
-    match existing_spec {
-        Some(existing_spec) if existing_spec.domain != response.domain => {
+    if let Some(existing_spec) = existing_spec {
+        if existing_spec.domain != response.domain {
             return Err(mismatch_error("domain", &existing_spec.domain, &response.domain));
         }
-        Some(existing_spec) => layout.spec = existing_spec,
-        None => {
-            inherit_cluster_settings(&mut layout.spec, response, plan.settings)?;
-            layout.save_spec()?;
-        }
+        layout.spec = existing_spec;
+    } else {
+        inherit_cluster_settings(&mut layout.spec, response, plan.settings)?;
+        layout.save_spec()?;
     }
     init::complete_setup(&layout)?;
+
+    // The signing requests were kept only so that an interrupted join could be resumed.
     for process in layout.processes() {
         let _ = fs::remove_file(csr_file(&layout, &process.name));
     }
@@ -213,19 +225,22 @@ async fn fetch_plan(kindling: &KindlingClient, token: &Token) -> Result<JoinPlan
         secret: token.secret.clone(),
     };
     match retry_while_unavailable(async || kindling.join_plan(&request).await).await {
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(JoinPlan {
-            roles: [RoleSet::ControlPlane, RoleSet::Compute]
-                .map(|role| role.to_string())
-                .into(),
-            processes: identities(&token.node)
-                .map(|(process, identity)| PlannedProcess {
-                    process: process.to_owned(),
-                    identity,
-                })
-                .collect(),
-            settings: None,
-        }),
-        plan => plan,
+        Err(error) if error.kind() == Some(ErrorKind::NotFound) => Ok(first_release_plan(token)),
+        result => result,
+    }
+}
+
+/// Returns the plan that Kindling 0.1.0 implies.
+fn first_release_plan(token: &Token) -> JoinPlan {
+    let roles = [RoleSet::ControlPlane, RoleSet::Compute].map(|role| role.to_string());
+    let processes = identities(&token.node).map(|(process, identity)| PlannedProcess {
+        process: process.to_owned(),
+        identity,
+    });
+    JoinPlan {
+        roles: roles.into(),
+        processes: processes.collect(),
+        settings: None,
     }
 }
 
@@ -241,16 +256,12 @@ fn mismatch_error(key: &str, existing: &str, required: &str) -> anyhow::Error {
 fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
     let fields = |spec: &NodeSpec| {
         let roles: BTreeSet<_> = spec.roles.iter().map(|role| role.as_str()).collect();
+        let address = spec.address.map(|address| address.to_string());
         [
             ("name", spec.name.to_string()),
             ("joined", spec.joined.to_string()),
             ("roles", Vec::from_iter(roles).join(",")),
-            (
-                "address",
-                spec.address
-                    .map(|address| address.to_string())
-                    .unwrap_or_default(),
-            ),
+            ("address", address.unwrap_or_default()),
         ]
     };
     for ((key, actual), (_, expected)) in fields(existing).into_iter().zip(fields(required)) {
@@ -261,7 +272,8 @@ fn check_spec(existing: &NodeSpec, required: &NodeSpec) -> Result<()> {
     Ok(())
 }
 
-/// Writes the certificates, and fetches the seal key of each service that has one.
+/// Writes the certificates, and fetches the seal keys with which Aegis (identity) and FlashDNS encrypt their
+/// stored secrets.
 async fn store_credentials(layout: &Layout, url: &str, response: &JoinResponse) -> Result<()> {
     for process in layout.processes() {
         let issued = response
@@ -272,8 +284,10 @@ async fn store_credentials(layout: &Layout, url: &str, response: &JoinResponse) 
             write_private(&layout.tls(&process.name).cert, issued.certificate.as_bytes())?;
         }
     }
+
     for (service, file) in [("aegis", "seal.key"), ("flashdns", "dns-seal.key")] {
         if layout.spec.runs(service) {
+            // The service's own certificate determines which seal key Kindling returns.
             let kindling = KindlingClient::with_identity(url, &Identity::load(&layout.tls(service))?)?;
             let seal = retry_while_unavailable(async || kindling.seal_key().await).await?;
             let key = STANDARD
@@ -289,21 +303,22 @@ async fn store_credentials(layout: &Layout, url: &str, response: &JoinResponse) 
 async fn retry_while_unavailable<T>(call: impl AsyncFn() -> Result<T, RestError>) -> Result<T, RestError> {
     let started = Instant::now();
     loop {
-        match call().await {
-            Err(error)
-                if matches!(
-                    error.kind(),
-                    Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
-                ) && started.elapsed() < RETRY_TIMEOUT =>
-            {
-                tokio::time::sleep(RETRY_INTERVAL).await;
-            }
-            result => return result,
+        let error = match call().await {
+            Ok(value) => return Ok(value),
+            Err(error) => error,
+        };
+        let is_temporary = matches!(
+            error.kind(),
+            Some(ErrorKind::Unavailable | ErrorKind::DeadlineExceeded)
+        );
+        if !is_temporary || started.elapsed() >= RETRY_TIMEOUT {
+            return Err(error);
         }
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
-/// Copies the cluster-wide settings and the list of peers into `spec`.
+/// Copies the cluster-wide settings and the list of peers into `spec`. An older Kindling sends no `settings`.
 fn inherit_cluster_settings(
     spec: &mut NodeSpec,
     response: JoinResponse,
@@ -320,6 +335,7 @@ fn inherit_cluster_settings(
     spec.issuer = Some(response.issuer);
     if let Some(settings) = settings {
         let invalid = "Kindling sent an invalid guest network";
+        // The response has the public issuer, but the spec needs the one that applies without a public name.
         spec.issuer = Some(settings.issuer);
         spec.networks.routed = settings.routed_network.parse().context(invalid)?;
         let routed6 = settings.routed_network6.map(|network| network.parse());
@@ -328,6 +344,7 @@ fn inherit_cluster_settings(
         spec.public.name = settings.public_name;
         spec.public.url = settings.public_url;
         spec.public.trusted_proxies = settings.trusted_proxies;
+
         // Use the cluster's Raft timing. A member whose election timeout is shorter than the leader's
         // heartbeat interval would keep starting elections.
         let timing = [
@@ -353,13 +370,15 @@ fn csr_file(layout: &Layout, name: &str) -> PathBuf {
 /// Returns a signing request for each process that both this node and the plan list. Other processes get
 /// their certificates when they first start.
 ///
-/// The keys are generated only once, because the token becomes bound to them. Each key is written before its
-/// CSR, so an existing CSR file implies that its key is stored.
+/// The keys are generated only once, because the token's first use binds it to them, and a repeated join must
+/// present the same keys. Each key is written before its CSR, so an existing CSR file implies that its key is
+/// stored.
 fn signing_requests(layout: &Layout, plan: &JoinPlan) -> Result<Vec<SigningRequest>> {
     let mut requests = vec![];
     for process in layout.processes() {
         let name = process.role.join_name();
-        if plan.processes.iter().all(|planned| planned.process != name) {
+        let is_planned = plan.processes.iter().any(|planned| planned.process == name);
+        if !is_planned {
             continue;
         }
         let file = csr_file(layout, &process.name);
@@ -404,9 +423,9 @@ async fn resolve_server(host: &str) -> Result<SocketAddr> {
 /// packets.
 fn source_address(server: SocketAddr) -> Result<IpAddr> {
     let wildcard: SocketAddr = if server.is_ipv4() {
-        ([0, 0, 0, 0], 0).into()
+        (std::net::Ipv4Addr::UNSPECIFIED, 0).into()
     } else {
-        ([0_u16; 8], 0).into()
+        (std::net::Ipv6Addr::UNSPECIFIED, 0).into()
     };
     let address = UdpSocket::bind(wildcard).and_then(|socket| {
         socket.connect(server)?;
@@ -419,8 +438,8 @@ fn source_address(server: SocketAddr) -> Result<IpAddr> {
 /// Returns a Chainfire client that uses this node's operator certificate.
 fn connect_chainfire(layout: &Layout) -> Result<Client> {
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
-    // Try the other members first: the local one may not be running yet, and serves few requests while it is
-    // a learner.
+    // The local member is listed first. Move it to the end, because it may not be running yet, and serves few
+    // requests while it is a learner.
     let mut endpoints = layout.chainfire_endpoints();
     endpoints.rotate_left(1);
     Ok(Client::connect(&ClientConfig::new(endpoints), Some(identity))?)
@@ -442,9 +461,11 @@ fn find_member<'a>(members: &'a [Member], url: &str) -> Option<&'a Member> {
 /// Adds this node's member to Chainfire as a learner. Does nothing if the member has local state, so that a
 /// member which was removed from the cluster does not add itself again.
 async fn add_learner(layout: &Layout) -> Result<()> {
-    // `hearth chainfire recover` leaves a log without a `member` file.
-    let state = layout.state_dir(&layout.operator());
-    if state.join("member").exists() || state.join("raft").exists() {
+    // On a joined node, `operator` is the name of the first process, which is the Chainfire member.
+    let member_dir = layout.state_dir(&layout.operator());
+    // Check both the identity file and the Raft log, because `hearth chainfire recover` leaves only the log.
+    let has_local_state = member_dir.join("member").exists() || member_dir.join("raft").exists();
+    if has_local_state {
         return Ok(());
     }
     let client = connect_chainfire(layout)?;
@@ -519,12 +540,10 @@ fn print_summary(layout: &Layout) -> Result<()> {
         .iter()
         .map(|other| format!("{} at {}", other.name, other.address))
         .collect();
+    let role_names: Vec<_> = layout.spec.roles.iter().map(|role| role.as_str()).collect();
     let rows = [
         ("node", format!("{} at {address}", layout.spec.name)),
-        (
-            "roles",
-            Vec::from_iter(layout.spec.roles.iter().map(|role| role.as_str())).join(", "),
-        ),
+        ("roles", role_names.join(", ")),
         ("reboot", super::up::reboot_summary(layout)),
         ("peers", others.join(", ")),
         ("data", layout.data.display().to_string()),
@@ -544,6 +563,7 @@ mod tests {
 
     #[test]
     fn a_new_member_inherits_the_raft_timing() {
+        // Returns the Chainfire overrides of a node with `roles`. `timing` adds fields to the settings' JSON.
         let inherited = |roles: &[RoleSet], timing: &str| {
             let response = r#"{"machine":"m","domain":"d","issuer":"i","certificates":[],"others":[]}"#;
             let settings = format!(
@@ -556,13 +576,13 @@ mod tests {
             inherit_cluster_settings(&mut spec, response.unwrap(), settings.unwrap()).unwrap();
             spec.overrides.get("chainfire").map(ToString::to_string)
         };
-        let slow = r#","chainfire_election_timeout_ms":5000"#;
+        let long_election_timeout = r#","chainfire_election_timeout_ms":5000"#;
         assert_eq!(
-            inherited(&[RoleSet::ControlPlane], slow).unwrap(),
+            inherited(&[RoleSet::ControlPlane], long_election_timeout).unwrap(),
             "election_timeout_ms = 5000\n"
         );
         assert_eq!(inherited(&[RoleSet::ControlPlane], ""), None);
-        assert_eq!(inherited(&[RoleSet::Compute], slow), None);
+        assert_eq!(inherited(&[RoleSet::Compute], long_election_timeout), None);
     }
 
     #[test]

@@ -1,4 +1,7 @@
 //! Arguments of `hearth cluster backup` and `hearth cluster restore`.
+//!
+//! `./hearth` is the script in a source checkout that builds and runs this program, and `tiny` is the
+//! built-in guest image.
 
 use std::net::IpAddr;
 use std::path::PathBuf;

@@ -1,4 +1,7 @@
 //! Arguments of the commands that set up, start and sign in to a cluster.
+//!
+//! The node spec is the file from which the configuration of a node's processes is generated. `./hearth` is
+//! the script in a source checkout that builds and runs this program, and `tiny` is the built-in guest image.
 
 pub(crate) mod backup;
 

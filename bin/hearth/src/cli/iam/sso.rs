@@ -124,6 +124,7 @@ pub(crate) struct ClientArgs {
     pub(crate) forward_auth: Option<String>,
 }
 
+// A setting of an OAuth client that `--clear` can empty.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ClientList {
     RedirectUris,
@@ -203,6 +204,7 @@ pub(crate) struct ProviderArgs {
     pub(crate) external_id_claim: Option<String>,
 }
 
+// A setting of an identity provider that `--clear` can empty.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum ProviderList {
     GroupMappings,
@@ -248,7 +250,8 @@ pub(super) fn parse_key_value(text: &str) -> Result<(String, String), &'static s
 }
 
 fn parse_algorithm(text: &str) -> Result<IdTokenAlgorithm, &'static str> {
-    serde_json::from_value(text.to_ascii_uppercase().into()).map_err(|_| "expected RS256 or ES256")
+    let name = serde_json::Value::String(text.to_ascii_uppercase());
+    serde_json::from_value(name).map_err(|_| "expected RS256 or ES256")
 }
 
 /// Parses `EXTERNAL=GROUP`. Splits at the last `=`, because a provider may name a group by its LDAP DN.

@@ -1,4 +1,6 @@
 //! Arguments of `hearth ip-pool`, `floating-ip`, `port-forward` and `load-balancer`.
+//!
+//! These resources form the network's edge: they make VMs reachable at external addresses.
 
 use std::net::IpAddr;
 
@@ -274,11 +276,13 @@ fn parse_listener(text: &str) -> Result<LoadBalancerListener, String> {
     Ok(listener)
 }
 
+/// Parses `PROTOCOL[:PORT][/PATH]`. The path keeps its leading slash.
 fn parse_health_check(text: &str) -> Result<LoadBalancerHealthCheck, String> {
-    let (head, path) = text.split_at(text.find('/').unwrap_or(text.len()));
-    let (kind, port) = split_port(head, ':')?;
+    let path_start = text.find('/').unwrap_or(text.len());
+    let (protocol_and_port, path) = text.split_at(path_start);
+    let (protocol, port) = split_port(protocol_and_port, ':')?;
     let mut check = LoadBalancerHealthCheck::default();
-    check.protocol = match kind.to_ascii_lowercase().as_str() {
+    check.protocol = match protocol.to_ascii_lowercase().as_str() {
         "tcp" => HealthCheckProtocol::Tcp,
         "http" => HealthCheckProtocol::Http,
         "none" => HealthCheckProtocol::None,

@@ -67,7 +67,8 @@ pub(super) fn nic_model() -> impl TypedValueParser<Value = NicModel> {
 }
 
 impl HardwareArgs {
-    /// Returns the names of the settings that these options reset to their defaults.
+    /// Returns the names of the settings that these options reset to their defaults. The caller sets them to
+    /// `null` in its JSON merge patch.
     pub(super) fn settings_to_reset(&self) -> Vec<&'static str> {
         let mut names = vec![];
         if self.volume_bus == [DiskBus::Virtio] {
@@ -122,9 +123,11 @@ pub(crate) fn format_setting(value: &impl Serialize) -> String {
     }
 }
 
-/// Returns the hardware rows for `hearth vm show` and `hearth image show`.
+/// Returns the hardware rows for `hearth vm show` and `hearth image show`. A setting that is unset has an
+/// empty value.
 pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
     let boot_order: Vec<_> = settings.boot_order.iter().map(format_setting).collect();
+    let volume_buses: Vec<_> = settings.volume_buses.iter().map(format_setting).collect();
     let cloud_init = if settings.no_cloud_init { "off" } else { "" };
     [
         ("os", format_setting(&settings.os)),
@@ -132,10 +135,7 @@ pub(crate) fn rows(settings: &VmSettings) -> [(&'static str, String); 11] {
         ("secure boot", format_setting(&settings.secure_boot)),
         ("tpm", format_setting(&settings.tpm)),
         ("disk bus", format_setting(&settings.disk_bus)),
-        (
-            "volume buses",
-            Vec::from_iter(settings.volume_buses.iter().map(format_setting)).join(","),
-        ),
+        ("volume buses", volume_buses.join(",")),
         ("cloud-init", cloud_init.to_owned()),
         ("devices", settings.devices.join(", ")),
         ("nic model", format_setting(&settings.nic_model)),

@@ -8,6 +8,7 @@ use plasmavmc_client::nics::{AllowedAddress, NicCreate};
 use crate::cli::wait::Wait;
 
 const PRIMARY_INDEX: u8 = 0;
+/// Units with their bits per second, largest first.
 const RATE_UNITS: [(&str, u64); 4] = [
     ("Gbit", 1_000_000_000),
     ("Mbit", 1_000_000),
@@ -118,9 +119,10 @@ impl CreateNics {
         let is_mergeable_primary =
             |nic: &NicCreate| nic.index == Some(PRIMARY_INDEX) && nic.address.is_none() && nic.mac.is_none();
         let primary_position = self.nic.iter().position(is_mergeable_primary);
-        let mut primary = primary_position
-            .map(|position| self.nic.remove(position))
-            .unwrap_or_default();
+        let mut primary = match primary_position {
+            Some(position) => self.nic.remove(position),
+            None => NicCreate::default(),
+        };
         primary.index = Some(PRIMARY_INDEX);
         primary.address = self.address;
         primary.mac = self.mac;
@@ -143,16 +145,20 @@ fn parse_rate(text: &str) -> Result<u64, String> {
     if matches!(text, "none" | "0") {
         return Ok(0);
     }
-    let lower = text.to_ascii_lowercase();
-    let lower = lower.strip_suffix("/s").unwrap_or(&lower);
-    let bits = RATE_UNITS.iter().find_map(|(unit, factor)| {
-        let number: u64 = lower.strip_suffix(&unit.to_ascii_lowercase())?.parse().ok()?;
-        number.checked_mul(*factor)
-    });
-    bits.ok_or_else(|| "write a whole number with kbit, Mbit or Gbit, such as 100Mbit, or `none`".to_owned())
+    let lowercase = text.to_ascii_lowercase();
+    let rate = lowercase.strip_suffix("/s").unwrap_or(&lowercase);
+    for (unit, factor) in RATE_UNITS {
+        if let Some(digits) = rate.strip_suffix(&unit.to_ascii_lowercase())
+            && let Ok(number) = digits.parse::<u64>()
+            && let Some(bits_per_second) = number.checked_mul(factor)
+        {
+            return Ok(bits_per_second);
+        }
+    }
+    Err("write a whole number with kbit, Mbit or Gbit, such as 100Mbit, or `none`".to_owned())
 }
 
-/// The inverse of [`parse_rate`].
+/// Formats a rate in the largest unit that divides it evenly.
 pub(crate) fn format_rate(bits_per_second: u64) -> String {
     let mut units = RATE_UNITS.into_iter();
     let (unit, factor) = units
@@ -165,7 +171,7 @@ pub(crate) fn format_rate(bits_per_second: u64) -> String {
 fn parse_nic(text: &str) -> Result<NicCreate, String> {
     let mut nic = NicCreate::default();
     let mut unfiltered = None;
-    // An empty string describes a NIC in the shared network.
+    // An empty `text` has no items, which leaves the default: a NIC in the network that all projects share.
     for item in text.split_terminator(',') {
         let (key, value) = item.split_once('=').unwrap_or(("network", item));
         set_nic_option(&mut nic, &mut unfiltered, key, value)
@@ -175,7 +181,8 @@ fn parse_nic(text: &str) -> Result<NicCreate, String> {
     Ok(nic)
 }
 
-/// Applies one item of `--nic`. `unfiltered` is kept apart from `nic` so that a repeated key is detected.
+/// Applies one item of `--nic`. `nic.unfiltered` is a plain `bool`, which cannot show that its key was
+/// already given, so that value is collected in `unfiltered` instead.
 fn set_nic_option(
     nic: &mut NicCreate,
     unfiltered: &mut Option<bool>,

@@ -1,4 +1,5 @@
-//! The options that `hearth vm create` and `hearth vm update` share, and how `hearth vm show` prints their values.
+//! The options that `hearth vm create` and `hearth vm update` share, and how `hearth vm show` prints their
+//! values.
 
 use anyhow::Result;
 use clap::Args;
@@ -40,6 +41,7 @@ pub(crate) struct SettingsArgs {
 /// A number, or `default` to unset the setting.
 #[derive(Clone, Copy)]
 struct NumberOrDefault {
+    /// `None` stands for `default`.
     number: Option<u32>,
 }
 
@@ -70,6 +72,8 @@ impl SettingsArgs {
         let mut settings = VmSettings::default();
         self.apply(&mut settings)?;
         let mut patch = settings.to_map();
+
+        // In a merge patch, `null` resets a setting to its default.
         for name in self.hardware.settings_to_reset() {
             patch.insert(name.to_owned(), serde_json::Value::Null);
         }
@@ -77,6 +81,7 @@ impl SettingsArgs {
         if let Some(protected) = self.deletion_protection {
             patch.insert("deletion_protection".to_owned(), protected.into());
         }
+        // An option that was given as `default` has no number, and so becomes `null`.
         for (name, option) in [
             ("start_order", self.start_order),
             ("start_delay_s", self.start_delay),
@@ -91,8 +96,12 @@ impl SettingsArgs {
 
     /// Applies the specified options to `settings`, leaving the other settings unchanged.
     pub(crate) fn apply(&self, settings: &mut VmSettings) -> Result<()> {
-        settings.cpu_model = self.cpu_model.clone().or_else(|| settings.cpu_model.take());
-        settings.machine_type = self.machine_type.clone().or_else(|| settings.machine_type.take());
+        if self.cpu_model.is_some() {
+            settings.cpu_model.clone_from(&self.cpu_model);
+        }
+        if self.machine_type.is_some() {
+            settings.machine_type.clone_from(&self.machine_type);
+        }
         settings.max_vcpus = self.max_cpus.or(settings.max_vcpus);
         settings.max_memory_bytes = self.max_memory.or(settings.max_memory_bytes);
         if let Some(protected) = self.deletion_protection {
