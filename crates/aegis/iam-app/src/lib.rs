@@ -1,9 +1,10 @@
 //! The part of `iam-server` that is compiled with optimisations: Aegis's application logic, storage and audit
 //! log, and its frequently called endpoints.
 //!
-//! It does not know about the server process, the administration API or the sign-in pages. Its `async`
-//! functions are not boxed, so those that only `iam-server` awaits, such as SCIM's and LDAP's, are compiled
-//! in that crate, without optimisations.
+//! It does not know about the server process, the administration API or the sign-in pages.
+//!
+//! An `async` function that is not boxed is compiled in the crate that awaits it. The functions that only
+//! `iam-server` awaits, such as SCIM's and LDAP's, are therefore compiled there, without optimisations.
 //!
 //! Entry points: [`Aegis`], [`http::endpoints`], [`store::Store`].
 //!
@@ -31,9 +32,9 @@
 //! | parts of the handle | `state`, `audit_log`, `policy` |
 //! | base | `store`, `seal`, `errors`, `caller`, `limiter`, `metrics`, `password_hash`, `crypto`, `time` |
 //!
-//! Most modules above the handle add their operations to [`Aegis`] as methods. LDAP, SCIM and imports have
-//! types of their own, which borrow the handle: [`ldap::Ldap`], [`scim::ScimProvider`],
-//! [`import::UserImporter`] and [`import::RealmExporter`].
+//! The *handle* is [`Aegis`], through which a request reaches the shared state. Most modules above that row
+//! add their operations to it as methods. LDAP, SCIM and imports have types of their own, which borrow the
+//! handle: [`ldap::Ldap`], [`scim::ScimProvider`], [`import::UserImporter`] and [`import::RealmExporter`].
 //!
 //! # Terms
 //!

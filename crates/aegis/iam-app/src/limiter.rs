@@ -28,6 +28,7 @@ pub(crate) struct Limiter {
     tables: Mutex<Tables>,
 }
 
+/// Token buckets, each stored as the instant at which it is full again.
 #[derive(Debug, Default)]
 struct Tables {
     names: HashMap<(IpAddr, String), Instant>,
@@ -73,13 +74,8 @@ impl Limiter {
             NAME_BURST,
             NAME_REFILL,
         );
-        by_name.max(time_until_token(
-            &tables.addresses,
-            &address,
-            now,
-            ADDRESS_BURST,
-            ADDRESS_REFILL,
-        ))
+        let by_address = time_until_token(&tables.addresses, &address, now, ADDRESS_BURST, ADDRESS_REFILL);
+        by_name.max(by_address)
     }
 
     pub(crate) fn record_failure(&self, address: IpAddr, name: &str, now: Instant) {

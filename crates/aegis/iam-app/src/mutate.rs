@@ -1,5 +1,7 @@
 //! The single write path for changes to the authorization policy.
 //!
+//! The *snapshot* is this server's copy of the policy, which can lag behind the store.
+//!
 //! ```text
 //!  read the policy's revision ── wait until the snapshot has it ── authorize and plan on the snapshot
 //!        ^                                                                   │
@@ -131,9 +133,12 @@ impl Aegis {
         Err(ApiError::new(ErrorKind::Conflict, "too many concurrent policy changes").hint("retry"))
     }
 
-    /// Commits a large change as several transactions: first its stages, then the main commit. Each is
-    /// guarded by the policy revision that the previous one wrote, so no other change can intervene
-    /// unnoticed. A crash or conflict leaves the earlier stages applied.
+    /// Commits a change, and returns the revision of its last transaction.
+    ///
+    /// A change that is too large for one transaction has further writes in `commit.staged`, its *stages*.
+    /// They are committed first, one transaction each. Each transaction requires the policy revision that the
+    /// previous transaction wrote, so no other change can intervene unnoticed. A crash or conflict leaves the
+    /// earlier stages applied.
     #[hearth_service::boxed]
     async fn commit_stages(
         &self,
@@ -141,13 +146,14 @@ impl Aegis {
         version: PolicyVersion,
         audit: &(dyn Fn(Commit) -> Audited + Sync),
     ) -> Result<i64, StoreError> {
-        // Every stage gets the main commit's guards, and the last one shares its transaction.
+        // The last stage, if there is any, is merged into the main commit. The stages before it get a copy of
+        // the main commit's guards.
         let mut stages = std::mem::take(&mut commit.staged);
-        let last = stages.pop().unwrap_or_default();
+        let last_stage = stages.pop().unwrap_or_default();
         for stage in &mut stages {
             stage.guards.clone_from(&commit.guards);
         }
-        stages.push(commit.and(last));
+        stages.push(commit.and(last_stage));
 
         let mut revision = version.revision;
         for (generation, stage) in (version.generation + 1..).zip(stages) {

@@ -10,11 +10,11 @@ use base64::engine::general_purpose::STANDARD_NO_PAD;
 use iam_authn::password;
 
 const MAX_PBKDF2_ITERATIONS: u32 = 2_000_000;
+const MIN_BCRYPT_COST: u32 = 4;
 const MAX_BCRYPT_COST: u32 = 14;
 const MAX_ARGON2_KIB: u32 = 256 << 10;
 /// Limit on the product of Argon2's memory size and number of passes.
 const MAX_ARGON2_WORK_KIB: u32 = 1 << 20;
-const MIN_BCRYPT_COST: u32 = 4;
 /// Argon2 1.0 and 1.3.
 const ARGON2_VERSIONS: [u32; 2] = [0x10, 0x13];
 
@@ -67,6 +67,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
         .ok()
 }
 
+/// Returns a number from a list such as `m=256,t=2,p=2`.
 fn parameter(list: &str, name: &str) -> Option<u32> {
     list.split(',')
         .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('=')?.parse().ok())
@@ -115,6 +116,7 @@ impl PasswordHash {
                     && ARGON2_VERSIONS.contains(version)
                     && *passes > 0
                     && (1..=64).contains(lanes)
+// Argon2 requires at least 8 KiB per lane.
                     && *memory_kib >= 8 * lanes
                     && (8..=48).contains(&salt.len())
                     && (16..=64).contains(&hash.len())
@@ -132,15 +134,22 @@ impl PasswordHash {
         }
     }
 
+    /// Splits a hash into its fields, without validating their values.
     fn parse_fields(text: &str) -> Option<Self> {
-        let wrappers = ["{CRYPT}", "{ARGON2}", "{bcrypt}", "{argon2}", "bcrypt$", "argon2"];
-        let text = wrappers
+        // OpenLDAP, Spring Security and Django put a prefix of their own before a standard hash.
+        let prefixes = ["{CRYPT}", "{ARGON2}", "{bcrypt}", "{argon2}", "bcrypt$", "argon2"];
+        let text = prefixes
             .iter()
-            .find_map(|wrapper| text.strip_prefix(wrapper))
+            .find_map(|prefix| text.strip_prefix(prefix))
             .unwrap_or(text);
+        // Turns Django's `pbkdf2_sha256` into `pbkdf2-sha256`, and `pbkdf2_sha1` into `pbkdf2`.
         let canonical = |name: &str| name.replace('_', "-").trim_end_matches("-sha1").to_owned();
-        Some(match text.splitn(7, '$').collect::<Vec<_>>()[..] {
-            ["", "2a" | "2b" | "2y", cost, _] if text.is_ascii() => Self::Bcrypt {
+
+        // The number of fields identifies the scheme. No scheme has more than six, so a seventh means no
+        // match. A leading `$` makes the first field empty.
+        let fields: Vec<&str> = text.splitn(7, '$').collect();
+        Some(match fields[..] {
+            ["", "2a" | "2b" | "2y", cost, _salt_and_hash] if text.is_ascii() => Self::Bcrypt {
                 cost: cost.parse().ok()?,
                 text: text.to_owned(),
             },
@@ -174,16 +183,16 @@ impl PasswordHash {
 
 impl fmt::Display for PasswordHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let fields = match self {
-            Self::Bcrypt { text, .. } => return f.write_str(text),
+        let encode = |bytes: &[u8]| STANDARD_NO_PAD.encode(bytes);
+        match self {
+            Self::Bcrypt { text, .. } => f.write_str(text),
             Self::Pbkdf2 {
                 name,
                 iterations,
                 salt,
                 hash,
             } => {
-                write!(f, "${name}$i={iterations}")?;
-                [salt, hash]
+                write!(f, "${name}$i={iterations}${}${}", encode(salt), encode(hash))
             }
             Self::Argon2 {
                 variant,
@@ -198,12 +207,9 @@ impl fmt::Display for PasswordHash {
                     f,
                     "$argon2{variant}$v={version}$m={memory_kib},t={passes},p={lanes}"
                 )?;
-                [salt, hash]
+                write!(f, "${}${}", encode(salt), encode(hash))
             }
-        };
-        fields
-            .iter()
-            .try_for_each(|bytes| write!(f, "${}", STANDARD_NO_PAD.encode(bytes)))
+        }
     }
 }
 
@@ -242,23 +248,27 @@ fn contains_digest(text: &str) -> bool {
         .any(|run| {
             let capitals = run.matches(char::is_uppercase).count();
             let is_padded_digest = run.len() >= 24 && run.ends_with('=');
-            // Unlike random base64, a long passphrase has few capital letters.
+            // In random base64, well over one character in six is a capital. A long passphrase has fewer.
             let looks_random = run.len() >= 40 && capitals * 6 >= run.len();
             is_padded_digest || looks_random
         });
     has_hex || has_base64
 }
 
-/// Like [`password::verify`], but also accepts imported hashes. It always takes at least as long as for an
-/// unknown user, so that a cheap hash does not reveal that the user exists.
-pub(crate) fn verify(text: &str, stored: Option<&str>) -> bool {
-    let Some(imported) =
-        stored.filter(|hash| !password::is_current(hash) && text.len() <= password::MAX_LENGTH)
-    else {
-        return password::verify(text, stored);
+/// Like [`password::verify`], but also accepts imported hashes. `stored` is `None` for an unknown user.
+pub(crate) fn verify(candidate: &str, stored: Option<&str>) -> bool {
+    // `password::verify` handles an unknown user, Aegis's own hashes and a password that is too long.
+    let Some(imported) = stored else {
+        return password::verify(candidate, None);
     };
-    let _timing_padding = password::verify(text, None);
-    if text.is_empty() {
+    if password::is_current(imported) || candidate.len() > password::MAX_LENGTH {
+        return password::verify(candidate, stored);
+    }
+
+    // First do the same work as for an unknown user. Otherwise a cheap hash would be verified so fast that it
+    // would reveal that the user exists.
+    let _timing_padding = password::verify(candidate, None);
+    if candidate.is_empty() {
         return false;
     }
     match PasswordHash::parse(imported) {
@@ -276,10 +286,10 @@ pub(crate) fn verify(text: &str, stored: Option<&str>) -> bool {
             };
             // Verify only the first block. Each further block costs as much and adds no assurance.
             hash.truncate(block_len);
-            pbkdf2::verify(algorithm, iterations, &salt, text.as_bytes(), &hash).is_ok()
+            pbkdf2::verify(algorithm, iterations, &salt, candidate.as_bytes(), &hash).is_ok()
         }
-        Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(text, imported).unwrap_or(false),
-        Ok(PasswordHash::Argon2 { .. }) => password::verify(text, stored),
+        Ok(PasswordHash::Bcrypt { .. }) => bcrypt::verify(candidate, imported).unwrap_or(false),
+        Ok(PasswordHash::Argon2 { .. }) => password::verify(candidate, stored),
         Err(_) => false,
     }
 }
@@ -288,13 +298,13 @@ pub(crate) fn verify(text: &str, stored: Option<&str>) -> bool {
 mod tests {
     use super::*;
 
-    /// From Python's hashlib and libxcrypt.
+    /// Hashes of the password `seven blue kettles sing`, made with Python's hashlib and libxcrypt.
     const HASHES: [&str; 3] = [
         "pbkdf2_sha256$1000$salt$Mo9oLKJSFKhQ6YA0iIPVZCrRFA3rNxHmpjg0rxii09w=",
         "$pbkdf2$1000$c2FsdA$Egs1fASrTge86xyJkzJBGKxCk3I",
         "{CRYPT}$2y$04$abcdefghijklmnopqrstuu1Ic5u/rElRXWrv5SYteOWe5Y4mog5he",
     ];
-    /// A test vector of Argon2's reference implementation.
+    /// A test vector of Argon2's reference implementation, for the password `password`.
     const ARGON2: &str =
         "$argon2i$v=19$m=256,t=2,p=2$c29tZXNhbHQ$T/XOJ2mh1/TIpJHfCdQan76Q5esCFVoT5MAeIM1Oq2E";
 

@@ -9,6 +9,8 @@ use ldap3::SearchEntry;
 
 use super::entries::values;
 
+/// The attributes to request from the directory: four that hold an expiry, then four that hold the time of
+/// the last password change.
 pub(super) const ATTRIBUTES: [&str; 8] = [
     "accountExpires",
     "shadowExpire",
@@ -33,7 +35,7 @@ fn number_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
 /// Converts a textual UTC time to a stamp: the number `YYYYMMDDhhmmss`.
 fn parse_stamp(time: &str) -> Option<u64> {
     let digits: String = time.chars().filter(char::is_ascii_digit).collect();
-    // Pad missing seconds with zeros, and cut off fractions.
+    // The format pads or truncates to 14 digits: missing seconds become zeros, and fractions are cut off.
     format!("{digits:0<14.14}").parse().ok()
 }
 
@@ -49,21 +51,24 @@ fn stamp_attribute(entry: &SearchEntry, attribute: &str) -> Option<u64> {
 
 /// Returns whether a Windows FILETIME has passed. Zero means "never".
 pub(crate) fn is_past_filetime(time: u64, now_s: u64) -> bool {
-    (1..=(now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S).contains(&time)
+    let now_filetime = (now_s + FILETIME_UNIX_EPOCH_S) * FILETIME_PER_S;
+    time != 0 && time <= now_filetime
 }
 
 pub(super) fn is_expired(entry: &SearchEntry, now_s: u64) -> bool {
-    let now = stamp_from_unix(now_s);
+    let now_stamp = stamp_from_unix(now_s);
+    let now_days = now_s / DAY_S;
     // An expiry of zero means "never".
     let has_passed = |end: Option<u64>, now: u64| end.is_some_and(|end| end != 0 && end <= now);
-    has_passed(number_attribute(entry, "shadowExpire"), now_s / DAY_S)
-        || has_passed(stamp_attribute(entry, "pwdEndTime"), now)
-        || has_passed(stamp_attribute(entry, "krbPrincipalExpiration"), now)
+    has_passed(number_attribute(entry, "shadowExpire"), now_days)
+        || has_passed(stamp_attribute(entry, "pwdEndTime"), now_stamp)
+        || has_passed(stamp_attribute(entry, "krbPrincipalExpiration"), now_stamp)
         || number_attribute(entry, "accountExpires").is_some_and(|end| is_past_filetime(end, now_s))
 }
 
-/// Returns the time at which the password was last set, as `YYYYMMDDhhmmss`.
+/// Returns the stamp of the last password change, or [`MUST_CHANGE`].
 pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
+    // Both numeric attributes are zero when a new password is required. A FILETIME of zero is before 1970.
     let from_filetime = |time: u64| {
         (time / FILETIME_PER_S)
             .checked_sub(FILETIME_UNIX_EPOCH_S)
@@ -83,11 +88,17 @@ pub(super) fn password_stamp(entry: &SearchEntry) -> Option<u64> {
         .or_else(|| number_attribute(entry, "shadowLastChange").map(from_days))
 }
 
-/// Updates the stored password stamp, and returns whether the password has changed. An older stamp is not a
-/// change: it comes from a lagging replica, or the attribute was unreadable at first and the current time was
-/// stored instead.
+/// Compares the stamp that was `observed` in the directory with the `stored` stamp, updates `stored`, and
+/// returns whether the password has changed.
+///
+/// An observed stamp that is older than the stored stamp is not a change. Either a lagging replica has
+/// answered, or the stored stamp is only the time of the first observation.
 pub(super) fn update_password_stamp(stored: &mut Option<u64>, observed: Option<u64>, now_s: u64) -> bool {
-    let previous = *stored.get_or_insert_with(|| observed.unwrap_or_else(|| stamp_from_unix(now_s)));
+    let Some(previous) = *stored else {
+        // The first observation sets the baseline. If the attribute is unreadable, the current time is used.
+        *stored = Some(observed.unwrap_or_else(|| stamp_from_unix(now_s)));
+        return false;
+    };
     let has_changed = match observed {
         Some(MUST_CHANGE) => previous != MUST_CHANGE,
         Some(stamp) => stamp > previous,

@@ -44,6 +44,7 @@ impl Aegis {
         request: &BootstrapRequest,
         caller: &Caller,
     ) -> Result<WithRevision<UserView>, ApiError> {
+        // The limiter counts failures per address and user name. This key takes the place of the name.
         const LIMITER_KEY: &str = "(bootstrap)";
         let origin = caller.origin;
         let wait = self
@@ -76,11 +77,11 @@ impl Aegis {
             return Err(already_bootstrapped());
         }
 
-        let hash = self
+        let password_hash = self
             .hash_new_password(&request.password, request.username.as_str())
             .await?;
         let id = PrincipalId::from_uuid(Uuid::now_v7());
-        let binding = BindingId::from_uuid(Uuid::now_v7());
+        let binding_id = BindingId::from_uuid(Uuid::now_v7());
         let actor = AuditActor::principal(&Subject::User(id), request.username.as_str(), caller);
         let used_record = BootstrapRecord { used: true, ..record };
         let admin_binding = BindingRecord {
@@ -90,13 +91,14 @@ impl Aegis {
             node: Node::Root,
             condition: None,
         };
-        // The guard lets only one of several concurrent requests use the token.
+        // The commit requires the bootstrap record to be unchanged, so only one of several concurrent
+        // requests can use the token.
         let commit = Commit::default()
             .guard(BOOTSTRAP_KEY, stored.mod_revision)
             .put(BOOTSTRAP_KEY, &used_record)
             .put(principal_key(id), &user_record(&request.username))
-            .put_password(id, &hash)
-            .put(binding_key(binding), &admin_binding);
+            .put_password(id, &password_hash)
+            .put(binding_key(binding_id), &admin_binding);
 
         let result = self
             .mutate_as(&actor, |snapshot| {

@@ -1,9 +1,10 @@
 //! Raises the cluster's feature level once every process runs a build that supports it.
 //! This *finalizes* an upgrade: older builds refuse to start from then on.
 //!
-//! Each process reports its build's level as an entry in its list of trusted CA names. That list is the only
-//! part of the report that the previous release of Aegis also stores and overwrites. A separate field would
-//! keep its value after a node is rolled back, and the upgrade could then be finalized without that node.
+//! Each process reports which CAs it trusts, in a [`CertificateHolderRecord`]. It reports its build's level
+//! as an extra entry in that list, because the previous release of Aegis overwrites the list too. That
+//! release would leave a separate field untouched. A node that was rolled back would then still appear to be
+//! upgraded, and the upgrade could be finalized without it.
 
 use feature_tables::FeatureLevel;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -17,10 +18,12 @@ use crate::store::trust_records::{CERTIFICATE_HOLDERS, CertificateHolderRecord};
 use crate::store::{ABSENT_REVISION, Commit, Store, StoreError};
 use crate::trust::authorities::MAX_EVICTED_PROCESSES;
 
+/// The permission that finalizing requires, and the action in its audit record.
 const FINALIZE_ACTION: &str = "vmc.node.update";
 /// Maximum number of processes listed in an error message.
 const MAX_LISTED_PROCESSES: usize = 10;
 
+/// The cluster's feature level, with the store revision of its record.
 pub(crate) struct StoredLevel {
     pub(crate) level: FeatureLevel,
     revision: i64,
@@ -63,15 +66,18 @@ impl Aegis {
         if !outdated.is_empty() && !request.force {
             return Err(outdated_error(&outdated));
         }
-        // The guard keeps a slow request from lowering the level that a newer server has set meanwhile.
-        let mut commit = Commit::default().guard(KEY, stored.revision);
-        if stored.level < FeatureLevel::NEWEST {
-            commit = commit.put(KEY, &FeatureLevelRecord::NEWEST);
-        } else if outdated.is_empty() {
+        let needs_raise = stored.level < FeatureLevel::NEWEST;
+        if !needs_raise && outdated.is_empty() {
             return self.feature_level_status().await;
         }
-        // A forced request deletes the reports of the outdated processes. One that is still running will
-        // report again, and `hearth status` then names it.
+
+        // The guard keeps a slow request from lowering the level that a newer server has set meanwhile.
+        let mut commit = Commit::default().guard(KEY, stored.revision);
+        if needs_raise {
+            commit = commit.put(KEY, &FeatureLevelRecord::NEWEST);
+        }
+        // Only a forced request gets here with outdated processes, and it deletes their reports. A process
+        // that is still running will report again, and `hearth status` then names that process.
         for process in outdated.iter().take(MAX_EVICTED_PROCESSES) {
             commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }

@@ -1,7 +1,8 @@
 //! Prevents a restore from backup from reviving revoked permissions and credentials (decision 0063).
 //!
-//! Each server keeps a *revocation snapshot* outside Chainfire: a sealed file with the latest identity and
-//! policy records. A restore is detected by a changed Chainfire cluster ID.
+//! Each server keeps a *revocation snapshot* outside Chainfire, the cluster's store: an encrypted file with
+//! the latest identity and policy records. A restore gives Chainfire a new cluster ID. Aegis records the ID
+//! in the store, and detects a restore when the actual ID differs from the recorded ID.
 //!
 //! ```text
 //!  new cluster ID ──> all sessions end ─┬─ usable snapshot ──> permissions and credentials are reset to it
@@ -79,8 +80,8 @@ const SIGN_IN_PREFIXES: [&str; 9] = [
     CLIENT_DEVICES,
     USER_CODES,
 ];
-/// The purpose label with which the file is sealed (encrypted). The label, the file's name and the audit log
-/// call the revocation snapshot the "witness".
+/// The purpose label with which the file is sealed (encrypted). "Witness" is the revocation snapshot's name
+/// in stored data: in this label, in the file's name and in the audit log.
 const SEAL_PURPOSE: &str = "witness";
 /// Number of records changed per transaction. A group record can take 60 KiB, and a request is limited to 1.5
 /// MiB.
@@ -100,8 +101,10 @@ type Records = BTreeMap<String, Value>;
 #[derive(Debug)]
 pub struct RevocationSnapshotFile {
     file: PathBuf,
+    /// The CA in the node's own files. A repair without a usable snapshot makes it the cluster's only CA.
     authority: Option<Authority>,
-    /// Revision of the audit log's head when the file was last written.
+    /// Revision of the audit log's head when the file was last written. Every change is audited, so the file
+    /// is up to date while the head has this revision.
     written_revision: i64,
     /// The file is not rewritten before this instant.
     paused_until: Option<Instant>,
@@ -111,7 +114,7 @@ pub struct RevocationSnapshotFile {
 #[derive(Deserialize)]
 struct RevocationSnapshot {
     cluster_id: u64,
-    /// The policy generation at which the snapshot was taken.
+    /// The policy generation (the number of policy changes so far) at which the snapshot was taken.
     generation: u64,
     records: Records,
 }
@@ -129,7 +132,7 @@ impl RevocationSnapshotFile {
         }
     }
 
-    /// Makes the next pass write the file if anything has changed, however large it is.
+    /// Lifts the limit on the write rate, so that the next sync writes the file if anything has changed.
     pub const fn end_pause(&mut self) {
         self.paused_until = None;
     }
@@ -150,17 +153,18 @@ impl Aegis {
     ) -> Result<(), ApiError> {
         let cluster_id = self.store().cluster_id().await?;
         let stored = self.store().get(CLUSTER_ID_KEY).await?;
-        let recorded_id = stored
-            .as_ref()
-            .map(|stored| stored.read::<ClusterIdRecord>())
-            .transpose()?;
-        let recorded_id = recorded_id.map(|recorded_id| recorded_id.cluster_id);
+        let recorded_id = match &stored {
+            Some(stored) => Some(stored.read::<ClusterIdRecord>()?.cluster_id),
+            None => None,
+        };
+        // The ID is missing or different on the first start and after a restore.
         if recorded_id != Some(cluster_id) {
             snapshot_file.end_pause();
             let mut saved_snapshot = self.read_revocation_snapshot(&snapshot_file.file)?;
 
-            // If the operator trusts the backup, its own records serve as the snapshot.
-            if saved_snapshot.is_none() && snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE).exists() {
+            // If the operator trusts the backup, the restored records serve as the snapshot.
+            let keep_credentials_marker = snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE);
+            if saved_snapshot.is_none() && keep_credentials_marker.exists() {
                 let generation = self.policy_version().await?.generation;
                 let records = self.read_snapshot_records().await?;
                 saved_snapshot = Some(RevocationSnapshot {
@@ -171,28 +175,25 @@ impl Aegis {
             }
 
             // If neither the store nor the file has an ID, this is the first start and nothing needs repair.
-            let previous_id = recorded_id
-                .or(saved_snapshot.as_ref().map(|saved| saved.cluster_id))
-                .unwrap_or(cluster_id);
-            // Claim the repair by rewriting the record with its old value. Every later step is guarded by
-            // this write's revision, so only one replica repairs at a time.
+            let snapshot_id = saved_snapshot.as_ref().map(|saved| saved.cluster_id);
+            let previous_id = recorded_id.or(snapshot_id).unwrap_or(cluster_id);
+
+            // Claim the repair by writing the previous ID. On the first start, this simply records the ID.
+            let record_revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
+            let previous_record = ClusterIdRecord {
+                v: VERSION,
+                cluster_id: previous_id,
+            };
             let claim = Commit::default()
-                .guard(
-                    CLUSTER_ID_KEY,
-                    stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision),
-                )
-                .put(
-                    CLUSTER_ID_KEY,
-                    &ClusterIdRecord {
-                        v: VERSION,
-                        cluster_id: previous_id,
-                    },
-                );
+                .guard(CLUSTER_ID_KEY, record_revision)
+                .put(CLUSTER_ID_KEY, &previous_record);
             let claim_revision = self.store().commit(claim).await?;
-            let claim_guard = Commit::default().guard(CLUSTER_ID_KEY, claim_revision);
             if previous_id != cluster_id {
+                // Every transaction of the repair starts from this empty commit. They all fail once another
+                // replica has claimed the repair, so only one replica repairs at a time.
+                let guarded_commit = Commit::default().guard(CLUSTER_ID_KEY, claim_revision);
                 self.repair_after_restore(
-                    claim_guard,
+                    guarded_commit,
                     cluster_id,
                     saved_snapshot,
                     snapshot_file.authority.as_ref(),
@@ -203,6 +204,8 @@ impl Aegis {
         self.write_revocation_snapshot(snapshot_file, cluster_id).await
     }
 
+    /// Returns `None` if the file is missing, or cannot be decrypted or parsed. A file in a newer format is
+    /// an error.
     fn read_revocation_snapshot(&self, file: &Path) -> Result<Option<RevocationSnapshot>, ApiError> {
         let bytes = match std::fs::read(file) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -232,9 +235,9 @@ impl Aegis {
             .get(AUDIT_HEAD_KEY)
             .await?
             .map_or(ABSENT_REVISION, |head| head.mod_revision);
-        if head_revision == snapshot_file.written_revision
-            || snapshot_file.paused_until.is_some_and(|end| Instant::now() < end)
-        {
+        let is_up_to_date = head_revision == snapshot_file.written_revision;
+        let is_paused = snapshot_file.paused_until.is_some_and(|end| Instant::now() < end);
+        if is_up_to_date || is_paused {
             return Ok(());
         }
 
@@ -251,7 +254,7 @@ impl Aegis {
         snapshot_file.written_revision = head_revision;
         snapshot_file.paused_until =
             Some(Instant::now() + Duration::from_secs(bytes.len() as u64 / MAX_WRITE_BYTES_PER_SECOND));
-        // The snapshot takes precedence from now on, so a leftover marker is harmless.
+        // The marker applies only while there is no snapshot, so a failure to remove it is harmless.
         let _ = std::fs::remove_file(snapshot_file.file.with_file_name(KEEP_CREDENTIALS_FILE));
         Ok(())
     }
@@ -261,23 +264,25 @@ impl Aegis {
         // Build the JSON of a `RevocationSnapshot` by concatenating the stored values. Parsing the records of many
         // users would take ten times the memory.
         let head = format!(r#"{{"v":{VERSION},"cluster_id":{cluster_id},"generation":{generation}"#);
-        let mut text = head.into_bytes();
+        let mut json_bytes = head.into_bytes();
         let mut separator = "";
-        text.extend(br#","records":{"#);
+        json_bytes.extend(br#","records":{"#);
         for prefix in SNAPSHOT_PREFIXES {
             for stored in self.store().list(prefix).await? {
                 // Validate the value first, because one damaged record would make the whole file unreadable.
                 stored.read::<serde::de::IgnoredAny>()?;
+                // The policy record holds only the generation, which is already in the head.
                 if stored.key != POLICY_KEY {
-                    text.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
-                    text.extend(stored.value);
+                    json_bytes.extend(format!("{separator}{}:", Value::from(stored.key)).bytes());
+                    json_bytes.extend(stored.value);
                     separator = ",";
                 }
+                // Yield now and then, because there can be many records.
                 tokio::task::coop::consume_budget().await;
             }
         }
-        text.extend(b"}}");
-        Ok(text)
+        json_bytes.extend(b"}}");
+        Ok(json_bytes)
     }
 
     async fn read_snapshot_records(&self) -> Result<Records, StoreError> {
@@ -297,54 +302,51 @@ impl Aegis {
     /// the new cluster ID.
     async fn repair_after_restore(
         &self,
-        claim_guard: Commit,
+        guarded_commit: Commit,
         cluster_id: u64,
         saved_snapshot: Option<RevocationSnapshot>,
         authority: Option<&Authority>,
     ) -> Result<(), ApiError> {
         let restored_generation = self.policy_version().await?.generation;
         let present = self.read_snapshot_records().await?;
-        let (generation, desired, summary) =
-            match saved_snapshot.filter(|saved| saved.generation >= restored_generation) {
-                Some(saved) => (
-                    saved.generation,
-                    saved.records,
-                    "rights and credentials are as last seen",
-                ),
-                None => {
-                    let remaining = self.revoke_all_credentials(present.clone(), authority).await;
-                    let remaining =
-                        remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
-                    (
-                        restored_generation,
-                        remaining,
-                        "no witness: keys and secrets are void; users and rights are the backup's",
-                    )
-                }
-            };
+        let usable_snapshot = saved_snapshot.filter(|saved| saved.generation >= restored_generation);
+        let (generation, desired, summary) = match usable_snapshot {
+            Some(saved) => (
+                saved.generation,
+                saved.records,
+                "rights and credentials are as last seen",
+            ),
+            None => {
+                let remaining = self.revoke_all_credentials(present.clone(), authority).await;
+                let remaining =
+                    remaining.map_err(|error| ApiError::internal("revoking credentials", error))?;
+                (
+                    restored_generation,
+                    remaining,
+                    "no witness: keys and secrets are void; users and rights are the backup's",
+                )
+            }
+        };
 
         let changed_count = self
-            .write_record_differences(&claim_guard, &present, &desired)
+            .write_record_differences(&guarded_commit, &present, &desired)
             .await?;
 
-        let last = Commit {
+        let cluster_id_record = ClusterIdRecord {
+            v: VERSION,
+            cluster_id,
+        };
+        let policy_record = PolicyRecord {
+            v: VERSION,
+            generation: generation + 1,
+        };
+        let end_sign_ins = Commit {
             delete_prefixes: SIGN_IN_PREFIXES.map(str::to_owned).into(),
-            ..claim_guard
-        }
-        .put(
-            CLUSTER_ID_KEY,
-            &ClusterIdRecord {
-                v: VERSION,
-                cluster_id,
-            },
-        )
-        .put(
-            POLICY_KEY,
-            &PolicyRecord {
-                v: VERSION,
-                generation: generation + 1,
-            },
-        );
+            ..guarded_commit
+        };
+        let last = end_sign_ins
+            .put(CLUSTER_ID_KEY, &cluster_id_record)
+            .put(POLICY_KEY, &policy_record);
         let detail = format!("{summary} ({changed_count} records changed)");
         let revision = self
             .commit(last.audit(&AuditActor::system(), "cluster.restored", "root", &detail))
@@ -359,7 +361,7 @@ impl Aegis {
     /// Turns the `present` records into the `desired` ones, in batches. Returns the number that changed.
     async fn write_record_differences(
         &self,
-        claim_guard: &Commit,
+        guarded_commit: &Commit,
         present: &Records,
         desired: &Records,
     ) -> Result<usize, StoreError> {
@@ -369,10 +371,12 @@ impl Aegis {
             .filter(|key| present.get(*key) != desired.get(*key));
         let changed: Vec<&String> = removed.chain(modified).collect();
         for batch in changed.chunks(RECORDS_PER_TXN) {
-            let mut commit = claim_guard.clone();
+            let mut commit = guarded_commit.clone();
             for &key in batch {
-                // This deletes the record if `desired` lacks it.
-                commit = commit.replace(key.clone(), None, desired.get(key));
+                commit = match desired.get(key) {
+                    Some(record) => commit.put(key.clone(), record),
+                    None => commit.delete(key.clone()),
+                };
             }
             self.store().commit(commit).await?;
         }
@@ -387,6 +391,7 @@ impl Aegis {
         mut records: Records,
         authority: Option<&Authority>,
     ) -> Result<Records, SetupError> {
+        // Drop the records that are credentials, and clear the credentials inside other records.
         let signing_keys_prefix = signing_key_key("");
         let revoked_prefixes = [API_KEYS, ACCOUNT_SECRETS, ACCOUNT_KEYS, &signing_keys_prefix];
         records.retain(|key, _| !revoked_prefixes.iter().any(|prefix| key.starts_with(prefix)));
@@ -406,6 +411,8 @@ impl Aegis {
             records.insert(stored.key, json!(used));
         }
 
+        // Replace the key that signs tokens: its public half in a record of its own, its private half in the
+        // root record.
         let signing = new_key(&self.inner.sealer).ok_or(SetupError::SigningKey)?;
         let public = SigningKeyRecord {
             v: VERSION,
@@ -420,6 +427,7 @@ impl Aegis {
             ..old_root
         };
         records.insert(ROOT_KEY.to_owned(), json!(root));
+
         if let Some(authority) = authority {
             let authorities = AuthoritiesRecord::only(seal_authority(&self.inner.sealer, authority)?);
             records.insert(AUTHORITIES_KEY.to_owned(), json!(authorities));

@@ -37,7 +37,7 @@ use crate::trust::authorities::{CA_KEY_PURPOSE, seal_authority, unseal_authority
 
 /// The secrets read from the files that the configuration names.
 pub struct Secrets {
-    /// Seals private keys.
+    /// Seals (encrypts) private keys before they are stored.
     pub sealer: Arc<Sealer>,
     /// The CA certificate, in PEM.
     pub ca_cert: String,
@@ -67,13 +67,17 @@ impl Aegis {
             return Err(SetupError::NewerCluster(level));
         }
         let metrics = Metrics::default();
-        let name = format!("{}/audit", settings.domain);
-        let audit_log = AuditLog::open(store.clone(), &secrets.sealer, &name, metrics.clone()).await?;
+        let audit_log_name = format!("{}/audit", settings.domain);
+        let audit_log =
+            AuditLog::open(store.clone(), &secrets.sealer, &audit_log_name, metrics.clone()).await?;
+
+        // The root record holds the cluster's private keys. If it is missing, this is the first start.
         let root = loop {
             if let Some(stored) = store.get(ROOT_KEY).await? {
                 break stored.read::<RootRecord>()?;
             }
-            match audit_log.commit(first_commit(&store, secrets).await?).await {
+            let initialisation = first_commit(&store, secrets).await?;
+            match audit_log.commit(initialisation).await {
                 Ok(revision) => tracing::info!(
                     revision,
                     "first start: created the keys and the default organisation and project"
@@ -83,9 +87,12 @@ impl Aegis {
                 Err(other) => return Err(other.into()),
             }
         };
+
+        // The root record has the key of the cluster's initial CA. That CA is used until a CA rotation stores
+        // a list of CAs.
         let first_authority = match unseal_authority(&secrets.sealer, &secrets.ca_cert, &root.ca_key) {
             Ok(first) => Some(seal_authority(&secrets.sealer, &first)?),
-            // The initial CA has been retired.
+            // The key does not match this node's CA certificate, because the initial CA has been retired.
             Err(SetupError::Authority(PkiError::ForeignKey)) => None,
             Err(other) => return Err(other),
         };
@@ -141,49 +148,46 @@ async fn first_commit(store: &Store, secrets: &Secrets) -> Result<Audited, Setup
         signing_key: signing.key,
         next: None,
     };
-    // The name is valid, so this error never occurs.
-    let name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
+    // The name is valid, so parsing cannot fail and the choice of error does not matter.
+    let default_name: Name = "default".parse().map_err(|_| SetupError::SigningKey)?;
     let organisation = OrganisationId::from_uuid(Uuid::now_v7());
     let project = ProjectId::from_uuid(Uuid::now_v7());
     let policy_revision = read_policy_version(store).await?.revision;
-    let v = PUBLIC_VERSION;
+
+    let bootstrap_record = BootstrapRecord {
+        v: VERSION,
+        token: SecretHash::of(token),
+        used: false,
+    };
+    // The following records are public: other services read them too.
+    let policy_record = PolicyRecord {
+        v: PUBLIC_VERSION,
+        generation: 1,
+    };
+    let public_key_record = SigningKeyRecord {
+        v: PUBLIC_VERSION,
+        key: signing.public,
+    };
+    let organisation_record = OrganisationRecord {
+        v: PUBLIC_VERSION,
+        name: default_name.clone(),
+    };
+    let project_record = ProjectRecord {
+        v: PUBLIC_VERSION,
+        name: default_name,
+        organisation,
+        folder: None,
+    };
     Ok(Commit::default()
         .guard_absent(ROOT_KEY)
         .guard(POLICY_KEY, policy_revision)
         .put(ROOT_KEY, &root)
         .put(feature_level::KEY, &FeatureLevelRecord::NEWEST)
-        .put(
-            BOOTSTRAP_KEY,
-            &BootstrapRecord {
-                v: VERSION,
-                token: SecretHash::of(token),
-                used: false,
-            },
-        )
-        .put(POLICY_KEY, &PolicyRecord { v, generation: 1 })
-        .put(
-            signing_key_key(&signing.kid),
-            &SigningKeyRecord {
-                v,
-                key: signing.public,
-            },
-        )
-        .put(
-            organisation_key(organisation),
-            &OrganisationRecord {
-                v,
-                name: name.clone(),
-            },
-        )
-        .put(
-            project_key(project),
-            &ProjectRecord {
-                v,
-                name,
-                organisation,
-                folder: None,
-            },
-        )
+        .put(BOOTSTRAP_KEY, &bootstrap_record)
+        .put(POLICY_KEY, &policy_record)
+        .put(signing_key_key(&signing.kid), &public_key_record)
+        .put(organisation_key(organisation), &organisation_record)
+        .put(project_key(project), &project_record)
         .audit(
             &AuditActor::system(),
             "cluster.first-start",

@@ -1,5 +1,6 @@
 //! Deletes expired records: sessions, device requests, authorization codes, refresh tokens, revocation lists,
-//! grants and used assertions. The sweep is level-triggered and idempotent, and every replica runs it.
+//! the grants behind database certificates, and the markers of used client assertions. The sweep is
+//! level-triggered and idempotent, and every replica runs it.
 
 use hearth_service::clock::now_ms;
 use iam_client::{REVOCATIONS, RevocationList};
@@ -32,17 +33,19 @@ impl Aegis {
     /// Runs one sweep, and returns the number of records deleted.
     pub async fn sweep(&self) -> Result<usize, StoreError> {
         let now = now_ms();
+
+        // Collect one commit per expired record. Each commit fails if its record has changed in the meantime.
         let mut commits = Vec::new();
         let mut queue_deletion = |stored: &StoredEntry| {
             let commit = Commit::default().guard(&stored.key, stored.mod_revision);
             commits.push(commit.delete(&stored.key));
         };
+        // Sessions of the cluster's own API, refresh-token chains of OAuth clients, and browser sessions.
         for (stored, record) in self.readable_records::<SessionRecord>(SESSIONS).await? {
             if now >= record.end_ms || now >= record.idle_end_ms {
                 queue_deletion(&stored);
             }
         }
-
         for (stored, record) in self.readable_records::<ChainRecord>(CHAINS).await? {
             if now >= record.end_ms || now >= record.idle_end_ms {
                 queue_deletion(&stored);
@@ -53,7 +56,6 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
-
         for (stored, record) in self
             .readable_records::<BrowserRecord>(PENDING_MFA_BROWSERS)
             .await?
@@ -68,6 +70,7 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
         // Revocation lists are part of the authorization policy. An expired one affects no decision, so it can
         // be deleted without the audited write path of policy changes.
         for (stored, record) in self.readable_records::<RevocationList>(REVOCATIONS).await? {
@@ -81,6 +84,8 @@ impl Aegis {
                 queue_deletion(&stored);
             }
         }
+
+        // A device request is deleted together with the record that maps its user code to it.
         let mut queue_device_if_expired = |stored: &StoredEntry, user_code: &str, end_ms: u64| {
             if now >= end_ms {
                 let commit = Commit::default().guard(&stored.key, stored.mod_revision);
@@ -90,13 +95,13 @@ impl Aegis {
         for (stored, record) in self.readable_records::<DeviceRecord>(DEVICES).await? {
             queue_device_if_expired(&stored, &record.user_code, record.end_ms);
         }
-
         for (stored, record) in self
             .readable_records::<ClientDeviceRecord>(CLIENT_DEVICES)
             .await?
         {
             queue_device_if_expired(&stored, &record.user_code, record.end_ms);
         }
+
         let mut swept = self.sweep_assertions(now).await?;
         for commit in commits.into_iter().take(MAX_SWEEP_TXNS) {
             match self.store().commit(commit).await {

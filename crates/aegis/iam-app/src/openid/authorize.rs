@@ -32,7 +32,7 @@ const MAX_PARAMETER_BYTES: usize = 2048;
 /// Attempts to store a consent when it conflicts with concurrent consents of the same user.
 const MAX_CONSENT_ATTEMPTS: u32 = 4;
 /// Maximum number of consents stored per user. Above it, the consent for the oldest client is dropped, and
-/// the user is asked again.
+/// that client has to ask the user again.
 const MAX_CONSENTS: usize = 1000;
 
 /// An authorization request. Unknown parameters are ignored; repeated ones are rejected.
@@ -104,7 +104,7 @@ pub enum AuthorizationOutcome {
     },
 }
 
-/// How far the user has progressed with an authorization request.
+/// How far the user has progressed with an authorization request. The variants are ordered by progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AuthorizationStage {
     /// The request has just arrived.
@@ -143,6 +143,7 @@ impl ResolvedRequest<'_> {
             .is_some_and(|prompt| prompt.split(' ').any(|word| word == value))
     }
 
+    /// Returns whether the response is posted as a form. That works only with an http(s) redirect URI.
     fn posts_response(&self) -> bool {
         self.request.response_mode.as_deref() == Some("form_post")
             && origin_of(&self.request.redirect_uri).is_some()
@@ -160,12 +161,8 @@ impl ResolvedRequest<'_> {
 
     /// Returns whether the client demands two factors. An `acr` value is the number of factors.
     fn requests_mfa(&self) -> bool {
-        let accepts = |acr: &str| {
-            self.request
-                .acr_values
-                .iter()
-                .any(|values| values.split(' ').any(|value| value == acr))
-        };
+        let acr_values = self.request.acr_values.as_deref().unwrap_or_default();
+        let accepts = |acr: &str| acr_values.split(' ').any(|value| value == acr);
         accepts("2") && !accepts("1")
     }
 
@@ -220,12 +217,8 @@ impl ResolvedRequest<'_> {
                 "the only response_type is `code`",
             ));
         }
-        if request
-            .response_mode
-            .as_deref()
-            .is_some_and(|mode| mode != "query")
-            && !self.posts_response()
-        {
+        let is_query_mode = matches!(request.response_mode.as_deref(), None | Some("query"));
+        if !is_query_mode && !self.posts_response() {
             return Err(AuthorizationError::new(
                 "invalid_request",
                 "the response_mode must be `query`, or `form_post` with an http(s) redirect URI",
@@ -240,10 +233,8 @@ impl ResolvedRequest<'_> {
                 "the nonce is too long",
             ));
         }
-        if request
-            .id_token_hint
-            .as_deref()
-            .is_some_and(|hint| claimed_client(hint).is_none())
+        if let Some(hint) = request.id_token_hint.as_deref()
+            && claimed_client(hint).is_none()
         {
             return Err(AuthorizationError::new(
                 "invalid_request",
@@ -296,12 +287,15 @@ impl Aegis {
             ApiError::new(ErrorKind::InvalidArgument, message)
                 .hint("the application's administrator can check its settings with `hearth iam client show`")
         };
+        // `load_client` also finds a client by its name, but the protocol accepts only the `client_id`.
         let client = self
             .load_client(&request.client_id)
             .await?
             .filter(|client| client.id() == request.client_id)
             .ok_or_else(|| invalid_request("the application that sent you here is not registered"))?;
         let uris = &client.record.redirect_uris;
+        // A client that protects an application behind a reverse proxy (forward auth) has an implicit
+        // callback.
         let is_forward_auth_callback = client.callback().as_ref() == Some(&request.redirect_uri);
         let is_registered = uris
             .iter()
@@ -311,10 +305,8 @@ impl Aegis {
                 "the redirect URI is not registered for this application",
             ));
         }
-        if request
-            .state
-            .as_ref()
-            .is_some_and(|state| state.len() > MAX_PARAMETER_BYTES)
+        if let Some(state) = &request.state
+            && state.len() > MAX_PARAMETER_BYTES
         {
             return Err(invalid_request("the application's `state` parameter is too long"));
         }
@@ -347,25 +339,26 @@ impl Aegis {
 
         // The user must be signed in. With `prompt=none`, the client gets an error instead of any page.
         let client = &resolved.client;
-        let silent = resolved.has_prompt("none");
+        let forbids_pages = resolved.has_prompt("none");
         let login_required =
             |reason| resolved.respond_with_error(issuer, &AuthorizationError::new("login_required", reason));
         let sign_in = |reason| {
             let client = client.id().to_owned();
-            if silent {
+            if forbids_pages {
                 login_required(reason)
             } else {
                 AuthorizationOutcome::SignIn { client }
             }
         };
-        let is_recent = |browser: &&Browser| {
-            stage >= AuthorizationStage::SignedIn || resolved.accepts_earlier_sign_in(browser)
-        };
-        let Some(browser) = browser.filter(is_recent) else {
+        let has_just_signed_in = stage >= AuthorizationStage::SignedIn;
+        let acceptable_browser =
+            browser.filter(|browser| has_just_signed_in || resolved.accepts_earlier_sign_in(browser));
+        let Some(browser) = acceptable_browser else {
             return Ok(sign_in("the user is not signed in"));
         };
         if !resolved.matches_id_token_hint(browser) {
             let reason = "another user is signed in than the one in id_token_hint";
+            // The user gets one chance to sign in with the other account. After that, the request fails.
             return Ok(if stage == AuthorizationStage::Started {
                 sign_in(reason)
             } else {
@@ -381,7 +374,9 @@ impl Aegis {
             return Ok(resolved.respond_with_error(issuer, &AuthorizationError::new("access_denied", reason)));
         }
         // The only other access error is a missing second factor.
-        if access.is_err() || (resolved.requests_mfa() && !browser.proof.is_mfa()) {
+        let lacks_required_factor = access.is_err();
+        let lacks_requested_factor = resolved.requests_mfa() && !browser.proof.is_mfa();
+        if lacks_required_factor || lacks_requested_factor {
             return Ok(match stage {
                 // The sign-in would have asked for a second factor if the user had one.
                 AuthorizationStage::SignedIn => AuthorizationOutcome::SetUpFactor,
@@ -389,7 +384,7 @@ impl Aegis {
             });
         }
 
-        // The user must have consented to the scopes.
+        // The user must have consented to the scopes. A first-party client needs no consent.
         let scopes = client.scopes(&request.scope);
         let has_consent =
             client.options.first_party || self.has_consented(browser, &client.record, scopes).await?;
@@ -397,7 +392,7 @@ impl Aegis {
             self.store_consent(browser, &client.record, scopes, caller)
                 .await?;
         } else if !has_consent || resolved.has_prompt("consent") {
-            return Ok(if silent {
+            return Ok(if forbids_pages {
                 resolved.respond_with_error(
                     issuer,
                     &AuthorizationError::new("consent_required", "the user has not given consent"),
@@ -484,6 +479,8 @@ impl Aegis {
             let target = format!("client/{}", client.id);
             let detail = format!("{}: {consented_scopes}", client.name);
             if record.scopes_by_client.len() > MAX_CONSENTS {
+                // Client IDs are ordered by creation time (UUIDv7), so the first entry is the oldest
+                // client's.
                 record.scopes_by_client.pop_first();
             }
 

@@ -31,15 +31,17 @@ const MAX_ATTEMPTS: u32 = 10;
 const MAX_BATCH: usize = 64;
 const TOKEN_LIFETIME_S: u64 = 120;
 
-/// A logout token whose delivery this server has claimed.
+/// A logout token whose delivery this server has claimed, by postponing the record's `retry_ms`.
 struct Delivery {
     uri: String,
     token: String,
     record: LogoutRecord,
+    /// The revision at which the claim was stored.
     revision: i64,
 }
 
 impl Aegis {
+    /// Makes the next scan start at once.
     pub(crate) fn notify_session_ended(&self) {
         self.inner.openid.session_ended.notify_one();
     }
@@ -49,25 +51,24 @@ impl Aegis {
         let _ = tokio::time::timeout(SCAN_PERIOD, self.inner.openid.session_ended.notified()).await;
     }
 
-    /// Extends `commit`, which revokes a token chain, so that the chain's client is sent a logout token.
+    /// Extends `commit`, which revokes a chain of refresh tokens, so that the chain's client is sent a logout
+    /// token.
     pub(crate) async fn with_logout_of_chain(
         &self,
         commit: Commit,
-        chain: &str,
+        chain_handle: &str,
     ) -> Result<Commit, StoreError> {
-        let Some((_, chain)) = self.chain(chain).await? else {
+        let Some((_, chain_record)) = self.chain(chain_handle).await? else {
             return Ok(commit);
         };
-        Ok(match self.store().get(&logout_key(&chain.grant)).await? {
-            Some(stored) => commit.put(
-                &stored.key,
-                &LogoutRecord {
-                    ended: true,
-                    ..stored.read()?
-                },
-            ),
-            None => commit,
-        })
+        let Some(stored) = self.store().get(&logout_key(&chain_record.grant)).await? else {
+            return Ok(commit);
+        };
+        let ended_record = LogoutRecord {
+            ended: true,
+            ..stored.read()?
+        };
+        Ok(commit.put(&stored.key, &ended_record))
     }
 
     /// Notifies the clients whose sign-ins have ended, and returns how many acknowledged the notification.
@@ -89,12 +90,12 @@ impl Aegis {
 
         let mut confirmed = 0;
         for (Delivery { record, revision, .. }, response) in requests.join_all().await {
-            let failure = match response {
+            let failure_reason = match response {
                 Ok(response) if response.status().is_success() => None,
                 Ok(response) => Some(response.status().to_string()),
                 Err(error) => Some(chain(&error.without_url()).to_string()),
             };
-            if let Some(error) = &failure {
+            if let Some(error) = &failure_reason {
                 let client = record.grant.client_name.as_str();
                 let attempt = record.attempts;
                 tracing::warn!(
@@ -107,7 +108,7 @@ impl Aegis {
             } else {
                 confirmed += 1;
             }
-            if failure.is_none() || record.attempts >= MAX_ATTEMPTS {
+            if failure_reason.is_none() || record.attempts >= MAX_ATTEMPTS {
                 self.delete_logout(&record, revision).await?;
             }
         }
@@ -120,7 +121,8 @@ impl Aegis {
         if records.is_empty() {
             return Ok(Vec::new());
         }
-        // Read after the records, so that a session, user or client that seems to be missing is really gone.
+        // Read the policy, the sessions and the clients only after the records. They are then at least as
+        // recent as the records, so a user, session or client that is missing is really gone.
         self.catch_up().await?;
         let sessions = self.store().list(BROWSERS).await?;
         let sessions: HashMap<&str, &StoredEntry> = sessions
@@ -130,15 +132,16 @@ impl Aegis {
         let clients = self.all_clients().await?;
         let clients: HashMap<Uuid, &Client> =
             clients.iter().map(|client| (client.record.id, client)).collect();
+
         let mut deliveries = Vec::new();
         let now = now_ms();
         for stored in &records {
             let mut record = stored.read::<LogoutRecord>()?;
             let revision = stored.mod_revision;
-            let session = sessions.get(browser_key(&record.grant.browser).as_str());
-            let session = session
-                .map(|stored_session| stored_session.read::<BrowserRecord>())
-                .transpose()?;
+            let session = match sessions.get(browser_key(&record.grant.browser).as_str()) {
+                Some(stored_session) => Some(stored_session.read::<BrowserRecord>()?),
+                None => None,
+            };
             let end_ms = session
                 .as_ref()
                 .map_or(record.session_end_ms, |session| session.end_ms);
@@ -154,19 +157,22 @@ impl Aegis {
                 self.delete_logout(&record, revision).await?;
                 continue;
             };
-            if !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)? {
-                // The user is still signed in. A repeated sign-in may have extended the session.
+
+            let is_still_signed_in =
+                !record.ended && session.is_some() && self.is_grant_valid(client, &record.grant)?;
+            if is_still_signed_in {
+                // A repeated sign-in may have extended the session.
                 if record.session_end_ms != end_ms {
                     record.session_end_ms = end_ms;
                     self.update_logout(&record, revision).await?;
                 }
             } else if deliveries.len() == MAX_BATCH {
-                // Start the next scan at once.
+                // The batch is full. Wake the next scan at once, to send the rest.
                 self.notify_session_ended();
                 break;
             } else if now >= record.retry_ms {
                 let token = self.logout_token(client, &record).await?;
-                // Claim the delivery before sending it, so that no other replica sends it at the same time.
+                // Claim the delivery before sending it: other replicas skip the record until `retry_ms`.
                 record.retry_ms = now + duration_ms(RETRY_BACKOFF.delay(record.attempts));
                 record.ended = true;
                 record.attempts += 1;
@@ -201,25 +207,21 @@ impl Aegis {
 
     /// Deletes a record, unless it has changed since `revision`.
     async fn delete_logout(&self, record: &LogoutRecord, revision: i64) -> Result<(), StoreError> {
-        self.replace_logout(record, revision, None).await?;
+        let key = logout_key(&record.grant);
+        let commit = Commit::default().guard(&key, revision).delete(key);
+        self.try_commit_logout(commit).await?;
         Ok(())
     }
 
     /// Stores `record`. Returns the new revision, or `None` if another writer came first.
     async fn update_logout(&self, record: &LogoutRecord, revision: i64) -> Result<Option<i64>, StoreError> {
-        self.replace_logout(record, revision, Some(record)).await
+        let key = logout_key(&record.grant);
+        let commit = Commit::default().guard(&key, revision).put(key, record);
+        self.try_commit_logout(commit).await
     }
 
-    /// Replaces or deletes a record. Returns the new revision, or `None` if the record has changed since
-    /// `revision`.
-    async fn replace_logout(
-        &self,
-        record: &LogoutRecord,
-        revision: i64,
-        new: Option<&LogoutRecord>,
-    ) -> Result<Option<i64>, StoreError> {
-        let key = logout_key(&record.grant);
-        let commit = Commit::default().guard(&key, revision).replace(key, None, new);
+    /// Returns the new revision, or `None` if the commit's guard failed.
+    async fn try_commit_logout(&self, commit: Commit) -> Result<Option<i64>, StoreError> {
         match self.store().commit(commit).await {
             Ok(revision) => Ok(Some(revision)),
             Err(StoreError::Conflict) => Ok(None),

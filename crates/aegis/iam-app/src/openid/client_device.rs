@@ -1,5 +1,5 @@
-//! The device flow (RFC 8628) for OAuth clients. It issues the same tokens as the code flow, never a cluster
-//! session.
+//! The device flow (RFC 8628) for OAuth clients. It issues the same tokens as the authorization code flow.
+//! Unlike the CLI's device flow, it never opens a session for the cluster's own API.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -52,6 +52,8 @@ impl Aegis {
         self.register_device(device, commit, origin).await
     }
 
+    /// Reads a device request by the non-secret part of its device code. An expired request counts as
+    /// missing.
     pub(crate) async fn client_device(
         &self,
         handle: &str,
@@ -60,7 +62,10 @@ impl Aegis {
             return Ok(None);
         };
         let record: ClientDeviceRecord = stored.read()?;
-        Ok((now_ms() < record.end_ms).then_some((stored, record)))
+        if now_ms() >= record.end_ms {
+            return Ok(None);
+        }
+        Ok(Some((stored, record)))
     }
 
     /// Handles one poll from a device, and issues tokens once the user has approved the request.
@@ -92,10 +97,13 @@ impl Aegis {
             return Err(DeviceError::Denied);
         }
 
+        // The grant is set when the user approves. The request is deleted in the transaction that starts the
+        // chain of refresh tokens, so a device code can be redeemed only once.
         let grant = record.grant.ok_or(DeviceError::Pending)?;
-        let handle = Uuid::now_v7().to_string();
+        let chain_handle = Uuid::now_v7().to_string();
+        let no_nonce = None;
         match self
-            .start_chain(client, &handle, &grant, None, delete_request, caller)
+            .start_chain(client, &chain_handle, &grant, no_nonce, delete_request, caller)
             .await
         {
             Ok((tokens, commit)) => {
@@ -119,6 +127,8 @@ impl Aegis {
             record.denied = true;
             return Ok(());
         }
+
+        // Compare the IDs, because a new client may have taken the name since the request began.
         let client = self.load_client(record.client_name.as_str()).await?;
         let client = client
             .filter(|client| client.record.id == record.client)

@@ -1,4 +1,7 @@
 //! The settings of an OAuth client: validation, display, and who may sign in to it.
+//!
+//! With *forward auth*, a reverse proxy lets Aegis sign users in for an application that cannot do so itself.
+//! A client's *service groups* decide the claims of the tokens that the client obtains for itself.
 
 use hearth_service::error::ApiError;
 use hearth_types::PrincipalId;
@@ -20,7 +23,8 @@ use crate::store::openid_records::AuthenticationEvent;
 /// Maximum length of each list of URIs, origins or audiences.
 pub(crate) const MAX_URIS: usize = 20;
 const MAX_GROUPS: usize = 100;
-/// `openid` and `offline_access` change what is issued, so a client must request them itself.
+/// The scopes that a client can get by default. `openid` and `offline_access` are not among them: they change
+/// which tokens are issued, so a client must request them itself.
 const CLAIM_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 
 /// Why a user may not sign in to a client.
@@ -49,8 +53,10 @@ fn checked_origin(text: &str) -> Result<String, ApiError> {
     }
 }
 
-/// Resolves a group name. A deleted group is displayed as its ID, so an ID is accepted too if it is among the
-/// `current` ones.
+/// Resolves a group name for a setting that currently holds the groups `current`.
+///
+/// A client's view shows a deleted group as its ID. A caller may send that view back unchanged, so the ID of
+/// a group in `current` is accepted as well.
 fn group_id(snapshot: &Snapshot, name: &str, current: &[PrincipalId]) -> Result<PrincipalId, ApiError> {
     let current_id = || name.parse().ok().filter(|id| current.contains(id));
     find_group(snapshot, name)
@@ -94,20 +100,20 @@ impl Client {
         }
         if let Some(roles) = &settings.roles {
             check_count(roles.len(), MAX_GROUPS, "roles")?;
-            let current: Vec<_> = tokens.roles.drain(..).map(|(_, group)| group).collect();
+            let current_groups: Vec<_> = tokens.roles.iter().map(|(_, group)| *group).collect();
+            tokens.roles.clear();
             for mapping in roles {
                 let role = clean_text("role", Some(&mapping.role))?
                     .ok_or_else(|| invalid("a role cannot be empty"))?;
-                tokens
-                    .roles
-                    .push((role, group_id(snapshot, &mapping.group, &current)?));
+                let group = group_id(snapshot, &mapping.group, &current_groups)?;
+                tokens.roles.push((role, group));
             }
         }
         if let Some(claims) = &settings.claims {
             check_count(claims.len(), MAX_CLAIMS, "custom claims")?;
-            claims
-                .iter()
-                .try_for_each(|claim| check_claim(&claim.name, &claim.source))?;
+            for claim in claims {
+                check_claim(&claim.name, &claim.source)?;
+            }
             tokens.claims = claims
                 .iter()
                 .map(|claim| (claim.name.clone(), claim.source.clone()))
@@ -156,6 +162,7 @@ impl Client {
                 "a public client always requires PKCE, because it has no secret",
             ));
         }
+
         if let Some(names) = &settings.allowed_groups {
             check_count(names.len(), MAX_GROUPS, "allowed groups")?;
             let find = |name: &String| group_id(snapshot, name, &record.allowed_groups);
@@ -187,9 +194,11 @@ impl Client {
                     "the back-channel logout URI must be an https:// or http:// URL",
                 ));
             }
-            options.backchannel_logout_uri = Some(uri.clone()).filter(|uri| !uri.is_empty());
+            options.backchannel_logout_uri = if uri.is_empty() { None } else { Some(uri.clone()) };
         }
-        // Older builds would ignore the access restrictions. This version makes them reject the record.
+
+        // An older build would ignore `allowed_groups` and `require_mfa`, and let every user in. This format
+        // version makes such a build reject the record instead.
         record.v = RESTRICTED_VERSION;
 
         self.check_uris()?;
@@ -202,15 +211,19 @@ impl Client {
         let Self { record, options, .. } = self;
         check_count(record.redirect_uris.len(), MAX_URIS, "redirect URIs")?;
         check_count(record.logout_uris.len(), MAX_URIS, "logout URIs")?;
-        let uris = record.redirect_uris.iter().chain(&record.logout_uris);
-        uris.chain(&options.backchannel_logout_uri)
-            .try_for_each(|uri| check_uri(uri, options.allow_http))
+        let browser_uris = record.redirect_uris.iter().chain(&record.logout_uris);
+        for uri in browser_uris.chain(&options.backchannel_logout_uri) {
+            check_uri(uri, options.allow_http)?;
+        }
+        Ok(())
     }
 
+    /// Returns the client as the API shows it.
     pub(crate) fn view(&self, snapshot: &Snapshot) -> OAuthClient {
         let record = self.record.clone();
         let options = self.options.clone();
-        let name = |id: &PrincipalId| {
+        // A deleted group has no name, and is shown as its ID.
+        let group_name = |id: &PrincipalId| {
             snapshot
                 .name_of(*id)
                 .map_or_else(|| id.to_string(), str::to_owned)
@@ -222,7 +235,7 @@ impl Client {
         settings.first_party = Some(options.first_party);
         settings.device_flow = Some(options.device_flow);
         settings.allow_http = Some(options.allow_http);
-        settings.allowed_groups = Some(record.allowed_groups.iter().map(name).collect());
+        settings.allowed_groups = Some(record.allowed_groups.iter().map(group_name).collect());
         settings.allowed_origins = Some(options.allowed_origins);
         settings.default_scopes = Some(
             Scopes::parse(&options.default_scopes)
@@ -231,16 +244,17 @@ impl Client {
                 .collect(),
         );
         settings.backchannel_logout_uri = Some(options.backchannel_logout_uri.unwrap_or_default());
+
+        // The CLI of an earlier release (commit 2da93797) rejects settings that it does not know. The
+        // following settings are newer, so each is omitted unless it is used.
         let tokens = self.tokens.clone();
-        // Clients built from commit 2da93797 reject unknown settings, so these are omitted unless they are
-        // used.
         settings.audiences = non_empty(tokens.audiences);
         settings.client_credentials = tokens.client_credentials.then_some(true);
-        settings.service_groups = non_empty(tokens.service_groups.iter().map(name).collect());
+        settings.service_groups = non_empty(tokens.service_groups.iter().map(group_name).collect());
         let roles = tokens
             .roles
             .into_iter()
-            .map(|(role, group)| RoleMapping::new(role, name(&group)));
+            .map(|(role, group)| RoleMapping::new(role, group_name(&group)));
         settings.roles = non_empty(roles.collect());
         let claims = tokens
             .claims
@@ -248,6 +262,7 @@ impl Client {
             .map(|(name, source)| ClaimMapping::new(name, source));
         settings.claims = non_empty(claims.collect());
         settings.forward_auth_url = tokens.forward_auth_url;
+
         let client = ClientView {
             name: record.name,
             public: record.public,
@@ -280,8 +295,10 @@ impl Client {
         user: PrincipalId,
         proof: &AuthenticationEvent,
     ) -> Result<(), AccessError> {
+        // An empty list allows every user.
         let allowed = &self.record.allowed_groups;
         if !allowed.is_empty() {
+            // These are the user and all of the user's groups, direct or not.
             let subjects = snapshot
                 .world()
                 .subjects_of(&Subject::User(user))

@@ -101,9 +101,10 @@ impl Client {
         })
     }
 
-    /// Returns the settings that determine what tokens contain. They allow impersonating any user in any
-    /// application, so only an administrator may change them.
-    fn token_contents(&self) -> ClientTokensRecord {
+    /// Returns the token settings, with the fields blanked that do not affect what tokens contain. The
+    /// remaining fields allow impersonating any user in any application, so only an administrator may change
+    /// them.
+    fn admin_only_settings(&self) -> ClientTokensRecord {
         ClientTokensRecord {
             v: 0,
             client_id: None,
@@ -121,8 +122,9 @@ impl Client {
             .unwrap_or(self.record.name.as_str())
     }
 
-    /// Returns whether the client has no usable flow apart from the device flow. Imported clients are exempt,
-    /// because they may exist only to verify tokens.
+    /// Returns whether the client needs a redirect URI and has none, which leaves it only the device flow.
+    /// A client that was imported from a Keycloak realm needs none, because it may exist only to verify
+    /// tokens.
     fn lacks_redirect_uri(&self) -> bool {
         let tokens = &self.tokens;
         let is_imported_from_realm = tokens.realm.is_some();
@@ -138,21 +140,21 @@ impl Client {
         let key = client_key(self.record.name.as_str());
         let commit = Commit::default()
             .guard(&key, self.revision)
-            .put(&key, &self.record);
-        // The token settings are stored only if they differ from the defaults, apart from the format version.
+            .put(&key, &self.record)
+            .put(client_options_key(self.record.id), &self.options);
+
+        // The token settings are stored only if they differ from the defaults. The default's format version
+        // is 0, so the comparison uses that version.
+        let tokens_key = client_tokens_key(self.record.id);
         let mut tokens = ClientTokensRecord {
             v: 0,
             ..self.tokens.clone()
         };
-        let is_used = tokens != ClientTokensRecord::default();
+        if tokens == ClientTokensRecord::default() {
+            return commit.delete(tokens_key);
+        }
         tokens.v = VERSION;
-        commit
-            .put(client_options_key(self.record.id), &self.options)
-            .replace(
-                client_tokens_key(self.record.id),
-                None,
-                is_used.then_some(&tokens),
-            )
+        commit.put(tokens_key, &tokens)
     }
 }
 
@@ -185,12 +187,14 @@ fn no_redirect_uri() -> ApiError {
 }
 
 impl Aegis {
+    /// Reads only a client's main record, by client ID or by name.
     pub(crate) async fn find_client(
         &self,
-        name: &str,
+        id_or_name: &str,
     ) -> Result<Option<(StoredEntry, ClientRecord)>, StoreError> {
-        // Map the client ID to a valid name first, because only names may appear in store keys.
-        let Some(name) = client_label(name) else {
+        // Only names may appear in store keys. `client_label` derives the name from an ID, and leaves a name
+        // unchanged.
+        let Some(name) = client_label(id_or_name) else {
             return Ok(None);
         };
         let Some(stored) = self.store().get(&client_key(name.as_str())).await? else {
@@ -201,15 +205,18 @@ impl Aegis {
     }
 
     /// Loads a client with all its records, by client ID or by name.
-    pub(super) async fn load_client(&self, name: &str) -> Result<Option<Client>, StoreError> {
-        let Some((stored, record)) = self.find_client(name).await? else {
+    pub(super) async fn load_client(&self, id_or_name: &str) -> Result<Option<Client>, StoreError> {
+        let Some((stored, record)) = self.find_client(id_or_name).await? else {
             return Ok(None);
         };
+        // The key of the options is also a prefix of the key of the token settings, so this lists both.
         let option_records = self.store().list(&client_options_key(record.id)).await?;
         let client = Client::read(record, stored.mod_revision, |key| {
             option_records.iter().find(|entry| entry.key == key)
         })?;
-        Ok((client.id() == name || client.record.name.as_str() == name).then_some(client))
+        // Another client ID may map to the same name, so require an exact match.
+        let is_exact_match = client.id() == id_or_name || client.record.name.as_str() == id_or_name;
+        Ok(is_exact_match.then_some(client))
     }
 
     async fn existing_client(&self, name: &str) -> Result<Client, ApiError> {
@@ -218,8 +225,9 @@ impl Aegis {
             .ok_or_else(|| no_such("client", name))
     }
 
-    /// Loads a client that is about to get a new secret or keys. If it uses the client credentials grant,
-    /// these give access to its roles, so the caller must be an administrator.
+    /// Loads a client that is about to get a new secret or keys. If the client uses the client credentials
+    /// grant, whoever holds the new credential gets the client's roles. The caller must then be an
+    /// administrator.
     pub(crate) async fn client_for_credentials(
         &self,
         context: &OpContext,
@@ -237,12 +245,12 @@ impl Aegis {
         let options = self.store().list(CLIENT_OPTIONS).await?;
         let options: HashMap<&str, &StoredEntry> =
             options.iter().map(|entry| (entry.key.as_str(), entry)).collect();
-        let read = |stored: &StoredEntry| {
-            Client::read(stored.read()?, stored.mod_revision, |key| {
-                options.get(key.as_str()).copied()
-            })
-        };
-        records.iter().map(read).collect()
+        let find_option = |key: String| options.get(key.as_str()).copied();
+        let mut clients = Vec::new();
+        for stored in &records {
+            clients.push(Client::read(stored.read()?, stored.mod_revision, find_option)?);
+        }
+        Ok(clients)
     }
 
     /// Lists the OAuth clients. Requires `iam.client.list`.
@@ -260,6 +268,8 @@ impl Aegis {
         Ok(client.view(&self.authorizer().snapshot()))
     }
 
+    /// Stores a new or changed client. `action` is the required permission, and `detail` goes to the audit
+    /// log.
     pub(crate) async fn save_client(
         &self,
         context: &OpContext,
@@ -285,7 +295,8 @@ impl Aegis {
         .await
     }
 
-    fn with_secret(
+    /// Adds the issuer's URL and the plaintext secret to a saved client. A public client gets no secret.
+    fn credentials_response(
         &self,
         saved: WithRevision<OAuthClient>,
         secret: &Secret,
@@ -307,6 +318,8 @@ impl Aegis {
         request: &OAuthClientCreate,
     ) -> Result<WithRevision<OAuthClientCredentials>, ApiError> {
         context.check("iam.client.create", &ResourceRef::Root)?;
+
+        // Build the client and validate its settings.
         let mut client = Client::new(
             request.client_id.as_deref().unwrap_or(request.name.as_str()),
             request.public,
@@ -324,15 +337,19 @@ impl Aegis {
             .forward_auth_url
             .as_ref()
             .is_some_and(|url| !url.is_empty());
+        // Bring the policy snapshot up to date, because the settings may name a group that was just created.
         self.catch_up().await?;
         client.apply(&self.authorizer().snapshot(), &request.settings)?;
+        // The device flow is on by default. It makes a redirect URI optional only if it was requested
+        // explicitly.
         if client.lacks_redirect_uri() && request.settings.device_flow != Some(true) {
             return Err(no_redirect_uri());
         }
-        if client.token_contents() != ClientTokensRecord::default() {
+        if client.admin_only_settings() != ClientTokensRecord::default() {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
 
+        // Check that the name is free. The CLI's built-in client has no record, but its name is taken too.
         let already_exists = || {
             let message = format!("client `{}` already exists", client.id());
             ApiError::new(ErrorKind::AlreadyExists, message)
@@ -355,7 +372,7 @@ impl Aegis {
             .save_client(context, "iam.client.create", &client, &detail)
             .await
         {
-            Ok(saved) => Ok(self.with_secret(saved, &secret)),
+            Ok(saved) => Ok(self.credentials_response(saved, &secret)),
             // A concurrent request may have created the same client.
             Err(error) if error.kind == ErrorKind::Conflict => {
                 let exists = self.find_client(name.as_str()).await?.is_some();
@@ -388,9 +405,9 @@ impl Aegis {
             keep_newest_secrets(record, 1);
         }
         self.catch_up().await?;
-        let old_token_contents = client.token_contents();
+        let old_admin_only_settings = client.admin_only_settings();
         client.apply(&self.authorizer().snapshot(), &update.settings)?;
-        if client.token_contents() != old_token_contents {
+        if client.admin_only_settings() != old_admin_only_settings {
             require_administrator(context, &self.authorizer().snapshot())?;
         }
         if client.lacks_redirect_uri() && !client.options.device_flow {
@@ -426,7 +443,7 @@ impl Aegis {
         let saved = self
             .save_client(context, "iam.client.update", &client, &detail)
             .await?;
-        Ok(self.with_secret(saved, &secret))
+        Ok(self.credentials_response(saved, &secret))
     }
 
     /// Deletes an OAuth client. Its tokens become invalid immediately.
@@ -457,28 +474,27 @@ impl Aegis {
     /// [`GrantError::Client`] if the client is unknown or the credential is wrong.
     pub async fn authenticate_client(
         &self,
-        name: &str,
+        client_id: &str,
         proof: ClientProof<'_>,
     ) -> Result<Client, GrantError> {
+        // `load_client` also finds a client by its name, but the protocol accepts only the client ID.
         let client = self
-            .load_client(name)
+            .load_client(client_id)
             .await?
-            .filter(|client| client.id() == name)
+            .filter(|client| client.id() == client_id)
             .ok_or(GrantError::Client)?;
         let record = &client.record;
         let is_authenticated = match proof {
             ClientProof::Nothing => record.public,
-            ClientProof::Assertion(text) => self.accepts_assertion(name, &record.keys, text).await?,
+            ClientProof::Assertion(text) => self.accepts_assertion(client_id, &record.keys, text).await?,
             ClientProof::Secret(text) => {
                 let hash = match Secret::parse(SecretKind::Client, text) {
                     Ok(secret) => secret.hash(),
+                    // A secret in another format can only have been imported from another provider.
                     Err(_) => imported_secret(text),
                 };
-                !record.public
-                    && record
-                        .secrets
-                        .iter()
-                        .any(|stored_hash| stored_hash.matches(&hash))
+                let is_known = |stored_hash: &SecretHash| stored_hash.matches(&hash);
+                !record.public && record.secrets.iter().any(is_known)
             }
         };
         if !is_authenticated {

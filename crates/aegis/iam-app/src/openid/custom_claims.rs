@@ -1,4 +1,7 @@
-//! A client's roles and custom claims.
+//! An OAuth client's roles and custom claims, which are added to its tokens.
+//!
+//! A custom claim has a name, in which dots denote nested objects, and a *source* such as `email` or
+//! `attribute:KEY`. A client's role is held by the members of the groups that are mapped to it.
 
 use std::collections::BTreeSet;
 
@@ -76,10 +79,11 @@ impl<'a> ClaimSource<'a> {
 
 /// Splits a claim name into the keys of nested objects. `\.` is a literal dot, and a URL is a single key.
 fn claim_path(name: &str) -> Vec<String> {
-    if name
+    // A dot before `://` means that the name starts with a nested key, not with a URL's scheme.
+    let is_url = name
         .split_once("://")
-        .is_some_and(|(scheme, _)| !scheme.contains('.'))
-    {
+        .is_some_and(|(scheme, _)| !scheme.contains('.'));
+    if is_url {
         return vec![name.replace("\\.", ".")];
     }
     // NUL stands in for an escaped dot during the split. A valid name has no control characters.
@@ -98,9 +102,8 @@ pub(crate) fn check_claim(name: &str, source: &str) -> Result<(), ApiError> {
     {
         return Err(invalid(format!("`{name:.60}` is not a valid name of a claim")));
     }
-    if RESERVED_CLAIMS
-        .split(' ')
-        .any(|reserved| keys.first().is_some_and(|key| key == reserved))
+    if let Some(top_key) = keys.first()
+        && RESERVED_CLAIMS.split(' ').any(|reserved| top_key == reserved)
     {
         return Err(invalid(format!("the claim `{name}` is reserved")));
     }
@@ -118,15 +121,20 @@ fn insert(claims: &mut Claims, keys: &[String], value: Value) {
     let Some((key, rest)) = keys.split_first() else {
         return;
     };
-    match (claims.entry(key).or_insert_with(|| json!({})), rest, value) {
-        (Value::Array(list), [], Value::Array(mut additions)) => {
+    let slot = claims.entry(key).or_insert_with(|| json!({}));
+    if !rest.is_empty() {
+        // If an earlier claim has put something other than an object on this path, the new claim is dropped.
+        if let Value::Object(inner) = slot {
+            insert(inner, rest, value);
+        }
+        return;
+    }
+    match (slot, value) {
+        (Value::Array(list), Value::Array(mut additions)) => {
             additions.retain(|item| !list.contains(item));
             list.extend(additions);
         }
-        (target, [], value) => *target = value,
-        (Value::Object(inner), _, value) => insert(inner, rest, value),
-        // An earlier claim has put something other than an object on this path, and wins.
-        _ => {}
+        (slot, value) => *slot = value,
     }
 }
 
@@ -140,38 +148,47 @@ struct ClaimSubject<'a> {
 }
 
 impl ClaimSubject<'_> {
-    /// Returns a group's path and leaf name in Keycloak's format. Returns `None` for a role, and for a local
-    /// group that could be mistaken for the imported group `/NAME`.
+    /// Returns a group's path and leaf name as Keycloak has them, such as `("staff/dev", "dev")`.
+    ///
+    /// Returns `None` for a group that represents an imported role. It also returns `None` for a local group
+    /// `NAME` if there is an imported group `/NAME`, because both would have the same path.
     fn path_and_name(&self, id: PrincipalId) -> Option<(&str, &str)> {
         let snapshot = self.snapshot;
-        let name = self.snapshot.name_of(id)?;
+        let name = snapshot.name_of(id)?;
         if is_role(name) || find_group(snapshot, &format!("/{name}")).is_some() {
             return None;
         }
         let path = name.trim_start_matches('/');
+
+        // The leaf name is what follows the path of a parent group. Without such a parent, it is the whole
+        // path.
         let parents = direct_groups(snapshot.world(), &Subject::Group(id));
         let relative_to = |parent| {
-            path.strip_prefix(snapshot.name_of(parent)?.trim_start_matches('/'))?
-                .strip_prefix('/')
+            let parent_path = snapshot.name_of(parent)?.trim_start_matches('/');
+            path.strip_prefix(parent_path)?.strip_prefix('/')
         };
-        Some((path, parents.into_iter().find_map(relative_to).unwrap_or(path)))
+        let leaf_name = parents.into_iter().find_map(relative_to).unwrap_or(path);
+        Some((path, leaf_name))
+    }
+
+    /// Returns the sorted names of the subject's groups, direct or not.
+    fn all_group_names(&self) -> BTreeSet<&str> {
+        self.all_groups
+            .iter()
+            .filter_map(|id| self.snapshot.name_of(*id))
+            .collect()
+    }
+
+    /// Returns the path and the leaf name of each direct group, sorted by path.
+    fn direct_paths_and_names(&self) -> BTreeSet<(&str, &str)> {
+        self.direct_groups
+            .iter()
+            .filter_map(|id| self.path_and_name(*id))
+            .collect()
     }
 
     /// Evaluates a claim's source for this subject. Returns `null` if it has no value.
     fn value(&self, client: &Client, source: ClaimSource<'_>) -> Value {
-        let names = |ids: &BTreeSet<PrincipalId>| {
-            ids.iter()
-                .filter_map(|id| self.snapshot.name_of(*id))
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-        };
-        let direct = || {
-            self.direct_groups
-                .iter()
-                .filter_map(|id| self.path_and_name(*id))
-                .collect::<BTreeSet<_>>()
-                .into_iter()
-        };
         let profile = &self.profile;
         match source {
             ClaimSource::Id => json!(profile.sub),
@@ -183,11 +200,18 @@ impl ClaimSubject<'_> {
             ClaimSource::GivenName => json!(profile.given_name),
             ClaimSource::FamilyName => json!(profile.family_name),
             ClaimSource::Roles => json!(client.roles_of(&self.all_groups)),
-            ClaimSource::Groups(prefix) => names(&self.all_groups)
-                .filter_map(|name| name.strip_prefix(prefix))
-                .collect(),
-            ClaimSource::GroupPaths => direct().map(|(path, _)| format!("/{path}")).collect(),
-            ClaimSource::GroupNames => direct().map(|(_, name)| name).collect(),
+            ClaimSource::Groups(prefix) => {
+                let names = self.all_group_names().into_iter();
+                names.filter_map(|name| name.strip_prefix(prefix)).collect()
+            }
+            ClaimSource::GroupPaths => {
+                let groups = self.direct_paths_and_names().into_iter();
+                groups.map(|(path, _)| format!("/{path}")).collect()
+            }
+            ClaimSource::GroupNames => {
+                let groups = self.direct_paths_and_names().into_iter();
+                groups.map(|(_, name)| name).collect()
+            }
             ClaimSource::Attribute(key) => json!(self.attributes.get(key).and_then(|values| values.first())),
             ClaimSource::Attributes(key) => json!(self.attributes.get(key)),
             ClaimSource::Constant(value) => value,
@@ -197,17 +221,22 @@ impl ClaimSubject<'_> {
     /// Adds the client's roles and custom claims. A custom claim replaces the standard claim of the same
     /// name, even if it has no value.
     fn add_claims(&self, client: &Client, claims: &mut Claims) {
+        let mut mappings = Vec::new();
+        if !client.tokens.roles.is_empty() {
+            mappings.push(("roles", ClaimSource::Roles));
+        }
+        for (name, source) in &client.tokens.claims {
+            if let Some(source) = ClaimSource::parse(source) {
+                mappings.push((name.as_str(), source));
+            }
+        }
+
         let mut custom = Claims::new();
-        let mappings = client
-            .tokens
-            .claims
-            .iter()
-            .filter_map(|(name, source)| Some((name.as_str(), ClaimSource::parse(source)?)));
-        let roles = (!client.tokens.roles.is_empty()).then_some(("roles", ClaimSource::Roles));
-        for (name, source) in roles.into_iter().chain(mappings) {
+        for (name, source) in mappings {
             claims.remove(name);
             let keys = claim_path(name);
             let value = self.value(client, source);
+            // An empty list is kept at the top level, but no enclosing objects are created just for it.
             let is_empty_nested_list = keys.len() > 1 && value == json!([]);
             if !value.is_null() && !is_empty_nested_list {
                 insert(&mut custom, &keys, value);
@@ -218,6 +247,7 @@ impl ClaimSubject<'_> {
 }
 
 impl Client {
+    /// Returns the client's roles that are mapped to any of `groups`.
     pub(super) fn roles_of(&self, groups: &BTreeSet<PrincipalId>) -> BTreeSet<&str> {
         let matching_roles = self
             .tokens
@@ -227,7 +257,8 @@ impl Client {
         matching_roles.map(|(role, _)| role.as_str()).collect()
     }
 
-    /// Returns the claims for tokens that the client obtains for itself.
+    /// Returns the claims for tokens that the client obtains for itself. The client counts as a direct member
+    /// of those of its `service_groups` that still exist.
     pub(super) fn service_claims(&self, snapshot: &Snapshot) -> Claims {
         let world = snapshot.world();
         let mut claims = Claims::new();
@@ -263,13 +294,15 @@ impl Aegis {
     ) -> Result<Claims, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let custom = &client.tokens.claims;
-        let mut claims = json!(UserInfo::of(&snapshot, user, scopes))
-            .as_object_mut()
-            .map(std::mem::take)
-            .unwrap_or_default();
+        let mut claims = match json!(UserInfo::of(&snapshot, user, scopes)) {
+            Value::Object(fields) => fields,
+            _ => Claims::new(),
+        };
         if custom.is_empty() && client.tokens.roles.is_empty() {
             return Ok(claims);
         }
+
+        // Attributes cost a read of the store. The prefix matches both `attribute:` and `attributes:`.
         let needs_attributes = custom.iter().any(|(_, source)| source.starts_with("attribute"));
         let attributes = if needs_attributes {
             self.attributes_of(user).await?
@@ -280,6 +313,7 @@ impl Aegis {
         let subject = Subject::User(user);
         let claim_subject = ClaimSubject {
             snapshot: &snapshot,
+            // Custom claims can use the whole profile, whichever scopes were granted.
             profile: UserInfo::of(&snapshot, user, Scopes::parse("profile email")),
             direct_groups: direct_groups(world, &subject),
             all_groups: all_groups(world, &subject).into_iter().collect(),

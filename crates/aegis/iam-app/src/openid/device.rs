@@ -1,4 +1,6 @@
-//! The device flow (RFC 8628).
+//! The device flow (RFC 8628) for the CLI, and the steps that it shares with the device flow of OAuth clients
+//! (`client_device.rs`). The device polls with a secret *device code*, while the user approves the request in
+//! a browser by typing its short *user code*.
 //!
 //! ```text
 //!  begin ──> Pending ──approve──> Approved ──poll──> session, record gone
@@ -75,6 +77,7 @@ pub struct DeviceSummary {
     pub address: Option<String>,
 }
 
+/// A request that awaits the user's decision.
 enum PendingDevice {
     Cli(DeviceRecord),
     Client(Box<ClientDeviceRecord>),
@@ -82,6 +85,7 @@ enum PendingDevice {
 
 /// The codes of a new request.
 pub(crate) struct NewDevice {
+    /// The device code. Its non-secret part, the *handle*, is in the key of the request's record.
     pub(crate) secret: Secret,
     pub(crate) user_code: String,
     pub(crate) end_ms: u64,
@@ -106,6 +110,7 @@ pub(crate) fn unknown_code() -> ApiError {
         .hint("start the sign-in on the device again for a new one")
 }
 
+/// Fails if the user signed in more than `max_age_s` seconds ago.
 pub(crate) fn check_session_age(browser: &Browser, max_age_s: Option<u64>) -> Result<(), ApiError> {
     let age_s = now_s().saturating_sub(browser.auth_at());
     if max_age_s.is_some_and(|max| age_s > max) {
@@ -125,33 +130,33 @@ impl Aegis {
         max_age_s: Option<u64>,
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
-        let new = NewDevice::generate()?;
+        let device = NewDevice::generate()?;
         let record = DeviceRecord {
             v: VERSION,
-            code: new.secret.hash(),
-            user_code: new.user_code.clone(),
+            code: device.secret.hash(),
+            user_code: device.user_code.clone(),
             client_id: CLI_CLIENT.to_owned(),
             max_age_s,
             address: Some(origin.address.to_string()),
-            end_ms: new.end_ms,
+            end_ms: device.end_ms,
             state: DeviceState::Pending,
         };
-        let commit = Commit::default().put(device_key(new.secret.handle()), &record);
-        self.register_device(new, commit, origin).await
+        let commit = Commit::default().put(device_key(device.secret.handle()), &record);
+        self.register_device(device, commit, origin).await
     }
 
     /// Stores a request, which `commit` writes, together with its user code.
     pub(crate) async fn register_device(
         &self,
-        new: NewDevice,
+        device: NewDevice,
         commit: Commit,
         origin: Origin,
     ) -> Result<DeviceAuthorization, DeviceError> {
         self.inner.self_service_limiter.admit_request(origin.address)?;
-        let key = user_code_key(&new.user_code);
+        let key = user_code_key(&device.user_code);
         let lookup = UserCodeRecord {
             v: VERSION,
-            device: new.secret.handle().to_owned(),
+            device: device.secret.handle().to_owned(),
         };
         // Require that the user code is unused, so that a collision fails instead of pointing to the wrong
         // request.
@@ -160,9 +165,9 @@ impl Aegis {
             .await?;
         let verification_uri = format!("{}/device", self.base_url());
         Ok(DeviceAuthorization {
-            device_code: new.secret.reveal(),
-            verification_uri_complete: format!("{verification_uri}?user_code={}", new.user_code),
-            user_code: new.user_code,
+            device_code: device.secret.reveal(),
+            verification_uri_complete: format!("{verification_uri}?user_code={}", device.user_code),
+            user_code: device.user_code,
             verification_uri,
             expires_in: LIFETIME_S,
             interval: POLL_INTERVAL_S,
@@ -225,20 +230,16 @@ impl Aegis {
                     .principal(principal)
                     .map_or("", |user| user.name.as_str());
                 let actor = AuditActor::principal(&Subject::User(principal), name, caller);
-                Ok(self
-                    .open_session(
-                        TokenHolder {
-                            principal,
-                            epoch,
-                            mfa_at,
-                            auth_at,
-                        },
-                        client_id,
-                        delete_request,
-                        &actor,
-                        "by device",
-                    )
-                    .await?)
+                let holder = TokenHolder {
+                    principal,
+                    epoch,
+                    mfa_at,
+                    auth_at,
+                };
+                let tokens = self
+                    .open_session(holder, client_id, delete_request, &actor, "by device")
+                    .await?;
+                Ok(tokens)
             }
         }
     }
@@ -255,9 +256,9 @@ impl Aegis {
         decision: Decision,
         caller: &Caller,
     ) -> Result<(), ApiError> {
-        let (stored, pending) = self.pending_device(typed_code, caller).await?;
+        let (stored, pending) = self.find_device_rate_limited(typed_code, caller).await?;
         let commit = Commit::default().guard(&stored.key, stored.mod_revision);
-        let (commit, client) = match pending {
+        let (commit, client_name) = match pending {
             PendingDevice::Cli(mut record) => {
                 record.state = match decision {
                     Decision::Approve => {
@@ -282,8 +283,9 @@ impl Aegis {
             Decision::Approve => "device.approve",
             Decision::Deny => "device.deny",
         };
-        let target = format!("device/{}", stored.key.rsplit('/').next().unwrap_or_default());
-        self.commit(commit.audit(&browser.audit_actor(caller), action, &target, &client))
+        let handle = stored.key.rsplit('/').next().unwrap_or_default();
+        let target = format!("device/{handle}");
+        self.commit(commit.audit(&browser.audit_actor(caller), action, &target, &client_name))
             .await?;
         tracing::info!(
             user = browser.name().as_str(),
@@ -298,7 +300,7 @@ impl Aegis {
     /// # Errors
     /// 404 for an unknown or expired code, 429 after too many of them from the same address.
     pub async fn device_summary(&self, typed_code: &str, caller: &Caller) -> Result<DeviceSummary, ApiError> {
-        let (_, pending) = self.pending_device(typed_code, caller).await?;
+        let (_, pending) = self.find_device_rate_limited(typed_code, caller).await?;
         Ok(match pending {
             PendingDevice::Cli(record) => DeviceSummary {
                 client: record.client_id,
@@ -313,7 +315,8 @@ impl Aegis {
         })
     }
 
-    async fn pending_device(
+    /// Like [`Self::find_device`], but limits how many wrong codes an address can try.
+    async fn find_device_rate_limited(
         &self,
         typed_code: &str,
         caller: &Caller,
@@ -321,12 +324,15 @@ impl Aegis {
         let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
         refuse_when_limited(failures.wait_time(address, USER_CODE_LIMITER_KEY, Instant::now()))?;
-        self.find_device(typed_code).await?.ok_or_else(|| {
+        let Some(found) = self.find_device(typed_code).await? else {
             failures.record_failure(address, USER_CODE_LIMITER_KEY, Instant::now());
-            unknown_code()
-        })
+            return Err(unknown_code());
+        };
+        Ok(found)
     }
 
+    /// Finds a request by its user code. Returns `None` if the request is unknown, expired or already
+    /// decided.
     async fn find_device(
         &self,
         typed_code: &str,
@@ -338,6 +344,8 @@ impl Aegis {
             return Ok(None);
         };
         let handle = lookup.read::<UserCodeRecord>()?.device;
+
+        // The handle belongs either to an OAuth client's request or to a request of the CLI.
         if let Some((stored, record)) = self.client_device(&handle).await? {
             let is_pending = !record.denied && record.grant.is_none();
             return Ok(is_pending.then(|| (stored, PendingDevice::Client(Box::new(record)))));

@@ -1,9 +1,11 @@
-//! Forward auth: Aegis acts as the OAuth client for an application that has no sign-in of its own.
+//! Forward auth: Aegis acts as the OAuth client for an application that has no sign-in of its own. The
+//! application's reverse proxy asks Aegis whether to admit each request.
 //!
 //! Aegis runs the code flow with PKCE and stores the refresh token in a cookie on the application's host. The
-//! token is never rotated, and the token endpoint does not accept it without the client's secret, so an
-//! application that reads its users' cookies gains no access to applications on other hosts. Browsers are
-//! only redirected to the client's registered origin, regardless of the request.
+//! token is never rotated. The token endpoint does not accept it without the client's secret, so an
+//! application that reads its users' cookies gains no access to applications on other hosts.
+//!
+//! Browsers are only redirected to the client's registered origin, regardless of the request.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -30,10 +32,8 @@ const MAX_ENCODED_PATH: usize = 2048;
 impl Client {
     /// Returns the redirect URI for forward auth, if that is enabled.
     pub(super) fn callback(&self) -> Option<String> {
-        Some(format!(
-            "{}{CALLBACK_PATH}",
-            self.tokens.forward_auth_url.as_ref()?
-        ))
+        let origin = self.tokens.forward_auth_url.as_ref()?;
+        Some(format!("{origin}{CALLBACK_PATH}"))
     }
 }
 
@@ -55,38 +55,38 @@ fn local_path(path: &str) -> &str {
     }
 }
 
+/// Returns the host of an `https` URL, and `None` for any other URL.
+fn https_host(url: &str) -> Option<String> {
+    let url = url::Url::parse(url).ok()?;
+    if url.scheme() != "https" {
+        return None;
+    }
+    url.host_str().map(str::to_owned)
+}
+
 impl Aegis {
     /// Rejects forward auth for an application on Aegis's own host. Cookies are not isolated by port, so the
     /// application would receive its users' cluster session cookies.
     pub(super) fn refuse_own_host(&self, client: &Client) -> Result<(), ApiError> {
-        let host = |url: &str| {
-            Some(
-                url::Url::parse(url)
-                    .ok()
-                    .filter(|url| url.scheme() == "https")?
-                    .host_str()?
-                    .to_owned(),
-            )
+        // An application on plain HTTP never receives Aegis's cookies, because they are `Secure`.
+        let Some(host) = client.tokens.forward_auth_url.as_deref().and_then(https_host) else {
+            return Ok(());
         };
-        // `host` is `None` for plain HTTP, which never receives Aegis's `Secure` cookies. The loopback address
-        // is exempt from the rule.
-        match client.tokens.forward_auth_url.as_deref().and_then(host) {
-            Some(name) if name != "127.0.0.1" && host(self.issuer()).as_ref() == Some(&name) => Err(invalid(
-                format!("an application on `{name}` would receive Hearth's own cookies"),
-            )
-            .hint("give it a host name of its own")),
-            _ => Ok(()),
+        let is_own_host = https_host(self.issuer()).as_ref() == Some(&host);
+        let is_exempt = host == "127.0.0.1";
+        if is_own_host && !is_exempt {
+            let message = format!("an application on `{host}` would receive Hearth's own cookies");
+            return Err(invalid(message).hint("give it a host name of its own"));
         }
+        Ok(())
     }
 
     /// Returns the protected application of the client `name`. Fails with 404 unless the client has forward
     /// auth enabled.
     pub async fn protected_application(&self, name: &str) -> Result<ProtectedApplication<'_>, ApiError> {
-        let origin_and_client = self
-            .load_client(name)
-            .await?
-            .and_then(|client| Some((client.tokens.forward_auth_url.clone()?, client)));
-        let (origin, client) = origin_and_client.ok_or_else(|| no_such("client with forward auth", name))?;
+        let not_found = || no_such("client with forward auth", name);
+        let client = self.load_client(name).await?.ok_or_else(not_found)?;
+        let origin = client.tokens.forward_auth_url.clone().ok_or_else(not_found)?;
         Ok(ProtectedApplication {
             aegis: self,
             client,
@@ -111,7 +111,8 @@ impl ProtectedApplication<'_> {
     /// Starts a sign-in that returns to `path`. Returns the authorization URL and the PKCE verifier that the
     /// browser must store. An existing verifier is reused, because all tabs of a browser share it.
     pub(crate) fn begin(&self, path: &str, verifier: Option<&str>) -> Result<(String, String), ApiError> {
-        // These verifiers have the same format as a challenge: 32 bytes in base64url.
+        // The verifiers that are generated below have the format of a challenge (32 bytes in base64url), so
+        // `is_challenge` can validate them.
         let verifier = match verifier.filter(|text| pkce::is_challenge(text)) {
             Some(existing) => existing.to_owned(),
             None => URL_SAFE_NO_PAD.encode(random_bytes::<32>()?),
@@ -159,8 +160,8 @@ impl ProtectedApplication<'_> {
         let Some((_, mut chain)) = self.aegis.chain(secret.handle()).await? else {
             return Ok(None);
         };
-        // A user can add `offline_access` to the request, but this session must still end with the browser
-        // session.
+        // An offline chain outlives the user's browser session at Aegis. A user can get such a chain by
+        // adding `offline_access` to the request, so the flag is ignored here.
         chain.offline = false;
         let is_live =
             chain.current.matches(&secret.hash()) && self.aegis.is_live(&self.client, &chain).await?;
@@ -169,16 +170,15 @@ impl ProtectedApplication<'_> {
 
     /// Returns the user and their roles if the cookie grants access to the application.
     pub(crate) async fn user(&self, cookie: &str) -> Result<Option<(UserInfo, Vec<String>)>, ApiError> {
-        Ok(self.session(cookie).await?.map(|(_, grant)| {
-            let snapshot = self.aegis.authorizer().snapshot();
-            let roles = self
-                .client
-                .roles_of(&groups_of(&snapshot, grant.principal).into_iter().collect());
-            (
-                UserInfo::of(&snapshot, grant.principal, Scopes::parse(SCOPE)),
-                roles.into_iter().map(str::to_owned).collect(),
-            )
-        }))
+        let Some((_, grant)) = self.session(cookie).await? else {
+            return Ok(None);
+        };
+        let snapshot = self.aegis.authorizer().snapshot();
+        let groups = groups_of(&snapshot, grant.principal).into_iter().collect();
+        let roles = self.client.roles_of(&groups);
+        let role_names = roles.into_iter().map(str::to_owned).collect();
+        let user = UserInfo::of(&snapshot, grant.principal, Scopes::parse(SCOPE));
+        Ok(Some((user, role_names)))
     }
 
     /// Ends the application's session and returns the URL of the logout page. If the user initiated the

@@ -1,7 +1,10 @@
 //! Endpoints that operate on an issued token: userinfo, introspection (RFC 7662) and revocation (RFC 7009).
 //!
-//! A chain is the family of refresh and access tokens that descend from one sign-in.
-//! A client credentials token has no sign-in, and names the client's placeholder `service_chain` instead.
+//! A *chain* is the family of refresh and access tokens that descend from one sign-in. An access token names
+//! its chain in the claim `chain`. A client credentials token comes from no sign-in, so that claim holds a
+//! placeholder, [`Client::service_chain`].
+//!
+//! A *cluster token* is a token for Hearth's own API. It is not issued to an OAuth client.
 
 use std::time::SystemTime;
 
@@ -72,8 +75,8 @@ impl Introspection {
 }
 
 impl Aegis {
-    /// Verifies an OAuth client's access token. Returns its claims and client only if the client still exists
-    /// and the token's chain is live (or, for a client credentials token, that grant is still enabled).
+    /// Verifies an OAuth client's access token, and returns its claims and its client. Returns `None` if the
+    /// token is invalid, its client was deleted, or its chain is no longer live.
     async fn verify_live_access_token(
         &self,
         token: &str,
@@ -99,6 +102,8 @@ impl Aegis {
         };
         let is_live = match self.chain(&claims.chain).await? {
             Some((_, chain)) => self.is_live(&client, &chain).await?,
+            // Without a stored chain, only a client credentials token is live, while the client may use that
+            // grant.
             None => client.tokens.client_credentials && claims.chain == client.service_chain(),
         };
         Ok(is_live.then_some((claims, client)))
@@ -110,9 +115,11 @@ impl Aegis {
     /// [`GrantError::Invalid`] if the token is invalid or does not represent a user.
     pub async fn user_info(&self, token: &str) -> Result<Claims, GrantError> {
         let verified = self.verify_live_access_token(token).await?;
-        let (claims, client) = verified
-            .filter(|(claims, client)| claims.chain != client.service_chain())
-            .ok_or(GrantError::Invalid)?;
+        let (claims, client) = verified.ok_or(GrantError::Invalid)?;
+        let is_client_credentials_token = claims.chain == client.service_chain();
+        if is_client_credentials_token {
+            return Err(GrantError::Invalid);
+        }
         Ok(self
             .user_claims(&client, claims.sub, Scopes::parse(&claims.scope))
             .await?)
@@ -131,31 +138,33 @@ impl Aegis {
         Ok(self.introspect_cluster_token(text, &issuer))
     }
 
-    /// Describes a verified access token of any OAuth client to the requesting `client`.
+    /// Describes a verified access token of any OAuth client to the client `requester`.
     fn describe_client_token(
         &self,
-        client: &Client,
+        requester: &Client,
         mut claims: ResourceClaims,
         issuer: String,
     ) -> Introspection {
-        let is_audience = claims.aud.iter().any(|audience| audience == client.id());
-        let is_owner = claims.client_id == client.id();
+        let is_audience = claims.aud.iter().any(|audience| audience == requester.id());
+        let is_owner = claims.client_id == requester.id();
+        // `claims.subject` holds the claims about the subject: the profile, the roles and the custom claims.
         if !is_audience && !is_owner {
             claims.subject.clear();
         }
-        // The field `aud` holds only one audience, so a list goes with the other claims.
-        if claims.aud.len() > 1 {
-            claims
-                .subject
-                .insert("aud".to_owned(), claims.aud.drain(..).collect());
-        }
+        // `Introspection::aud` holds only one audience. A list of several goes with the other claims instead.
+        let single_audience = if claims.aud.len() > 1 {
+            claims.subject.insert("aud".to_owned(), claims.aud.into());
+            None
+        } else {
+            claims.aud.pop()
+        };
         Introspection {
             active: true,
             sub: Some(claims.sub),
             username: self.token_subject_name(claims.sub),
             client_id: Some(claims.client_id),
             scope: Some(claims.scope),
-            aud: claims.aud.pop(),
+            aud: single_audience,
             claims: claims.subject,
             iss: Some(issuer),
             token_type: Some("Bearer"),
@@ -202,13 +211,12 @@ impl Aegis {
         client: &Client,
         secret: &Secret,
     ) -> Result<Introspection, GrantError> {
-        let stored_chain = self.chain(secret.handle()).await?;
-        let Some((_, chain)) = stored_chain.filter(|(_, chain)| {
-            chain.grant.client == client.record.id && chain.current.matches(&secret.hash())
-        }) else {
+        let Some((_, chain)) = self.chain(secret.handle()).await? else {
             return Ok(Introspection::default());
         };
-        if !self.is_live(client, &chain).await? {
+        let is_owner = chain.grant.client == client.record.id;
+        let is_current_token = chain.current.matches(&secret.hash());
+        if !is_owner || !is_current_token || !self.is_live(client, &chain).await? {
             return Ok(Introspection::default());
         }
         Ok(Introspection {
@@ -222,9 +230,11 @@ impl Aegis {
         })
     }
 
-    /// Revokes a refresh token or a client's access token, together with its whole token family. `client` is
-    /// `None` for the CLI. An invalid token is not an error (RFC 7009 section 2.2), but a token that would
-    /// stay valid is.
+    /// Revokes a refresh token or a client's access token, together with its whole chain. `client` is `None`
+    /// for the CLI.
+    ///
+    /// Revoking an invalid token succeeds (RFC 7009 section 2.2). The request fails only for a token that
+    /// would stay valid.
     ///
     /// # Errors
     /// [`GrantError::OtherClient`] if the token belongs to another client; [`GrantError::NotRevocable`] if
@@ -242,9 +252,10 @@ impl Aegis {
             }
             return Ok(self.revoke(text, caller).await?);
         }
-        // As in a refresh, a superseded token also ends the chain, because an attacker may hold the current
-        // one.
-        let handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
+
+        // Find the token's chain. A refresh token is not compared with the chain's current token: a
+        // superseded token must end the chain too, because an attacker may hold the current token.
+        let chain_handle = if let Ok(secret) = Secret::parse(SecretKind::AppRefresh, text) {
             secret.handle().to_owned()
         } else if let Some((claims, owner)) = self.verify_live_access_token(text).await? {
             if claims.chain == owner.service_chain() {
@@ -256,14 +267,15 @@ impl Aegis {
         } else {
             return Ok(());
         };
-        let Some((_, chain)) = self.chain(&handle).await? else {
+
+        let Some((_, chain)) = self.chain(&chain_handle).await? else {
             return Ok(());
         };
         if client.is_none_or(|client| client.record.id != chain.grant.client) {
             return Err(GrantError::OtherClient);
         }
         Ok(self
-            .end_chain(&handle, &chain.grant, "client.revoke", caller)
+            .end_chain(&chain_handle, &chain.grant, "client.revoke", caller)
             .await?)
     }
 
@@ -271,9 +283,11 @@ impl Aegis {
     /// their format only, so that the endpoint cannot be used to test whether they are valid.
     async fn is_irrevocable(&self, text: &str) -> bool {
         let kinds = [SecretKind::ApiKey, SecretKind::ServiceAccount, SecretKind::Client];
-        // The three cases are a long-lived secret, a cluster access token and an ID token.
-        kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok())
-            || self.authorizer().authenticate(text, SystemTime::now()).is_ok()
-            || self.verified_hint(text).await.is_some()
+        let is_long_lived_secret = kinds.iter().any(|kind| Secret::parse(*kind, text).is_ok());
+        if is_long_lived_secret {
+            return true;
+        }
+        let is_cluster_token = self.authorizer().authenticate(text, SystemTime::now()).is_ok();
+        is_cluster_token || self.verify_id_token_hint(text).await.is_some()
     }
 }

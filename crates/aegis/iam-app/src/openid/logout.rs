@@ -40,7 +40,9 @@ pub struct ValidatedLogout {
 }
 
 impl Aegis {
-    pub(super) async fn verified_hint(&self, text: &str) -> Option<IdTokenHint> {
+    /// Verifies an ID token that Aegis has issued, and returns its user (`sub`), client (`aud`) and browser
+    /// session (`sid`).
+    pub(super) async fn verify_id_token_hint(&self, text: &str) -> Option<IdTokenHint> {
         let rsa_keys = self.rsa_keys().await;
         let rsa_keys: Vec<_> = rsa_keys.iter().map(AsRef::as_ref).collect();
         verify_hint(
@@ -55,11 +57,8 @@ impl Aegis {
     /// Ends the session that an ID token names. The request needs no cookie, so an application's server can
     /// send it.
     pub async fn sign_out_by_hint(&self, hint: &IdTokenHint, caller: &Caller) -> Result<(), ApiError> {
-        if self
-            .browser_session(&hint.sid)
-            .await?
-            .is_some_and(|session| session.principal == hint.sub)
-        {
+        let session = self.browser_session(&hint.sid).await?;
+        if session.is_some_and(|session| session.principal == hint.sub) {
             let detail = format!("requested by {}", hint.aud);
             self.end_browser_session(hint.sub, &hint.sid, &self.user_actor(hint.sub, caller), &detail)
                 .await?;
@@ -76,46 +75,26 @@ impl Aegis {
         request: &LogoutRequest,
         browser: Option<&Browser>,
     ) -> Result<ValidatedLogout, ApiError> {
-        let invalid_request = |message: &str| ApiError::new(ErrorKind::InvalidArgument, message);
         // A hint that cannot be verified, such as one signed with a retired key, is ignored, and the user is
         // asked to confirm.
         let hint = match &request.id_token_hint {
-            Some(text) => self.verified_hint(text).await,
+            Some(text) => self.verify_id_token_hint(text).await,
             None => None,
         };
-        let client_id = match (&request.client_id, &hint) {
-            (Some(client), Some(hint)) if *client != hint.aud => {
-                return Err(invalid_request("the ID token belongs to another application"));
-            }
-            (Some(client), _) => Some(client.as_str()),
-            (None, hint) => hint.as_ref().map(|hint| hint.aud.as_str()),
-        };
+
+        // The request names its client by `client_id`, by the hint, or by both, which must then agree.
+        let named_client = request.client_id.as_deref();
+        let hinted_client = hint.as_ref().map(|hint| hint.aud.as_str());
+        if named_client.is_some() && hinted_client.is_some() && named_client != hinted_client {
+            let message = "the ID token belongs to another application";
+            return Err(ApiError::new(ErrorKind::InvalidArgument, message));
+        }
+        let client_id = named_client.or(hinted_client);
+
+        let state = request.state.as_deref();
         let redirect_url = match &request.post_logout_redirect_uri {
+            Some(uri) => Some(self.post_logout_url(client_id, uri, state).await?),
             None => None,
-            Some(uri) => {
-                let client = match client_id {
-                    Some(name) => self.find_client(name).await?,
-                    None => None,
-                };
-                let is_registered = client.is_some_and(|(_, client)| {
-                    client
-                        .logout_uris
-                        .iter()
-                        .any(|registered| redirect::matches(registered, uri))
-                });
-                let is_state_too_long = request
-                    .state
-                    .as_ref()
-                    .is_some_and(|state| state.len() > MAX_STATE_BYTES);
-                if !is_registered || is_state_too_long {
-                    return Err(invalid_request(
-                        "the redirect URI is not registered for this application",
-                    ));
-                }
-                let state = request.state.as_deref().map(|state| ("state", state));
-                let state: Vec<_> = state.into_iter().collect();
-                Some(redirect::with_parameters(uri, &state))
-            }
         };
         let hint_matches_session = hint
             .as_ref()
@@ -126,5 +105,35 @@ impl Aegis {
             hint_matches_session,
             hint,
         })
+    }
+
+    /// Checks that `uri` is a registered logout URI of the client, and returns it with `state` appended.
+    async fn post_logout_url(
+        &self,
+        client_id: Option<&str>,
+        uri: &str,
+        state: Option<&str>,
+    ) -> Result<String, ApiError> {
+        let client = match client_id {
+            Some(client_id) => self.find_client(client_id).await?,
+            None => None,
+        };
+        let is_registered = client.is_some_and(|(_, client)| {
+            client
+                .logout_uris
+                .iter()
+                .any(|registered| redirect::matches(registered, uri))
+        });
+        let is_state_too_long = state.is_some_and(|state| state.len() > MAX_STATE_BYTES);
+        if !is_registered || is_state_too_long {
+            let message = "the redirect URI is not registered for this application";
+            return Err(ApiError::new(ErrorKind::InvalidArgument, message));
+        }
+
+        let mut parameters = Vec::new();
+        if let Some(state) = state {
+            parameters.push(("state", state));
+        }
+        Ok(redirect::with_parameters(uri, &parameters))
     }
 }

@@ -6,7 +6,9 @@
 //!                          └──browser, with a code──> client ──code, verifier, secret──> token chain
 //! ```
 //!
-//! Authorization codes and refresh tokens are single-use, which one guarded store transaction enforces. A
+//! A *token chain* is the family of refresh and access tokens that descend from one sign-in.
+//!
+//! Authorization codes and refresh tokens are single-use, which a compare-and-swap transaction enforces. A
 //! second use shows that the code or token has leaked, and revokes the whole token chain. Only concurrent
 //! refreshes get a grace period of a few seconds.
 

@@ -17,6 +17,8 @@ pub(super) fn origin_of(url: &str) -> Option<String> {
 impl Aegis {
     /// Returns whether any OAuth client has registered this origin.
     pub async fn is_client_origin(&self, origin: &str) -> Result<bool, StoreError> {
+        // Every change of a client is a change of the policy, so the cache is valid until the policy's
+        // revision advances.
         let revision = self.authorizer().snapshot().revision();
         let mut cache = self.inner.openid.origins.lock().await;
         if let Some(cached) = &*cache

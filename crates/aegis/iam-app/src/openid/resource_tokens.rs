@@ -21,8 +21,9 @@ impl Client {
             .unwrap_or(PrincipalId::from_uuid(self.record.id))
     }
 
-    /// Returns the placeholder `chain` claim of client credentials tokens, which have no refresh token
-    /// family.
+    /// Returns the value of the `chain` claim in client credentials tokens. That claim normally names the
+    /// family of refresh tokens that a token comes from. These tokens have no such family, so this is a
+    /// placeholder.
     pub(super) fn service_chain(&self) -> String {
         format!("client:{}", self.record.id)
     }
@@ -33,12 +34,11 @@ impl Client {
         if audiences.is_empty() {
             audiences.push(self.id().to_owned());
         }
-        for (client_id, _) in claims
-            .get("resource_access")
-            .and_then(Value::as_object)
-            .into_iter()
-            .flatten()
-        {
+        // The keys of the claim `resource_access` are the IDs of those clients.
+        let Some(roles_by_client) = claims.get("resource_access").and_then(Value::as_object) else {
+            return audiences;
+        };
+        for client_id in roles_by_client.keys() {
             if !audiences.contains(client_id) {
                 audiences.push(client_id.clone());
             }
@@ -92,7 +92,9 @@ impl Aegis {
             .map_err(ApiError::from)?;
         let snapshot = self.authorizer().snapshot();
         let sub = client.service_subject();
-        if !client.tokens.client_credentials || snapshot.name_of(sub).is_some() {
+        // A token whose `sub` is the ID of a user or group would impersonate it.
+        let is_subject_taken = snapshot.name_of(sub).is_some();
+        if !client.tokens.client_credentials || is_subject_taken {
             return Err(GrantError::Unauthorized);
         }
         let mut claims = self.resource_claims(
@@ -101,9 +103,11 @@ impl Aegis {
             client.service_chain(),
             client.service_claims(&snapshot),
         );
-        claims.aud.retain(|candidate| {
-            audience.is_none_or(|requested| requested.is_empty() || requested == candidate)
-        });
+        if let Some(requested) = audience
+            && !requested.is_empty()
+        {
+            claims.aud.retain(|candidate| requested == candidate);
+        }
         if claims.aud.is_empty() {
             return Err(GrantError::Target);
         }

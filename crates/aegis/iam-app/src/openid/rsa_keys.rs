@@ -1,8 +1,9 @@
 //! RSA keys for clients that expect RS256.
 //!
-//! Each RSA key is paired with one of the cluster's signing keys. It is published, used and withdrawn exactly
-//! when that key is, so rotation and restore need no extra steps. A cluster has no RSA keys until its first
-//! RS256 client is created.
+//! The cluster's own *signing keys* use ES256. Each RSA key is paired with a signing key, and is stored under
+//! that key's ID (`kid`). An RSA key is published, used and withdrawn exactly when its signing key is, so
+//! rotation and restore need no extra steps. A cluster has no RSA keys until its first RS256 client is
+//! created.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +22,7 @@ use crate::store::openid_records::{RSA_KEYS, RsaKeyRecord};
 use crate::store::records::VERSION;
 use crate::store::{Commit, StoreError};
 
+/// The label with which the private keys are sealed (encrypted) in the store.
 const RSA_KEY_PURPOSE: &str = "RSA signing key";
 /// If the store does not respond within this time, the key set is served with only the cached keys.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,12 +41,13 @@ impl Aegis {
         snapshot.keys().iter().map(|key| key.kid.clone()).collect()
     }
 
-    /// Returns the RSA keys that are paired with the published signing keys.
+    /// Returns the RSA keys that are paired with the published signing keys. A key is left out if its lookup
+    /// fails or times out.
     pub(super) async fn rsa_keys(&self) -> Vec<Arc<RsaKey>> {
         let mut keys = Vec::new();
         for kid in self.published_kids() {
-            if let Ok(Ok(key)) = tokio::time::timeout(LOOKUP_TIMEOUT, self.find_rsa_key(&kid)).await {
-                keys.extend(key);
+            if let Ok(Ok(Some(key))) = tokio::time::timeout(LOOKUP_TIMEOUT, self.find_rsa_key(&kid)).await {
+                keys.push(key);
             }
         }
         keys
@@ -71,17 +74,23 @@ impl Aegis {
             return Ok(key);
         }
         let creation_error = || ApiError::internal("creating the RSA key", SealError::Seal(RSA_KEY_PURPOSE));
-        let generate = || KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048);
-        let pem = tokio::task::spawn_blocking(move || generate().ok().map(|pair| pair.serialize_pem()));
-        let pem = pem.await.ok().flatten().ok_or_else(creation_error)?;
+        let generation = tokio::task::spawn_blocking(|| {
+            let pair = KeyPair::generate_rsa_for(&PKCS_RSA_SHA256, RsaKeySize::_2048).ok()?;
+            Some(pair.serialize_pem())
+        });
+        let Ok(Some(pem)) = generation.await else {
+            return Err(creation_error());
+        };
         let record = RsaKeyRecord {
             v: VERSION,
             kid: Uuid::now_v7().to_string(),
             key: Sealed::new(&self.inner.sealer, RSA_KEY_PURPOSE, pem.as_bytes())
                 .map_err(|_| creation_error())?,
         };
-        let key = format!("{RSA_KEYS}{signing_kid}");
-        let commit = Commit::default().guard_absent(&key).put(&key, &record);
+        let store_key = format!("{RSA_KEYS}{signing_kid}");
+        let commit = Commit::default()
+            .guard_absent(&store_key)
+            .put(&store_key, &record);
         match self.store().commit(commit).await {
             // A conflict means that another server created the key first. Use whichever key is stored.
             Ok(_) | Err(StoreError::Conflict) => {
@@ -104,20 +113,22 @@ impl Aegis {
     pub(crate) async fn reconcile_rsa_keys(&self) -> Result<(), ApiError> {
         let stored = self.store().list(RSA_KEYS).await?;
         if stored.is_empty() {
+            // No client has needed an RSA key so far.
             return Ok(());
         }
-        // Read the root record after the list. Otherwise an RSA key for a signing key added in between would
-        // look obsolete and be deleted.
+        // The root record names the current and the next signing key. Read it after the list. Otherwise an
+        // RSA key for a signing key added in between would look obsolete and be deleted.
         let (_, root) = self.root_record().await?;
-        let live_kids: Vec<String> = root
-            .next
-            .map(|next| next.kid)
-            .into_iter()
-            .chain([root.signing_kid])
-            .collect();
+        let mut live_kids: Vec<String> = Vec::new();
+        if let Some(next) = root.next {
+            live_kids.push(next.kid);
+        }
+        live_kids.push(root.signing_kid);
         for kid in &live_kids {
             self.find_or_create_rsa_key(kid).await?;
         }
+
+        // Drop the other keys from the cache, and then from the store.
         self.inner
             .openid
             .rsa_keys
@@ -140,7 +151,7 @@ impl Aegis {
         if client.options.algorithm == IdTokenAlgorithm::Es256 {
             return self.sign_token(|key| sign(Signer::Es256(key)));
         }
-        // This signs nothing. It only obtains the ID of the current signing key.
+        // `sign_token` passes the current signing key to the closure, which here only reads the key's ID.
         let kid = self.sign_token(|key| Ok(key.kid().to_owned()))?;
         let key = self.find_or_create_rsa_key(&kid).await?;
         sign(Signer::Rs256(&key)).map_err(|error| ApiError::internal("signing the token", error))

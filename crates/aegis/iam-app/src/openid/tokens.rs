@@ -1,7 +1,9 @@
 //! Issues tokens to OAuth clients in exchange for authorization codes and refresh tokens.
 //!
 //! A token chain is the family of refresh and access tokens that descend from one sign-in. It is stored as
-//! one [`ChainRecord`], and deleting that record revokes the chain.
+//! one [`ChainRecord`], and deleting that record revokes the chain. A *handle* is the non-secret part of a
+//! code or refresh token, by which its record is found.
+//!
 //! A [`Grant`] records who signed in to which client, how, and with which scopes.
 
 use std::time::Duration;
@@ -41,6 +43,7 @@ const CHAIN_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 const MAX_COMMIT_ATTEMPTS: u32 = 4;
 
 impl ChainRecord {
+    /// Returns the state that decides whether a presented refresh token is accepted or counts as reused.
     fn family(&self) -> TokenFamily<'_> {
         TokenFamily {
             kind: SecretKind::AppRefresh,
@@ -54,8 +57,11 @@ impl ChainRecord {
 /// PKCE downgrade attack (RFC 9700 section 4.8.2). `challenge` is empty if the code has none.
 fn check_verifier(challenge: &str, verifier: Option<&str>) -> Result<(), GrantError> {
     match (challenge, verifier) {
+        // The sign-in did not use PKCE.
         ("", None | Some("")) => Ok(()),
+        // There is a challenge, but no verifier.
         (_, None) => Err(invalid("this grant type requires `code_verifier`").into()),
+        // No verifier matches an empty challenge, so a downgrade ends in the last arm.
         (_, Some(verifier)) if pkce::verify(challenge, verifier) => Ok(()),
         _ => Err(GrantError::Invalid),
     }
@@ -85,6 +91,7 @@ impl Aegis {
             if !record.code.matches(&presented.hash()) || record.grant.client != client.record.id {
                 return Err(GrantError::Invalid);
             }
+            // A code that already has a chain is being used for the second time.
             if let Some(chain) = &record.chain {
                 self.end_chain(chain, &record.grant, "client.code-reuse", caller)
                     .await?;
@@ -104,8 +111,9 @@ impl Aegis {
                 .guard(&stored.key, stored.mod_revision)
                 .put(&stored.key, &used_code);
             let nonce = record.nonce.as_deref();
-            let started = self.start_chain(client, &handle, &record.grant, nonce, commit, caller);
-            let (tokens, commit) = started.await?;
+            let (tokens, commit) = self
+                .start_chain(client, &handle, &record.grant, nonce, commit, caller)
+                .await?;
             match self.commit(commit).await {
                 Ok(_) => return Ok(tokens),
                 // A concurrent request used the same code. The next attempt detects the reuse.
@@ -116,8 +124,8 @@ impl Aegis {
         Err(GrantError::Invalid)
     }
 
-    /// Returns the first tokens of a grant, and the commit that makes them valid. The tokens are signed
-    /// before the commit, so that a signing failure does not consume the code.
+    /// Returns the first tokens of a grant, and `commit` extended with the writes that make them valid. The
+    /// caller commits it afterwards, so a failure to sign the tokens does not consume the code.
     pub(super) async fn start_chain(
         &self,
         client: &Client,
@@ -146,6 +154,7 @@ impl Aegis {
             end_ms: now + duration_ms(CHAIN_LIFETIME),
             rotation: None,
         };
+        // Remember the sign-in, so that the client can be notified when the browser session ends.
         if client.options.backchannel_logout_uri.is_some() {
             let logout = LogoutRecord {
                 v: VERSION,
@@ -165,10 +174,8 @@ impl Aegis {
         let commit = commit
             .put(chain_key(handle), &chain)
             .audit(&actor, "client.sign-in", &target, &detail);
-        Ok((
-            self.issue_client_tokens(client, grant, &refresh, nonce).await?,
-            commit,
-        ))
+        let tokens = self.issue_client_tokens(client, grant, &refresh, nonce).await?;
+        Ok((tokens, commit))
     }
 
     /// Exchanges a refresh token for new tokens. Reusing a token after the grace period revokes the chain.
@@ -188,9 +195,9 @@ impl Aegis {
                 return Err(GrantError::Invalid);
             }
 
-            let Some(RefreshOutcome { next, rotation }) =
-                record.family().refresh(&presented, now_ms(), random_bytes()?)
-            else {
+            let outcome = record.family().refresh(&presented, now_ms(), random_bytes()?);
+            let Some(RefreshOutcome { next, rotation }) = outcome else {
+                // The token was superseded and its grace period is over, so it may have been stolen.
                 self.end_chain(presented.handle(), &record.grant, "client.refresh-reuse", caller)
                     .await?;
                 return Err(GrantError::Invalid);
@@ -201,10 +208,12 @@ impl Aegis {
                 return Err(GrantError::Invalid);
             }
 
+            let no_nonce = None;
             let tokens = self
-                .issue_client_tokens(client, &record.grant, &next, None)
+                .issue_client_tokens(client, &record.grant, &next, no_nonce)
                 .await?;
-            // A retry within the grace period gets the same successor again, which is already stored.
+            // A retry within the grace period gets the same successor again. That successor is already
+            // stored, so there is no rotation to write.
             if rotation.is_none() {
                 return Ok(tokens);
             }
@@ -235,6 +244,9 @@ impl Aegis {
     }
 
     /// Returns whether the grant belongs to this client and its user may still sign in to the client.
+    ///
+    /// The user must be enabled and still at the grant's epoch, a counter that is raised to revoke all of the
+    /// user's credentials. The sign-in must have used a second factor if the user must now have one.
     pub(super) fn is_grant_valid(&self, client: &Client, grant: &Grant) -> Result<bool, ApiError> {
         let snapshot = self.authorizer().snapshot();
         Ok(self.active_principal(grant.principal, grant.epoch)?.is_some()
@@ -245,8 +257,8 @@ impl Aegis {
                 .is_ok())
     }
 
-    /// Returns whether a chain can still issue tokens: it has not expired, its grant is valid, and it is
-    /// offline or its browser session still exists.
+    /// Returns whether a chain can still issue tokens. It must be unexpired and have a valid grant. Its
+    /// browser session must still exist too, unless the chain has the scope `offline_access`.
     pub(super) async fn is_live(&self, client: &Client, chain: &ChainRecord) -> Result<bool, ApiError> {
         if now_ms() >= chain.end_ms.min(chain.idle_end_ms) || !self.is_grant_valid(client, &chain.grant)? {
             return Ok(false);
@@ -264,6 +276,7 @@ impl Aegis {
         )
     }
 
+    /// Revokes a chain. `action` is the reason, as the audit log and the metrics record it.
     pub(super) async fn end_chain(
         &self,
         handle: &str,
@@ -291,6 +304,7 @@ impl Aegis {
         Ok(())
     }
 
+    /// Signs an access token and, with the scope `openid`, an ID token. Returns them together with `refresh`.
     async fn issue_client_tokens(
         &self,
         client: &Client,
@@ -301,7 +315,7 @@ impl Aegis {
         let settings = self.settings();
         let lifetime = settings.access_token_lifetime_s;
         let iat = now_s();
-        let access = AppClaims {
+        let access_claims = AppClaims {
             iss: self.issuer().to_owned(),
             sub: grant.principal,
             aud: self.issuer().to_owned(),
@@ -314,17 +328,23 @@ impl Aegis {
             chain: refresh.handle().to_owned(),
         };
         let scopes = Scopes::parse(&grant.scope);
-        let user = self.user_claims(client, grant.principal, scopes).await?;
-        // Without audiences, the token is only for Aegis's own endpoints, such as userinfo.
+        let user_claims = self.user_claims(client, grant.principal, scopes).await?;
+        // Without audiences, the token is only for Aegis's own endpoints, such as userinfo. With audiences,
+        // it is for the application's APIs, and carries the user's claims.
         let access_token = if client.tokens.audiences.is_empty() {
-            self.sign_token(|key| sign_access(&access, key))?
+            self.sign_token(|key| sign_access(&access_claims, key))?
         } else {
-            let mut claims = self.resource_claims(client, access.sub, access.chain, user.clone());
-            claims.scope = access.scope;
+            let mut claims = self.resource_claims(
+                client,
+                access_claims.sub,
+                access_claims.chain,
+                user_claims.clone(),
+            );
+            claims.scope = access_claims.scope;
             self.sign_for_client(client, |signer| claims.sign(signer)).await?
         };
 
-        let id = IdClaims {
+        let id_claims = IdClaims {
             iss: self.issuer(),
             aud: client.id(),
             exp: iat + lifetime,
@@ -336,11 +356,11 @@ impl Aegis {
             sid: &grant.browser,
             nonce,
             at_hash: at_hash(&access_token),
-            user,
+            user: user_claims,
         };
         let id_token = if scopes.has("openid") {
             Some(
-                self.sign_for_client(client, |signer| sign_id(&id, signer))
+                self.sign_for_client(client, |signer| sign_id(&id_claims, signer))
                     .await?,
             )
         } else {

@@ -3,8 +3,10 @@
 //! A [`Change`] must pass two checks of `iam-authz`: the caller has the permissions that the change requires,
 //! and the change grants no permission that the caller lacks.
 //!
-//! A *restricted* token has a `Cap`, which limits it to one role on one scope. An *ordinary* token is one that
-//! every service accepts, unlike a token for the credentials audience.
+//! A *restricted* token has a `Cap`, which limits it to one role on one scope.
+//!
+//! An *ordinary* token is an access token that every service accepts. It cannot create credentials: that
+//! requires a token for [`CREDENTIALS_AUDIENCE`].
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -18,8 +20,10 @@ use super::organisation_limits::check_limits;
 use super::paths::scope_path_of;
 
 /// Refuses a change that requires permissions which the caller lacks, exceeds an organisation's limits, or
-/// grants a permission that the caller does not hold. `map_denial` converts a denial to an error, so that a scope
-/// which the caller cannot see looks like one that does not exist.
+/// grants a permission that the caller does not hold.
+///
+/// `map_denial` converts a missing permission to an error. This lets an endpoint report a scope that the
+/// caller cannot see as if it did not exist.
 pub(crate) fn authorize_change(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -53,8 +57,8 @@ pub(crate) fn refuse_escalation(
 /// Guards operations that let the caller act as `subject`. Refuses if the subject holds any permission,
 /// directly or through groups, that the caller lacks.
 ///
-/// An API key or restricted token is refused even for its own principal. Otherwise a leaked one could be used
-/// to create a credential that survives its revocation.
+/// An API key or restricted token is refused even for its own principal. Otherwise a leaked key or token
+/// could create a new credential, which would stay valid after the leaked one is revoked.
 pub(crate) fn refuse_acting_as(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -78,17 +82,15 @@ pub(crate) fn require_unconditional_permissions(
     actions: &[&'static str],
     node: Node,
 ) -> Result<(), ApiError> {
-    let check_held = |action: &&'static str| {
+    for action in actions {
         require_unconditional_permission(snapshot.world(), &requester(context), action, node)
-    };
-    actions
-        .iter()
-        .try_for_each(check_held)
-        .map_err(|refusal| refusal_error(snapshot, &refusal))
+            .map_err(|refusal| refusal_error(snapshot, &refusal))?;
+    }
+    Ok(())
 }
 
-/// Refuses an ordinary access token for operations that create a credential. Other servers also receive such
-/// tokens, and one that is stolen there must be worthless once it expires.
+/// Refuses an ordinary access token for operations that create a credential. Every service receives such
+/// tokens, so any service could leak one. A leaked token must be worthless once it expires.
 pub(crate) fn refuse_ordinary_token(context: &OpContext) -> Result<(), ApiError> {
     if context.actor().can_create_credentials() {
         return Ok(());
@@ -111,21 +113,25 @@ fn refusal_error(snapshot: &Snapshot, refusal: &ChangeRefusal) -> ApiError {
     ApiError::new(ErrorKind::PermissionDenied, message)
 }
 
-/// Requires a permission on the whole cluster. Hearth's own services need none, because their health checks read the status.
+/// Requires a permission on the whole cluster, unless the caller is one of Hearth's own services. They read
+/// the cluster's status for their health checks.
 pub(crate) fn check_unless_service(context: &OpContext, action: &'static str) -> Result<(), ApiError> {
     let workload = context.actor().workload();
-    if workload.is_none_or(|workload| workload.kind != WorkloadKind::Service) {
+    let is_service = workload.is_some_and(|workload| workload.kind == WorkloadKind::Service);
+    if !is_service {
         context.check(action, &ResourceRef::Root)?;
     }
     Ok(())
 }
 
-/// Requires an unrestricted administrator of the root scope. No smaller set of permissions is safe: control
-/// of the SMTP server exposes every reset link, and control of a directory decides who is in its groups.
+/// Requires an unrestricted administrator of the root scope. This is for settings that lead to every account:
+/// control of the SMTP server exposes every password reset link, and control of an LDAP directory decides who
+/// is in its groups.
 pub(crate) fn require_administrator(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let actor = context.actor();
     let world = snapshot.world();
-    // Check one administrative permission, and then look at which policy allowed it.
+    // The policy has no permission for "is an administrator". So check one administrative permission, and
+    // require that it comes from the role `admin` or from a built-in platform policy, not from a custom role.
     let allowed = context.check("iam.provider.set", &ResourceRef::Root)?;
     let admin = RoleRef::from(Role::Admin);
     let is_admin = |reason: &PolicyRef| match reason {
@@ -133,7 +139,10 @@ pub(crate) fn require_administrator(context: &OpContext, snapshot: &Snapshot) ->
         PolicyRef::Platform(_) => true,
         _ => false,
     };
-    let boundary = actor.subject().id().and_then(|id| world.principal(id)?.boundary);
+
+    // Neither the token's cap nor the principal's permission boundary may allow less than full access.
+    let principal = actor.subject().id().and_then(|id| world.principal(id));
+    let boundary = principal.and_then(|principal| principal.boundary);
     let full_access = Cap {
         role: admin,
         node: Node::Root,

@@ -22,7 +22,8 @@ use crate::store::Commit;
 /// Maximum number of direct members of a group.
 pub(crate) const MAX_MEMBERS: usize = 100_000;
 const MEMBERS_PER_RECORD: usize = 1000;
-/// The first 32 bits of a shard's ID. The IDs of other groups begin with their creation time, or a zero byte if imported.
+/// The first 32 bits of a shard's ID. No other group's ID begins like this: it begins with the group's
+/// creation time, or with a zero byte if the group was imported.
 const SHARD_ID_PREFIX: u128 = 0xffff_ffff;
 
 pub(crate) fn is_shard(id: PrincipalId) -> bool {
@@ -39,6 +40,7 @@ fn shard_ids(group: PrincipalId) -> impl Iterator<Item = PrincipalId> {
         .map(move |n| PrincipalId::from_uuid(Uuid::from_u128(base | n as u128)))
 }
 
+/// Returns the members in one record. For a group, they include its shards and not the shards' members.
 fn stored_members(world: &World, id: PrincipalId) -> &[Subject] {
     world.group(id).map_or(&[], |group| &group.members)
 }
@@ -48,7 +50,7 @@ pub(crate) fn group_ids(world: &World) -> impl Iterator<Item = PrincipalId> {
     world.groups().map(|(id, _)| id).filter(|id| !is_shard(*id))
 }
 
-/// The direct members of a group.
+/// The direct members of a group, with each shard replaced by its members.
 pub(crate) fn members(world: &World, id: PrincipalId) -> impl Iterator<Item = &Subject> {
     stored_members(world, id).iter().flat_map(|member| match member {
         Subject::Group(shard) if is_shard(*shard) => stored_members(world, *shard),
@@ -84,14 +86,17 @@ pub(crate) fn all_groups(world: &World, subject: &Subject) -> Vec<PrincipalId> {
 /// Returns whether the subject stays within the limit on group memberships if it joins `group`, even through
 /// a shard.
 pub(crate) fn can_join_group(world: &World, subject: &Subject, group: PrincipalId) -> bool {
-    let memberships =
-        [subject, &Subject::Group(group)].map(|member| world.subjects_of(member).unwrap_or_default());
-    // The set includes the subject itself, which leaves room for one shard.
-    BTreeSet::from_iter(memberships.iter().flatten()).len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
+    // Each list has the subject or group itself, followed by all the groups that it is in.
+    let current = world.subjects_of(subject).unwrap_or_default();
+    let gained = world.subjects_of(&Subject::Group(group)).unwrap_or_default();
+    let after_joining: BTreeSet<&Subject> = current.iter().chain(&gained).collect();
+    // The subject is not a group but is counted too. That reserves one membership for a shard.
+    after_joining.len() <= iam_authz::MAX_GROUPS_PER_PRINCIPAL
 }
 
 impl Commit {
-    /// Writes those records of a group that change. `group.members` must not contain duplicates.
+    /// Adds the writes that turn the stored group `id` into `group`, for the records that change.
+    /// `group.members` lists all members, without shards and without duplicates.
     pub(crate) fn put_members(
         mut self,
         world: &World,
@@ -103,29 +108,29 @@ impl Commit {
                 "a group has at most {MAX_MEMBERS} members; nest groups"
             )));
         }
+
         let desired: HashSet<_> = group.members.iter().collect();
         let present: HashSet<_> = members(world, id).collect();
-        let mut added = group.members.iter().filter(|member| !present.contains(member));
-        // Keeps a record's remaining members in place, and fills its free slots with new members.
+        let mut unplaced = group.members.iter().filter(|member| !present.contains(member));
+        // Returns the new members of one record: its old members that stay, and as many of the `unplaced`
+        // members as fit. Each call consumes the members that it places.
         let mut retain_and_fill = |old: &[Subject]| {
             let mut record_members: Vec<_> = old
                 .iter()
                 .filter(|member| desired.contains(member))
                 .cloned()
                 .collect();
-            record_members.extend(
-                added
-                    .by_ref()
-                    .take(MEMBERS_PER_RECORD.saturating_sub(record_members.len()))
-                    .cloned(),
-            );
+            let free_slots = MEMBERS_PER_RECORD.saturating_sub(record_members.len());
+            record_members.extend(unplaced.by_ref().take(free_slots).cloned());
             record_members
         };
-        // `head` is the group's own record. It is filled first.
-        let mut head = Group {
+
+        // The group's own record is filled first.
+        let mut own_record = Group {
             name: group.name.clone(),
             members: retain_and_fill(stored_members(world, id)),
         };
+        // The shards are validated against `next_world`, which will have the group's new record.
         let mut next_world = world.clone();
         let mut shards = Vec::new();
 
@@ -135,7 +140,8 @@ impl Commit {
                 .direct_groups(&Subject::Group(shard))
                 .any(|owner| owner == id);
             if !is_linked && world.group(shard).is_some() {
-                // An interrupted change has orphaned this shard.
+                // An interrupted change wrote this shard, but did not list it in the group's record. The
+                // shard's members are not members of the group, so treat the shard as empty.
                 next_world.remove_group(shard);
             }
 
@@ -143,19 +149,19 @@ impl Commit {
             if members.is_empty() {
                 self = self.delete_shard(world, shard);
             } else {
-                head.members.push(Subject::Group(shard));
+                own_record.members.push(Subject::Group(shard));
                 shards.push((shard, members));
             }
         }
         if shards.is_empty() {
             // Without shards, preserve the order that the caller gave.
-            head.members.clone_from(&group.members);
+            own_record.members.clone_from(&group.members);
         }
 
-        if world.group(id) != Some(&head) {
-            next_world.check_group(id, &head).map_err(graph_error)?;
-            next_world.put_group(id, head.clone());
-            self = self.change(world, &Change::PutGroup(id, head));
+        if world.group(id) != Some(&own_record) {
+            next_world.check_group(id, &own_record).map_err(graph_error)?;
+            next_world.put_group(id, own_record.clone());
+            self = self.change(world, &Change::PutGroup(id, own_record));
         }
         self.stage_shards(world, &next_world, group, shards)
     }
@@ -191,6 +197,7 @@ impl Commit {
         Ok(self)
     }
 
+    /// Deletes the shard if it exists, in a transaction of its own.
     fn delete_shard(mut self, world: &World, shard: PrincipalId) -> Self {
         if world.group(shard).is_some() {
             self.staged

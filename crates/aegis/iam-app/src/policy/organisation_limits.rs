@@ -19,17 +19,18 @@ pub(crate) fn check_limits(
     change: &Change,
 ) -> Result<(), ApiError> {
     let world = snapshot.world();
-    // Objects inside a project count against its quota instead.
-    let owner = |scope: Node| match scope {
+    // Returns the organisation whose limits apply to objects on a scope. There is none for the root, or for a
+    // project, whose objects count against its quota instead.
+    let limited_organisation = |scope: Node| match scope {
         Node::Project(_) => None,
         _ => organisation_of(snapshot, scope),
     };
     let (noun, limit, count) = match change {
         Change::PutProject(id, new) => {
-            if world
+            let is_already_counted = world
                 .project(*id)
-                .is_some_and(|old| old.organisation == new.organisation)
-            {
+                .is_some_and(|old| old.organisation == new.organisation);
+            if is_already_counted {
                 return Ok(());
             }
             let existing = world
@@ -40,19 +41,19 @@ pub(crate) fn check_limits(
         Change::PutFolder(id, new) if world.folder(*id).is_none() => {
             let existing = world
                 .folders()
-                .filter(|(_, other)| owner(other.parent) == owner(new.parent));
+                .filter(|(_, other)| limited_organisation(other.parent) == limited_organisation(new.parent));
             ("folders", MAX_FOLDERS, existing.count())
         }
-        Change::PutBinding(new) if owner(new.node).is_some() => {
+        Change::PutBinding(new) if limited_organisation(new.node).is_some() => {
             let existing = world
                 .bindings()
-                .filter(|other| owner(other.node) == owner(new.node));
+                .filter(|other| limited_organisation(other.node) == limited_organisation(new.node));
             ("role bindings", MAX_BINDINGS, existing.count())
         }
-        Change::PutDeny(new) if owner(new.node).is_some() => {
+        Change::PutDeny(new) if limited_organisation(new.node).is_some() => {
             let existing = world
                 .denies()
-                .filter(|other| owner(other.node) == owner(new.node));
+                .filter(|other| limited_organisation(other.node) == limited_organisation(new.node));
             ("deny policies", MAX_DENY_POLICIES, existing.count())
         }
         _ => return Ok(()),
@@ -78,7 +79,9 @@ mod tests {
 
     use super::*;
 
-    fn create_change(kind: &str, organisation: OrganisationId, number: usize) -> Change {
+    /// Returns a change that creates a `"project"`, `"binding"` or `"deny"`. `number` makes a project's name
+    /// unique.
+    fn creation_of(kind: &str, organisation: OrganisationId, number: usize) -> Change {
         let id = Uuid::now_v7();
         let node = Node::Organisation(organisation);
         match kind {
@@ -111,6 +114,7 @@ mod tests {
     #[test]
     fn each_limit_holds_per_organisation_unless_the_caller_sets_quotas() {
         let world = TestWorld::new().unwrap();
+        // `root` is an administrator, who may set quotas. `ada` may not.
         let ada = world.user("ada").unwrap();
         let root = world.user("root").unwrap();
         world.bind(root, Role::Admin, Node::Root);
@@ -139,18 +143,20 @@ mod tests {
                 snapshot.world_mut().put_organisation(id, organisation);
             }
 
+            // Fill the organisation `full`. The object that reaches the limit is still allowed.
             for number in 1..limit {
-                snapshot.world_mut().apply(&create_change(kind, full, number));
+                snapshot.world_mut().apply(&creation_of(kind, full, number));
             }
-            let last = create_change(kind, full, limit);
+            let last = creation_of(kind, full, limit);
             assert!(check_limits(&ada_context, &snapshot, &last).is_ok(), "{kind}");
             snapshot.world_mut().apply(&last);
 
-            let excess = create_change(kind, full, 0);
+            // One more is refused, but not for an administrator, and not in another organisation.
+            let excess = creation_of(kind, full, 0);
             assert!(check_limits(&ada_context, &snapshot, &excess).is_err(), "{kind}");
             assert!(check_limits(&root_context, &snapshot, &excess).is_ok(), "{kind}");
             assert!(
-                check_limits(&ada_context, &snapshot, &create_change(kind, empty, 0)).is_ok(),
+                check_limits(&ada_context, &snapshot, &creation_of(kind, empty, 0)).is_ok(),
                 "{kind}"
             );
         }

@@ -3,6 +3,9 @@
 //! - Subjects: `user/ada`, `service-account/web/deployer`, `group/ops`, `workload/service/x`
 //! - Scopes: `root`, `organisation/default`, `folder/default/prod`, `project/web`
 //! - Roles: their names
+//!
+//! A user or group has a *full name*, such as `Jane.Doe@example.org`, and a *label*: a form of that name
+//! which is a valid resource name. Either finds it, regardless of case. A `Node` is a scope.
 
 use hearth_service::error::ApiError;
 use hearth_types::{FolderId, Name, OrganisationId, PrincipalId};
@@ -23,12 +26,14 @@ pub(crate) fn is_named(snapshot: &Snapshot, id: PrincipalId, label: &Name, name:
 
 pub(crate) fn find_group<'a>(snapshot: &'a Snapshot, name: &str) -> Option<(PrincipalId, &'a Group)> {
     let name = FoldedName::new(name);
-    let ids = snapshot
-        .candidates(IndexKey::Name(name.as_str()))
+    // The index returns candidates, which may not match. Shards are hidden groups that only hold the members
+    // of a large group.
+    let candidates = snapshot.candidates(IndexKey::Name(name.as_str()));
+    candidates
         .into_iter()
-        .filter(|id| !is_shard(*id));
-    let mut groups = ids.filter_map(|id| Some((id, snapshot.world().group(id)?)));
-    groups.find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
+        .filter(|id| !is_shard(*id))
+        .filter_map(|id| Some((id, snapshot.world().group(id)?)))
+        .find(|(id, group)| is_named(snapshot, *id, &group.name, &name))
 }
 
 /// Returns the users that the index lists under `key`. They are only candidates: the caller must check for a
@@ -47,24 +52,29 @@ pub(crate) fn candidate_users<'a>(
 /// Finds the user with this verified email address.
 pub(crate) fn find_by_email<'a>(snapshot: &'a Snapshot, email: &str) -> Option<(PrincipalId, &'a Principal)> {
     // Ignore only ASCII case. With Unicode folding, mailboxes other than the user's would match.
-    let is_same = |stored: &str| stored.eq_ignore_ascii_case(email.trim());
-    candidate_users(snapshot, IndexKey::Email(&email.trim().to_ascii_lowercase())).find(|(id, _)| {
-        let profile = snapshot.profile(*id).filter(|profile| profile.email_verified);
-        profile
-            .and_then(|profile| profile.email.as_deref())
-            .is_some_and(is_same)
-    })
+    let email = email.trim();
+    let has_verified_email = |id: PrincipalId| {
+        let Some(profile) = snapshot.profile(id) else {
+            return false;
+        };
+        let stored = profile.email.as_deref();
+        profile.email_verified && stored.is_some_and(|stored| stored.eq_ignore_ascii_case(email))
+    };
+    let index_key = email.to_ascii_lowercase();
+    candidate_users(snapshot, IndexKey::Email(&index_key)).find(|(id, _)| has_verified_email(*id))
 }
 
+/// Finds a service account by its project's name and its own name.
 pub(crate) fn find_account<'a>(
     snapshot: &'a Snapshot,
     project: &str,
     name: &str,
 ) -> Option<(PrincipalId, &'a Principal)> {
-    let (project, _) = snapshot.world().project_by_name(&project.parse().ok()?)?;
+    let project_name: Name = project.parse().ok()?;
+    let (project_id, _) = snapshot.world().project_by_name(&project_name)?;
     let is_match = |principal: &Principal| {
         principal.kind == PrincipalKind::ServiceAccount
-            && principal.project == Some(project)
+            && principal.project == Some(project_id)
             && principal.name.as_str() == name
     };
     snapshot
@@ -101,31 +111,23 @@ pub(crate) fn parse_subject(snapshot: &Snapshot, path: &str) -> Result<Subject, 
 }
 
 pub(crate) fn parse_scope(snapshot: &Snapshot, path: &str) -> Result<Node, ApiError> {
-    let world = snapshot.world();
+    let missing = || no_such("scope", path);
     match path.split_once('/') {
         None if path == "root" => Ok(Node::Root),
         Some(("organisation", name)) => {
-            let entry = world
-                .organisations()
-                .find(|(_, organisation)| organisation.name.as_str() == name);
-            entry
-                .map(|(id, _)| Node::Organisation(id))
-                .ok_or_else(|| no_such("scope", path))
+            let id = find_organisation(snapshot, name).ok_or_else(missing)?;
+            Ok(Node::Organisation(id))
         }
         Some(("folder", rest)) => {
-            let entry = rest.split_once('/').and_then(|(organisation, name)| {
-                let organisation = find_organisation(snapshot, organisation)?;
-                find_folder(snapshot, organisation, name)
-            });
-            entry
-                .map(|(id, _)| Node::Folder(id))
-                .ok_or_else(|| no_such("scope", path))
+            let (organisation_name, name) = rest.split_once('/').ok_or_else(missing)?;
+            let organisation = find_organisation(snapshot, organisation_name).ok_or_else(missing)?;
+            let (id, _) = find_folder(snapshot, organisation, name).ok_or_else(missing)?;
+            Ok(Node::Folder(id))
         }
         Some(("project", name)) => {
-            let entry = name.parse().ok().and_then(|name| world.project_by_name(&name));
-            entry
-                .map(|(id, _)| Node::Project(id))
-                .ok_or_else(|| no_such("scope", path))
+            let name: Name = name.parse().map_err(|_| missing())?;
+            let (id, _) = snapshot.world().project_by_name(&name).ok_or_else(missing)?;
+            Ok(Node::Project(id))
         }
         _ => Err(invalid(format!(
             "invalid scope `{path}`; use root, organisation/NAME, folder/ORGANISATION/NAME or project/NAME"
@@ -142,8 +144,8 @@ pub(crate) fn find_organisation(snapshot: &Snapshot, name: &str) -> Option<Organ
 
 /// Returns the organisation that contains a scope.
 pub(crate) fn organisation_of(snapshot: &Snapshot, node: Node) -> Option<OrganisationId> {
-    let chain = snapshot.world().chain(node)?;
-    chain.into_iter().find_map(|node| match node {
+    let scope_and_ancestors = snapshot.world().chain(node)?;
+    scope_and_ancestors.into_iter().find_map(|node| match node {
         Node::Organisation(id) => Some(id),
         Node::Root | Node::Folder(_) | Node::Project(_) => None,
     })
@@ -213,7 +215,7 @@ pub(crate) fn deny_view(snapshot: &Snapshot, deny: &iam_authz::Deny) -> DenyView
 
 pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
     let world = snapshot.world();
-    match subject {
+    let path = match subject {
         Subject::User(id) => snapshot.name_of(*id).map(|name| format!("user/{name}")),
         Subject::ServiceAccount(id) => world.principal(*id).map(|account| {
             let project = account.project.and_then(|id| world.project(id));
@@ -225,14 +227,14 @@ pub(crate) fn subject_path(snapshot: &Snapshot, subject: &Subject) -> String {
         }),
         Subject::Group(id) => snapshot.name_of(*id).map(|name| format!("group/{name}")),
         Subject::Workload(path) => Some(format!("workload/{path}")),
-    }
+    };
     // A deleted subject is shown by its ID.
-    .unwrap_or_else(|| subject.to_string())
+    path.unwrap_or_else(|| subject.to_string())
 }
 
 pub(crate) fn scope_path_of(snapshot: &Snapshot, node: &Node) -> String {
     let world = snapshot.world();
-    match node {
+    let path = match node {
         Node::Root => Some("root".to_owned()),
         Node::Organisation(id) => world
             .organisation(*id)
@@ -243,8 +245,9 @@ pub(crate) fn scope_path_of(snapshot: &Snapshot, node: &Node) -> String {
             let organisation = organisation.map_or("?", |organisation| organisation.name.as_str());
             format!("folder/{organisation}/{}", entry.name)
         }),
-    }
-    .unwrap_or_else(|| node.to_string())
+    };
+    // A deleted scope is shown by its ID.
+    path.unwrap_or_else(|| node.to_string())
 }
 
 pub(crate) fn binding_view(snapshot: &Snapshot, binding: &iam_authz::Binding) -> BindingView {

@@ -2,8 +2,9 @@
 //! federation all use this module, so names and email addresses follow one set of rules. The caller is
 //! responsible for permission checks.
 //!
-//! A user or group has a name, such as `Jane.Doe@example.org`, and a label: a form of that name which is a
-//! valid resource name. The profile stores the name only if the two differ.
+//! A user or group has a *name*, such as `Jane.Doe@example.org`, and a *label*: a form of that name which is
+//! a valid resource name. The `name` field of a `Principal` or `Group` holds the label. The profile stores
+//! the name, and only if the two differ.
 
 use std::collections::BTreeMap;
 
@@ -74,16 +75,25 @@ impl UserSpec {
         }
     }
 
-    /// Marks the address as unverified while another user has it. It then cannot be used to sign in or to
-    /// receive reset links. `shared_email` remembers that it was confirmed, so that it can become verified
-    /// again later.
+    /// Ensures that only one user has an address as verified. An unverified address cannot be used to sign in
+    /// or to receive reset links.
+    ///
+    /// If this user's address is confirmed but another user has it already, it is marked as unverified and
+    /// copied to `shared_email`. A later call finds it there, and marks it as verified once it is free.
     pub(crate) fn resolve_email_conflict(&mut self, snapshot: &Snapshot, id: PrincipalId) {
-        let is_free = |email: &str| refuse_taken_email(snapshot, id, email).is_ok();
         let profile = &mut self.profile;
-        let is_confirmed = profile.email_verified || profile.shared_email == profile.email;
-        profile.email_verified = is_confirmed && profile.email.as_deref().is_some_and(is_free);
-        let is_shared = is_confirmed && !profile.email_verified;
-        profile.shared_email = if is_shared { profile.email.clone() } else { None };
+        let was_confirmed_earlier = profile.shared_email == profile.email;
+        let is_confirmed = profile.email_verified || was_confirmed_earlier;
+        profile.email_verified = false;
+        profile.shared_email = None;
+        if is_confirmed && let Some(email) = &profile.email {
+            let is_free = refuse_taken_email(snapshot, id, email).is_ok();
+            if is_free {
+                profile.email_verified = true;
+            } else {
+                profile.shared_email = Some(email.clone());
+            }
+        }
     }
 
     /// Copies a provider's profile. Invalid values are dropped, because they must not prevent the user from
@@ -123,6 +133,7 @@ impl GroupSpec {
 /// could forge lines of output, and bidirectional controls because they could reorder text.
 pub(crate) fn clean_text(field: &str, text: Option<&str>) -> Result<Option<String>, ApiError> {
     let text = text.unwrap_or_default().trim();
+    // The ranges are Unicode's line and paragraph separators and its bidirectional controls.
     let is_control =
         |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     if text.chars().count() > MAX_TEXT_LENGTH || text.contains(is_control) {
@@ -139,7 +150,7 @@ pub(crate) fn clean_email(text: Option<&str>) -> Result<Option<String>, ApiError
     if text.is_empty() {
         return Ok(None);
     }
-    let is_plain = |c: char| c.is_alphanumeric() || c.is_ascii_graphic() && !"\"<>[]".contains(c);
+    let is_plain = |c: char| c.is_alphanumeric() || (c.is_ascii_graphic() && !"\"<>[]".contains(c));
     if text.len() > names::MAX_LENGTH || !text.chars().all(is_plain) || !hearth_mail::is_address(text) {
         let escaped: String = text.chars().take(80).flat_map(char::escape_debug).collect();
         return Err(
@@ -161,7 +172,7 @@ fn refuse_taken_email(snapshot: &Snapshot, id: PrincipalId, email: &str) -> Resu
 
 /// Validates a name, and returns its stored form and its label. Fails if another user or group has the same
 /// name or a confusable one.
-fn claim_name(
+fn check_new_name(
     snapshot: &Snapshot,
     id: PrincipalId,
     text: &str,
@@ -180,18 +191,20 @@ fn claim_name(
             .is_some_and(|principal| principal.kind == PrincipalKind::User),
         NameKind::Group => world.group(other).is_some(),
     };
-    let holder = |name: &str| match kind {
+    let find_by_name = |name: &str| match kind {
         NameKind::User => find_user(snapshot, name).map(|(id, _)| id),
         NameKind::Group => find_group(snapshot, name).map(|(id, _)| id),
     };
     let conflict = |message| Err(ApiError::new(ErrorKind::AlreadyExists, message));
-    if let Some(other) = [name.as_str(), label.as_str()]
-        .into_iter()
-        .filter_map(holder)
-        .find(|other| *other != id)
-    {
-        let other = snapshot.name_of(other).unwrap_or_default();
-        return conflict(format!("{noun} `{other}` already exists"));
+
+    // Neither the name nor its label may already find another user or group.
+    for form in [name.as_str(), label.as_str()] {
+        if let Some(other) = find_by_name(form)
+            && other != id
+        {
+            let other_name = snapshot.name_of(other).unwrap_or_default();
+            return conflict(format!("{noun} `{other_name}` already exists"));
+        }
     }
 
     // Names that look alike share a skeleton (Unicode TS 39), by which they are indexed.
@@ -208,9 +221,25 @@ fn claim_name(
     }
 }
 
-/// Updates the modification time, if the profile has one.
-fn touch(profile: &mut ProfileRecord) {
-    profile.modified_ms = profile.modified_ms.map(|_| now_ms());
+/// Gives a user or group a new name. Stores the name in `profile` if it differs from its label, and returns
+/// the label.
+fn assign_name(
+    snapshot: &Snapshot,
+    id: PrincipalId,
+    text: &str,
+    kind: NameKind,
+    profile: &mut ProfileRecord,
+) -> Result<Name, ApiError> {
+    let (name, label) = check_new_name(snapshot, id, text, kind)?;
+    profile.name = if name == label.as_str() { None } else { Some(name) };
+    Ok(label)
+}
+
+/// Only the profiles that SCIM has written have a modification time. Other profiles are left without one.
+fn update_modified_time(profile: &mut ProfileRecord) {
+    if profile.modified_ms.is_some() {
+        profile.modified_ms = Some(now_ms());
+    }
 }
 
 impl Commit {
@@ -253,19 +282,18 @@ impl Commit {
         if old.is_some_and(|old| old.v > VERSION) {
             return Err(StoreError::Record(profile_key(id)).into());
         }
-        // The version must not affect the comparison with an empty profile.
+        // The default profile has the format version 0, so the comparison uses that version.
         profile.v = 0;
         let is_empty = profile == ProfileRecord::default();
         profile.v = VERSION;
         if old != Some(&profile) {
-            touch(&mut profile);
+            update_modified_time(&mut profile);
         }
-        let new = (!is_empty).then_some(&profile);
-        Ok(if old == new {
-            self
-        } else {
-            self.replace(profile_key(id), old, new)
-        })
+        let new = if is_empty { None } else { Some(&profile) };
+        if old == new {
+            return Ok(self);
+        }
+        Ok(self.replace(profile_key(id), old, new))
     }
 
     /// Creates a user, or writes the records that change.
@@ -288,13 +316,10 @@ impl Commit {
     ) -> Result<(Self, Principal), ApiError> {
         let old = snapshot.world().principal(id);
         let mut profile = spec.profile.clone();
-        let name = match old {
-            Some(old) if snapshot.name_of(id) == Some(spec.name.as_str()) => old.name.clone(),
-            _ => {
-                let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::User)?;
-                profile.name = (name != label.as_str()).then_some(name);
-                label
-            }
+        let keeps_name = snapshot.name_of(id) == Some(spec.name.as_str());
+        let label = match old {
+            Some(old) if keeps_name => old.name.clone(),
+            _ => assign_name(snapshot, id, &spec.name, NameKind::User, &mut profile)?,
         };
         profile.display_name = clean_text("display name", profile.display_name.as_deref())?;
         profile.given_name = clean_text("given name", profile.given_name.as_deref())?;
@@ -306,25 +331,25 @@ impl Commit {
             _ => profile.email_verified = false,
         }
 
-        // Raising the epoch revokes the user's credentials.
+        // Credentials carry the user's epoch at the time of their issue. Raising the epoch revokes them.
         let epoch = match old {
             Some(old) if spec.revoke_tokens || old.disabled != spec.disabled => old.epoch + 1,
             Some(old) => old.epoch,
-            // An imported ID starts above every epoch of its earlier holders, whose credentials must stay
-            // invalid.
+            // A deleted user may have had this imported ID, and that user's credentials must stay invalid.
+            // The current time is higher than any epoch that the deleted user reached.
             None if spec.has_imported_id => now_ms(),
             None => 1,
         };
         let user = Principal {
             kind: PrincipalKind::User,
-            name,
+            name: label,
             disabled: spec.disabled,
             epoch,
             project: None,
             boundary: old.and_then(|old| old.boundary),
         };
         if old != Some(&user) {
-            touch(&mut profile);
+            update_modified_time(&mut profile);
             self = self.change(snapshot.world(), &Change::PutPrincipal(id, user.clone()));
         }
         Ok((self.put_profile(snapshot, id, profile)?, user))
@@ -350,15 +375,14 @@ impl Commit {
     ) -> Result<(Self, Group), ApiError> {
         let old = snapshot.world().group(id);
         let mut profile = spec.profile.clone();
-        let name = match old {
-            Some(old) if snapshot.name_of(id) == Some(spec.name.as_str()) => old.name.clone(),
-            _ => {
-                let (name, label) = claim_name(snapshot, id, &spec.name, NameKind::Group)?;
-                profile.name = (name != label.as_str()).then_some(name);
-                label
-            }
+        let keeps_name = snapshot.name_of(id) == Some(spec.name.as_str());
+        let label = match old {
+            Some(old) if keeps_name => old.name.clone(),
+            _ => assign_name(snapshot, id, &spec.name, NameKind::Group, &mut profile)?,
         };
         profile.external_id = clean_text("external ID", profile.external_id.as_deref())?;
+
+        // Drop duplicate members, and keep the order.
         let mut seen = std::collections::BTreeSet::new();
         let members: Vec<_> = spec
             .members
@@ -375,10 +399,10 @@ impl Commit {
             ));
         }
 
-        let group = Group { name, members };
+        let group = Group { name: label, members };
         let writes = Self::default().put_members(snapshot.world(), id, &group)?;
         if !writes.is_empty() {
-            touch(&mut profile);
+            update_modified_time(&mut profile);
         }
         self = self.and(writes);
         Ok((self.put_profile(snapshot, id, profile)?, group))
@@ -408,10 +432,9 @@ impl Commit {
     ) -> Self {
         let mut spec = UserSpec::current(snapshot, id);
         spec.apply_external_profile(snapshot, id, user);
-        // A profile that a newer build wrote is left unchanged.
-        self.clone()
-            .put_profile(snapshot, id, spec.profile)
-            .unwrap_or(self)
+        // `put_profile` fails only for a profile that a newer build wrote. That profile is left unchanged.
+        let updated = self.clone().put_profile(snapshot, id, spec.profile);
+        updated.unwrap_or(self)
     }
 
     /// Adds the user to the groups that are mapped to true, and removes the user from those mapped to false.

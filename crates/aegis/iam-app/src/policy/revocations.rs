@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::store::Commit;
 
-/// Returns the ID by which tokens refer to their source: a session's handle, or the digest of a public key or
-/// a federated identity.
+/// Returns the ID by which tokens refer to their *source*: the session, public key or federated identity for
+/// which they were issued. A session is named by a UUID, which is used as it is. Any other source is hashed.
 pub(crate) fn source_id(source: &str) -> Uuid {
     source.parse().unwrap_or_else(|_| {
         let hash = digest(&SHA256, source.as_bytes());

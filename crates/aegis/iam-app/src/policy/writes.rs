@@ -66,8 +66,8 @@ fn deny_record(deny: &Deny) -> DenyRecord {
         actions: deny.actions.clone(),
         subjects: deny.subjects.clone(),
         except: deny.except.clone(),
-        // A condition is a plain struct, so serializing it cannot fail. If it did, the deny policy would
-        // apply without an exemption.
+        // `unless` is the condition that exempts a request from the deny policy. It is a plain struct, so
+        // serializing it cannot fail. If it did, the deny policy would apply without an exemption.
         unless: deny
             .unless
             .as_ref()

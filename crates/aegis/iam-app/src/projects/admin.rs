@@ -15,7 +15,7 @@ use crate::policy::checks::authorize_change;
 use crate::policy::paths::{find_account, find_folder, find_organisation, find_user};
 use crate::store::Commit;
 
-/// The permissions to read a user and a service account.
+/// The permissions to read a user and a service account, as [`Aegis::authorize_principal`] takes them.
 pub(crate) const READ_PRINCIPAL_ACTIONS: [&str; 2] = ["iam.user.get", "iam.serviceaccount.get"];
 
 pub(crate) fn project_view(snapshot: &Snapshot, id: ProjectId, project: &Project) -> ProjectView {
@@ -131,7 +131,8 @@ impl Aegis {
         path: &str,
         [user_action, account_action]: [&'static str; 2],
     ) -> Result<(Subject, PrincipalId), ApiError> {
-        let principal = match path.split('/').collect::<Vec<_>>()[..] {
+        let segments: Vec<&str> = path.split('/').collect();
+        let principal = match segments[..] {
             ["user", name] => {
                 context.check(user_action, &ResourceRef::Root)?;
                 find_user(snapshot, name).map(|(id, _)| (Subject::User(id), id))
@@ -159,6 +160,7 @@ impl Aegis {
         let id = ProjectId::from_uuid(Uuid::now_v7());
         let plan = |snapshot: &Snapshot| {
             let organisation_name = new.organisation.as_ref().map_or("default", Name::as_str);
+            // The same error is returned whether the parent does not exist or the caller cannot see it.
             let missing = || match &new.folder {
                 Some(folder) => no_such("scope", &format!("folder/{organisation_name}/{folder}")),
                 None => no_such("organisation", organisation_name),
@@ -167,8 +169,9 @@ impl Aegis {
             let folder = match &new.folder {
                 None => None,
                 Some(name) => {
-                    let entry = find_folder(snapshot, organisation, name.as_str());
-                    Some(entry.map(|(id, _)| id).ok_or_else(missing)?)
+                    let (folder_id, _) =
+                        find_folder(snapshot, organisation, name.as_str()).ok_or_else(missing)?;
+                    Some(folder_id)
                 }
             };
             let project = Project {
@@ -192,14 +195,17 @@ impl Aegis {
                 detail: new.name.to_string(),
             })
         };
-        // Try the plan first, so that only a request that would succeed reaches the other services.
+
+        // Run the plan once without committing it, so that only a request that would succeed reaches the
+        // other services.
         self.catch_up().await?;
         plan(&self.authorizer().snapshot())?;
-        // Services store data under a project's name. If a deleted project had this one, they must release it
-        // first, and learn of its new owner afterwards.
-        let is_reused = self.free_name(&new.name).await?;
+
+        // Other services store data under a project's name. If a deleted project had the same name, they must
+        // release the name before the project is created, and learn of its new owner afterwards.
+        let is_name_reused = self.release_former_name(&new.name).await?;
         let created = self.mutate(context, plan).await?;
-        if is_reused {
+        if is_name_reused {
             self.announce_project_change().await;
         }
         Ok(created)

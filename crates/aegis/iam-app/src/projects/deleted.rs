@@ -1,8 +1,11 @@
 //! Lists, restores and purges deleted projects, and frees their names.
 //!
-//! A deleted project leaves a tombstone, from which it can be restored. Resources that it still owns in other
-//! services are called stranded. Purging destroys the tombstone and the data that was kept for a restore.
-//! A deleted project whose name is unknown gets a placeholder name, which is derived from its ID.
+//! A deleted project leaves a *tombstone*, from which it can be restored. Resources that it still owns in
+//! other services are called *stranded*. *Purging* destroys the tombstone and the data that was kept for a
+//! restore.
+//!
+//! Stranded resources can also belong to a project without a tombstone. That project's name is unknown, so it
+//! gets a placeholder name, which is derived from its ID.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{Name, OrganisationId, ProjectId};
@@ -40,7 +43,8 @@ pub(crate) fn tombstone_key(name: &Name, id: ProjectId) -> String {
 }
 
 impl Tombstone {
-    /// Creates a stand-in for a purged project whose resources were brought back by a Chainfire restore.
+    /// Creates a tombstone that is not stored, for a project that has stranded resources but no tombstone.
+    /// This happens when a restore of Chainfire from a backup brings back the resources of a purged project.
     fn unrecorded(id: ProjectId) -> Self {
         let organisation = OrganisationId::from_uuid(Uuid::nil());
         let record = DeletedProjectRecord {
@@ -100,10 +104,15 @@ fn has_subject_and_role(world: &World, binding: &BindingRecord) -> bool {
         Subject::Group(id) => world.group(id).is_some(),
         Subject::Workload(_) => true,
     };
-    has_subject && !matches!(binding.role, RoleRef::Custom(id) if world.role(id).is_none())
+    let has_role = match binding.role {
+        RoleRef::BuiltIn(_) => true,
+        RoleRef::Custom(id) => world.role(id).is_some(),
+    };
+    has_subject && has_role
 }
 
-/// The saved bindings that the caller could create in the `restored` project.
+/// Returns the changes that recreate those saved role bindings that the caller could create by hand.
+/// `restored` is the policy with the project already in it.
 fn restorable_bindings(
     context: &OpContext,
     restored: &Snapshot,
@@ -170,23 +179,24 @@ impl Aegis {
     }
 
     /// Finds the deleted project with this ID, or the most recently deleted one with this name.
-    async fn tombstone(&self, project: &str) -> Result<Tombstone, ApiError> {
-        let id = project.parse::<ProjectId>().ok();
+    async fn tombstone(&self, id_or_name: &str) -> Result<Tombstone, ApiError> {
+        let id = id_or_name.parse::<ProjectId>().ok();
         let latest = self
             .tombstones()
             .await?
             .into_iter()
-            .rfind(|entry| Some(entry.record.id) == id || entry.name.as_str() == project);
+            .rfind(|entry| Some(entry.record.id) == id || entry.name.as_str() == id_or_name);
         if let Some(latest) = latest {
             return Ok(latest);
         }
+        // A project without a tombstone can still be found by its ID, if it has stranded resources.
         if let Some(id) = id {
             let stranded = self.call_services(Call::Stranded).await?.require_complete()?;
             if stranded.contains_key(&id) {
                 return Ok(Tombstone::unrecorded(id));
             }
         }
-        Err(not_found(project))
+        Err(not_found(id_or_name))
     }
 
     /// Lists the deleted projects, each with its resources from `stranded`.
@@ -194,13 +204,16 @@ impl Aegis {
         &self,
         mut stranded: Inventory,
     ) -> Result<Vec<DeletedProject>, ApiError> {
-        // A service reports a project as deleted if its snapshot does not contain it yet, so filter against
-        // an up-to-date snapshot.
         self.catch_up().await?;
-        stranded.retain(|id, resources| {
+        for resources in stranded.values_mut() {
+            // A count of `None` is unknown, so the resource is kept.
             resources.retain(|resource| resource.used != Some(0));
-            !resources.is_empty() && self.authorizer().project_by_id(*id).is_none()
-        });
+        }
+        // A service whose copy of the policy lags behind takes a new project for a deleted one. This server's
+        // copy has just caught up, so drop the projects that exist in it.
+        stranded
+            .retain(|id, resources| !resources.is_empty() && self.authorizer().project_by_id(*id).is_none());
+
         let mut projects = Vec::new();
         for Tombstone { name, record, .. } in self.tombstones().await? {
             projects.push(DeletedProject::new(
@@ -230,19 +243,20 @@ impl Aegis {
     #[hearth_service::boxed]
     pub async fn deleted_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
         context.check("iam.project.list", &ResourceRef::Root)?;
-        self.deleted_projects_with_resources(self.call_services(Call::Stranded).await?.require_complete()?)
-            .await
+        let stranded = self.call_services(Call::Stranded).await?.require_complete()?;
+        self.deleted_projects_with_resources(stranded).await
     }
 
-    /// Lists, for the monitor, the deleted projects that still own resources. Services that do not respond
-    /// are skipped.
+    /// Lists the deleted projects that still own resources, for the cluster's health monitor. Services that
+    /// do not respond are skipped.
     #[hearth_service::boxed]
     pub async fn stranded_projects(&self, context: &OpContext) -> Result<Vec<DeletedProject>, ApiError> {
         if !context.actor().is_service("monitor") {
             context.check("cluster.health.get", &ResourceRef::Root)?;
         }
-        // Fail fast if there is no quorum.
+        // Fail fast if this server's copy of the policy is stale, as it is when the store has no quorum.
         self.authorizer().check_freshness("iam.project.delete")?;
+        // Do not call the services if there is no tombstone at all.
         let first_tombstone = self
             .store()
             .list_from(DELETED_PROJECTS, DELETED_PROJECTS, 1)
@@ -250,34 +264,27 @@ impl Aegis {
         if first_tombstone.is_empty() {
             return Ok(Vec::new());
         }
-        let mut projects = self
-            .deleted_projects_with_resources(self.call_services(Call::Stranded).await?.inventory)
-            .await?;
+        let stranded = self.call_services(Call::Stranded).await?.inventory;
+        let mut projects = self.deleted_projects_with_resources(stranded).await?;
         projects.retain(|project| !project.resources.is_empty());
         Ok(projects)
     }
 
-    /// If a deleted project had this name, waits until no service stores anything under the name, and returns
-    /// true.
-    pub(crate) async fn free_name(&self, name: &Name) -> Result<bool, ApiError> {
-        if self
-            .store()
-            .list(&format!("{DELETED_PROJECTS}{name}/"))
-            .await?
-            .is_empty()
-        {
+    /// Returns whether a deleted project had this name. If so, it first waits until no service stores
+    /// anything under the name.
+    pub(crate) async fn release_former_name(&self, name: &Name) -> Result<bool, ApiError> {
+        let prefix = format!("{DELETED_PROJECTS}{name}/");
+        if self.store().list(&prefix).await?.is_empty() {
             return Ok(false);
         }
-        self.sync_project_names()
-            .await
-            .map(|()| true)
-            .map_err(|mut error| {
-                error.message = format!(
-                    "a deleted project may still have resources under the name `{name}`: {}",
-                    error.message
-                );
-                error
-            })
+        self.sync_project_names().await.map_err(|mut error| {
+            error.message = format!(
+                "a deleted project may still have resources under the name `{name}`: {}",
+                error.message
+            );
+            error
+        })?;
+        Ok(true)
     }
 
     /// Restores the deleted project with this ID, or the most recently deleted one with this name.
@@ -288,11 +295,11 @@ impl Aegis {
     pub async fn restore_project(
         &self,
         context: &OpContext,
-        project: &str,
+        id_or_name: &str,
         options: &UndeleteOptions,
     ) -> Result<WithRevision<ProjectView>, ApiError> {
         context.check("iam.project.create", &ResourceRef::Root)?;
-        let tombstone = self.tombstone(project).await?;
+        let tombstone = self.tombstone(id_or_name).await?;
         let record = &tombstone.record;
         let name = options.name.as_ref().unwrap_or(&tombstone.name);
         let id = record.id;
@@ -304,14 +311,18 @@ impl Aegis {
             );
         }
 
-        // Only the tombstone links data stored under the old name to this project, so the services must have
-        // caught up before it is deleted.
+        // A service may still store data under the project's old name, and only the tombstone links that name
+        // to the project's ID. The restore deletes the tombstone, so the services must process it first.
         self.sync_project_names().await?;
+        // Remove the role bindings that the deletion left behind. They would otherwise take effect again.
         self.remove_dangling_bindings(context, id).await?;
+
+        // The first transaction replaces the tombstone with the project, and restores as many role bindings
+        // as fit. Its result is the project's view and the bindings that did not fit.
         let plan = |snapshot: &Snapshot| {
             let world = snapshot.world();
             if world.project(id).is_some() {
-                return Err(not_found(project));
+                return Err(not_found(id_or_name));
             }
             if world.project_by_name(name).is_some() {
                 return Err(already_exists("project", name).hint(format!(
@@ -322,24 +333,24 @@ impl Aegis {
             let project = restored_project(snapshot, record, name)?;
             let change = Change::PutProject(id, project.clone());
             authorize_change(context, snapshot, &change, ApiError::from)?;
-            let value = project_view(snapshot, id, &project);
-            let mut restored = snapshot.clone();
-            restored.world_mut().put_project(id, project);
+            let view = project_view(snapshot, id, &project);
+            let mut restored_snapshot = snapshot.clone();
+            restored_snapshot.world_mut().put_project(id, project);
             let bindings = if options.without_bindings {
                 Vec::new()
             } else {
-                restorable_bindings(context, &restored, record)
+                restorable_bindings(context, &restored_snapshot, record)
             };
+            // Deleting `closed_key` lets the project accept new resources again.
             let commit = tombstone
                 .guarded_commit()
                 .change(world, &change)
                 .delete(tombstone.key())
                 .delete(closed_key(id));
-            // Transactions are limited in size, so the remaining bindings are restored in later batches.
-            let (first, rest) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
+            let (first_batch, remaining) = bindings.split_at(bindings.len().min(MAX_BINDINGS_PER_TXN));
             Ok(Plan {
-                value: (value, rest.to_vec()),
-                commit: commit.changes(world, first),
+                value: (view, remaining.to_vec()),
+                commit: commit.changes(world, first_batch),
                 action: "iam.project.create",
                 target: format!("project/{id}"),
                 detail: format!(
@@ -349,12 +360,13 @@ impl Aegis {
                 ),
             })
         };
-        let WithRevision {
-            value: (value, rest),
-            mut revision,
-        } = self.mutate(context, plan).await?;
+        let first_result = self.mutate(context, plan).await?;
+        let mut revision = first_result.revision;
+        let (view, remaining_bindings) = first_result.value;
         self.announce_project_change().await;
-        for bindings in rest.chunks(MAX_BINDINGS_PER_TXN) {
+
+        // Further transactions restore the remaining role bindings.
+        for bindings in remaining_bindings.chunks(MAX_BINDINGS_PER_TXN) {
             let plan = |snapshot: &Snapshot| {
                 Ok(Plan {
                     value: (),
@@ -366,7 +378,10 @@ impl Aegis {
             };
             revision = self.mutate(context, plan).await?.revision;
         }
-        Ok(WithRevision { value, revision })
+        Ok(WithRevision {
+            value: view,
+            revision,
+        })
     }
 
     /// Destroys everything that was retained for restoring an empty deleted project.
@@ -383,6 +398,8 @@ impl Aegis {
         let id: ProjectId = id.parse().map_err(|_| not_found(id))?;
         let mut tombstone = self.tombstone(&id.to_string()).await?;
         self.sync_project_names().await?;
+
+        // The project must be empty.
         let remaining = self.blocking_resources(id).await?;
         if !remaining.is_empty() {
             let message = format!(
@@ -396,6 +413,7 @@ impl Aegis {
             );
         }
 
+        // Backups do not block the purge, which deletes them. Their targets must respond for that.
         let backups = self
             .usage(id, &[ResourceKind::Backups])
             .await?

@@ -35,14 +35,14 @@ const CLOSING_TIMEOUT_MS: u64 = 30_000;
 /// Maximum size of the role bindings saved for a deleted project: about 3000 bindings without conditions.
 const MAX_SAVED_BYTES: usize = 768 << 10;
 
-/// The value at [`closed_key`].
+/// The marker that closes a project, stored at [`closed_key`].
 #[derive(Serialize, Deserialize)]
 struct ClosedRecord {
     v: u32,
     closed_ms: u64,
 }
 
-fn close(commit: Commit, project: ProjectId) -> Commit {
+fn with_closed_marker(commit: Commit, project: ProjectId) -> Commit {
     commit.put(
         closed_key(project),
         &ClosedRecord {
@@ -82,17 +82,18 @@ fn in_use(message: &str) -> ApiError {
     ApiError::new(ErrorKind::FailedPrecondition, message).hint("delete those first")
 }
 
-/// Deletes the role bindings on a scope. Deny policies are administered from a higher scope, so they must
-/// have been deleted already.
+/// Deletes the role bindings on a scope that is being deleted. Fails if the scope has deny policies: they are
+/// administered from a higher scope, so they are never deleted implicitly.
 fn delete_scope_bindings(commit: Commit, world: &World, node: Node) -> Result<Commit, ApiError> {
     let bindings: Vec<_> = world.bindings().filter(|binding| binding.node == node).collect();
     if bindings.len() > MAX_BINDINGS_PER_TXN || world.denies().any(|deny| deny.node == node) {
         return Err(in_use("it has deny policies, or more than 100 role bindings"));
     }
-    let removals = bindings
+    let removals: Vec<Change> = bindings
         .into_iter()
-        .map(|binding| Change::RemoveBinding(binding.id));
-    Ok(removals.fold(commit, |commit, removal| commit.change(world, &removal)))
+        .map(|binding| Change::RemoveBinding(binding.id))
+        .collect();
+    Ok(commit.changes(world, &removals))
 }
 
 impl Aegis {
@@ -116,7 +117,10 @@ impl Aegis {
         } else {
             // Check first, so that a project in use is not closed needlessly.
             self.check_empty(name, id).await?;
-            let closed_revision = self.store().commit(close(Commit::default(), id)).await?;
+            let closed_revision = self
+                .store()
+                .commit(with_closed_marker(Commit::default(), id))
+                .await?;
             let result = self
                 .remove_closed_project(context, name, id, closed_revision)
                 .await;
@@ -125,8 +129,9 @@ impl Aegis {
             }
             result
         };
-        // An error can leave the outcome unknown, so also clean up if the project is gone.
-        if self.authorizer().project_by_id(id).is_none() || result.is_ok() {
+        // A commit can take effect although it reports an error, so also clean up if the project is gone.
+        let is_gone = self.authorizer().project_by_id(id).is_none();
+        if is_gone || result.is_ok() {
             self.announce_project_change().await;
             self.remove_dangling_bindings(context, id).await?;
         }
@@ -147,13 +152,15 @@ impl Aegis {
         self.remove_project(context, name, id, still_closed).await
     }
 
-    /// Removes the bindings that did not fit into a deletion's transaction. They grant nothing while their project is deleted.
+    /// Removes the role bindings of a deleted project that did not fit into the deletion's transaction. They
+    /// grant nothing while their project is deleted.
     #[hearth_service::boxed]
     pub(crate) async fn remove_dangling_bindings(
         &self,
         context: &OpContext,
         id: ProjectId,
     ) -> Result<(), ApiError> {
+        // Returns the next batch of removals. It is empty if the project exists, for example after a restore.
         let dangling = |world: &World| match world.project(id) {
             None => binding_removals(world, id),
             Some(_) => Vec::new(),
@@ -216,7 +223,8 @@ impl Aegis {
             .hint("delete those first, or pass --force, which keeps them until the project is restored"))
     }
 
-    /// Replaces the project with its tombstone, in one transaction that is conditional on `guards`.
+    /// Replaces the project with its tombstone, in one transaction. `guards` is a commit without writes,
+    /// whose conditions that transaction must meet.
     async fn remove_project(
         &self,
         context: &OpContext,
@@ -232,11 +240,11 @@ impl Aegis {
                 return Err(no_such("project", name));
             }
             let project = world.project(id).ok_or_else(|| no_such("project", name))?;
-            if world
+            let has_service_accounts = world
                 .principals()
-                .any(|(_, principal)| principal.project == Some(id))
-                || world.denies().any(|deny| deny.node == Node::Project(id))
-            {
+                .any(|(_, principal)| principal.project == Some(id));
+            let has_deny_policies = world.denies().any(|deny| deny.node == Node::Project(id));
+            if has_service_accounts || has_deny_policies {
                 return Err(in_use("the project has service accounts or deny policies"));
             }
 
@@ -249,7 +257,8 @@ impl Aegis {
                 bindings: bindings_to_save(world, id),
                 purging: false,
             };
-            let commit = close(guards.clone(), id)
+            // A deleted project stays closed. A forced deletion has not closed it yet.
+            let commit = with_closed_marker(guards.clone(), id)
                 .change(world, &Change::RemoveProject(id))
                 .put(tombstone_key(&project.name, id), &record);
             Ok(Plan {
@@ -277,17 +286,22 @@ impl Aegis {
         }
     }
 
-    /// Reopens the projects whose deletion was interrupted, or that an older release has restored.
+    /// Reopens the projects that exist but have been closed for too long. Either their deletion was
+    /// interrupted, or an older release has restored them without removing the marker.
     pub async fn reopen_projects(&self) -> Result<(), StoreError> {
         for stored in self.store().list(CLOSED_PROJECTS).await? {
             let id = stored
                 .key
                 .strip_prefix(CLOSED_PROJECTS)
                 .and_then(|id| id.parse().ok());
-            let Some(id) = id.filter(|id| self.authorizer().project_by_id(*id).is_some()) else {
-                // A deleted project stays closed.
+            let Some(id) = id else {
                 continue;
             };
+            let is_deleted = self.authorizer().project_by_id(id).is_none();
+            if is_deleted {
+                // A deleted project stays closed.
+                continue;
+            }
             let closed_for_ms = now_ms().abs_diff(stored.read::<ClosedRecord>()?.closed_ms);
             if closed_for_ms > CLOSING_TIMEOUT_MS {
                 self.reopen(id, stored.mod_revision).await?;
