@@ -1,6 +1,9 @@
 //! CLI contexts. A context holds the cluster that commands talk to and the user's session. Contexts are
 //! stored in `~/.config/hearth/config.toml` (or `$HEARTH_CONFIG`).
 //!
+//! The services are Aegis (identity), PlasmaVMC (VMs), FlashDNS, FlareDB (databases), Kindling (cluster
+//! membership) and the monitor. A cluster's API address is a proxy that serves all of them on one port.
+//!
 //! Access tokens are refreshed before they expire. Refresh tokens rotate, so a command takes a file lock and
 //! rereads the file before it refreshes. Otherwise two concurrent commands could invalidate each other's
 //! session.
@@ -77,15 +80,17 @@ pub(crate) struct Settings {
 /// The context that a command uses. It gives access to the context file and creates API clients.
 #[derive(Clone)]
 pub(crate) struct Context {
+    /// The context file.
     path: PathBuf,
+    /// The name that the user asked for, if any.
     name: Option<String>,
-    /// The context's name. It is fixed at first use, so that `hearth context use` does not redirect a running
-    /// command.
+    /// The name in effect: `name`, or else the file's current context. It is fixed at first use, so that
+    /// `hearth context use` does not redirect a running command.
     selected: Arc<Mutex<Option<String>>>,
     environment: Environment,
     idempotency_key: Option<String>,
     refresh_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Resolved once per command.
+    /// The nodes to send requests to. They are resolved at first use, and again if the cluster changes.
     endpoints: Arc<tokio::sync::Mutex<Option<Arc<Endpoints>>>>,
 }
 
@@ -134,14 +139,15 @@ impl Context {
 
     async fn endpoints(&self, settings: &Settings) -> Result<Arc<Endpoints>> {
         let mut cached = self.endpoints.lock().await;
-        if let Some(endpoints) = cached
-            .as_ref()
-            .filter(|endpoints| endpoints.match_settings(settings))
+        if let Some(endpoints) = cached.as_ref()
+            && endpoints.is_for_cluster(settings)
         {
             return Ok(endpoints.clone());
         }
-        let endpoints = Endpoints::resolve(settings, &self.selected_side_file("nodes")?).await?;
-        Ok(cached.insert(Arc::new(endpoints)).clone())
+        let node_cache = self.selected_side_file("nodes")?;
+        let endpoints = Arc::new(Endpoints::resolve(settings, &node_cache).await?);
+        *cached = Some(endpoints.clone());
+        Ok(endpoints)
     }
 
     /// Stores the discovery result of `hearth login`, replacing any earlier one.
@@ -156,7 +162,7 @@ impl Context {
     }
 
     /// Returns an unauthenticated Aegis client.
-    pub(crate) async fn anonymous(&self, settings: &Settings) -> Result<AegisClient> {
+    pub(crate) async fn anonymous_aegis(&self, settings: &Settings) -> Result<AegisClient> {
         let endpoints = self.endpoints(settings).await?;
         Ok(AegisClient::new(
             &endpoints.urls(settings, Service::Aegis),
@@ -166,7 +172,7 @@ impl Context {
 
     /// Returns an Aegis client with this token and the command's idempotency key.
     pub(crate) async fn aegis_with_token(&self, token: &str) -> Result<AegisClient> {
-        let client = self.anonymous(&self.settings()?).await?.with_token(token);
+        let client = self.anonymous_aegis(&self.settings()?).await?.with_token(token);
         Ok(self.apply_idempotency_key(client, |client, key| client.with_idempotency_key(key)))
     }
 
@@ -193,15 +199,14 @@ impl Context {
         }
     }
 
+    /// Returns the selected context's name. The first call fixes it for the rest of the command.
     fn selected_name_in(&self, file: &Contexts) -> String {
         let mut selected = self.selected.lock().unwrap_or_else(PoisonError::into_inner);
-        selected
-            .get_or_insert_with(|| {
-                file.current
-                    .clone()
-                    .unwrap_or_else(|| saved::DEFAULT_CONTEXT_NAME.to_owned())
-            })
-            .clone()
+        let name = selected.get_or_insert_with(|| {
+            let current = file.current.as_deref();
+            current.unwrap_or(saved::DEFAULT_CONTEXT_NAME).to_owned()
+        });
+        name.clone()
     }
 
     pub(crate) fn settings(&self) -> Result<Settings> {
@@ -222,6 +227,8 @@ impl Context {
                 },
             )
         })?;
+
+        // Sign-in saves a copy of the CA, which stands in for the original file if that has been deleted.
         let ca_copy = self.side_file(&name, "ca");
         if !settings.ca.exists() && ca_copy.exists() {
             settings.ca = ca_copy;
@@ -257,7 +264,8 @@ impl Context {
         let mut file = self.read()?;
         let name = self.selected_name_in(&file);
         let mut settings = settings.clone();
-        // Neither HEARTH_CA_FILE nor the fallback copy replaces the context's CA file.
+        // `settings.ca` may be `HEARTH_CA_FILE` or the saved copy of the CA. Neither must replace the stored
+        // path.
         if let Some(saved) = file.contexts.get(&name) {
             settings.ca.clone_from(&saved.ca);
         }
@@ -309,11 +317,11 @@ impl Context {
             return Ok(session.access_token);
         }
 
-        let Some(token) = session.refresh_token else {
+        let Some(refresh_token) = session.refresh_token else {
             return Err(sign_in_error("the session has expired"));
         };
-        let client = self.anonymous(&settings).await?;
-        let tokens = match refresh::with_retries(&client, &token, DEFAULT_AUDIENCE).await {
+        let client = self.anonymous_aegis(&settings).await?;
+        let tokens = match refresh::with_retries(&client, &refresh_token, DEFAULT_AUDIENCE).await {
             Ok(tokens) => tokens,
             Err(iam_client::ClientError::OAuth { error, .. }) if error == "invalid_grant" => {
                 return Err(sign_in_error("the session has expired or was revoked"));
@@ -327,8 +335,9 @@ impl Context {
         Ok(access_token)
     }
 
-    /// Returns an access token for `audience`, which allows creating long-lived credentials, or `None` if the
-    /// sign-in is too old for that. An API key is returned unchanged, because it is itself long-lived.
+    /// Returns an access token for `audience`, with which long-lived credentials can be created. Returns
+    /// `None` if the sign-in is too old for that. An API key is returned unchanged, because it is itself
+    /// long-lived.
     pub(crate) async fn credentials_token(&self, audience: &str) -> Result<Option<String>> {
         let token = self.access_token().await?;
         if self.environment.api_key.is_some() {
@@ -337,13 +346,16 @@ impl Context {
         let _refresh_guard = self.refresh_lock.lock().await;
         let _lock = self.lock()?;
         let mut settings = self.settings()?;
-        let client = self.anonymous(&settings).await?;
+        let client = self.anonymous_aegis(&settings).await?;
         let session = settings.session.as_mut().context("you are not signed in")?;
-        let Some(token) = &session.refresh_token else {
+        // A session without a refresh token holds an API key.
+        let Some(refresh_token) = &session.refresh_token else {
             return Ok(Some(session.access_token.clone()));
         };
-        match refresh::with_retries(&client, token, audience).await {
+        match refresh::with_retries(&client, refresh_token, audience).await {
             Ok(tokens) => {
+                // The refresh token has rotated and must be saved. The new access token is not saved, because
+                // it is only for `audience`.
                 session.refresh_token = tokens.refresh_token;
                 self.store(&settings)?;
                 Ok(Some(tokens.access_token))
@@ -427,7 +439,8 @@ impl Context {
         self.selected_side_file("audit")
     }
 
-    /// Returns the path of one of this context's files, which are stored next to the context file.
+    /// Returns the path of one of this context's side files, which are stored next to the context file. With
+    /// `HEARTH_URL` there is no saved context, so the files are named after the URL.
     fn selected_side_file(&self, kind: &str) -> Result<PathBuf> {
         let name = match &self.environment.url {
             Some(url) => url.clone(),

@@ -32,7 +32,8 @@ impl std::error::Error for Failure {}
 
 /// Creates a [`Failure`]. Pass an empty `hint` if there is no advice to give.
 pub(crate) fn fail(kind: ErrorKind, message: impl Into<String>, hint: impl Into<String>) -> anyhow::Error {
-    let hint = Some(hint.into()).filter(|h| !h.is_empty());
+    let hint: String = hint.into();
+    let hint = if hint.is_empty() { None } else { Some(hint) };
     anyhow::Error::new(Failure {
         kind,
         message: message.into(),
@@ -84,39 +85,42 @@ pub(crate) const fn exit_code(kind: ErrorKind) -> u8 {
 
 /// Returns the kind of the outermost cause in the error chain that has a kind.
 pub(crate) fn kind(error: &anyhow::Error) -> Option<ErrorKind> {
-    error.chain().find_map(|cause| {
-        if let Some(failure) = cause.downcast_ref::<Failure>() {
-            return Some(failure.kind);
+    error.chain().find_map(kind_of_cause)
+}
+
+/// Returns the kind of one cause, if its type is the CLI's own error or that of a client that it uses.
+fn kind_of_cause(cause: &(dyn std::error::Error + 'static)) -> Option<ErrorKind> {
+    if let Some(failure) = cause.downcast_ref::<Failure>() {
+        return Some(failure.kind);
+    }
+    if cause.is::<hearth_service::format::VersionError>() {
+        return Some(ErrorKind::FailedPrecondition);
+    }
+    if let Some(error) = cause.downcast_ref::<hearth_node::NodeError>() {
+        return Some(error.kind());
+    }
+    if let Some(error) = cause.downcast_ref::<chainfire_client::Error>() {
+        return Some(error.kind());
+    }
+    if let Some(error) = cause.downcast_ref::<plasmavmc_client::ClientError>() {
+        return error.kind();
+    }
+    if let Some(error) = cause.downcast_ref::<RestError>() {
+        return error.kind();
+    }
+    if let Some(error) = cause.downcast_ref::<flaredb_client::Error>() {
+        return Some(error.kind());
+    }
+    match cause.downcast_ref::<iam_client::ClientError>()? {
+        iam_client::ClientError::Api { kind, .. } => Some(*kind),
+        iam_client::ClientError::Unreachable { .. } => Some(ErrorKind::Unavailable),
+        iam_client::ClientError::OAuth { error, .. } if error == "temporarily_unavailable" => {
+            Some(ErrorKind::Unavailable)
         }
-        if cause.is::<hearth_service::format::VersionError>() {
-            return Some(ErrorKind::FailedPrecondition);
-        }
-        if let Some(node) = cause.downcast_ref::<hearth_node::NodeError>() {
-            return Some(node.kind());
-        }
-        if let Some(store) = cause.downcast_ref::<chainfire_client::Error>() {
-            return Some(store.kind());
-        }
-        if let Some(client) = cause.downcast_ref::<plasmavmc_client::ClientError>() {
-            return client.kind();
-        }
-        if let Some(client) = cause.downcast_ref::<RestError>() {
-            return client.kind();
-        }
-        if let Some(database) = cause.downcast_ref::<flaredb_client::Error>() {
-            return Some(database.kind());
-        }
-        match cause.downcast_ref::<iam_client::ClientError>()? {
-            iam_client::ClientError::Api { kind, .. } => Some(*kind),
-            iam_client::ClientError::Unreachable { .. } => Some(ErrorKind::Unavailable),
-            iam_client::ClientError::OAuth { error, .. } if error == "temporarily_unavailable" => {
-                Some(ErrorKind::Unavailable)
-            }
-            iam_client::ClientError::OAuth { .. } => Some(ErrorKind::Unauthenticated),
-            iam_client::ClientError::DeviceExpired => Some(ErrorKind::DeadlineExceeded),
-            _ => None,
-        }
-    })
+        iam_client::ClientError::OAuth { .. } => Some(ErrorKind::Unauthenticated),
+        iam_client::ClientError::DeviceExpired => Some(ErrorKind::DeadlineExceeded),
+        _ => None,
+    }
 }
 
 /// Returns the hint and the request ID from the error chain, if it has them.
@@ -172,38 +176,37 @@ pub(crate) fn report(error: &anyhow::Error, format: Format) -> ExitCode {
     ExitCode::from(kind(error).map_or(1, exit_code))
 }
 
+/// Returns whether the raw arguments ask for JSON output. Clap cannot tell after a usage error, because it
+/// stops at the first error, which may come before `--output`.
+fn arguments_ask_for_json() -> bool {
+    let args = Vec::from_iter(std::env::args_os().take_while(|arg| arg != "--"));
+    let as_two_arguments = args
+        .windows(2)
+        .any(|pair| pair == ["-o", "json"] || pair == ["--output", "json"]);
+    let as_one_argument = args
+        .iter()
+        .any(|arg| arg == "-ojson" || arg == "-o=json" || arg == "--output=json");
+    as_two_arguments || as_one_argument
+}
+
 /// Prints the help, the version or a usage error, and returns the exit code.
 pub(crate) fn report_usage(error: &clap::Error) -> ExitCode {
-    // Parsing stops at the first error, which may come before `--output`, so look for that option in the raw
-    // arguments.
-    let args = Vec::from_iter(std::env::args_os().take_while(|arg| arg != "--"));
-    let wants_json = args
-        .windows(2)
-        .any(|pair| pair == ["-o", "json"] || pair == ["--output", "json"])
-        || args.iter().any(|arg| {
-            ["-ojson", "-o=json", "--output=json"]
-                .iter()
-                .any(|form| arg == form)
-        });
+    let wants_json = arguments_ask_for_json();
     // Clap reports `--help` and `--version` as errors too, but prints them to standard output.
     let is_help_or_version = !error.use_stderr();
     if !wants_json || is_help_or_version {
         error.exit();
     }
+
+    // Clap's text is the error, a blank line, and advice on the usage.
     let text = error.to_string();
     let (message, hint) = text.split_once("\n\n").unwrap_or((&text, ""));
-    print(
-        &fail(
-            ErrorKind::InvalidArgument,
-            message.trim_start_matches("error: "),
-            hint.trim(),
-        ),
-        Format::Json,
-    );
+    let failure = invalid_argument(message.trim_start_matches("error: "), hint.trim());
+    print(&failure, Format::Json);
     ExitCode::from(USAGE_EXIT_CODE)
 }
 
-/// Prints the failure to standard error; as JSON, on one line and in the shape of the API's errors.
+/// Prints the failure to standard error. In JSON, it is one line in the shape of the API's errors.
 pub(crate) fn print(error: &anyhow::Error, format: Format) {
     let message = format!("{error:#}");
     let kind = kind(error);
@@ -218,11 +221,12 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
             hint: hint.map(str::to_owned),
             request_id,
         };
-        return to_stderr!("{}\n", json!({ "error": error }));
+        to_stderr!("{}\n", json!({ "error": error }));
+        return;
     }
 
-    // A server's message is one line. A local one may have several, such as an excerpt of a configuration file.
-    // Only servers assign request IDs.
+    // A server's message is one line, so its line breaks are escaped. A local message may have several lines,
+    // such as an excerpt of a configuration file. Only servers assign request IDs.
     let is_from_server = request_id.is_some();
     let escape_text = if is_from_server { escape } else { escape_lines };
     to_stderr!("error: {}\n", escape_text(&message));
@@ -235,16 +239,16 @@ pub(crate) fn print(error: &anyhow::Error, format: Format) {
 }
 
 fn default_hint(kind: Option<ErrorKind>, message: &str) -> Option<&'static str> {
-    Some(match kind {
-        Some(ErrorKind::Unauthenticated) => "sign in with `hearth login`",
-        _ if message.contains("UnknownIssuer") => {
-            "give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE"
-        }
-        Some(ErrorKind::Unavailable) => {
-            "on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones"
-        }
-        _ => return None,
-    })
+    if kind == Some(ErrorKind::Unauthenticated) {
+        Some("sign in with `hearth login`")
+    } else if message.contains("UnknownIssuer") {
+        // This is how rustls reports a server certificate from an untrusted CA.
+        Some("give the cluster's CA certificate with `hearth login --url URL --ca FILE` or HEARTH_CA_FILE")
+    } else if kind == Some(ErrorKind::Unavailable) {
+        Some("on a cluster node, `hearth status` shows the services and `hearth up` starts the stopped ones")
+    } else {
+        None
+    }
 }
 
 #[cfg(not(target_os = "linux"))]

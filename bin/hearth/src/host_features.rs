@@ -7,28 +7,31 @@ use plasmavmc_client::host::{NodeHost, VmPlatform};
 /// is too old to report them.
 pub(crate) async fn fetch(client: &PlasmaClient, node: &str) -> Option<NodeHost> {
     let host = client.get_node_host(&node.parse().ok()?).await.ok()?;
-    Some(host).filter(|host| !host.features.is_empty())
+    if host.features.is_empty() {
+        return None;
+    }
+    Some(host)
 }
 
 /// Returns the host's rows for `hearth node show`.
 pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
     let machine_types = match &host.machine_types[..] {
         [oldest, .., newest] => format!("{oldest} to {newest}"),
-        types => types.join(""),
+        none_or_one => none_or_one.concat(),
     };
 
     // Hide versioned models (`FAMILY-vN`) whose family is listed too. The JSON output includes them.
-    let is_version = |model: &str| {
-        let version = model
-            .rsplit_once("-v")
-            .filter(|(_, number)| number.parse::<u8>().is_ok());
-        version.is_some_and(|(family, _)| host.cpu_models.iter().any(|known| known == family))
+    let is_version_of_listed_family = |model: &str| {
+        let Some((family, version)) = model.rsplit_once("-v") else {
+            return false;
+        };
+        version.parse::<u8>().is_ok() && host.cpu_models.iter().any(|known| known == family)
     };
     let models: Vec<&str> = host
         .cpu_models
         .iter()
         .map(String::as_str)
-        .filter(|model| !is_version(model))
+        .filter(|model| !is_version_of_listed_family(model))
         .collect();
     let (available, missing): (Vec<_>, Vec<_>) = host.features.iter().partition(|feature| feature.available);
     let available: Vec<&str> = available.iter().map(|feature| feature.name.as_str()).collect();
@@ -50,10 +53,13 @@ pub(crate) fn rows(host: &NodeHost) -> Vec<(&'static str, String)> {
 
 /// Returns the platform's rows for `hearth vm show`.
 pub(crate) fn vm_rows(platform: &VmPlatform) -> Vec<(&'static str, String)> {
-    let qemu = match (&platform.qemu_version, platform.confined) {
-        (version, _) if version.is_empty() => String::new(),
-        (version, true) => format!("{version}, confined"),
-        (version, false) => format!("{version}, not confined"),
+    let version = &platform.qemu_version;
+    let qemu = if version.is_empty() {
+        String::new()
+    } else if platform.confined {
+        format!("{version}, confined")
+    } else {
+        format!("{version}, not confined")
     };
     vec![("machine type", platform.machine_type.clone()), ("qemu", qemu)]
 }

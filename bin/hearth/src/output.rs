@@ -2,6 +2,9 @@
 //!
 //! Human-readable text passes through [`escape`], because much of it was written by other users and could
 //! contain terminal control sequences. JSON and YAML are printed unchanged.
+//!
+//! A newer server may send fields and enum values that this release does not know. The client types drop or
+//! replace them, and [`as_sent`] puts them back, so that the output shows what the server sent.
 
 mod columns;
 pub(crate) mod unknown;
@@ -60,13 +63,13 @@ impl Output {
 
     /// Prints a list of items.
     pub(crate) fn list<T: Serialize + Row>(self, items: &[T]) -> Result<()> {
-        let needs_json =
-            self.format != Format::Table || !self.table.columns.is_empty() || has_unknown_values();
-        let values = if needs_json { as_sent(items)? } else { Value::Null };
         if self.format != Format::Table {
-            return self.print_value(&values);
+            return self.print_value(&as_sent(items)?);
         }
-        let values = values.as_array().map_or(&[][..], Vec::as_slice);
+        // A table needs the items' JSON only for `--columns` and to show unknown enum values.
+        let needs_json = !self.table.columns.is_empty() || has_unknown_values();
+        let json = if needs_json { as_sent(items)? } else { Value::Null };
+        let values = json.as_array().map(Vec::as_slice).unwrap_or_default();
         self.print_rows(T::HEADER, items.iter().map(Row::cells).collect(), values)
     }
 
@@ -83,9 +86,11 @@ impl Output {
         if self.format != Format::Table {
             return self.print_value(&values.into());
         }
-        self.print_rows(&[&["project"], T::HEADER].concat(), rows, &values)
+        let header = [&["project"], T::HEADER].concat();
+        self.print_rows(&header, rows, &values)
     }
 
+    /// Prints a table. `values` has the JSON of each row, or is empty if the table does not need it.
     fn print_rows(self, header: &[&str], mut rows: Vec<Vec<String>>, values: &[Value]) -> Result<()> {
         for (row, value) in rows.iter_mut().zip(values) {
             restore_in_cells(value, header, row);
@@ -117,8 +122,8 @@ impl Output {
     }
 }
 
-/// Makes text safe to show as part of one line: characters that move the cursor, start a terminal command, break the line or
-/// reorder it are written as `\n`, `\r`, `\t` or `\u{1b}`.
+/// Makes text safe to show as part of one line. Characters that move the cursor, start a terminal command,
+/// break the line or reorder it are written as escapes, such as `\n` or `\u{1b}`.
 pub(crate) fn escape(text: &str) -> String {
     escape_except(text, &[])
 }
@@ -128,8 +133,8 @@ pub(crate) fn escape_except(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         // Line and paragraph separators, and Unicode's Bidi_Control characters.
-        let reorders = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if (c.is_control() || reorders) && !allowed.contains(&c) {
+        let breaks_or_reorders = matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (c.is_control() || breaks_or_reorders) && !allowed.contains(&c) {
             escaped.extend(c.escape_default());
         } else {
             escaped.push(c);
@@ -173,21 +178,21 @@ fn details(fields: &[(&str, String)]) -> String {
 /// belongs to none of `fields` gets an extra line.
 fn details_with_unknown_values(item: &Value, fields: &[(&str, String)]) -> String {
     let (names, mut cells): (Vec<&str>, Vec<String>) = fields.iter().cloned().unzip();
-    let extra_values = restore_in_cells(item, &names, &mut cells);
-    let extra_values = extra_values
-        .iter()
-        .map(|unknown| (unknown.field.as_str(), unknown.value.clone()));
-    details(&Vec::from_iter(names.into_iter().zip(cells).chain(extra_values)))
+    let without_cell = restore_in_cells(item, &names, &mut cells);
+    let mut restored_fields: Vec<_> = names.into_iter().zip(cells).collect();
+    for unknown in &without_cell {
+        restored_fields.push((unknown.field.as_str(), unknown.value.clone()));
+    }
+    details(&restored_fields)
 }
 
 /// Formats a table with aligned columns and no borders, so that tools such as `awk` can process it.
 pub(crate) fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
-    let mut all_rows = vec![
-        header
-            .iter()
-            .map(|h| escape(&h.to_uppercase()))
-            .collect::<Vec<_>>(),
-    ];
+    let headings: Vec<String> = header
+        .iter()
+        .map(|heading| escape(&heading.to_uppercase()))
+        .collect();
+    let mut all_rows = vec![headings];
     all_rows.extend(rows.map(|row| row.iter().map(|cell| escape(cell)).collect()));
     let width = |column: usize| {
         all_rows
@@ -221,8 +226,8 @@ pub(crate) struct Progress {
 
 impl Progress {
     pub(crate) fn new() -> Progress {
-        let plain = !std::io::stderr().is_terminal() || std::env::var_os("NO_COLOR").is_some();
-        let bar = (!plain).then(|| {
+        let use_spinner = std::io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+        let bar = use_spinner.then(|| {
             let bar = ProgressBar::new_spinner();
             if let Ok(style) = ProgressStyle::with_template("{spinner} {msg}") {
                 bar.set_style(style);
@@ -278,15 +283,17 @@ mod tests {
         assert_eq!(bytes((15 << 20) + 7), "15 MiB");
     }
 
+    /// Text that tries to forge a second table row, clear the screen and reorder the line.
     const HOSTILE: &str = "x\n999  admin\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{202e}\u{2066}\u{2028}\0";
     const ESCAPED: &str = r"x\n999  admin\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{202e}\u{2066}\u{2028}\u{0}";
 
     #[test]
     fn control_characters_cannot_forge_rows() {
         let rows = [vec![HOSTILE.to_owned(), "1".to_owned()]];
+        let width = ESCAPED.len();
         assert_eq!(
             table(&["who", "n"], rows.into_iter()),
-            format!("{:<1$}  N\n{ESCAPED}  1", "WHO", ESCAPED.len())
+            format!("{:<width$}  N\n{ESCAPED}  1", "WHO")
         );
         assert_eq!(details(&[("who", HOSTILE.to_owned())]), format!("who  {ESCAPED}"));
         assert_eq!(escape_lines("a\nhint: b\u{1b}\n"), "a\n  | hint: b\\u{1b}");

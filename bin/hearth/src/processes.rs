@@ -40,22 +40,26 @@ pub(crate) fn port_holder(port: u16) -> Option<PortHolder> {
     }
 }
 
-/// Finds the process that listens on `port`: looks up the socket's inode in /proc/net/tcp, then searches the
-/// open files of all readable processes for that inode.
-fn find_listener(port: u16) -> Option<PortHolder> {
+/// Returns the inode of the socket that listens on `port`, according to `table`, which is /proc/net/tcp or
+/// /proc/net/tcp6.
+fn listener_inode(table: &str, port: u16) -> Option<String> {
     const TCP_LISTEN: &str = "0A";
-    let inode = ["/proc/net/tcp", "/proc/net/tcp6"].iter().find_map(|table| {
-        let text = fs::read_to_string(table).ok()?;
-        text.lines().skip(1).find_map(|line| {
-            let fields: Vec<&str> = line.split_whitespace().collect();
-            let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
-                return None;
-            };
-            let (_, port_hex) = local_address.rsplit_once(':')?;
-            let is_listener = state == TCP_LISTEN && u16::from_str_radix(port_hex, 16).ok()? == port;
-            is_listener.then(|| inode.to_owned())
-        })
-    })?;
+    let text = fs::read_to_string(table).ok()?;
+    text.lines().skip(1).find_map(|line| {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local_address, _, state, _, _, _, _, _, inode, ..] = fields[..] else {
+            return None;
+        };
+        let (_, port_hex) = local_address.rsplit_once(':')?;
+        let is_listener = state == TCP_LISTEN && u16::from_str_radix(port_hex, 16) == Ok(port);
+        is_listener.then(|| inode.to_owned())
+    })
+}
+
+/// Finds the process that listens on `port` by searching the open files of all readable processes for the
+/// socket's inode.
+fn find_listener(port: u16) -> Option<PortHolder> {
+    let inode = listener_inode("/proc/net/tcp", port).or_else(|| listener_inode("/proc/net/tcp6", port))?;
     let socket_link = format!("socket:[{inode}]");
     for entry in fs::read_dir("/proc").ok()?.flatten() {
         let Ok(pid) = entry.file_name().to_string_lossy().parse::<u32>() else {
@@ -85,21 +89,22 @@ pub(crate) fn processes_using_dir(dir: &Path) -> Vec<u32> {
     let Ok(entries) = fs::read_dir("/proc") else {
         return vec![];
     };
-    let pids = entries
+    let uses_dir = |pid: u32| {
+        let Ok(command_line) = fs::read(format!("/proc/{pid}/cmdline")) else {
+            return false;
+        };
+        let command_line = String::from_utf8_lossy(&command_line);
+        let is_hearth_process = command_line.starts_with("qemu")
+            || ["/qemu-", "firecracker", "hearthd"]
+                .iter()
+                .any(|name| command_line.contains(name));
+        is_hearth_process && prefixes.iter().any(|prefix| command_line.contains(prefix))
+    };
+    let is_running = |pid: u32| ProcessHandle::from_pid(pid).is_some();
+    entries
         .flatten()
-        .filter_map(|e| e.file_name().to_string_lossy().parse::<u32>().ok());
-    pids.filter(|pid| *pid != own_pid)
-        .filter(|pid| {
-            fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| {
-                let line = String::from_utf8_lossy(&line).into_owned();
-                let is_hearth_process = line.starts_with("qemu")
-                    || ["/qemu-", "firecracker", "hearthd"]
-                        .iter()
-                        .any(|name| line.contains(name));
-                is_hearth_process && prefixes.iter().any(|prefix| line.contains(prefix))
-            })
-        })
-        .filter(|pid| ProcessHandle::from_pid(*pid).is_some())
+        .filter_map(|entry| entry.file_name().to_string_lossy().parse::<u32>().ok())
+        .filter(|&pid| pid != own_pid && uses_dir(pid) && is_running(pid))
         .collect()
 }
 

@@ -1,7 +1,9 @@
 //! Checks that every API operation and CLI command tolerates unknown fields and enum values from newer
 //! releases. These tests are in the CLI because it links every client crate.
 //!
-//! A `WriteBack` rule makes a client send back the unknown fields of an object that it has read and changed.
+//! A client drops the fields of a response that it does not know. If it then changes the object and sends it
+//! back, the server would lose those fields. A `WriteBack` rule prevents that: it names a part of a GET
+//! response and a part of a request, and the client copies the unknown fields from the first to the second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -17,6 +19,9 @@ const NOT_WRITTEN_BACK: [&str; 2] = [
     // The query string selects the resource, and the client has no call that reads it.
     "/v1/boundaries",
 ];
+
+/// The JSON pointer to a whole body.
+const WHOLE_BODY: &str = "";
 
 fn workspace_root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -38,25 +43,27 @@ fn tolerance_of(service: &str) -> Tolerance {
 fn object_schema<'a>(document: &'a Value, schema: &'a Value) -> Option<&'a str> {
     if let Some(reference) = schema["$ref"].as_str() {
         let target = document.pointer(reference.trim_start_matches('#'))?;
-        return target.get("properties").map(|_| reference);
+        let is_object = target.get("properties").is_some();
+        return is_object.then_some(reference);
     }
-    let mut nested = schema["oneOf"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .chain(schema.get("items"));
+    // A nullable value is a `oneOf` of null and the value's schema.
+    let alternatives = schema["oneOf"].as_array().into_iter().flatten();
+    let mut nested = alternatives.chain(schema.get("items"));
     nested.find_map(|schema| object_schema(document, schema))
 }
 
-/// Returns the object schemas of a JSON body and of its top-level fields, keyed by JSON pointer.
+/// Returns the object schemas of a JSON body and of its top-level fields, keyed by JSON pointer. The map is
+/// empty if there is no such body.
 fn body_schemas<'a>(document: &'a Value, body: &'a Value) -> BTreeMap<String, &'a str> {
     let Some(body_schema) = object_schema(document, &body["content"]["application/json"]["schema"]) else {
         return BTreeMap::new();
     };
-    let mut parts = BTreeMap::from([(String::new(), body_schema)]);
+    let mut parts = BTreeMap::from([(WHOLE_BODY.to_owned(), body_schema)]);
     let fields = &document.pointer(body_schema.trim_start_matches('#')).unwrap()["properties"];
     for (name, field) in fields.as_object().unwrap() {
-        parts.extend(object_schema(document, field).map(|schema| (format!("/{name}"), schema)));
+        if let Some(schema) = object_schema(document, field) {
+            parts.insert(format!("/{name}"), schema);
+        }
     }
     parts
 }
@@ -65,6 +72,8 @@ fn response_schemas<'a>(document: &'a Value, path: &str) -> BTreeMap<String, &'a
     body_schemas(document, &document["paths"][path]["get"]["responses"]["200"])
 }
 
+/// A request may be a read-modify-write if a part of its body has the same schema as a part of the resource's
+/// GET response. This test finds all such requests in the OpenAPI documents.
 #[test]
 fn every_read_modify_write_request_has_a_write_back_rule() {
     let directory = workspace_root().join("openapi");
@@ -75,36 +84,41 @@ fn every_read_modify_write_request_has_a_write_back_rule() {
         let rules = tolerance_of(&service).write_backs;
         let mut matched_rules = BTreeSet::new();
         for (path, operations) in document["paths"].as_object().unwrap() {
+            // If a path has no GET, its resource is read at the parent path.
             let (parent, _) = path.rsplit_once('/').unwrap();
             let has_get = operations.get("get").is_some();
-            let resource = response_schemas(&document, if has_get { path } else { parent });
+            let resource_path = if has_get { path.as_str() } else { parent };
+            let resource_parts = response_schemas(&document, resource_path);
             for method in ["PUT", "PATCH", "POST"] {
-                let request = body_schemas(&document, &operations[method.to_lowercase()]["requestBody"]);
+                let request_parts =
+                    body_schemas(&document, &operations[method.to_lowercase()]["requestBody"]);
                 // Each rule for this operation must connect two parts that have the same schema.
                 let mut covered_pointers = BTreeSet::new();
                 for (index, rule) in rules.iter().enumerate() {
-                    if rule.write_path == path && rule.applies_to(method, path) && !request.is_empty() {
-                        let response = response_schemas(&document, rule.read_path);
-                        assert!(request.contains_key(rule.request_part), "{rule:?}");
+                    if rule.write_path == path && rule.applies_to(method, path) && !request_parts.is_empty() {
+                        let response_parts = response_schemas(&document, rule.read_path);
+                        assert!(request_parts.contains_key(rule.request_part), "{rule:?}");
                         assert_eq!(
-                            request.get(rule.request_part),
-                            response.get(rule.response_part),
+                            request_parts.get(rule.request_part),
+                            response_parts.get(rule.response_part),
                             "{rule:?}"
                         );
                         matched_rules.insert(index);
                         covered_pointers.insert(rule.request_part);
                     }
                 }
-                // Any other part that the request shares with the resource lacks a rule. The empty pointer
-                // stands for the whole body.
+
+                // A POST to a path that has a GET creates an item in a collection, so nothing was read
+                // before.
                 let is_create = method == "POST" && has_get;
-                if is_create || covered_pointers.contains("") || NOT_WRITTEN_BACK.contains(&path.as_str()) {
+                let is_fully_covered = covered_pointers.contains(WHOLE_BODY);
+                if is_create || is_fully_covered || NOT_WRITTEN_BACK.contains(&path.as_str()) {
                     continue;
                 }
-                for (pointer, schema) in &request {
-                    if resource.values().any(|shared| shared == schema)
-                        && !covered_pointers.contains(pointer.as_str())
-                    {
+                // Any other part that the request shares with the resource lacks a rule.
+                for (pointer, schema) in &request_parts {
+                    let is_shared = resource_parts.values().any(|shared| shared == schema);
+                    if is_shared && !covered_pointers.contains(pointer.as_str()) {
                         missing.push(format!("{service}: `{pointer}` of {method} {path}"));
                     }
                 }
@@ -136,6 +150,8 @@ fn collect_maps(schema: &Value, entry_type: &str, names: &mut BTreeSet<String>) 
     }
 }
 
+/// In JSON, a map looks like an object with unknown fields. So the decoder has lists of the fields that are
+/// maps, and those lists must agree with the OpenAPI documents.
 #[test]
 fn decoder_lists_every_map_field() {
     let directory = workspace_root().join("openapi");
@@ -151,6 +167,7 @@ fn decoder_lists_every_map_field() {
     assert_eq!(Vec::from_iter(list_maps), LIST_MAPS);
 }
 
+/// Searches the CLI's source for a bare `flatten` attribute, which would lose a response's unknown fields.
 #[test]
 fn flattened_responses_preserve_unknown_fields() {
     let mut paths = vec![
@@ -174,6 +191,7 @@ fn flattened_responses_preserve_unknown_fields() {
 fn a_trash_item_with_an_unknown_reason_is_not_purged_with_the_others() {
     use plasmavmc_client::trash::TrashReason;
 
+    // `hearth trash purge --all` keeps superseded disks, so that is the safe fallback for an unknown reason.
     let reason: TrashReason = plasmavmc_client::TOLERANCE.decode(b"\"later\"").unwrap();
     assert_eq!(reason, TrashReason::Superseded);
 }

@@ -19,17 +19,19 @@ const SPARKLINE_LEVELS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '
 pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let identity = Identity::load(&layout.tls("metrics"))?;
-    let raw = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;
-    let names = metrics::read_metadata(&raw).await?;
+    let keyspace = Raw::open(&layout.placement_drivers(), Some(identity), metrics::KEYSPACE).await?;
+    let metadata_by_name = metrics::read_metadata(&keyspace).await?;
+
+    // Without a metric's name, the command lists the metrics.
     let Some(metric) = command.name else {
-        let rows = names.into_iter().map(|(name, metadata)| MetricInfo {
+        let rows = metadata_by_name.into_iter().map(|(name, metadata)| MetricInfo {
             name,
             kind: metadata.kind,
             help: metadata.help,
         });
         return env.out.list(&rows.collect::<Vec<_>>());
     };
-    let Some(metadata) = names.get(&metric) else {
+    let Some(metadata) = metadata_by_name.get(&metric) else {
         return Err(fail(
             ErrorKind::NotFound,
             format!("there are no samples of the metric `{metric}`"),
@@ -41,7 +43,7 @@ pub(super) async fn run(env: &Env, command: Metrics) -> Result<()> {
 
     // A cumulative value says little by itself, so the table shows its rate.
     let is_cumulative = matches!(metadata.kind.as_str(), "counter" | "histogram");
-    let samples_by_labels = metrics::read_samples(&raw, &metric, since_ms).await?;
+    let samples_by_labels = metrics::read_samples(&keyspace, &metric, since_ms).await?;
     let series = samples_by_labels.into_iter().map(|(labels, samples)| {
         let points = if is_cumulative {
             rates(&samples)
@@ -157,11 +159,12 @@ pub(super) fn sparkline(samples: &[(u64, f64)], since_ms: u64, now_ms: u64) -> S
         } else {
             0.0
         };
+        // The symbol is the last one whose index does not exceed the level.
         let level = (fraction * (SPARKLINE_LEVELS.len() - 1) as f64).round();
-        let reached = (0_u32..)
+        let symbols_up_to_level = (0_u32..)
             .zip(SPARKLINE_LEVELS)
             .take_while(|(index, _)| f64::from(*index) <= level);
-        reached.last().map_or(' ', |(_, symbol)| symbol)
+        symbols_up_to_level.last().map_or(' ', |(_, symbol)| symbol)
     };
     means.map(symbol).iter().collect()
 }

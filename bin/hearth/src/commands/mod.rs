@@ -55,8 +55,8 @@ use crate::output::{Output, note};
 
 /// Returns the context that the command runs in.
 fn context_for(cli: &Cli) -> Context {
-    // These commands ignore the idempotency key: they make many unrelated changes, and are safe to repeat
-    // without one.
+    // `up`, `join` and `node remove` ignore the idempotency key: they make many unrelated changes, and are
+    // safe to repeat without a key.
     let is_setup = matches!(cli.command, Command::Up(_) | Command::Join(_));
     let ignores_key = is_setup || matches!(cli.command, Command::Node(Node::Remove { .. }));
     let idempotency_key = if ignores_key {
@@ -65,6 +65,8 @@ fn context_for(cli: &Cli) -> Context {
         cli.global.idempotency_key.clone()
     };
     let context = Context::new(cli.global.context.clone()).with_idempotency_key(idempotency_key);
+
+    // Environment variables override the saved context, except in the commands that edit the saved context.
     let edits_context = is_setup
         || matches!(
             cli.command,
@@ -230,13 +232,16 @@ fn hide_token() -> Result<()> {
     let mut remaining_args = std::env::args_os().skip(1);
     while let Some(arg) = remaining_args.next() {
         match arg.to_str().and_then(|arg| arg.strip_prefix("--token")) {
+            // `--token VALUE`
             Some("") => token = remaining_args.next(),
+            // `--token=VALUE`
             Some(rest) => token = rest.strip_prefix('=').map(OsString::from),
             None => other_args.push(arg),
         }
     }
     let Some(token) = token else { return Ok(()) };
     let executable = std::env::current_exe().context("cannot find the path of this executable")?;
+    // `exec` returns only if it fails.
     let error = std::process::Command::new(executable)
         .args(other_args)
         .env(TOKEN_VARIABLE, token)

@@ -26,10 +26,12 @@ impl Row for NotificationTarget {
     const HEADER: &'static [&'static str] = &["name", "kind", "destination", "state", "last delivery"];
 
     fn cells(&self) -> Vec<String> {
-        let state = match (self.enabled, &self.error) {
-            (false, _) => "disabled",
-            (true, Some(_)) => "failing",
-            (true, None) => "enabled",
+        let state = if !self.enabled {
+            "disabled"
+        } else if self.error.is_some() {
+            "failing"
+        } else {
+            "enabled"
         };
         vec![
             self.name.clone(),
@@ -45,13 +47,13 @@ impl Row for Silence {
     const HEADER: &'static [&'static str] = &["id", "check", "node", "project", "ends", "by", "comment"];
 
     fn cells(&self) -> Vec<String> {
-        let [check, node, project] =
-            [&self.check, &self.node, &self.project].map(|name| name.as_deref().unwrap_or("*").to_owned());
+        // A silence without a check, node or project matches all of them.
+        let name_or_wildcard = |name: Option<&str>| name.unwrap_or("*").to_owned();
         vec![
             self.id.clone(),
-            check,
-            node,
-            project,
+            name_or_wildcard(self.check.as_deref()),
+            name_or_wildcard(self.node.as_deref()),
+            name_or_wildcard(self.project.as_deref()),
             format_time(self.ends_ms),
             self.created_by.clone(),
             self.comment.clone(),
@@ -65,12 +67,12 @@ pub(super) async fn run(env: &Env, command: cli::Notification) -> Result<()> {
         client = client.with_idempotency_key(key);
     }
     match command {
-        cli::Notification::Target(command) => target(env, &client, command).await,
-        cli::Notification::Silence(command) => silence(env, &client, command).await,
+        cli::Notification::Target(command) => run_target(env, &client, command).await,
+        cli::Notification::Silence(command) => run_silence(env, &client, command).await,
     }
 }
 
-async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Result<()> {
+async fn run_target(env: &Env, client: &MonitorClient, command: cli::Target) -> Result<()> {
     let target = match command {
         cli::Target::List => return env.out.list(&client.targets().await?.targets),
         cli::Target::Show { name } => client.target(&name).await?,
@@ -96,6 +98,7 @@ async fn target(env: &Env, client: &MonitorClient, command: cli::Target) -> Resu
         } => {
             let mut settings = read_settings(*settings)?;
             if clear_checks {
+                // `None` would keep the stored list, so send an empty list unless the user gave a new one.
                 settings.checks.get_or_insert_default();
                 settings.exclude_checks.get_or_insert_default();
             }
@@ -150,14 +153,14 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
         Some(file) => Some(load_text("URL file", &file)?),
         None => args.url,
     };
+    // A target is reached either through an HTTP endpoint or through an SMTP server.
     if let Some(url) = url {
         let mut endpoint = NotificationEndpoint::default();
         endpoint.url = url;
         endpoint.ca = ca;
-        endpoint.token = args
-            .token_file
-            .map(|file| load_text("token file", &file))
-            .transpose()?;
+        if let Some(file) = args.token_file {
+            endpoint.token = Some(load_text("token file", &file)?);
+        }
         settings.endpoint = Some(endpoint);
     } else if let Some((host, from)) = args.smtp_host.zip(args.from) {
         let mut smtp = SmtpSettings::default();
@@ -184,7 +187,7 @@ fn read_settings(args: cli::Settings) -> Result<NotificationSettings> {
     Ok(settings)
 }
 
-async fn silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Result<()> {
+async fn run_silence(env: &Env, client: &MonitorClient, command: cli::Silence) -> Result<()> {
     let silence = match command {
         cli::Silence::List => return env.out.list(&client.silences().await?.silences),
         cli::Silence::Show { id } => client.silence(&id).await?,

@@ -47,7 +47,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::List { cluster: true, .. } => env.out.list(&client.cluster_operations(LIST_LIMIT).await?),
         Command::List { vm, .. } => {
             let mut operations = client.all_operations(&project, LIST_LIMIT).await?;
-            operations.retain(|op| vm.as_ref().is_none_or(|vm| op.vm.as_str() == vm));
+            if let Some(vm) = &vm {
+                operations.retain(|operation| operation.vm.as_str() == vm);
+            }
             env.out.list(&operations)
         }
         Command::Show { id } => {
@@ -55,8 +57,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &operation)
         }
         Command::Cancel { id, wait } => {
-            let (owner, _) = find(&client, &project, &id).await?;
-            let mut operation = client.cancel_operation(owner, &id).await?;
+            let (owning_project, _) = find(&client, &project, &id).await?;
+            let mut operation = client.cancel_operation(owning_project, &id).await?;
             let started = Instant::now();
             let limit = Duration::from_secs(wait.timeout);
             while wait.wait && operation.ended_at.is_none() {
@@ -86,10 +88,12 @@ async fn find<'a>(
     id: &str,
 ) -> Result<(Option<&'a Name>, Operation), ClientError> {
     match client.get_operation(project, id).await {
-        Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
-            // If this fails too, report the project's error: most users may not read cluster operations.
-            let operation = client.get_cluster_operation(id).await.map_err(|_| error)?;
-            Ok((None, operation))
+        Err(project_error) if project_error.kind() == Some(ErrorKind::NotFound) => {
+            match client.get_cluster_operation(id).await {
+                Ok(operation) => Ok((None, operation)),
+                // Most users may not read cluster operations, so the project's error is more useful.
+                Err(_) => Err(project_error),
+            }
         }
         result => Ok((Some(project), result?)),
     }
@@ -138,9 +142,9 @@ pub(super) async fn wait(
     let started = Instant::now();
     let mut failing_since = None;
     while started.elapsed() < limit {
-        match find(client, project, id).await.map(|(_, operation)| operation) {
-            Ok(operation) if operation.state == OperationState::Done => return Ok(operation),
-            Ok(operation) => {
+        match find(client, project, id).await {
+            Ok((_, operation)) if operation.state == OperationState::Done => return Ok(operation),
+            Ok((_, operation)) => {
                 let kind = &operation.kind;
                 let target = describe_target(&operation);
                 let reason = operation.error.clone().unwrap_or_default();
@@ -152,14 +156,19 @@ pub(super) async fn wait(
                     ));
                 }
                 progress.show(format!("{target}: {kind}: {}", describe_progress(&operation)));
+
+                // A running operation has an error while its node retries a step that failed.
                 if reason.is_empty() {
                     failing_since = None;
-                } else if failing_since.get_or_insert_with(Instant::now).elapsed() > ERROR_GRACE_PERIOD {
-                    return Err(fail(
-                        ErrorKind::FailedPrecondition,
-                        format!("the {target} did not reach the requested state: {reason}"),
-                        retry_hint(&operation),
-                    ));
+                } else {
+                    let first_failure = *failing_since.get_or_insert_with(Instant::now);
+                    if first_failure.elapsed() > ERROR_GRACE_PERIOD {
+                        return Err(fail(
+                            ErrorKind::FailedPrecondition,
+                            format!("the {target} did not reach the requested state: {reason}"),
+                            retry_hint(&operation),
+                        ));
+                    }
                 }
             }
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {
@@ -175,14 +184,16 @@ pub(super) async fn wait(
 /// Formats a running operation's latest step, with its detail and its error if it has them.
 fn describe_progress(operation: &Operation) -> String {
     let step = operation.steps.last().map_or("", |step| step.name.as_str());
-    let reason = operation.error.as_deref().unwrap_or_default();
-    let comma = if reason.is_empty() { "" } else { ", " };
-    let detail = operation
-        .detail
-        .as_ref()
-        .map(|detail| format!(" ({detail})"))
-        .unwrap_or_default();
-    format!("{step}{detail}{comma}{reason}")
+    let mut text = step.to_owned();
+    if let Some(detail) = &operation.detail {
+        text += &format!(" ({detail})");
+    }
+    if let Some(reason) = &operation.error
+        && !reason.is_empty()
+    {
+        text += &format!(", {reason}");
+    }
+    text
 }
 
 /// Names the resource that an operation acts on. The API's `vm` field also holds the names of other resources.

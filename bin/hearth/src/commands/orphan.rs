@@ -1,5 +1,7 @@
 //! `hearth orphan`: lists, adopts and deletes orphans. An orphan is a VM, volume or database that has no
-//! record because it is newer than the backup that Chainfire was restored from.
+//! record because it is newer than the backup that Chainfire, the cluster's metadata store, was restored
+//! from. PlasmaVMC reports the orphaned VMs and volumes, and FlareDB's placement driver the orphaned
+//! databases.
 
 use anyhow::Result;
 use flaredb_client::Pd;
@@ -21,9 +23,12 @@ use crate::output::{Row, bytes, note};
 struct DatabaseOrphan {
     id: String,
     kind: &'static str,
+    /// `None` if the database has lost its name.
     name: Option<String>,
+    /// The name of the database's project, if that project still exists.
     project: Option<Name>,
     project_exists: bool,
+    /// `None` if the database never belonged to a project.
     project_id: Option<String>,
     keyspace: u32,
     used_bytes: u64,
@@ -32,6 +37,7 @@ struct DatabaseOrphan {
 #[derive(Serialize)]
 #[serde(untagged)]
 enum AnyOrphan {
+    /// A VM or a volume.
     Compute(Orphan),
     Database(DatabaseOrphan),
 }
@@ -58,12 +64,11 @@ impl Row for AnyOrphan {
     fn cells(&self) -> Vec<String> {
         let (kind, project, node, details) = match self {
             AnyOrphan::Database(database) => {
-                let missing_project = || database.project_id.as_ref().map(|_| "(gone)".to_owned());
-                let project = database
-                    .project
-                    .as_ref()
-                    .map(Name::to_string)
-                    .or_else(missing_project);
+                let project = match &database.project {
+                    Some(name) => Some(name.to_string()),
+                    None if database.project_id.is_some() => Some("(gone)".to_owned()),
+                    None => None,
+                };
                 ("database", project, None, bytes(database.used_bytes))
             }
             AnyOrphan::Compute(orphan) => {
@@ -74,7 +79,7 @@ impl Row for AnyOrphan {
                 } else {
                     "volume"
                 };
-                (kind, project, Some(orphan.node.as_str()), details(orphan))
+                (kind, project, Some(orphan.node.as_str()), compute_details(orphan))
             }
         };
         let cells = [
@@ -89,7 +94,7 @@ impl Row for AnyOrphan {
     }
 }
 
-fn details(orphan: &Orphan) -> String {
+fn compute_details(orphan: &Orphan) -> String {
     // A VM has an address, and a volume has none.
     let mut parts = match orphan.address {
         Some(address) => vec![
@@ -240,21 +245,25 @@ async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) 
     };
     let name = name.map(|name| name.to_string()).or_else(|| orphan.name.clone());
     let name = name.ok_or_else(|| missing_argument("has lost its name", "specify one with `--name`"))?;
-    let project = match (explicit_project(env), &orphan.project, &orphan.project_id) {
-        (Some(explicit), ..) => databases::resolve_project(env, Some(explicit)).await?,
-        (None, Some(name), Some(id)) => Some(Project {
-            id: id.clone(),
-            name: name.to_string(),
-        }),
-        (None, None, Some(_)) => {
+
+    // Without `--project`, the database returns to its former project, if it had one.
+    let project = if let Some(explicit) = explicit_project(env) {
+        databases::resolve_project(env, Some(explicit)).await?
+    } else if let Some(project_id) = &orphan.project_id {
+        let Some(project_name) = &orphan.project else {
             return Err(missing_argument(
                 "belonged to a project that no longer exists",
                 "specify a project with `--project`, or create one with `hearth project create`",
             ));
-        }
-        // The database never belonged to a project.
-        (None, _, None) => None,
+        };
+        Some(Project {
+            id: project_id.clone(),
+            name: project_name.to_string(),
+        })
+    } else {
+        None
     };
+
     let request = AdoptOrphanRequest {
         keyspace: orphan.keyspace,
         name,
@@ -268,7 +277,8 @@ async fn adopt_database(env: &Env, orphan: &DatabaseOrphan, name: Option<Name>) 
                 "give the orphan another name with `--name`",
             ));
         }
-        adopted => adopted.map_err(|error| databases::flaredb_failure(error.into()))?,
+        Err(error) => return Err(databases::flaredb_failure(error.into())),
+        Ok(adopted) => adopted,
     };
     databases::show(env, adopted)?;
     note(format!(

@@ -1,7 +1,8 @@
 //! `hearth quota`: shows and sets project quotas and the default quota.
 //!
-//! PlasmaVMC stores a project's own limits on VMs, volumes and addresses. Aegis stores all other limits, and
-//! the defaults.
+//! Two services store the limits. PlasmaVMC, the VM service, stores a project's own numeric limits on VMs,
+//! volumes and addresses. Aegis, the identity service, stores all other limits and the default quota. Aegis
+//! also lists the quotas of all kinds together.
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
@@ -18,9 +19,9 @@ use crate::output::{bytes, note};
 
 type Settings = [(Kind, QuotaSetting)];
 
-/// With these settings, the `apply` functions only read the quotas.
+/// Passed to an `apply_*` function to read the quotas without changing them.
 const NO_CHANGES: &Settings = &[];
-/// In place of a project, selects the default quota.
+/// Passed to [`apply_in_aegis`] in place of a project to select the default quota.
 const DEFAULT_QUOTA: Option<&Name> = None;
 
 /// All quotas of a project. `compute` and `network` are `None` in a cluster without PlasmaVMC.
@@ -41,67 +42,65 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             apply_in_aegis(env, DEFAULT_QUOTA, &args.settings()).await?
         }
     };
-    let line = |resource: &ResourceQuota| {
-        resource
-            .limit
-            .map_or_else(|| "no limit".to_owned(), |limit| format_amount(resource, limit))
+    let format_limit = |resource: &ResourceQuota| match resource.limit {
+        Some(limit) => format_amount(resource, limit),
+        None => "no limit".to_owned(),
     };
     let lines: Vec<_> = defaults
         .resources
         .iter()
-        .map(|resource| (label(resource), line(resource)))
+        .map(|resource| (label(resource), format_limit(resource)))
         .collect();
-    print(env, &defaults, &lines)
+    print_labelled(env, &defaults, &lines)
+}
+
+/// Returns whether PlasmaVMC stores a project's limit of this kind. Only those kinds have a `limit_route`.
+fn is_stored_in_plasmavmc(kind: Kind) -> bool {
+    kind.info().limit_route.is_some()
 }
 
 /// Applies the settings, if any, to the current project, and prints its quotas.
 async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
     let project = env.project()?;
-    // Only the kinds that PlasmaVMC stores have their own route for setting the limit.
-    let is_compute = |(kind, _): &(Kind, QuotaSetting)| kind.info().limit_route.is_some();
-    let mut compute = None;
-    if settings.iter().any(is_compute) {
-        compute = Some(apply_in_plasmavmc(env, &project, settings).await?);
+    let mut plasmavmc_quotas = None;
+    if settings.iter().any(|(kind, _)| is_stored_in_plasmavmc(*kind)) {
+        plasmavmc_quotas = Some(apply_in_plasmavmc(env, &project, settings).await?);
     }
 
-    // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored.
+    // Aegis receives every setting except the numeric limits that PlasmaVMC has just stored. It does receive
+    // `default` and `none` for PlasmaVMC's kinds, because it records whether the default quota applies.
     let mut aegis_settings = settings.to_vec();
-    aegis_settings.retain(|setting| {
-        let is_numeric = matches!(setting, (_, QuotaSetting::Explicit(Limit(Some(_)))));
-        !(is_compute(setting) && is_numeric)
+    aegis_settings.retain(|(kind, setting)| {
+        let is_numeric = matches!(setting, QuotaSetting::Explicit(Limit(Some(_))));
+        !(is_stored_in_plasmavmc(*kind) && is_numeric)
     });
-    // Tolerate an error if there was nothing to change in Aegis, or if the server is too old to have a
-    // default quota that the project could be exempted from. PlasmaVMC's limits are still shown.
-    let is_tolerated = |error: &anyhow::Error| {
-        aegis_settings.is_empty() || (aegis_settings.iter().all(is_compute) && is_not_found(error))
-    };
-    let quotas = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
-        Err(error) if !is_tolerated(&error) => return Err(error),
+    let aegis_result = match apply_in_aegis(env, Some(&project), &aegis_settings).await {
+        Err(error) if !is_aegis_error_harmless(&error, &aegis_settings) => return Err(error),
         result => result,
     };
 
     // Read PlasmaVMC's limits too, unless Aegis's list shows that the cluster has no PlasmaVMC.
-    let may_have_compute = match &quotas {
+    let may_have_plasmavmc = match &aegis_result {
         Ok(quotas) => quotas
             .resources
             .iter()
             .any(|resource| resource.kind == Kind::Vms.info().name),
         Err(_) => true,
     };
-    if compute.is_none() && may_have_compute {
-        compute = Some(apply_in_plasmavmc(env, &project, NO_CHANGES).await?);
+    if plasmavmc_quotas.is_none() && may_have_plasmavmc {
+        plasmavmc_quotas = Some(apply_in_plasmavmc(env, &project, NO_CHANGES).await?);
     }
 
     // If Aegis failed, show what PlasmaVMC knows.
-    let (resources, warnings) = match quotas {
+    let (resources, warnings) = match aegis_result {
         Ok(quotas) => (quotas.resources, quotas.warnings),
-        Err(error) => (
-            compute
-                .iter()
-                .flat_map(|(quota, network)| quotas_from_plasmavmc(quota, network))
-                .collect(),
-            vec![error.to_string()],
-        ),
+        Err(error) => {
+            let resources = match &plasmavmc_quotas {
+                Some((compute, network)) => Vec::from(quotas_from_plasmavmc(compute, network)),
+                None => Vec::new(),
+            };
+            (resources, vec![error.to_string()])
+        }
     };
     for warning in warnings {
         note(format!("warning: some quotas are not shown: {warning}"));
@@ -113,16 +112,26 @@ async fn apply_and_show_project(env: &Env, settings: &Settings) -> Result<()> {
             .iter()
             .map(|resource| (label(resource), format_usage(resource))),
     );
-    let (compute, network) = compute.unzip();
-    print(
-        env,
-        &Quotas {
-            compute: compute.as_ref(),
-            network,
-            resources: &resources,
-        },
-        &lines,
-    )
+    let (compute, network) = plasmavmc_quotas.unzip();
+    let all_quotas = Quotas {
+        compute: compute.as_ref(),
+        network,
+        resources: &resources,
+    };
+    print_labelled(env, &all_quotas, &lines)
+}
+
+/// Returns whether the user's changes are in effect even though Aegis failed to apply `aegis_settings`.
+fn is_aegis_error_harmless(error: &anyhow::Error, aegis_settings: &Settings) -> bool {
+    if aegis_settings.is_empty() {
+        return true;
+    }
+    // An Aegis that is too old for quotas responds with 404. There is then no default quota either, so
+    // removing the limit in PlasmaVMC is all that `default` or `none` needs.
+    let has_only_plasmavmc_kinds = aegis_settings
+        .iter()
+        .all(|(kind, _)| is_stored_in_plasmavmc(*kind));
+    has_only_plasmavmc_kinds && is_not_found(error)
 }
 
 fn is_not_found(error: &anyhow::Error) -> bool {
@@ -167,39 +176,38 @@ async fn apply_in_plasmavmc(env: &Env, project: &Name, settings: &Settings) -> R
         Err(error) if error.is_not_found() => NetworkQuota::default(),
         other => other?,
     };
-    let mut limits = quota.limits;
-    let mut addresses = network.limits;
+    let mut compute_limits = quota.limits;
+    let mut network_limits = network.limits;
     for (kind, setting) in settings {
+        // PlasmaVMC has no defaults: both `default` and `none` remove the project's own limit.
         let limit = match setting {
             QuotaSetting::Default => None,
             QuotaSetting::Explicit(Limit(limit)) => *limit,
         };
-        // A size may overflow `u32`, so only the arms for counts check this result.
+        // A size in bytes may not fit in `u32`. That is an error only in the arms that use `count`.
         let count = limit.map(u32::try_from).transpose();
         match kind {
-            Kind::Vms => limits.vms = count?,
-            Kind::Vcpus => limits.vcpus = count?,
-            Kind::MemoryBytes => limits.memory_bytes = limit,
-            Kind::DiskBytes => limits.disk_bytes = limit,
-            Kind::Volumes => limits.volumes = count?,
-            Kind::VolumeBytes => limits.volume_bytes = limit,
-            Kind::FloatingIps => addresses.floating_ips = count?,
-            Kind::LoadBalancers => addresses.load_balancers = count?,
+            Kind::Vms => compute_limits.vms = count?,
+            Kind::Vcpus => compute_limits.vcpus = count?,
+            Kind::MemoryBytes => compute_limits.memory_bytes = limit,
+            Kind::DiskBytes => compute_limits.disk_bytes = limit,
+            Kind::Volumes => compute_limits.volumes = count?,
+            Kind::VolumeBytes => compute_limits.volume_bytes = limit,
+            Kind::FloatingIps => network_limits.floating_ips = count?,
+            Kind::LoadBalancers => network_limits.load_balancers = count?,
             _ => {}
         }
     }
-    if addresses != network.limits {
+    if network_limits != network.limits {
         // This is a second request, so it needs its own idempotency key.
-        let key = env.global.idempotency_key.as_ref();
-        let network_client = key.map(|key| client.with_idempotency_key(&format!("{key}-network")));
-        network = network_client
-            .as_ref()
-            .unwrap_or(&client)
-            .set_network_quota(project, &addresses)
-            .await?;
+        let network_client = match &env.global.idempotency_key {
+            Some(key) => client.with_idempotency_key(&format!("{key}-network")),
+            None => client.clone(),
+        };
+        network = network_client.set_network_quota(project, &network_limits).await?;
     }
     if !settings.is_empty() {
-        quota = client.set_quota(project, &limits).await?;
+        quota = client.set_quota(project, &compute_limits).await?;
     }
     Ok((quota, network))
 }
@@ -271,7 +279,7 @@ fn format_usage(resource: &ResourceQuota) -> String {
     }
 }
 
-fn print(env: &Env, value: &impl Serialize, lines: &[(String, String)]) -> Result<()> {
+fn print_labelled(env: &Env, value: &impl Serialize, lines: &[(String, String)]) -> Result<()> {
     let lines: Vec<_> = lines
         .iter()
         .map(|(label, text)| (label.as_str(), text.clone()))

@@ -1,4 +1,7 @@
 //! `hearth login`, `logout` and `whoami`.
+//!
+//! A context is the saved address of a cluster with the user's session. Aegis, the identity service, issues
+//! the session's tokens.
 
 use std::io::IsTerminal as _;
 use std::time::{Duration, Instant, SystemTime};
@@ -20,17 +23,19 @@ use crate::output::note;
 /// The `max_age` for a repeated sign-in: the user must have authenticated within this many seconds.
 const MAX_SIGN_IN_AGE_S: u64 = 5 * 60;
 
+/// Signs in to the cluster at `--url` or, without that option, to the cluster of the selected context.
 pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
     let (mut settings, discovery) = match &login.url {
         Some(url) => new_context(url, &login).await?,
         None => (env.context.settings()?, None),
     };
 
-    // Do not use or overwrite what is saved about the context's previous cluster until the sign-in has
-    // succeeded.
-    let aegis = match &login.url {
-        Some(_) => AegisClient::new(&settings.aegis, &settings.ca)?,
-        None => env.context.anonymous(&settings).await?,
+    // With `--url`, the context may still describe another cluster. Its cached node list must be neither used
+    // nor overwritten before the sign-in has succeeded, so the client is built without the context.
+    let aegis = if login.url.is_some() {
+        AegisClient::new(&settings.aegis, &settings.ca)?
+    } else {
+        env.context.anonymous_aegis(&settings).await?
     };
 
     if login.api_key_stdin {
@@ -68,10 +73,13 @@ pub(super) async fn login(env: &Env, login: Login) -> Result<()> {
 /// Saves the context after a successful sign-in. With `--url`, also saves what is known about the cluster.
 fn save_sign_in(env: &Env, login: &Login, settings: &Settings, discovery: Option<&Discovery>) -> Result<()> {
     if login.url.is_some() {
-        let ca = login.ca.as_deref().map(read_ca).transpose()?;
+        let ca_pem = match &login.ca {
+            Some(path) => Some(read_ca(path)?),
+            None => None,
+        };
         env.context.save_cluster(settings)?;
         env.context.save_discovery(settings, discovery)?;
-        if let Some(pem) = ca {
+        if let Some(pem) = ca_pem {
             env.context.save_ca_copy(&pem)?;
         }
     } else {
@@ -83,6 +91,7 @@ fn save_sign_in(env: &Env, login: &Login, settings: &Settings, discovery: Option
     Ok(())
 }
 
+/// Suggests one of the user's projects if the user has no role in the context's default project.
 fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {
     let project = env.context.settings()?.project;
     if let Some(other) = identity.projects.first()
@@ -95,7 +104,8 @@ fn suggest_project(env: &Env, identity: &WhoAmI) -> Result<()> {
     Ok(())
 }
 
-/// Builds the context settings for the cluster at `url`, which is either its API address or Aegis's own port.
+/// Builds the context settings for the cluster at `url`. The URL is either the API address, where one proxy
+/// serves all services, or Aegis's own port. Only the API address returns a [`Discovery`].
 async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Discovery>)> {
     let ca = match &login.ca {
         Some(ca) => std::path::absolute(ca).context("invalid path of the CA certificate")?,
@@ -103,13 +113,15 @@ async fn new_context(url: &str, login: &Login) -> Result<(Settings, Option<Disco
     };
     let url = base_url(url)?;
     let discovery = discover(&url, &ca).await?;
-    // The service URLs are stored explicitly, so that the first release's CLI can use the context too.
-    let behind_api = |service: Service| discovery.as_ref().map(|_| service.proxied_url(&url));
-    let plasmavmc = login.vm_url.clone().or_else(|| behind_api(Service::PlasmaVmc));
+    let is_api_address = discovery.is_some();
+    // The proxied URLs could be derived when they are needed. They are stored because the first release's CLI
+    // cannot derive them, and it may read the same context file.
+    let proxied_url = |service: Service| is_api_address.then(|| service.proxied_url(&url));
+    let plasmavmc = login.vm_url.clone().or_else(|| proxied_url(Service::PlasmaVmc));
     let settings = Settings {
         plasmavmc: plasmavmc.unwrap_or_else(|| Service::PlasmaVmc.direct_url(&url)),
-        flashdns: login.dns_url.clone().or_else(|| behind_api(Service::FlashDns)),
-        flaredb: login.db_url.clone().or_else(|| behind_api(Service::FlareDb)),
+        flashdns: login.dns_url.clone().or_else(|| proxied_url(Service::FlashDns)),
+        flaredb: login.db_url.clone().or_else(|| proxied_url(Service::FlareDb)),
         aegis: url,
         ca,
         project: "default".to_owned(),
@@ -148,7 +160,7 @@ pub(super) async fn credentials_token(env: &Env, audience: &str) -> Result<Strin
     }
 
     note(format!("{too_old}; sign in again"));
-    let aegis = env.context.anonymous(&env.context.settings()?).await?;
+    let aegis = env.context.anonymous_aegis(&env.context.settings()?).await?;
     let previous_identity = env.context.aegis().await?.whoami().await?;
     let tokens = device_sign_in(&aegis, Some(MAX_SIGN_IN_AGE_S)).await?;
     let identity = aegis.with_token(&tokens.access_token).whoami().await?;
@@ -187,7 +199,7 @@ async fn device_sign_in(aegis: &AegisClient, max_age: Option<u64>) -> Result<Tok
             .await?
         {
             DevicePollResult::Done(tokens) => return Ok(tokens),
-            DevicePollResult::Pending(next) => poll_interval = next,
+            DevicePollResult::Pending(next_interval) => poll_interval = next_interval,
         }
     }
     Err(iam_client::ClientError::DeviceExpired.into())
@@ -203,7 +215,7 @@ pub(super) async fn logout(context: &Context) -> Result<()> {
     context.save(&settings)?;
     if let Some(token) = &session.refresh_token {
         context
-            .anonymous(&settings)
+            .anonymous_aegis(&settings)
             .await?
             .revoke(token)
             .await

@@ -1,4 +1,5 @@
-//! Discovers a cluster's control-plane nodes through its API address.
+//! Discovers a cluster's control-plane nodes through its API address, the proxy that serves all services on
+//! one port.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -131,30 +132,37 @@ pub(super) async fn first_ready(client: &reqwest::Client, urls: &[&str]) -> Opti
     let mut probes = vec![];
     for (index, url) in urls.iter().enumerate() {
         probes.push(async move {
-            let discovery = request_discovery(client, url, PROBE_TIMEOUT)
-                .await
-                .ok()
-                .flatten()?;
-            Some((index, discovery))
+            match request_discovery(client, url, PROBE_TIMEOUT).await {
+                Ok(Some(discovery)) => Some((index, discovery)),
+                Ok(None) | Err(_) => None,
+            }
         });
     }
-    // Start only the first probe. The others start once it has failed, or reported that it is not ready.
+
+    // Give the first address a head start. If its probe is slow, it keeps running alongside the others.
     let mut unstarted = probes.into_iter();
-    let mut running: FuturesUnordered<_> = unstarted.next().into_iter().collect();
+    let mut running = FuturesUnordered::new();
+    running.push(unstarted.next()?);
     let mut unready = vec![];
-    // A slow first probe is treated like a failed one, but keeps running.
-    let failed_probe = None;
-    let mut response = tokio::time::timeout(PROBE_FANOUT_DELAY, running.next())
-        .await
-        .unwrap_or(Some(failed_probe));
-    while let Some(probe) = response {
-        match probe {
-            Some((index, discovery)) if discovery.ready => return Some((index, discovery)),
-            Some(not_ready) => unready.push(not_ready),
-            None => {}
+    let head_start = tokio::time::timeout(PROBE_FANOUT_DELAY, running.next()).await;
+    if let Ok(Some(response)) = head_start
+        && let Some((index, discovery)) = response
+    {
+        if discovery.ready {
+            return Some((index, discovery));
         }
-        running.extend(unstarted.by_ref());
-        response = running.next().await;
+        unready.push((index, discovery));
+    }
+
+    running.extend(unstarted);
+    while let Some(response) = running.next().await {
+        let Some((index, discovery)) = response else {
+            continue;
+        };
+        if discovery.ready {
+            return Some((index, discovery));
+        }
+        unready.push((index, discovery));
     }
     unready.into_iter().min_by_key(|(index, _)| *index)
 }

@@ -1,7 +1,11 @@
 //! The URLs that a command tries for each service: the context's own, and those of the control-plane nodes.
 //!
-//! The node list is cached in a separate file, because the first release rejects unknown keys in the context
-//! file.
+//! A context is the saved address of a cluster. It points either at the cluster's API address, a proxy that
+//! serves all services on one port, or at a separate port for each service. Discovery asks the API address
+//! for the list of control-plane nodes, so that a command can fail over to another node.
+//!
+//! The node list is cached in a file of its own, because the first release rejects unknown keys in the
+//! context file.
 
 use std::fs;
 use std::net::IpAddr;
@@ -64,15 +68,20 @@ pub(super) fn host(url: &str) -> Option<String> {
 
 fn with_port(url: &str, port: Port) -> String {
     let port = port.standard;
-    host(url).map_or_else(|| url.to_owned(), |host| format!("https://{host}:{port}"))
+    match host(url) {
+        Some(host) => format!("https://{host}:{port}"),
+        None => url.to_owned(),
+    }
 }
 
 impl Settings {
     /// Returns whether the context points at an API proxy, rather than at a separate port for each service.
+    /// Only behind the proxy can another service have the same URL as Aegis, the identity service.
     fn is_api_address(&self) -> bool {
         self.aegis == self.plasmavmc || self.flaredb.as_ref() == Some(&self.aegis)
     }
 
+    /// Returns the service's URL at the context's own address, as opposed to that of a discovered node.
     fn own_url(&self, service: Service) -> String {
         let configured = match service {
             Service::PlasmaVmc => Some(self.plasmavmc.clone()),
@@ -96,7 +105,10 @@ impl Settings {
         let host = host(&self.aegis)?;
         let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
         let is_local = host == "localhost" || ip.is_ok_and(|ip| ip.is_loopback());
-        (!is_local).then(|| with_port(&self.aegis, roles::API))
+        if is_local {
+            return None;
+        }
+        Some(with_port(&self.aegis, roles::API))
     }
 }
 
@@ -106,6 +118,7 @@ impl Settings {
 struct KnownNodes {
     /// The context's `aegis` and `ca` when the cache was written, which identify the cluster.
     context: (String, PathBuf),
+    /// The API addresses of the control-plane nodes.
     nodes: Vec<String>,
     /// The CA of the nodes' certificates, if the context's CA file does not contain it.
     cluster_ca: Option<String>,
@@ -137,27 +150,30 @@ impl KnownNodes {
 
     fn update_from(&mut self, discovery: &Discovery) {
         if let Some(nodes) = &discovery.nodes {
+            // Clients take their URLs as one comma-separated string.
             let is_usable = |url: &&String| url.starts_with("https://") && !url.contains(',');
             self.nodes = nodes.iter().filter(is_usable).cloned().collect();
         }
-        // Follow a CA rotation. A context whose CA file contains the cluster's CA trusts only that file, so
-        // nothing is cached for it.
+        // The cached CA is replaced in order to follow a CA rotation. If none is cached, the context's own CA
+        // file contains the cluster's CA and remains the only source of trust.
         if let Some(ca) = &mut self.cluster_ca {
             ca.clone_from(&discovery.ca);
         }
         self.retry_at_s = 0;
     }
 
-    /// Returns the path of a file with all CAs to trust. A combined bundle is rewritten when one of its
-    /// sources has changed.
-    fn trusted_cas(&self, file: &Path) -> Result<PathBuf> {
+    /// Returns the path of a file with all CAs to trust. If the cluster's CA is cached, that is a bundle of
+    /// it and the context's CAs. The bundle is stored next to `cache_file`, and rewritten when it is out of
+    /// date.
+    fn trusted_cas(&self, cache_file: &Path) -> Result<PathBuf> {
         let (_, context_ca) = &self.context;
         let Some(cluster_ca) = &self.cluster_ca else {
             return Ok(context_ca.clone());
         };
         let bundle = format!("{}\n{cluster_ca}", read_ca(context_ca)?);
-        let path = file.with_added_extension("pem");
-        if !fs::read_to_string(&path).is_ok_and(|old| old == bundle) {
+        let path = cache_file.with_added_extension("pem");
+        let is_up_to_date = fs::read_to_string(&path).is_ok_and(|stored| stored == bundle);
+        if !is_up_to_date {
             write_private(&path, bundle.as_bytes())?;
         }
         Ok(path)
@@ -170,7 +186,8 @@ pub(crate) fn read_ca(path: &Path) -> Result<String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// Replaces the cache after `hearth login --url`. The discovery came over a verified connection, so its CA is trusted.
+/// Replaces the cache after `hearth login --url`. The discovery came over a verified connection, so the CA
+/// that it reports is trusted.
 pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>, file: &Path) -> Result<()> {
     let mut cache = KnownNodes::new(settings);
     if let Some(discovery) = discovery {
@@ -185,11 +202,12 @@ pub(super) fn save_discovery(settings: &Settings, discovery: Option<&Discovery>,
     cache.write(file)
 }
 
+/// The nodes that one command sends its requests to.
 #[derive(Debug)]
 pub(super) struct Endpoints {
     /// The `aegis` and `ca` of the context that these endpoints were resolved for.
     context: (String, PathBuf),
-    /// The node to try before the context's own address.
+    /// The node to try before the context's own address. It is set if that address is unavailable.
     preferred: Option<String>,
     /// The nodes to try after the context's own address.
     others: Vec<String>,
@@ -206,12 +224,14 @@ impl Endpoints {
         if let Some(api) = api.as_deref()
             && now_s() >= stored.retry_at_s
         {
-            let nodes = stored
-                .nodes
-                .iter()
-                .map(String::as_str)
-                .filter(|node| *node != api);
-            let urls: Vec<&str> = [api].into_iter().chain(nodes).collect();
+            let mut urls = vec![api];
+            urls.extend(
+                stored
+                    .nodes
+                    .iter()
+                    .map(String::as_str)
+                    .filter(|node| *node != api),
+            );
             let client = discovery::client(&stored.trusted_cas(file)?)?;
             match discovery::first_ready(&client, &urls).await {
                 Some((index, discovery)) => {
@@ -237,6 +257,7 @@ impl Endpoints {
         }
 
         let ca = updated.trusted_cas(file)?;
+        // `others` must not repeat the preferred node or the context's own address.
         updated
             .nodes
             .retain(|node| Some(node) != preferred.as_ref() && Some(node) != api.as_ref());
@@ -249,7 +270,7 @@ impl Endpoints {
     }
 
     /// Returns whether these endpoints were resolved for the same cluster as `settings`.
-    pub(super) fn match_settings(&self, settings: &Settings) -> bool {
+    pub(super) fn is_for_cluster(&self, settings: &Settings) -> bool {
         let (aegis, ca) = &self.context;
         *aegis == settings.aegis && *ca == settings.ca
     }
@@ -295,14 +316,17 @@ mod tests {
     #[test]
     fn contexts_of_either_kind_have_a_url_for_each_service() {
         let ca = Path::new("ca.crt");
-        let old = settings("https://[fd00::1]:8443", "https://[fd00::1]:8444", ca);
-        assert_eq!(old.api_url().unwrap(), "https://[fd00::1]:8440");
-        let new = settings("https://cloud.example", "https://cloud.example", ca);
-        assert_eq!(new.own_url(Service::Kindling), "https://cloud.example");
+        let per_service_ports = settings("https://[fd00::1]:8443", "https://[fd00::1]:8444", ca);
+        assert_eq!(per_service_ports.api_url().unwrap(), "https://[fd00::1]:8440");
+        let api_address = settings("https://cloud.example", "https://cloud.example", ca);
+        assert_eq!(api_address.own_url(Service::Kindling), "https://cloud.example");
+        // A node's local context has no API address to fail over from.
         assert_eq!(
             settings("https://127.0.0.1:8443", "https://127.0.0.1:8444", ca).api_url(),
             None
         );
+
+        // The order is the preferred node, the context's own address, and then the other nodes.
         let endpoints = Endpoints {
             context: Default::default(),
             preferred: Some("https://b".to_owned()),
@@ -310,7 +334,7 @@ mod tests {
             ca: ca.to_owned(),
         };
         assert_eq!(
-            endpoints.urls(&old, Service::FlashDns),
+            endpoints.urls(&per_service_ports, Service::FlashDns),
             "https://b/services/flashdns,https://[fd00::1]:8081,https://c/services/flashdns"
         );
     }
@@ -326,7 +350,8 @@ mod tests {
             nodes: Some(vec!["https://n".to_owned(), "http://plain".to_owned()]),
             ca: ca.to_owned(),
         };
-        // The cluster's CA rotates from ONE to TWO. Only the context that lacked ONE follows the rotation.
+        // The cluster's CA rotates from ONE to TWO. A context whose CA file has ONE (apart from line endings)
+        // keeps trusting only that file. A context with a public trust store follows the rotation.
         for (ca_contents, expected_bundle) in [("ONE\r\n", "ONE\r\n"), ("PUBLIC", "PUBLIC\nTWO\n")] {
             fs::write(&ca, ca_contents).unwrap();
             save_discovery(&own_settings, Some(&discovery("ONE\n")), &file).unwrap();
@@ -339,6 +364,7 @@ mod tests {
             );
         }
 
+        // The cache is ignored if it belongs to another cluster, or is corrupt.
         let other = settings("https://b", "https://b", &ca);
         assert_eq!(KnownNodes::read(&other, &file), KnownNodes::new(&other));
         fs::write(&file, "{").unwrap();

@@ -10,6 +10,8 @@ use iam_client::Session;
 use super::{Settings, base_url, system_trust_store};
 use crate::failure::fail;
 
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
 #[derive(Clone, Default)]
 pub(super) struct Environment {
     pub(super) url: Option<String>,
@@ -21,13 +23,23 @@ impl Environment {
     /// Reads the variables. `--context` takes precedence over `HEARTH_URL`, which takes precedence over
     /// `HEARTH_CONTEXT`.
     pub(super) fn read() -> Self {
-        let text = |name| Some(std::env::var_os(name)?.to_string_lossy().into_owned());
+        let text = |name| std::env::var_os(name).map(|value| value.to_string_lossy().into_owned());
+        // The parsed command line does not say whether the context came from the flag or from
+        // `HEARTH_CONTEXT`, so look for the flag in the raw arguments.
         let mut options = std::env::args_os().take_while(|word| word != "--");
-        let has_context_flag =
-            options.any(|word| word.to_string_lossy().split('=').next() == Some("--context"));
+        let has_context_flag = options.any(|word| {
+            let word = word.to_string_lossy();
+            word == "--context" || word.starts_with("--context=")
+        });
+        let url = if has_context_flag {
+            None
+        } else {
+            text("HEARTH_URL").filter(|url| !url.is_empty())
+        };
         Self {
-            url: text("HEARTH_URL").filter(|url| !url.is_empty() && !has_context_flag),
-            api_key: text("HEARTH_API_KEY").map(|key| key.trim_start_matches('\u{feff}').trim().to_owned()),
+            url,
+            api_key: text("HEARTH_API_KEY")
+                .map(|key| key.trim_start_matches(BYTE_ORDER_MARK).trim().to_owned()),
             ca_file: std::env::var_os("HEARTH_CA_FILE")
                 .filter(|path| !path.is_empty())
                 .map(PathBuf::from),
@@ -43,11 +55,16 @@ impl Environment {
             );
             Err(fail(ErrorKind::Unauthenticated, message, hint))
         };
-        let mut settings = match (&self.url, self.api_key.as_deref()) {
-            // A missing secret in a CI pipeline expands to an empty string.
-            (_, Some("")) => return credentials_error("HEARTH_API_KEY is empty", "it"),
-            (Some(_), None) => return credentials_error("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL"),
-            (Some(url), Some(_)) => Settings {
+        // A missing secret in a CI pipeline expands to an empty string.
+        if self.api_key.as_deref() == Some("") {
+            return credentials_error("HEARTH_API_KEY is empty", "it");
+        }
+        if self.url.is_some() && self.api_key.is_none() {
+            return credentials_error("HEARTH_URL needs HEARTH_API_KEY", "HEARTH_URL");
+        }
+
+        let mut settings = match &self.url {
+            Some(url) => Settings {
                 aegis: base_url(url)?,
                 plasmavmc: base_url(url)?,
                 flashdns: None,
@@ -59,7 +76,7 @@ impl Environment {
                 project: "default".to_owned(),
                 session: None,
             },
-            (None, _) => saved()?,
+            None => saved()?,
         };
         if let Some(file) = &self.ca_file {
             settings.ca = file.clone();

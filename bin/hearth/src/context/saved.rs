@@ -1,4 +1,5 @@
-//! Creates, lists, selects, renames and deletes the contexts of the context file.
+//! Creates, lists, selects, renames and deletes the contexts of the context file. A context is the saved
+//! address of a cluster with the user's session.
 //!
 //! A context may also have side files next to the context file: its audit checkpoint, a copy of its CA and its
 //! cached node list.
@@ -19,7 +20,7 @@ pub(super) const DEFAULT_CONTEXT_NAME: &str = "local";
 const MAX_NAME_BYTES: usize = 128;
 
 impl Contexts {
-    fn existing(&mut self, name: &str) -> Result<&mut Settings> {
+    fn get_existing(&mut self, name: &str) -> Result<&mut Settings> {
         self.contexts.get_mut(name).ok_or_else(|| {
             fail(
                 ErrorKind::NotFound,
@@ -37,18 +38,25 @@ impl Contexts {
             .find(|other| file_stem(other).eq_ignore_ascii_case(&file_stem(name)))
     }
 
-    /// Returns the name of the context for the cluster at `url`, preferring `selected`, or else an unused
-    /// name.
+    /// Returns the name under which to save a sign-in to the cluster at `url`: that of an existing context
+    /// for the cluster if one can be reused, or else an unused name.
     fn name_for(&self, url: &str, selected: &str) -> String {
-        let matching = Vec::from_iter(self.contexts.iter().filter(|(_, settings)| settings.aegis == url));
-        // Several contexts with the same URL belong to different users, so reuse one only if it is selected
-        // or the only match.
-        if let Some((name, _)) = matching
+        let names_with_url: Vec<&String> = self
+            .contexts
             .iter()
-            .find(|(name, _)| *name == selected || matching.len() == 1)
-        {
-            return (*name).clone();
+            .filter(|(_, settings)| settings.aegis == url)
+            .map(|(name, _)| name)
+            .collect();
+        // Several contexts with the same URL belong to different users, so reuse a context only if it is
+        // selected or the only match.
+        if names_with_url.iter().any(|name| name.as_str() == selected) {
+            return selected.to_owned();
         }
+        if let [only_match] = names_with_url[..] {
+            return only_match.clone();
+        }
+
+        // The first context gets the default name. Later ones are named after their host.
         if self.contexts.is_empty() {
             return DEFAULT_CONTEXT_NAME.to_owned();
         }
@@ -76,12 +84,18 @@ impl Context {
 
     /// Returns the paths of the side files that a context may have next to the context file.
     fn side_files(&self, name: &str) -> [PathBuf; 4] {
-        let [audit, ca, nodes] = ["audit", "ca", "nodes"].map(|kind| self.side_file(name, kind));
-        [audit, ca, nodes.with_added_extension("pem"), nodes]
+        let nodes = self.side_file(name, "nodes");
+        let ca_bundle = nodes.with_added_extension("pem");
+        [
+            self.side_file(name, "audit"),
+            self.side_file(name, "ca"),
+            ca_bundle,
+            nodes,
+        ]
     }
 
-    /// Removes a context's side files, unless one of the `remaining` contexts shares them, as `lab.a` does
-    /// with `lab-a`.
+    /// Removes a context's side files, unless one of the `remaining` contexts shares them. Two contexts do so
+    /// if their names map to the same file name, such as `lab.a` and `lab-a`.
     fn remove_side_files(&self, name: &str, remaining: &Contexts) {
         if remaining.find_conflict(name).is_some() {
             return;
@@ -111,11 +125,12 @@ impl Context {
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<Settings> {
-        self.read()?.existing(name).cloned()
+        self.read()?.get_existing(name).cloned()
     }
 
-    /// Saves the settings after a sign-in to a cluster. Unless the user named a context, the cluster's
-    /// context becomes the current one, and the context of another cluster is never replaced.
+    /// Saves the settings after a sign-in to a cluster. If the user named a context, they are saved under
+    /// that name. Otherwise they never replace the context of another cluster, and their context becomes
+    /// current.
     pub(crate) fn save_cluster(&self, settings: &Settings) -> Result<()> {
         let (previous, name) = self.edit(|file| {
             let previous = self.selected_name_in(file);
@@ -158,7 +173,7 @@ impl Context {
 
     pub(crate) fn select(&self, name: &str) -> Result<()> {
         self.edit(|file| {
-            file.existing(name)?;
+            file.get_existing(name)?;
             file.current = Some(name.to_owned());
             Ok(())
         })
@@ -166,7 +181,8 @@ impl Context {
 
     pub(crate) fn set_project(&self, project: &Name) -> Result<()> {
         self.edit(|file| {
-            file.existing(&self.selected_name_in(file))?.project = project.to_string();
+            let name = self.selected_name_in(file);
+            file.get_existing(&name)?.project = project.to_string();
             Ok(())
         })
     }
@@ -185,7 +201,7 @@ impl Context {
         }
 
         self.edit(|file| {
-            let settings = file.existing(old)?.clone();
+            let settings = file.get_existing(old)?.clone();
             file.contexts.remove(old);
             if let Some(other) = file.find_conflict(new) {
                 return Err(fail(
@@ -194,6 +210,8 @@ impl Context {
                     "choose another name",
                 ));
             }
+            // Copy the side files instead of moving them: the old name stays valid until the context file is
+            // written, and another context may share them.
             for (from, to) in self.side_files(old).iter().zip(self.side_files(new)) {
                 if from.exists() {
                     let contents =
@@ -213,11 +231,11 @@ impl Context {
         Ok(())
     }
 
-    /// Deletes a context. `current` keeps naming it if it was selected, because without that key commands
-    /// would silently use the context `local`.
+    /// Deletes a context. If it was the current one, the file's `current` key keeps its name, so that
+    /// commands fail until another is selected. Without that key they would silently use the context `local`.
     pub(crate) fn delete(&self, name: &str) -> Result<()> {
         self.edit(|file| {
-            file.existing(name)?;
+            file.get_existing(name)?;
             file.contexts.remove(name);
             Ok(())
         })?;
@@ -256,10 +274,14 @@ mod tests {
     #[test]
     fn commands_never_switch_clusters_implicitly() {
         let directory = tempfile::tempdir().unwrap();
+        // Each call stands for a separate run of the CLI on the same context file.
         let command = || Context {
             path: directory.path().join("config.toml"),
             ..Context::new(None)
         };
+
+        // Four sign-ins create three contexts. `b-example` gets a number because its side files would collide
+        // with those of `b.example`, and the last sign-in reuses `b.example`.
         for url in [
             "https://a",
             "https://b.example",
@@ -272,17 +294,21 @@ mod tests {
         let names = Vec::from_iter(command().list().unwrap().into_iter().map(|(name, _)| name));
         assert_eq!(names, ["b-example-2", "b.example", "local"]);
 
+        // A running command keeps its context when another command selects a different one.
         let running = command();
         running.settings().unwrap();
         command().select("b-example-2").unwrap();
         assert_eq!(running.settings().unwrap().aegis, "https://b.example");
 
+        // Deleting the current context does not fall back to `local`.
         command().delete("b-example-2").unwrap();
         assert!(command().settings().is_err());
     }
 
     #[test]
     fn a_saved_context_survives_a_power_cut() {
+        // `begin` runs this test again under `strace`, and checks there that each acknowledged step is
+        // durable. It returns `None` in the original process.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

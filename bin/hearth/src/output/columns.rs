@@ -20,7 +20,8 @@ impl TableOptions {
         } else {
             let mut selected_rows = vec![Vec::new(); rows.len()];
             for name in self.columns {
-                for (row, cell) in selected_rows.iter_mut().zip(column(name, header, &rows, values)) {
+                let cells = column(name, header, &rows, values);
+                for (row, cell) in selected_rows.iter_mut().zip(cells) {
                     row.push(if cell.is_empty() { "-".to_owned() } else { cell });
                 }
             }
@@ -39,40 +40,39 @@ impl TableOptions {
     }
 }
 
+/// Makes a heading, a column name and a JSON field comparable: `dns name` and `dns-name` become `dns_name`.
+fn normalize(name: &str) -> String {
+    name.replace([' ', '-'], "_")
+}
+
 /// Returns the cells of the column `name`: a default column with that heading, or else that field of each
 /// row's JSON.
 fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -> Vec<String> {
-    let normalize = |name: &str| name.replace([' ', '-'], "_");
     let name = name.trim().to_lowercase();
-    if let Some(index) = header
-        .iter()
-        .position(|heading| normalize(heading).eq_ignore_ascii_case(&normalize(&name)))
-    {
+    let has_this_name = |heading: &&str| normalize(heading).eq_ignore_ascii_case(&normalize(&name));
+    if let Some(index) = header.iter().position(has_this_name) {
         return rows
             .iter()
             .map(|row| row.get(index).cloned().unwrap_or_default())
             .collect();
     }
 
-    // A label key may contain dots, and it is normal for no item to have the label.
-    let label = name.strip_prefix("labels.");
-    let pointer = match label {
+    // Dots in the name select nested fields, except within a label's key, which may itself contain dots.
+    let label_key = name.strip_prefix("labels.");
+    let pointer = match label_key {
         // A JSON pointer writes a slash in a key as `~1`.
         Some(key) => format!("/labels/{}", key.replace('/', "~1")),
         None => format!("/{}", normalize(&name).replace('.', "/")),
     };
     let field_values = Vec::from_iter(values.iter().map(|value| value.pointer(&pointer)));
-    if label.is_none() && !field_values.is_empty() && field_values.iter().all(Option::is_none) {
-        let fields = values
-            .iter()
-            .filter_map(Value::as_object)
-            .flat_map(|object| object.keys().cloned());
-        let available_columns: BTreeSet<String> =
-            header.iter().copied().map(normalize).chain(fields).collect();
-        // Only warn: the JSON omits empty fields, and whether a script fails must not depend on the data.
+
+    // A field that no item has is probably misspelled, whereas it is normal for no item to have a label. This
+    // is only a warning: the JSON omits empty fields, and whether a script fails must not depend on the data.
+    let no_item_has_field = !field_values.is_empty() && field_values.iter().all(Option::is_none);
+    if no_item_has_field && label_key.is_none() {
         super::note(format!(
             "warning: no listed item has `{name}`; the columns are {}",
-            Vec::from_iter(available_columns).join(", ")
+            Vec::from_iter(available_columns(header, values)).join(", ")
         ));
     }
     field_values
@@ -81,17 +81,26 @@ fn column(name: &str, header: &[&str], rows: &[Vec<String>], values: &[Value]) -
         .collect()
 }
 
+/// Returns the names of the default columns and of the items' top-level JSON fields.
+fn available_columns(header: &[&str], values: &[Value]) -> BTreeSet<String> {
+    let fields = values
+        .iter()
+        .filter_map(Value::as_object)
+        .flat_map(|object| object.keys().cloned());
+    header.iter().copied().map(normalize).chain(fields).collect()
+}
+
 fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text.clone(),
         Value::Array(items) => Vec::from_iter(items.iter().map(format_cell)).join(","),
-        Value::Object(fields) => Vec::from_iter(
-            fields
+        Value::Object(fields) => {
+            let pairs = fields
                 .iter()
-                .map(|(key, value)| format!("{key}={}", format_cell(value))),
-        )
-        .join(","),
+                .map(|(key, value)| format!("{key}={}", format_cell(value)));
+            Vec::from_iter(pairs).join(",")
+        }
         other => other.to_string(),
     }
 }

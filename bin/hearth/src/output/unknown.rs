@@ -1,8 +1,9 @@
-//! Restores fields and enum values from newer servers in a command's output. The client types drop unknown
-//! fields and replace unknown enum values with fallback values.
+//! Restores fields and enum values from newer servers in a command's output.
 //!
-//! Commands print typed responses, or parts of them. The JSON of each printed part is looked up among the
-//! responses that this process has received, to find what the server originally sent.
+//! The client types drop unknown fields and replace unknown enum values with fallback values. So each
+//! response has two forms: the *original* JSON that the server sent, and the JSON of the *decoded* value.
+//! [`record`] caches both. When a command prints a decoded response, or a part of it, the JSON of that part
+//! is looked up in the cache to find its original.
 
 use std::collections::HashMap;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
@@ -17,9 +18,9 @@ const MAX_CACHED_PARTS: usize = 200_000;
 
 #[derive(Default)]
 struct ResponseCache {
-    /// Maps the JSON of a parsed value to the JSON that the server sent, for each object and array in which
-    /// the two differ.
+    /// Maps decoded JSON to the original JSON, for each object and array in which the two differ.
     originals: HashMap<Value, Value>,
+    /// Each unknown enum value that this process has received.
     unknown_values: Vec<UnknownValue>,
 }
 
@@ -48,36 +49,39 @@ pub(crate) fn record(response: &DecodedResponse) {
 }
 
 impl ResponseCache {
-    fn insert(&mut self, parsed: &Value, sent: &Value) {
-        match (parsed, sent) {
+    /// Caches the original of `decoded`, and of every object and array inside it.
+    fn insert(&mut self, decoded: &Value, original: &Value) {
+        match (decoded, original) {
             (Value::Object(fields), Value::Object(_)) if !fields.is_empty() => {
                 for (name, field) in fields {
-                    self.insert(field, &sent[name]);
+                    self.insert(field, &original[name]);
                 }
             }
-            (Value::Array(items), Value::Array(sent)) if !items.is_empty() => {
-                for (item, sent) in items.iter().zip(sent) {
-                    self.insert(item, sent);
+            (Value::Array(items), Value::Array(original_items)) if !items.is_empty() => {
+                for (item, original_item) in items.iter().zip(original_items) {
+                    self.insert(item, original_item);
                 }
             }
             // Scalars and empty containers are too common to identify a part of a response.
             _ => return,
         }
-        if parsed == sent {
-            // An earlier response may have parsed to the same value. The latest one wins.
-            self.originals.remove(parsed);
+        if decoded == original {
+            // An earlier response with a different original may have decoded to this value. The latest wins.
+            self.originals.remove(decoded);
         } else {
-            self.originals.insert(parsed.clone(), sent.clone());
+            self.originals.insert(decoded.clone(), original.clone());
         }
     }
 
-    fn restore(&self, value: &mut Value) {
-        if let Some((parsed, sent)) = self.originals.get_key_value(value) {
-            return restore(value, parsed, sent);
+    /// Restores `value` if it is a cached part of a response, or else the cached parts inside it.
+    fn restore_parts(&self, value: &mut Value) {
+        if let Some((decoded, original)) = self.originals.get_key_value(value) {
+            restore(value, decoded, original);
+            return;
         }
         match value {
-            Value::Object(fields) => fields.values_mut().for_each(|field| self.restore(field)),
-            Value::Array(items) => items.iter_mut().for_each(|item| self.restore(item)),
+            Value::Object(fields) => fields.values_mut().for_each(|field| self.restore_parts(field)),
+            Value::Array(items) => items.iter_mut().for_each(|item| self.restore_parts(item)),
             _ => {}
         }
     }
@@ -90,12 +94,12 @@ pub(crate) fn as_sent<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Va
 
 fn parse_and_restore(json: &[u8]) -> serde_json::Result<Value> {
     let mut value = serde_json::from_slice(json)?;
-    responses().restore(&mut value);
+    responses().restore_parts(&mut value);
     Ok(value)
 }
 
-/// Serializer for a response that is `flatten`ed into a command's own struct, where [`as_sent`] would not
-/// recognise it.
+/// Serializer for a response that is `flatten`ed into a command's own struct. Its fields are then mixed with
+/// the struct's, so [`as_sent`] would not find the response in the cache.
 pub(crate) fn flattened<T: Serialize, S: Serializer>(value: &T, serializer: S) -> Result<S::Ok, S::Error> {
     as_sent(value)
         .map_err(serde::ser::Error::custom)?
@@ -110,6 +114,7 @@ pub(super) fn has_unknown_values() -> bool {
 /// contains. Returns the unknown values for which no cell was found.
 pub(super) fn restore_in_cells(item: &Value, headings: &[&str], cells: &mut [String]) -> Vec<UnknownValue> {
     let unknown_values = responses().unknown_values.clone();
+    // The item is the root of the JSON, so it is not the value of any field.
     let no_field = "";
     let mut without_cell = Vec::new();
     for unknown in unknown_values {
@@ -139,17 +144,20 @@ fn contains_unknown(json: &Value, field: &str, unknown: &UnknownValue) -> bool {
 /// Writes `unknown` into the cell whose heading is the field's name, or else into the only cell that equals
 /// the fallback value. Returns whether there is such a cell.
 fn restore_in_cell(unknown: &UnknownValue, item: &Value, headings: &[&str], cells: &mut [String]) -> bool {
-    let own_field = item.get(&unknown.field);
-    if own_field.is_some_and(|value| !contains_unknown(value, &unknown.field, unknown)) {
-        // The unknown value is in a nested object, but a cell with this heading shows the item's own field.
+    // If the item's top-level field of this name does not have the unknown value, the value belongs to a
+    // nested object. A cell with this heading shows the top-level field, and must stay as it is.
+    let top_level_field = item.get(&unknown.field);
+    if top_level_field.is_some_and(|value| !contains_unknown(value, &unknown.field, unknown)) {
         return false;
     }
+
     let matches_field = |heading: &&str| heading.replace(' ', "_") == unknown.field;
     if let Some(cell) = headings
         .iter()
         .position(matches_field)
         .and_then(|index| cells.get_mut(index))
     {
+        // The cell may have more text around the fallback value, which is kept.
         *cell = if cell.contains(unknown.fallback) {
             cell.replacen(unknown.fallback, &unknown.value, 1)
         } else {
@@ -158,6 +166,7 @@ fn restore_in_cell(unknown: &UnknownValue, item: &Value, headings: &[&str], cell
         return true;
     }
 
+    // No heading matches, so find the cell by its contents.
     let mut candidates = cells.iter_mut().filter(|cell| **cell == unknown.fallback);
     let Some(cell) = candidates.next() else {
         return false;
@@ -177,33 +186,35 @@ mod tests {
 
     #[test]
     fn response_parts_are_restored_from_the_latest_response() {
-        let parsed = json!({"name": "web", "state": "pending", "settings": {"bus": "virtio"}});
-        let sent = json!({"name": "web", "state": "paused", "settings": {"bus": "nvme", "later": 1}});
-        let unknown = |field: &str, value: &str, stand_in| UnknownValue {
+        let decoded = json!({"name": "web", "state": "pending", "settings": {"bus": "virtio"}});
+        let original = json!({"name": "web", "state": "paused", "settings": {"bus": "nvme", "later": 1}});
+        let unknown = |field: &str, value: &str, fallback| UnknownValue {
             field: field.to_owned(),
             value: value.to_owned(),
-            fallback: stand_in,
+            fallback,
         };
         record(&DecodedResponse {
-            decoded: json!({"items": [parsed]}),
-            original: json!({"items": [sent]}),
+            decoded: json!({"items": [decoded]}),
+            original: json!({"items": [original]}),
             unknown_values: vec![
                 unknown("state", "paused", "pending"),
                 unknown("bus", "nvme", "virtio"),
             ],
         });
-        assert_eq!(as_sent(&json!({"vm": parsed})).unwrap(), json!({"vm": sent}));
+        assert_eq!(as_sent(&json!({"vm": decoded})).unwrap(), json!({"vm": original}));
 
+        // The `name` cell only happens to equal the fallback value, so it stays. `bus` has no cell.
         let mut cells = ["pending", "pending (1 s)"].map(str::to_owned);
-        let without_cell = restore_in_cells(&sent, &["name", "state"], &mut cells);
+        let without_cell = restore_in_cells(&original, &["name", "state"], &mut cells);
         assert_eq!(cells, ["pending", "paused (1 s)"]);
         assert_eq!(without_cell, [unknown("bus", "nvme", "virtio")]);
 
+        // A later response that really has these values replaces the cached original.
         record(&DecodedResponse {
-            decoded: parsed.clone(),
-            original: parsed.clone(),
+            decoded: decoded.clone(),
+            original: decoded.clone(),
             unknown_values: vec![],
         });
-        assert_eq!(as_sent(&parsed).unwrap(), parsed);
+        assert_eq!(as_sent(&decoded).unwrap(), decoded);
     }
 }

@@ -1,4 +1,6 @@
 //! `hearth bridge`: bridged networks, which attach VMs directly to a LAN that the hosts are on.
+//!
+//! A network's grants are the extra addresses, VLANs and privileges that it allows its projects.
 
 use std::time::{Duration, Instant};
 
@@ -18,10 +20,10 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 fn interface(config: &BridgedNetworkConfig) -> String {
-    let uplink = config.uplink.as_ref().map(|uplink| format!("{uplink} (uplink)"));
-    uplink
-        .or_else(|| config.bridge.clone())
-        .unwrap_or_else(|| "-".to_owned())
+    match &config.uplink {
+        Some(uplink) => format!("{uplink} (uplink)"),
+        None => config.bridge.clone().unwrap_or_else(|| "-".to_owned()),
+    }
 }
 
 fn vlan(config: &BridgedNetworkConfig) -> String {
@@ -113,6 +115,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
                 config.addresses = None;
             }
             for list in clear {
+                // `network.grants` are the grants in effect; `config.grants` requests a change to them.
                 let grants = config.grants.get_or_insert_with(|| network.grants.clone());
                 match list {
                     BridgeList::StaticRanges => grants.static_ranges.clear(),
@@ -157,12 +160,15 @@ fn apply_settings(
                 "write it like node02=eno1",
             )
         };
-        match pair.split_once('=').ok_or_else(invalid)? {
-            (node, "") => config.node_interfaces.remove(node),
-            (node, interface) => config
+        let (node, interface) = pair.split_once('=').ok_or_else(invalid)?;
+        // `NODE=` without an interface removes the node's override.
+        if interface.is_empty() {
+            config.node_interfaces.remove(node);
+        } else {
+            config
                 .node_interfaces
-                .insert(node.to_owned(), interface.to_owned()),
-        };
+                .insert(node.to_owned(), interface.to_owned());
+        }
     }
     if settings.all_projects || !settings.allow_project.is_empty() {
         config.all_projects = settings.all_projects;
@@ -170,18 +176,19 @@ fn apply_settings(
     }
 
     config.vlan = settings.vlan.or(config.vlan);
-    // Grants are the extra addresses, VLANs and privileges that the network allows its projects.
+
     let mut grants = config.grants.take().unwrap_or_else(|| current_grants.clone());
     replace_unless_empty(&mut grants.static_ranges, settings.static_range);
     replace_unless_empty(&mut grants.ipv6_prefixes, settings.ipv6_prefix);
     replace_unless_empty(&mut grants.trunk_vlans, settings.trunk_vlan);
     replace_unless_empty(&mut grants.trusted_projects, settings.trust_project);
-
     // Send the grants only if they changed, because older servers reject the field.
     if grants != current_grants {
         config.grants = Some(grants);
     }
+
     config.custom_macs = settings.custom_macs.unwrap_or(config.custom_macs);
+
     let changes_addresses = settings.range.is_some()
         || settings.subnet.is_some()
         || settings.gateway.is_some()
@@ -206,7 +213,7 @@ fn apply_settings(
     Ok(())
 }
 
-/// Waits until every node has reported its state, and fails if the network is not ready on any node.
+/// Waits until every node has reported its state, and shows the network. Fails if no node has it ready.
 async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result<()> {
     let started = Instant::now();
     let network = loop {
@@ -214,7 +221,7 @@ async fn wait_for_setup(env: &Env, client: &PlasmaClient, name: &Name) -> Result
         match client.get_bridged_network(name).await {
             Ok(network) if count_nodes_in_state(&network, "pending") == 0 => break network,
             Err(error) if error.is_not_found() => return Err(error.into()),
-            last if started.elapsed() > SETUP_TIMEOUT => break last?,
+            last_result if started.elapsed() > SETUP_TIMEOUT => break last_result?,
             _ => tokio::time::sleep(POLL_INTERVAL).await,
         }
     };

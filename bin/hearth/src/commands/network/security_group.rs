@@ -35,20 +35,24 @@ fn format_rules(group: &SecurityGroup, direction: &str, preposition: &str) -> St
 
 /// Builds one rule for each combination of traffic and peer. Without a peer, a rule applies to `anyone`.
 fn build_rules(args: &Rules) -> Vec<SecurityRule> {
-    let pairs = |direction: &str, traffics: &[String], peers: &[String]| -> Vec<SecurityRule> {
-        let anyone = ["anyone".to_owned()];
-        let peers = if peers.is_empty() { &anyone } else { peers };
-        let rules = traffics.iter().flat_map(|traffic| {
-            peers.iter().map(|peer| SecurityRule {
+    let mut rules = rules_for_direction("ingress", &args.ingress, &args.from);
+    rules.extend(rules_for_direction("egress", &args.egress, &args.to));
+    rules
+}
+
+fn rules_for_direction(direction: &str, traffic_specs: &[String], peers: &[String]) -> Vec<SecurityRule> {
+    let anyone = ["anyone".to_owned()];
+    let peers = if peers.is_empty() { &anyone } else { peers };
+    let mut rules = Vec::new();
+    for traffic in traffic_specs {
+        for peer in peers {
+            rules.push(SecurityRule {
                 direction: direction.to_owned(),
                 traffic: traffic.clone(),
                 peer: peer.clone(),
-            })
-        });
-        rules.collect()
-    };
-    let mut rules = pairs("ingress", &args.ingress, &args.from);
-    rules.extend(pairs("egress", &args.egress, &args.to));
+            });
+        }
+    }
     rules
 }
 

@@ -25,7 +25,7 @@ const MIB: u64 = 1 << 20;
 /// How long a listing waits for Kindling.
 const ROLES_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A node as PlasmaVMC reports it, with its roles from Kindling.
+/// A node as PlasmaVMC (the VM service) reports it, with its roles from Kindling (the membership service).
 #[derive(Serialize)]
 struct NodeWithRoles {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
@@ -50,13 +50,16 @@ impl NodeWithRoles {
     }
 }
 
+/// Returns the cluster's machines, or an empty list if Kindling fails or does not respond in time.
 async fn machines_if_available(env: &Env) -> Vec<MachineDetails> {
-    let list = async { env.context.kindling().await.ok()?.machine_details().await.ok() };
-    tokio::time::timeout(ROLES_TIMEOUT, list)
-        .await
-        .ok()
-        .flatten()
-        .unwrap_or_default()
+    let request = async {
+        let kindling = env.context.kindling().await?;
+        anyhow::Ok(kindling.machine_details().await?)
+    };
+    match tokio::time::timeout(ROLES_TIMEOUT, request).await {
+        Ok(Ok(machines)) => machines,
+        _ => Vec::new(),
+    }
 }
 
 fn roles_cell(roles: &[String]) -> String {
@@ -82,6 +85,7 @@ impl Row for NodeWithRoles {
 
     fn cells(&self) -> Vec<String> {
         let node = &self.node;
+        let memory_in_whole_mib = node.memory_bytes - node.memory_bytes % MIB;
         vec![
             node.name.clone(),
             state_label(node),
@@ -90,7 +94,7 @@ impl Row for NodeWithRoles {
             format!(
                 "{}/{}",
                 bytes(node.memory_bytes_claimed),
-                bytes(node.memory_bytes - node.memory_bytes % MIB)
+                bytes(memory_in_whole_mib)
             ),
             node.network_mode.clone(),
             node.accelerator.clone(),
@@ -197,10 +201,12 @@ fn state_label(node: &Node) -> String {
         NodeState::Ready => "ready",
         NodeState::Down => "down",
     };
-    let suffix = match (node.draining, node.schedulable) {
-        (true, _) => ", draining",
-        (false, false) => ", cordoned",
-        (false, true) => "",
+    let suffix = if node.draining {
+        ", draining"
+    } else if node.schedulable {
+        ""
+    } else {
+        ", cordoned"
     };
     format!("{state}{suffix}")
 }
@@ -209,7 +215,7 @@ async fn show(env: &Env, node: Node) -> Result<()> {
     let mut view = NodeWithRoles::new(node, &machines_if_available(env).await);
     view.host = host_features::fetch(&env.context.plasmavmc().await?, &view.node.name).await;
     let node = &view.node;
-    let claimed = |claimed: String, total: String| format!("{claimed} of {total} claimed");
+    let claimed = |amount: String, total: String| format!("{amount} of {total} claimed");
     let labels: Vec<String> = node
         .labels
         .iter()
@@ -243,6 +249,8 @@ async fn show(env: &Env, node: Node) -> Result<()> {
         ),
         ("agent", node.agent_version.clone()),
     ];
-    fields.extend(view.host.iter().flat_map(host_features::rows));
+    if let Some(host) = &view.host {
+        fields.extend(host_features::rows(host));
+    }
     env.out.show(&view, &fields)
 }

@@ -1,5 +1,7 @@
-//! `hearth node remove`: cordons a node, removes its machine from the cluster through Kindling, and deletes
-//! its PlasmaVMC record.
+//! `hearth node remove`: cordons a node, removes its machine from the cluster, and deletes the node's record.
+//!
+//! Two services know a host. Kindling, which manages the cluster's membership, calls it a machine. PlasmaVMC,
+//! which runs VMs, calls it a node, and has a record of it once the host's agent has registered.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +25,9 @@ const SESSION_END_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What PlasmaVMC knows about the node that was cordoned.
 struct CordonedNode {
+    /// Whether PlasmaVMC has a record of the node.
     is_registered: bool,
+    /// Whether data remains on the node, which `--force` allows.
     has_disks: bool,
 }
 
@@ -32,13 +36,16 @@ struct CordonedNode {
 pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     let node = retry_during_failover(|| cordon(env, name, force)).await?;
     let machine = retry_during_failover(|| find_machine(env, name)).await?;
+    let node_existed = node.is_registered || machine.is_some();
+
     let mut progress = Progress::new();
     progress.show(format!("removing `{name}`"));
     while let Err(error) = retry_during_failover(|| remove_machine(env, name)).await {
         match failure::kind(&error) {
+            // The machine's data is still moving to the other machines.
             Some(ErrorKind::Conflict) => progress.show(format!("waiting: {error}")),
             // An earlier request or command has removed the machine.
-            Some(ErrorKind::NotFound) if node.is_registered || machine.is_some() => break,
+            Some(ErrorKind::NotFound) if node_existed => break,
             _ => return Err(error),
         }
         sleep(POLL_INTERVAL).await;
@@ -55,6 +62,7 @@ pub(super) async fn run(env: &Env, name: &Name, force: bool) -> Result<()> {
     } else {
         format!("removed `{name}`; on that machine, run `hearth reset`")
     });
+    // A machine has an address only once it has used its join token.
     let had_joined_control_plane =
         machine.is_some_and(|machine| machine.address.is_some() && !machine.compute_only);
     if had_joined_control_plane {
@@ -106,15 +114,18 @@ async fn cordon(env: &Env, name: &Name, force: bool) -> Result<CordonedNode> {
             "restore or purge them with `hearth trash`; --force abandons the data on that node",
         ));
     }
+    let has_disks_in_use = node
+        .as_ref()
+        .is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0);
     Ok(CordonedNode {
         is_registered: node.is_some(),
-        has_disks: !superseded.is_empty()
-            || node.is_some_and(|node| node.vms > 0 || node.disk_bytes_claimed > 0),
+        has_disks: has_disks_in_use || !superseded.is_empty(),
     })
 }
 
-/// Returns the disks in a node's trash that were superseded, rather than deleted by a user, and so never
-/// expire. Only projects that the caller can access are searched.
+/// Returns the superseded disks in a node's trash, as `PROJECT/NAME`. Such a disk was replaced by another
+/// copy rather than deleted by a user, and is recognized by having no expiry time. Only projects that the
+/// caller can access are searched.
 async fn superseded_disks(env: &Env, client: &PlasmaClient, node: &Name) -> Result<Vec<String>> {
     let mut names = Vec::new();
     for project in env.context.aegis().await?.projects().await? {
@@ -144,8 +155,9 @@ async fn find_machine(env: &Env, name: &Name) -> Result<Option<MachineDetails>> 
 
 async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
     match env.context.kindling().await?.remove_machine(name).await {
-        // Release 2da93797 also responds with 404 if it cannot find the Chainfire member, and has then not
-        // revoked the certificates yet. So a 404 counts as success only if the machine is no longer listed.
+        // A server of the older release 2da93797 also responds with 404 if it cannot find the machine's
+        // member in Chainfire, the metadata store. It has then not revoked the machine's certificates yet. So
+        // a 404 counts as success only if the machine is no longer listed.
         Err(error)
             if error.kind() == Some(ErrorKind::NotFound) && find_machine(env, name).await?.is_some() =>
         {
@@ -163,12 +175,17 @@ async fn remove_machine(env: &Env, name: &Name) -> Result<()> {
 /// not start out cordoned.
 async fn delete_node_record(env: &Env, name: &Name) -> Result<()> {
     let started = Instant::now();
-    let is_ready = async || Ok(env.plasmavmc().await?.get_node(name).await?.state == NodeState::Ready);
-    while retry_during_failover(&is_ready).await? && started.elapsed() < SESSION_END_TIMEOUT {
+    let is_agent_connected = async || {
+        let node = env.plasmavmc().await?.get_node(name).await?;
+        Ok(node.state == NodeState::Ready)
+    };
+    while retry_during_failover(&is_agent_connected).await? && started.elapsed() < SESSION_END_TIMEOUT {
         sleep(POLL_INTERVAL).await;
     }
+
     let result = retry_during_failover(async || Ok(env.plasmavmc().await?.delete_node(name).await?)).await;
-    result.or_else(|error| match failure::kind(&error) {
+    let Err(error) = result else { return Ok(()) };
+    match failure::kind(&error) {
         Some(ErrorKind::FailedPrecondition) => {
             note(format!("the node stays listed and cordoned: {error}"));
             Ok(())
@@ -176,7 +193,7 @@ async fn delete_node_record(env: &Env, name: &Name) -> Result<()> {
         // The response to an earlier attempt was lost.
         Some(ErrorKind::NotFound) => Ok(()),
         _ => Err(error),
-    })
+    }
 }
 
 fn is_outage(error: &anyhow::Error) -> bool {
@@ -186,8 +203,8 @@ fn is_outage(error: &anyhow::Error) -> bool {
     )
 }
 
-/// Retries a request while the cluster is unavailable. The machine being removed may be the leader of
-/// Chainfire or of the placement drivers.
+/// Retries a request while the cluster is unavailable. The machine being removed may be the leader of one of
+/// the cluster's Raft groups, in which case requests fail until a new leader is elected.
 async fn retry_during_failover<T>(request: impl AsyncFn() -> Result<T>) -> Result<T> {
     let mut first_failure = None;
     loop {

@@ -51,16 +51,19 @@ impl Action {
     /// deletion.
     async fn finish(&self, client: &PlasmaClient, vm: VmDetails, wait: &Wait) -> Result<Option<VmDetails>> {
         match self {
-            Self::Delete { .. } => wait_for_deletion(client, &vm, wait).await.map(|()| None),
-            Self::Start(boot) => wait_for_boot(client, vm, wait, boot).await.map(Some),
-            _ if wait.wait => wait_for_operation(client, vm, wait).await.map(Some),
+            Self::Delete { .. } => {
+                wait_for_deletion(client, &vm, wait).await?;
+                Ok(None)
+            }
+            Self::Start(boot) => Ok(Some(wait_for_boot(client, vm, wait, boot).await?)),
+            _ if wait.wait => Ok(Some(wait_for_operation(client, vm, wait).await?)),
             _ => Ok(Some(vm)),
         }
     }
 }
 
-/// Applies `action` to the selected VMs. All requests are sent before any is awaited, and a failure for one
-/// VM does not stop the others.
+/// Applies `action` to the selected VMs. The action is requested for all VMs before the command waits for any
+/// of them, and a failure for one VM does not stop the others.
 pub(super) async fn run(
     env: &Env,
     client: &PlasmaClient,
@@ -69,7 +72,7 @@ pub(super) async fn run(
     action: Action,
     wait: Wait,
 ) -> Result<()> {
-    // A single VM is shown in detail, and its error is the command's own.
+    // A single VM is shown in detail, and an error is returned as it is instead of being summarized.
     if let [name] = &vms.names[..] {
         let vm = action.request(client, project, &parse_vm_name(name)?).await?;
         if let Action::Start(boot) = &action {
@@ -82,11 +85,11 @@ pub(super) async fn run(
     }
 
     let names = select(client, project, &vms).await?;
-    let mut requested = Vec::new();
-    let mut done = Vec::new();
+    let mut in_progress = Vec::new();
+    let mut finished_vms = Vec::new();
     let mut failed = Vec::new();
     let mut first_error_kind = None;
-    let mut report = |name: &Name, error: anyhow::Error| {
+    let mut report_failure = |name: &Name, error: anyhow::Error| {
         first_error_kind = first_error_kind.or(failure::kind(&error));
         failed.push(name.to_string());
         failure::print(&error.context(name.clone()), env.out.format);
@@ -101,22 +104,25 @@ pub(super) async fn run(
             None => client.clone(),
         };
         match action.request(&client, project, name).await {
-            Ok(vm) => requested.push((name, vm)),
-            Err(error) => report(name, error),
+            Ok(vm) => in_progress.push((name, vm)),
+            Err(error) => report_failure(name, error),
         }
     }
 
     let started = Instant::now();
-    for (name, vm) in requested {
-        // Allow at least one second, so that a VM that has finished still counts as done after the timeout.
+    for (name, vm) in in_progress {
+        // All VMs share one timeout. Each gets at least one second of it, so that a VM that has already
+        // finished counts as done even after the timeout has passed.
         let timeout = wait.timeout.saturating_sub(started.elapsed().as_secs()).max(1);
         match action.finish(client, vm, &Wait { timeout, ..wait }).await {
-            Ok(vm) => done.extend(vm),
-            Err(error) => report(name, error),
+            Ok(Some(vm)) => finished_vms.push(vm),
+            // The VM was deleted.
+            Ok(None) => {}
+            Err(error) => report_failure(name, error),
         }
     }
     if !matches!(action, Action::Delete { .. }) {
-        env.out.list(&done)?;
+        env.out.list(&finished_vms)?;
     }
     if failed.is_empty() {
         return Ok(());

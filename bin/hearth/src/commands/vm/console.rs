@@ -24,11 +24,16 @@ pub(super) async fn run(client: &PlasmaClient, project: &Name, name: &Name) -> R
             "connected to the console of `{name}`; press Ctrl-] to exit"
         ));
     }
-    let raw_mode = is_terminal.then(|| terminal::enter(Mode::Raw)).transpose()?;
+    let raw_mode = if is_terminal {
+        Some(terminal::enter(Mode::Raw)?)
+    } else {
+        None
+    };
     let outcome = relay(&mut console, is_terminal).await;
     console.close().await;
     drop(raw_mode);
     if is_terminal {
+        // End the guest's last line, so that the shell's prompt starts on a new one.
         note("");
     }
     outcome
@@ -43,12 +48,15 @@ async fn relay(console: &mut Console, is_terminal: bool) -> Result<()> {
         tokio::select! {
             // Both reads are cancel-safe, so no data is lost when the other branch completes first.
             read = stdin.read(&mut buffer), if stdin_open => {
-                let n = read.context("cannot read standard input")?;
-                let input = buffer.get(..n).unwrap_or_default();
-                if n == 0 {
+                let length = read.context("cannot read standard input")?;
+                let input = buffer.get(..length).unwrap_or_default();
+                if input.is_empty() {
                     stdin_open = false;
-                } else if let Some(end) = input.iter().position(|b| is_terminal && *b == ESCAPE_BYTE) {
-                    console.send(input.get(..end).unwrap_or_default().to_vec()).await?;
+                } else if is_terminal
+                    && let Some(escape_at) = input.iter().position(|byte| *byte == ESCAPE_BYTE)
+                {
+                    let before_escape = input.get(..escape_at).unwrap_or_default();
+                    console.send(before_escape.to_vec()).await?;
                     return Ok(());
                 } else {
                     console.send(input.to_vec()).await?;

@@ -25,16 +25,18 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     request.volume_class = args.volume_class;
     request.pool = args.pool;
     request.cdroms = args.cdrom;
+
+    // These flags leave the value out of the request, so that the default of the image or OS applies.
     request.default_vcpus = args.cpus.is_none();
     request.default_memory = args.memory.is_none();
     request.vcpus = args.cpus.unwrap_or(request.vcpus);
     request.memory_bytes = args.memory.unwrap_or(request.memory_bytes);
+    // A size of 0 selects the image's size.
     request.disk_bytes = args.disk.unwrap_or(0);
     for size_bytes in args.data_disk {
-        request
-            .data_disks
-            .get_or_insert_default()
-            .push(DataDisk::new(None, size_bytes));
+        let source_image = None;
+        let empty_disk = DataDisk::new(source_image, size_bytes);
+        request.data_disks.get_or_insert_default().push(empty_disk);
     }
 
     request.description = args.description.unwrap_or_default();

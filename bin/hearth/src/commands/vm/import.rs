@@ -45,6 +45,9 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
             .collect(),
         skipped: args.skip_disk.iter().cloned().collect(),
     };
+
+    // Start the reader, and validate the description that it sends. If it sends none, it has failed, and its
+    // error is reported below.
     let (description_tx, description_rx) = oneshot::channel();
     let (approval_tx, approval_rx) = oneshot::channel();
     let file = args.file.clone();
@@ -52,11 +55,11 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
     let reader = tokio::task::spawn_blocking(move || {
         read_source(&file, &work_dir, &lookup, description_tx, approval_rx)
     });
-    if let Ok(vm) = description_rx.await {
-        let mut dry_run_query = query(&args);
+    if let Ok(description) = description_rx.await {
+        let mut dry_run_query = query_from_args(&args);
         dry_run_query.dry_run = true;
         let no_disks = Stream::default();
-        let plan = upload(env, project, &dry_run_query, vm, no_disks).await?;
+        let plan = upload(env, project, &dry_run_query, description, no_disks).await?;
         if args.dry_run {
             return show(env, &plan);
         }
@@ -64,10 +67,10 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
         let _ = approval_tx.send(());
     }
 
-    let (vm, contents) = reader
+    let (description, contents) = reader
         .await?
         .map_err(|error| local_disk::import_failure(&args.file, &error))?;
-    let imported = upload(env, project, &query(&args), vm, contents).await?;
+    let imported = upload(env, project, &query_from_args(&args), description, contents).await?;
     show(env, &imported)?;
     note(format!(
         "imported the VM `{0}`; keep its original off, and run `hearth vm start {0}`",
@@ -76,12 +79,14 @@ pub(super) async fn run(env: &Env, project: &Name, args: transfer::VmImport) -> 
     Ok(())
 }
 
-fn query(args: &transfer::VmImport) -> VmImportQuery {
+fn query_from_args(args: &transfer::VmImport) -> VmImportQuery {
     let mut query = VmImportQuery::default();
     query.pool.clone_from(&args.pool);
     query.name = args.name.clone();
     query.volume_class = args.volume_class.clone();
-    query.networks = (!args.network.is_empty()).then(|| args.network.join(","));
+    if !args.network.is_empty() {
+        query.networks = Some(args.network.join(","));
+    }
     query.vcpus = args.cpus;
     query.memory_bytes = args.memory;
     query.disk_bus = args.disk_bus;
@@ -122,15 +127,15 @@ async fn upload(
     env: &Env,
     project: &Name,
     query: &VmImportQuery,
-    vm: Description,
+    description: Description,
     contents: Stream,
 ) -> Result<VmImport> {
     // Create a new client, because the access token may have expired while the disks were unpacked.
     let client = env.plasmavmc().await?;
     let (sender, mut receiver) = mpsc::channel(MAX_QUEUED_CHUNKS);
-    let encoder = tokio::task::spawn_blocking(move || encode(&vm, contents, &sender));
-    let body =
-        stream::poll_fn(move |context| receiver.poll_recv(context)).map(|chunk: Vec<u8>| Ok(chunk.into()));
+    let encoder = tokio::task::spawn_blocking(move || encode(&description, contents, &sender));
+    let chunks = stream::poll_fn(move |context| receiver.poll_recv(context));
+    let body = chunks.map(|chunk: Vec<u8>| Ok(chunk.into()));
     let result = client.import_vm(project, query, body.boxed()).await;
     // Prefer the encoder's error: the server sees a read failure only as a truncated stream.
     if encoder.is_finished() {
@@ -141,21 +146,23 @@ async fn upload(
 
 /// Encodes the VM's header and disks as a sparse stream and sends it in chunks. Stops early if the request
 /// has ended.
-fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
-    let total = vm.stream_bytes();
+fn encode(description: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>) -> io::Result<()> {
+    let total = description.stream_bytes();
     let mut encoder = Encoder::new(total);
     let mut progress = Progress::new();
     let mut sent_at = Instant::now();
+    // Sending fails once the request has ended and dropped the receiver.
     let send = |bytes: &[u8]| sender.blocking_send(bytes.to_vec()).is_ok();
-    let mut is_open = send(&encoder.extent(0, &vm.header()));
-    while is_open && let Some((offset, data)) = contents.read()? {
+    let mut is_request_open = send(&encoder.extent(0, &description.header()));
+    while is_request_open && let Some((offset, data)) = contents.read()? {
         show_progress(&mut progress, "uploading the disks", offset, total);
+        // An extent of only zeros is encoded as nothing.
         let mut encoded = encoder.extent(offset, &data);
         if encoded.is_empty() && sent_at.elapsed() > KEEP_ALIVE_INTERVAL {
             encoded = encoder.keep_alive(offset);
         }
         if !encoded.is_empty() {
-            is_open = send(&encoded);
+            is_request_open = send(&encoded);
             sent_at = Instant::now();
         }
     }
@@ -163,26 +170,26 @@ fn encode(vm: &Description, mut contents: Stream, sender: &mpsc::Sender<Vec<u8>>
     Ok(())
 }
 
-fn show(env: &Env, vm: &VmImport) -> Result<()> {
+fn show(env: &Env, import: &VmImport) -> Result<()> {
     let mut fields = vec![
-        ("name", vm.name.clone()),
-        ("cpus", vm.vcpus.to_string()),
-        ("memory", bytes(vm.memory_bytes)),
-        ("uuid", vm.uuid.clone().unwrap_or_default()),
+        ("name", import.name.clone()),
+        ("cpus", import.vcpus.to_string()),
+        ("memory", bytes(import.memory_bytes)),
+        ("uuid", import.uuid.clone().unwrap_or_default()),
     ];
-    fields.extend(hardware::rows(&vm.settings));
-    for disk in &vm.disks {
-        let target = disk
-            .volume
-            .as_ref()
-            .map_or_else(|| "root disk".to_owned(), |name| format!("volume {name}"));
+    fields.extend(hardware::rows(&import.settings));
+    for disk in &import.disks {
+        let target = match &disk.volume {
+            Some(name) => format!("volume {name}"),
+            None => "root disk".to_owned(),
+        };
         fields.push((&disk.source, format!("{target}, {}", bytes(disk.size_bytes))));
     }
-    for nic in &vm.nics {
+    for nic in &import.nics {
         let network = nic.network.as_deref().unwrap_or("shared");
         let mac = nic.mac.as_deref().unwrap_or("new MAC address");
         fields.push((&nic.source, format!("{} -> {network}, {mac}", nic.source_network)));
     }
-    fields.extend(vm.warnings.iter().map(|warning| ("warning", warning.clone())));
-    env.out.show(vm, &fields)
+    fields.extend(import.warnings.iter().map(|warning| ("warning", warning.clone())));
+    env.out.show(import, &fields)
 }

@@ -78,8 +78,9 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         Command::Reset { vms, wait } => batch(vms, Action::Reset, wait).await,
         Command::Migrate { vms, to, wait } => batch(vms, Action::Migrate(VmMigrate { to }), wait).await,
         Command::MoveDisk { name, to, wait } => {
+            let target_node = None;
             let updated = client
-                .move_root_disk(&project, &parse_vm_name(&name)?, &to.into_request(None))
+                .move_root_disk(&project, &parse_vm_name(&name)?, &to.into_request(target_node))
                 .await?;
             wait_and_show(env, &client, updated, &wait).await
         }

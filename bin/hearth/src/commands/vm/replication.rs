@@ -42,22 +42,21 @@ impl Row for VmReplication {
 
     fn cells(&self) -> Vec<String> {
         let replication = &self.replication;
-        let state = match (replication.lagging, replication.ready) {
-            (true, _) => "lagging",
-            (false, true) => "ready",
-            (false, false) => "copying",
+        let state = if replication.lagging {
+            "lagging"
+        } else if replication.ready {
+            "ready"
+        } else {
+            "copying"
         };
-        let [last_run_at, transferred, duration] = replication
-            .last_run
-            .as_ref()
-            .map(|run| {
-                [
-                    run.taken_at.clone(),
-                    bytes(run.transferred_bytes),
-                    format!("{} ms", run.duration_ms),
-                ]
-            })
-            .unwrap_or_default();
+        let (last_run_at, transferred, duration) = match &replication.last_run {
+            Some(run) => (
+                run.taken_at.clone(),
+                bytes(run.transferred_bytes),
+                format!("{} ms", run.duration_ms),
+            ),
+            None => (String::new(), String::new(), String::new()),
+        };
         vec![
             self.vm.to_string(),
             replication.node.clone(),
@@ -72,7 +71,8 @@ impl Row for VmReplication {
 }
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
-    let (mut vm, wait) = match command {
+    // `run` and `set` start a replication run, and continue below the `match`. The other commands return.
+    let (mut details, wait) = match command {
         Command::List => {
             let vms = client.all_vm_details(project, LIST_LIMIT).await?;
             let mut rows = vec![];
@@ -92,12 +92,12 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         Command::Delete { name } => {
             let had_ha = client.get_vm_details(project, &name).await?.ha;
             let updated = client.delete_replication(project, &name).await?;
-            let ha = if had_ha && !updated.ha {
+            let ha_suffix = if had_ha && !updated.ha {
                 ", and HA is off"
             } else {
                 ""
             };
-            note(format!("`{name}` is no longer replicated{ha}"));
+            note(format!("`{name}` is no longer replicated{ha_suffix}"));
             return Ok(());
         }
         Command::Show { name } => return show(env, client.get_replication(project, &name).await?, name),
@@ -115,23 +115,18 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
         }
     };
     if wait.wait {
-        if let Some(id) = &vm.operation {
-            op::wait(
-                client,
-                project,
-                id,
-                Duration::from_secs(wait.timeout),
-                &mut Progress::new(),
-            )
-            .await?;
+        if let Some(id) = &details.operation {
+            let limit = Duration::from_secs(wait.timeout);
+            op::wait(client, project, id, limit, &mut Progress::new()).await?;
         }
-        wait_for_run(client, project, &vm.name, &wait).await?;
-        vm = client.get_vm_details(project, &vm.name).await?;
+        wait_for_run(client, project, &details.name, &wait).await?;
+        details = client.get_vm_details(project, &details.name).await?;
     }
-    vm.warnings.into_iter().for_each(note);
-    show(env, vm.replication.unwrap_or_default(), vm.vm.name)
+    details.warnings.into_iter().for_each(note);
+    show(env, details.replication.unwrap_or_default(), details.vm.name)
 }
 
+/// Polls until the replica has all disks and no requested run is outstanding.
 async fn wait_for_run(client: &PlasmaClient, project: &Name, vm: &Name, wait: &Wait) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();

@@ -73,6 +73,17 @@ fn state_label(vm: &Vm) -> String {
     }
 }
 
+/// Describes what happens to the VM if its node fails. Only a VM with high availability (HA) is restarted.
+fn describe_node_failure(vm: &VmDetails) -> &'static str {
+    if !vm.ha {
+        "wait for the node"
+    } else if vm.boot_volume.is_some() {
+        "restart on another node, with its disk"
+    } else {
+        "restart on another node, from its image"
+    }
+}
+
 pub(super) fn show(env: &Env, vm: &VmDetails) -> Result<()> {
     show_with_guest(env, vm, None)
 }
@@ -98,15 +109,7 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
         ("node", vm.node.clone().unwrap_or_default()),
         ("migrating to", vm.moving_to.clone().unwrap_or_default()),
         ("groups", vm.groups.join(", ")),
-        (
-            "on node failure",
-            match (vm.ha, &vm.boot_volume) {
-                (true, Some(_)) => "restart on another node, with its disk",
-                (true, None) => "restart on another node, from its image",
-                (false, _) => "wait for the node",
-            }
-            .to_owned(),
-        ),
+        ("on node failure", describe_node_failure(vm).to_owned()),
         ("restart", vm.restart.as_str().to_owned()),
         ("rescue image", vm.rescue_image.clone().unwrap_or_default()),
         ("boot volume", vm.boot_volume.clone().unwrap_or_default()),
@@ -133,7 +136,9 @@ pub(super) fn show_with_guest(env: &Env, vm: &VmDetails, guest: Option<GuestInfo
     fields.extend(settings::rows(&vm.settings));
     fields.extend(crate::host_features::vm_rows(&vm.platform));
     fields.extend(label_and_pending_rows(vm));
-    fields.extend(guest.iter().flat_map(guest::info::rows));
+    if let Some(info) = &guest {
+        fields.extend(guest::info::rows(info));
+    }
     env.out.show(&VmWithGuestInfo { vm, guest }, &fields)
 }
 
@@ -160,16 +165,16 @@ fn label_and_pending_rows(vm: &VmDetails) -> [(&'static str, String); 2] {
     [("labels", labels.join(", ")), (heading, pending.join(", "))]
 }
 
+/// Formats a change as `NAME CURRENT -> DESIRED`, such as `memory 1 GiB -> 2 GiB`.
 fn describe_change(change: &PendingChange) -> String {
+    // `change.field` is a dotted path. Only its last part is shown.
     let field = change.field.rsplit('.').next().unwrap_or_default();
     if field == "guest_data" {
         return "SSH keys and user data".to_owned();
     }
-    let size_field = field.strip_suffix("_bytes");
-    let text = |value: &Value| {
-        if size_field.is_some()
-            && let Some(size) = value.as_u64()
-        {
+    let is_size = field.ends_with("_bytes");
+    let format_value = |value: &Value| {
+        if is_size && let Some(size) = value.as_u64() {
             return bytes(size);
         }
         match value {
@@ -178,9 +183,11 @@ fn describe_change(change: &PendingChange) -> String {
             other => other.to_string(),
         }
     };
-    let name = size_field
-        .unwrap_or(field)
-        .replace("vcpus", "cpus")
-        .replace('_', " ");
-    format!("{name} {} -> {}", text(&change.current), text(&change.desired))
+    let without_unit = field.strip_suffix("_bytes").unwrap_or(field);
+    let name = without_unit.replace("vcpus", "cpus").replace('_', " ");
+    format!(
+        "{name} {} -> {}",
+        format_value(&change.current),
+        format_value(&change.desired)
+    )
 }

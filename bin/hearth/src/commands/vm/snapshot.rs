@@ -32,13 +32,16 @@ impl Row for VmSnapshot {
     }
 }
 
+/// Returns whether the snapshot is file-system-consistent or only crash-consistent, once that is known.
 fn consistency(snapshot: &VmSnapshot) -> String {
-    match (snapshot.state, snapshot.consistent) {
-        (VmSnapshotState::Creating, _) => "-",
-        (_, true) => "file system",
-        (_, false) => "crash",
-    }
-    .to_owned()
+    let label = if matches!(snapshot.state, VmSnapshotState::Creating) {
+        "-"
+    } else if snapshot.consistent {
+        "file system"
+    } else {
+        "crash"
+    };
+    label.to_owned()
 }
 
 /// Returns the VM's name and the snapshot's name.
@@ -103,7 +106,8 @@ pub(super) async fn clone(env: &Env, client: &PlasmaClient, project: &Name, args
     wait_and_show(env, client, clone, &args.wait).await
 }
 
-/// Waits for the snapshot's operation if `--wait` is in effect. Returns whether it waited.
+/// Waits for the snapshot's operation if `--wait` is in effect. Returns whether the operation is known to
+/// have finished.
 async fn wait_if_requested(
     client: &PlasmaClient,
     project: &Name,

@@ -24,7 +24,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     update.restart = args.restart;
     update.ha = args.ha;
 
-    // A label without a value is removed.
+    // In an update, `None` as a label's value removes the label.
     for key in args.remove_label {
         update.labels.insert(key, None);
     }
@@ -50,7 +50,8 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
         None => None,
     };
     update.settings = args.settings.patch()?;
-    let vm = client.update_vm(project, &name, &update, None).await?;
+    let expected_etag = None;
+    let vm = client.update_vm(project, &name, &update, expected_etag).await?;
     print_warnings(&vm);
     wait_and_show(env, client, vm, &args.wait).await
 }

@@ -25,16 +25,22 @@ pub(super) async fn upload(
     client.get_volume(project, name).await?;
     if let Some(value) = &args.checksum {
         let file_name = args.file.file_name().unwrap_or_default().to_string_lossy();
-        let expected = checksum::resolve(value, None, &file_name).await?;
+        let algorithm = None;
+        let expected = checksum::resolve(value, algorithm, &file_name).await?;
         checksum::verify(&expected, &args.file).await?;
     }
+    // A disk that is split across files is first converted into a single temporary file.
     let flattened = if args.raw {
         None
     } else {
         let compact = false;
         local_disk::flatten_if_needed(&args.file, compact).await?
     };
-    let file = flattened.as_ref().map_or(&args.file, |(path, _)| path);
+    let file = match &flattened {
+        Some((temporary_file, _directory)) => temporary_file,
+        None => &args.file,
+    };
+
     let label = format!("uploading into `{name}`");
     let progress = Mutex::new(Progress::new());
     let on_progress = move |done_bytes, total| {

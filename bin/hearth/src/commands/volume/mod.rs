@@ -8,11 +8,11 @@ use anyhow::Result;
 use hearth_types::{ErrorKind, Name};
 use plasmavmc_client::PlasmaClient;
 use plasmavmc_client::storage::{VolumeConfig, VolumeDetails};
-use plasmavmc_client::types::{Volume, VolumeCreate as Request};
+use plasmavmc_client::types::{Volume, VolumeCreate};
 
 use super::env::Env;
 use super::{listing, op};
-use crate::cli::volume::{Volume as Command, VolumeCreate};
+use crate::cli::volume::{Volume as Command, VolumeCreate as CreateArgs};
 use crate::cli::wait::Wait;
 use crate::failure::fail;
 use crate::output::{Progress, Row, bytes, note};
@@ -74,11 +74,11 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &volume)
         }
         Command::Snapshot { name, snapshot, wait } => {
-            let request = Request {
+            let request = VolumeCreate {
                 name: snapshot,
                 source: Some(parse_volume_name(&name)?.to_string()),
                 snapshot: true,
-                ..Request::default()
+                ..VolumeCreate::default()
             };
             let volume = client.create_volume(&project, &request).await?;
             wait_and_show(env, &client, volume, &wait).await
@@ -130,9 +130,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     }
 }
 
-async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: VolumeCreate) -> Result<()> {
-    let request = Request {
+async fn create(env: &Env, client: &PlasmaClient, project: &Name, args: CreateArgs) -> Result<()> {
+    let request = VolumeCreate {
         name: args.name,
+        // 0 selects the size of the image or source.
         size_bytes: args.size.unwrap_or(0),
         class: args.class.unwrap_or_default(),
         node: args.node,

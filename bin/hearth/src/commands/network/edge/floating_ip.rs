@@ -31,6 +31,7 @@ fn format_ports(forward: &PortForward) -> String {
     }
 }
 
+/// Formats a NIC as `VM/INDEX`. The VM's name alone stands for its first NIC.
 fn format_nic(vm: &str, index: u8) -> String {
     if index == 0 {
         vm.to_owned()
@@ -39,6 +40,7 @@ fn format_nic(vm: &str, index: u8) -> String {
     }
 }
 
+/// Formats the NIC that a forward leads to. The target port is shown only for a single port, not for a range.
 fn format_target(forward: &PortForward) -> String {
     let nic = format_nic(&forward.vm, forward.nic);
     if forward.port == forward.last_port {
@@ -48,10 +50,12 @@ fn format_target(forward: &PortForward) -> String {
     }
 }
 
+/// Formats the NIC that the address is attached to. The text is empty for a detached address.
 fn format_attachment(ip: &FloatingIp) -> String {
-    let vm = ip.vm.as_ref();
-    vm.map(|vm| format_nic(vm, ip.nic.unwrap_or(0)))
-        .unwrap_or_default()
+    match &ip.vm {
+        Some(vm) => format_nic(vm, ip.nic.unwrap_or(0)),
+        None => String::new(),
+    }
 }
 
 impl Row for FloatingIp {

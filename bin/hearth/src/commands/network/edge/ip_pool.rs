@@ -17,11 +17,11 @@ fn yes_or_no(value: bool) -> String {
 }
 
 fn format_ranges(pool: &IpPool) -> String {
-    let ports = pool
-        .node
-        .as_ref()
-        .map(|node| format!(" ({node}, ports {})", pool.ports.join(",")));
-    pool.ranges.join(", ") + &ports.unwrap_or_default()
+    let ranges = pool.ranges.join(", ");
+    match &pool.node {
+        Some(node) => format!("{ranges} ({node}, ports {})", pool.ports.join(",")),
+        None => ranges,
+    }
 }
 
 fn format_usage(pool: &IpPool) -> String {
@@ -93,6 +93,7 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 
 async fn update(client: &PlasmaClient, name: &Name, changes: IpPoolChanges) -> Result<IpPool> {
     let mut update = IpPoolUpdate::default();
+    // The request replaces the whole list of projects, so the changes are applied to the current list here.
     if !changes.allow_project.is_empty() || !changes.remove_project.is_empty() {
         let mut projects = client.get_ip_pool(name).await?.projects;
         if let Some(unknown) = changes
@@ -110,11 +111,15 @@ async fn update(client: &PlasmaClient, name: &Name, changes: IpPoolChanges) -> R
         projects.extend(changes.allow_project);
         update.projects = Some(projects);
     }
-    update.ranges = Some(changes.range).filter(|ranges| !ranges.is_empty());
+    if !changes.range.is_empty() {
+        update.ranges = Some(changes.range);
+    }
+    if !changes.ports.is_empty() {
+        update.ports = Some(changes.ports);
+    }
     update.all_projects = changes.all_projects;
     update.default = changes.default;
     update.interface = changes.interface;
-    update.ports = Some(changes.ports).filter(|ports| !ports.is_empty());
     Ok(client.update_ip_pool(name, &update).await?)
 }
 

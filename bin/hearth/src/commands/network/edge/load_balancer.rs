@@ -15,9 +15,9 @@ fn format_listeners(balancer: &LoadBalancer) -> String {
     let listeners = balancer.listeners.iter().map(|listener| {
         let protocol = listener.protocol;
         let port = listener.port;
-        match listener.target_port.filter(|target| *target != port) {
-            Some(target) => format!("{protocol}:{port}:{target}"),
-            None => format!("{protocol}:{port}"),
+        match listener.target_port {
+            Some(target) if target != port => format!("{protocol}:{port}:{target}"),
+            _ => format!("{protocol}:{port}"),
         }
     });
     listeners.collect::<Vec<_>>().join(", ")
@@ -63,6 +63,7 @@ fn merge_health_check(
     check
 }
 
+/// Turns the empty list of an omitted option into `None`, which leaves the setting unchanged in an update.
 fn non_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
     (!values.is_empty()).then_some(values)
 }
@@ -94,11 +95,13 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
             show(env, &client.create_load_balancer(&project, &balancer).await?)
         }
         Command::Update { name, settings } => {
-            // A client sends back the unknown fields of the objects that it has read. `--check` replaces the
-            // whole health check, so read the old one with a separate client in that case.
-            let reader = match settings.check {
-                Some(_) => env.plasmavmc().await?,
-                None => client.clone(),
+            // A client remembers the fields of a response that this release does not know, and writes them
+            // back in an update. `--check` replaces the whole health check, so the unknown fields of the old
+            // check must not come back. In that case a separate client reads the old check.
+            let reader = if settings.check.is_some() {
+                env.plasmavmc().await?
+            } else {
+                client.clone()
             };
             let current = reader.get_load_balancer(&project, &name).await?.health_check;
             let mut update = LoadBalancerUpdate::default();
@@ -120,10 +123,10 @@ fn describe_check(check: &LoadBalancerHealthCheck) -> String {
     let Some(port) = check.port else {
         return "none".to_owned();
     };
-    let kind = check
-        .path
-        .as_ref()
-        .map_or_else(|| format!("tcp:{port}"), |path| format!("http:{port}{path}"));
+    let kind = match &check.path {
+        Some(path) => format!("http:{port}{path}"),
+        None => format!("tcp:{port}"),
+    };
     let interval = check.interval_s.unwrap_or_default();
     let timeout = check.timeout_s.unwrap_or_default();
     let rise = check.healthy_threshold.unwrap_or_default();

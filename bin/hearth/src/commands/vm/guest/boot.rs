@@ -13,11 +13,11 @@ use crate::output::{Progress, note};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// How long `--wait` without a value waits for the firmware to find a boot device.
+/// How long a wait without a goal allows the firmware to find a boot device.
 const FIRMWARE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Waits until a running VM has reached `goal`. Without a goal, a boot failure is reported as a warning
-/// instead of an error.
+/// Waits until a running VM has reached `goal`. Without a goal, waits only briefly for the firmware, and
+/// reports a boot failure as a warning instead of an error.
 pub(crate) async fn wait(
     client: &PlasmaClient,
     project: &Name,
@@ -54,6 +54,7 @@ async fn warn_if_boot_fails(client: &PlasmaClient, project: &Name, name: &Name, 
     }
 }
 
+/// Polls until the firmware has started a boot loader or the guest agent responds, as `goal` demands.
 async fn wait_for_goal(
     client: &PlasmaClient,
     project: &Name,
@@ -65,7 +66,10 @@ async fn wait_for_goal(
     let mut progress = Progress::new();
     let inspect_hint = format!("look at it with `hearth vm console {name}` or `hearth vm vnc {name}`");
     loop {
-        let (status, hint) = match client.guest_info(project, name).await {
+        // An arm either ends the wait, or says what is still awaited and what to advise the user if the
+        // timeout has passed.
+        let (status, timeout_advice) = match client.guest_info(project, name).await {
+            // A guest whose agent responds has reached every goal.
             Ok(guest) if guest.agent == GuestAgentState::Connected => return Ok(()),
             Ok(guest) if goal == WaitFor::Boot && guest.boot == BootState::Started => return Ok(()),
             Ok(guest) if guest.boot == BootState::Failed => {
@@ -97,7 +101,7 @@ async fn wait_for_goal(
             return Err(fail(
                 ErrorKind::DeadlineExceeded,
                 message,
-                format!("{hint}{inspect_hint}, or raise --timeout"),
+                format!("{timeout_advice}{inspect_hint}, or raise --timeout"),
             ));
         }
         progress.show(format!("{name}: {status}"));

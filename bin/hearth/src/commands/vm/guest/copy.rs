@@ -22,15 +22,15 @@ fn parse_guest_path(argument: &str) -> Option<(Name, &str)> {
     Some((vm.parse().ok()?, path))
 }
 
+/// Returns the last component of a Unix or Windows path. `-` stands for standard input, which has no name.
 fn file_name(path: &str) -> Result<&str> {
-    let name = path.rsplit(['/', '\\']).next();
-    name.filter(|name| !["", ".", "..", "-"].contains(name))
-        .ok_or_else(|| {
-            invalid_argument(
-                format!("`{path}` has no file name"),
-                "give the full path of the destination",
-            )
-        })
+    match path.rsplit(['/', '\\']).next() {
+        None | Some("" | "." | ".." | "-") => Err(invalid_argument(
+            format!("`{path}` has no file name"),
+            "give the full path of the destination",
+        )),
+        Some(name) => Ok(name),
+    }
 }
 
 pub(super) async fn run(
@@ -65,15 +65,15 @@ async fn upload(client: &PlasmaClient, project: &Name, vm: &Name, source: &str, 
         }
         (Box::new(file), metadata.permissions().mode() & 0o777)
     };
-    let name = if path.ends_with(['/', '\\']) {
-        file_name(source)?
+    let is_directory = path.ends_with(['/', '\\']);
+    let path = if is_directory {
+        format!("{path}{}", file_name(source)?)
     } else {
-        ""
+        path.to_owned()
     };
-    let path = format!("{path}{name}");
 
-    // Write an empty file first, to get a useful error. The server rejects a request before it reads the
-    // body, which a client that is still sending sees only as a broken connection.
+    // The server rejects a request before it reads the body, and a client that is still sending then sees
+    // only a broken connection. So write an empty file first: with no body to send, the real error arrives.
     client
         .write_guest_file(project, vm, &path, mode, Box::new(tokio::io::empty()))
         .await?;
@@ -97,13 +97,14 @@ async fn download(
     client: &PlasmaClient,
     project: &Name,
     vm: &Name,
-    path: &str,
+    guest_path: &str,
     destination: &str,
 ) -> Result<()> {
-    let mut chunks = client.read_guest_file(project, vm, path).await?;
+    let mut chunks = client.read_guest_file(project, vm, guest_path).await?;
     let mut copy_to = async |writer: &mut (dyn AsyncWrite + Unpin)| {
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.with_context(|| format!("the transfer of `{vm}:{path}` was interrupted"))?;
+            let chunk =
+                chunk.with_context(|| format!("the transfer of `{vm}:{guest_path}` was interrupted"))?;
             writer.write_all(&chunk).await?;
         }
         anyhow::Ok(writer.flush().await?)
@@ -114,8 +115,10 @@ async fn download(
 
     let mut target = PathBuf::from(destination);
     if destination.ends_with('/') || target.is_dir() {
-        target.push(file_name(path)?);
+        target.push(file_name(guest_path)?);
     }
+    // Resolve symbolic links, so that the rename below replaces the file and not a link to it. This fails if
+    // the target does not exist yet.
     let target = target.canonicalize().unwrap_or(target);
     let cannot_write = || format!("cannot write `{}`", target.display());
     let existing = std::fs::metadata(&target).ok();

@@ -73,6 +73,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, args: 
     }
 }
 
+/// Polls until the process has exited. Kills it if it runs for longer than `timeout`.
 async fn wait_for_exit(
     client: &PlasmaClient,
     project: &Name,
@@ -82,11 +83,12 @@ async fn wait_for_exit(
 ) -> Result<Exec> {
     let started_at = Instant::now();
     let mut last_response_at = Instant::now();
-    let mut is_overdue = false;
+    let mut was_killed_for_timeout = false;
     loop {
         match client.get_exec(project, name, pid, LONG_POLL_S).await {
             Ok(mut exec) if exec.state != ExecState::Running => {
-                if is_overdue && exec.state == ExecState::Killed {
+                // The node reports the kill at the end of this loop as an ordinary kill, not as a timeout.
+                if was_killed_for_timeout && exec.state == ExecState::Killed {
                     exec.state = ExecState::TimedOut;
                 }
                 return Ok(exec);
@@ -103,14 +105,14 @@ async fn wait_for_exit(
         // The node enforces the timeout, but loses it if the agent restarts or the VM migrates, so enforce it
         // here as well.
         if started_at.elapsed() > timeout {
-            is_overdue = true;
+            was_killed_for_timeout = true;
             client.kill_exec(project, name, pid).await?;
         }
     }
 }
 
 /// Writes a guest's output. For a terminal, control characters are escaped so that the guest cannot control
-/// it. Other output is written unchanged.
+/// the terminal. A file or a pipe gets the bytes unchanged.
 fn relay(base64: &str, is_terminal: bool, writer: &mut dyn Write) -> Result<()> {
     let mut bytes = BASE64
         .decode(base64)

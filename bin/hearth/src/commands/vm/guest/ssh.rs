@@ -15,8 +15,8 @@ use super::info;
 use crate::commands::vm::name::parse_vm_name;
 use crate::failure::fail;
 
-/// With user-mode networking, the agent forwards this port to the guest's port 22 if it cannot listen on port
-/// 22 itself.
+/// With user-mode networking, a VM's address is a loopback address of its node, where the node's agent
+/// forwards port 22 to the guest. If the agent cannot listen on port 22, it listens on this port instead.
 const FALLBACK_SSH_PORT: u16 = 10_022;
 
 /// Returns the user for which cloud-init installs SSH keys in the distribution's cloud images.
@@ -29,23 +29,23 @@ fn default_user(os_id: &str) -> &str {
     }
 }
 
-/// Returns whether `ssh` must connect to [`FALLBACK_SSH_PORT`]. In that case, port 22 of the loopback address is
-/// either closed or the host's own SSH server.
+/// Returns whether `ssh` would connect to port 22, given the user's configuration and `args`.
+fn uses_default_port(address: IpAddr, args: &[OsString]) -> bool {
+    // `-G` prints the effective configuration without connecting.
+    let output = Command::new("ssh")
+        .args(["-G", &address.to_string()])
+        .args(args)
+        .output();
+    let Ok(output) = output else { return false };
+    let configuration = String::from_utf8_lossy(&output.stdout);
+    configuration.lines().any(|line| line == "port 22")
+}
+
+/// Returns whether `ssh` must connect to [`FALLBACK_SSH_PORT`]. If that port is open, then port 22 of the
+/// loopback address is either closed or the host's own SSH server.
 fn needs_fallback_port(address: IpAddr, args: &[OsString]) -> bool {
-    let uses_default_port = || {
-        // `-G` prints the effective configuration without connecting.
-        let settings = Command::new("ssh")
-            .args(["-G", &address.to_string()])
-            .args(args)
-            .output();
-        settings.is_ok_and(|settings| {
-            String::from_utf8_lossy(&settings.stdout)
-                .lines()
-                .any(|line| line == "port 22")
-        })
-    };
     address.is_loopback()
-        && uses_default_port()
+        && uses_default_port(address, args)
         && TcpStream::connect_timeout(&(address, FALLBACK_SSH_PORT).into(), Duration::from_secs(5)).is_ok()
 }
 
@@ -86,6 +86,7 @@ pub(super) async fn run(
     if needs_fallback_port(address, args) {
         ssh.args(["-p", &FALLBACK_SSH_PORT.to_string()]);
     }
+    // `exec` returns only if it fails.
     let error = ssh
         .args(["-o", &alias, "-l", &user, &address.to_string()])
         .args(args)
@@ -108,9 +109,11 @@ mod tests {
         let [.., high, low] = std::process::id().to_be_bytes();
         let address = IpAddr::from([127, 78, high, low]);
         let needs_fallback = |args: &str| {
+            // `-F /dev/null` keeps the user's SSH configuration out of the test.
             let args = ["-F", "/dev/null"].into_iter().chain(args.split(' '));
             needs_fallback_port(address, &Vec::from_iter(args.map(OsString::from)))
         };
+        // Nothing listens on the fallback port yet.
         assert!(!needs_fallback("true"));
         let _forward = std::net::TcpListener::bind((address, FALLBACK_SSH_PORT)).unwrap();
         // This `-p` belongs to the remote command, not to `ssh`.

@@ -1,7 +1,8 @@
 //! Chains of incremental VM backups in a directory, and the checks that run before a chain is extended.
 //!
-//! A backup `DISK.TIME.qcow2` names the one before it as its qcow2 backing file. Beside it, `DISK.TIME.qcow2.sha256` lists the
-//! checksums of it and of every backup that it depends on, in the format of `sha256sum`.
+//! A backup `DISK.TIME.qcow2` names the previous backup as its qcow2 backing file. Next to it,
+//! `DISK.TIME.qcow2.sha256` lists the checksums of that backup and of all backups that it depends on, in the
+//! format of `sha256sum`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -39,12 +40,13 @@ pub(super) enum ChainError {
     Unreadable(String, io::Error),
 }
 
-/// A verified chain, newest backup first. The default is the empty one, which a full backup starts from.
+/// A verified chain, newest backup first. The default is the empty chain, which a full backup starts from.
 #[derive(Debug, Default)]
 pub(super) struct Chain {
     links: Vec<Link>,
 }
 
+/// One backup of a chain.
 #[derive(Debug)]
 struct Link {
     name: String,
@@ -72,20 +74,26 @@ pub(super) fn file_name(disk: &str, now: OffsetDateTime) -> String {
 }
 
 fn is_backup_of(disk: &str, name: &str) -> bool {
-    let time = || name.strip_prefix(disk)?.strip_prefix('.')?.strip_suffix(".qcow2");
-    time().is_some_and(|time| {
-        let pattern = time.bytes().map(|b| if b.is_ascii_digit() { b'0' } else { b });
-        pattern.eq(TIME_PATTERN.iter().copied())
-    })
+    let time = name
+        .strip_prefix(disk)
+        .and_then(|rest| rest.strip_prefix('.'))
+        .and_then(|rest| rest.strip_suffix(".qcow2"));
+    let Some(time) = time else { return false };
+    let with_zeroed_digits = time
+        .bytes()
+        .map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
+    with_zeroed_digits.eq(TIME_PATTERN.iter().copied())
 }
 
 /// The newest backup of `disk` in a directory.
 pub(super) fn newest(directory: &Path, disk: &str) -> io::Result<Option<String>> {
-    let names = fs::read_dir(directory)?.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let names = fs::read_dir(directory)?
+        .flatten()
+        .filter_map(|entry| entry.file_name().into_string().ok());
     Ok(names.filter(|name| is_backup_of(disk, name)).max())
 }
 
-/// The name of the backing file of a qcow2 file.
+/// Returns the name of a qcow2 file's backing file, or `None` for a full backup, which has no backing file.
 pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
     let mut magic = [0; 4];
     let mut offset = [0; 8];
@@ -107,7 +115,8 @@ pub(super) fn backing_file(file: &File) -> io::Result<Option<String>> {
 }
 
 impl Chain {
-    /// Follows the backing files from `newest` down to the full backup, and reads each file to check its checksum.
+    /// Follows the backing files from `newest` down to the full backup, and reads each file to check its
+    /// checksum.
     pub(super) fn verify(directory: &Path, newest: &str) -> Result<Self, ChainError> {
         let mut checksums = read_checksums(directory, newest)?;
         // Check that all files exist first, because hashing them takes a long time.
@@ -154,25 +163,25 @@ impl Chain {
 
     /// Writes the checksum file of a new backup on top of this chain.
     pub(super) fn write_checksums(&self, directory: &Path, name: &str, sha256: &str) -> io::Result<()> {
-        let earlier = self
-            .links
-            .iter()
-            .rev()
-            .map(|link| (link.sha256.as_str(), link.name.as_str()));
-        let lines = earlier
-            .chain([(sha256, name)])
-            .map(|(sha256, name)| format!("{sha256}  {name}\n"));
+        // The file lists the oldest backup first, and the new backup last.
+        let mut text = String::new();
+        for link in self.links.iter().rev() {
+            text += &format!("{}  {}\n", link.sha256, link.name);
+        }
+        text += &format!("{sha256}  {name}\n");
+
         let path = directory.join(format!("{name}.sha256"));
         let mut file = File::options()
             .write(true)
             .create_new(true)
             .mode(0o600)
             .open(&path)?;
-        file.write_all(lines.collect::<String>().as_bytes())?;
+        file.write_all(text.as_bytes())?;
         durable::sync_new_file(&file, &path)
     }
 }
 
+/// Reads the checksum file of `backup`. Returns the SHA-256 of each listed file, by file name.
 fn read_checksums(directory: &Path, backup: &str) -> Result<BTreeMap<String, String>, ChainError> {
     let name = format!("{backup}.sha256");
     if !directory.join(&name).is_file() {
@@ -240,6 +249,7 @@ mod tests {
             let header_bytes = 20_u64;
             let backing_name_offset = if backing.is_empty() { 0 } else { header_bytes };
             let filler = [7; 100];
+            // The header has the magic, the version, and the offset and length of the backing file's name.
             let mut bytes = [QCOW2_MAGIC, version.to_be_bytes()].concat();
             bytes.extend(backing_name_offset.to_be_bytes());
             bytes.extend(u32::try_from(backing.len()).unwrap().to_be_bytes());
@@ -256,6 +266,7 @@ mod tests {
     #[test]
     fn an_intact_chain_verifies_and_passes_sha256sum() {
         let (dir, names) = chain_of_three();
+        // These files have similar names, but are not backups of the disk `web`.
         for other in [
             "web.restored.qcow2",
             "web.data.2030-01-01T000000-000000.qcow2",
@@ -267,23 +278,20 @@ mod tests {
         let chain = Chain::verify(dir.path(), &names[2]).unwrap();
         assert_eq!(chain.links.len(), 3);
         chain.check_untouched(dir.path()).unwrap();
-        let mut check = Command::new("sha256sum");
-        let output = check
+
+        let output = Command::new("sha256sum")
             .arg("-c")
             .arg(format!("{}.sha256", names[2]))
             .current_dir(&dir)
-            .output();
-        assert_eq!(
-            String::from_utf8(output.unwrap().stdout)
-                .unwrap()
-                .matches(": OK")
-                .count(),
-            3
-        );
+            .output()
+            .unwrap();
+        let report = String::from_utf8(output.stdout).unwrap();
+        assert_eq!(report.matches(": OK").count(), 3);
     }
 
     #[test]
     fn damage_to_any_link_is_reported_with_its_file_name() {
+        // A damage gets the file's path and contents. It is paired with a part of the expected error message.
         type Damage = fn(&Path, Vec<u8>) -> io::Result<()>;
         let damages: [(Damage, &str); 5] = [
             (|path, _| fs::remove_file(path), "is missing"),
@@ -292,6 +300,7 @@ mod tests {
                 "truncated",
             ),
             (|path, _| fs::write(path, ""), "truncated"),
+            // Change the last byte, which keeps the size.
             (
                 |path, bytes| fs::write(path, [&bytes[..bytes.len() - 1], &[8]].concat()),
                 "changed",
@@ -340,6 +349,7 @@ mod tests {
     #[test]
     fn checksums_survive_a_power_cut() {
         let Some(scenario) = test_env::power_cut::begin() else {
+            // The test has already run again in a traced child process, and its writes were checked there.
             return;
         };
         Chain::default()

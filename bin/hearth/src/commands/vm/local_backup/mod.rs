@@ -39,9 +39,10 @@ pub(super) async fn run(
         load_base_chain(directory, &disk).await?
     };
     let name = chain::file_name(&disk, time::OffsetDateTime::now_utc());
-    // An empty name asks for a full backup.
-    let since = chain.newest().unwrap_or_default();
-    let stream = client.backup(project, vm, volume, &name, since).await?;
+    // The backup is incremental to `base`. An empty name asks for a full backup.
+    let base = chain.newest().unwrap_or_default();
+    let stream = client.backup(project, vm, volume, &name, base).await?;
+
     let path = directory.join(&name);
     let part_path = directory.join(format!("{name}.part"));
     let store_backup = async {
@@ -73,23 +74,27 @@ async fn load_base_chain(directory: &Path, disk: &str) -> Result<Chain> {
     let name = newest.clone();
     let verified = tokio::task::spawn_blocking(move || Chain::verify(&directory, &name)).await?;
     drop(progress);
-    Ok(verified.unwrap_or_else(|error| {
-        note(format!(
-            "warning: taking a full backup, because the chain of `{newest}` cannot be relied on: {error}"
-        ));
-        Chain::default()
-    }))
+    match verified {
+        Ok(chain) => Ok(chain),
+        Err(error) => {
+            note(format!(
+                "warning: taking a full backup, because the chain of `{newest}` cannot be relied on: {error}"
+            ));
+            Ok(Chain::default())
+        }
+    }
 }
 
-/// Checks that the backups on which the received one depends are the expected ones and are unchanged, and
-/// writes its checksum file. Returns a description of the backup for the user.
+/// Writes the checksum file of the received backup. For an incremental backup, first checks that it builds on
+/// `chain` and that the chain's files are unchanged. Returns a description of the backup for the user.
 fn finalize_backup(chain: &Chain, directory: &Path, name: &str, file: &File, sha256: &str) -> Result<String> {
     let Some(backing) = chain::backing_file(file)? else {
+        // The node sent a full backup, which starts a new chain even if an incremental one was requested.
         Chain::default().write_checksums(directory, name, sha256)?;
         return Ok(match chain.newest() {
             None => "full backup".to_owned(),
-            Some(since) => format!(
-                "full backup, because the node has no record of the changes after {since} (the VM was restarted, migrated or backed up elsewhere)"
+            Some(base) => format!(
+                "full backup, because the node has no record of the changes after {base} (the VM was restarted, migrated or backed up elsewhere)"
             ),
         });
     };
@@ -109,7 +114,7 @@ fn finalize_backup(chain: &Chain, directory: &Path, name: &str, file: &File, sha
 }
 
 /// Writes the stream to a new file, and returns the file and its SHA-256. The stream's first message is the
-/// total length.
+/// total length. The client reuses its `Console` type for this stream.
 async fn receive(mut stream: Console, part_path: &Path) -> Result<(File, String)> {
     let mut file = File::options()
         .read(true)
@@ -119,7 +124,8 @@ async fn receive(mut stream: Console, part_path: &Path) -> Result<(File, String)
         .open(part_path)?;
     let mut digest = Sha256::new();
     let mut next_message = async || stream.recv().await?.context("the transfer was interrupted");
-    let mut remaining_bytes = u64::from_be_bytes(next_message().await?.as_ref().try_into()?);
+    let length_message = next_message().await?;
+    let mut remaining_bytes = u64::from_be_bytes(length_message.as_ref().try_into()?);
     while remaining_bytes > 0 {
         let chunk = next_message().await?;
         remaining_bytes = remaining_bytes

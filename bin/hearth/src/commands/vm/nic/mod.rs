@@ -14,14 +14,14 @@ use crate::cli::vm::nic::Nic as Command;
 use crate::commands::env::Env;
 
 pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, command: Command) -> Result<()> {
-    let (vm, wait) = match command {
+    match command {
         Command::List { vm } => {
-            return env
-                .out
-                .list(&client.list_nics(project, &parse_vm_name(&vm)?).await?.items);
+            let nics = client.list_nics(project, &parse_vm_name(&vm)?).await?;
+            env.out.list(&nics.items)
         }
         Command::Show { vm, index } => {
-            return show(env, &client.get_nic(project, &parse_vm_name(&vm)?, index).await?);
+            let nic = client.get_nic(project, &parse_vm_name(&vm)?, index).await?;
+            show(env, &nic)
         }
         Command::Add {
             vm,
@@ -43,10 +43,12 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             nic.ipv6_address = ipv6_address;
             nic.trunk_vlans = options.trunk_vlan;
             nic.unfiltered = options.unfiltered.unwrap_or(false);
+            // `--mtu 0` asks for the network's MTU, which is the default for a new NIC.
             nic.mtu = options.mtu.filter(|mtu| *mtu > 0);
             nic.ingress_bits_per_second = options.ingress_limit;
             nic.egress_bits_per_second = options.egress_limit;
-            (client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?, wait)
+            let updated = client.add_nic(project, &parse_vm_name(&vm)?, &nic).await?;
+            wait_and_show(env, client, updated, &wait).await
         }
         Command::Update {
             vm,
@@ -57,7 +59,9 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             wait,
         } => {
             let mut update = NicUpdate::default();
-            update.security_groups = Some(options.security_group).filter(|groups| !groups.is_empty());
+            if !options.security_group.is_empty() {
+                update.security_groups = Some(options.security_group);
+            }
             if clear_allowed_addresses || !options.allow_address.is_empty() {
                 update.allowed_addresses = Some(options.allow_address);
             }
@@ -68,17 +72,14 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.unfiltered = options.unfiltered;
             update.ingress_bits_per_second = options.ingress_limit;
             update.egress_bits_per_second = options.egress_limit;
-            (
-                client
-                    .update_nic(project, &parse_vm_name(&vm)?, index, &update)
-                    .await?,
-                wait,
-            )
+            let updated = client
+                .update_nic(project, &parse_vm_name(&vm)?, index, &update)
+                .await?;
+            wait_and_show(env, client, updated, &wait).await
         }
-        Command::Remove { vm, index, wait } => (
-            client.remove_nic(project, &parse_vm_name(&vm)?, index).await?,
-            wait,
-        ),
-    };
-    wait_and_show(env, client, vm, &wait).await
+        Command::Remove { vm, index, wait } => {
+            let updated = client.remove_nic(project, &parse_vm_name(&vm)?, index).await?;
+            wait_and_show(env, client, updated, &wait).await
+        }
+    }
 }
