@@ -1,4 +1,7 @@
 //! Folders, and moves of folders and projects.
+//!
+//! Organisations, folders and projects are the nodes of one tree, and the API calls a node a *scope*. A scope
+//! that the caller cannot see is reported as missing, so that its existence is not revealed.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::{FolderId, Name};
@@ -52,19 +55,15 @@ impl Aegis {
         if !self.is_visible(context, &snapshot, node) {
             return Err(missing());
         }
-        let is_in_organisation = |folder: FolderId| {
-            let chain = snapshot.world().chain(Node::Folder(folder));
-            chain.is_some_and(|chain| chain.contains(&node))
-        };
-        let folders = snapshot
-            .world()
-            .folders()
-            .filter(|(id, _)| is_in_organisation(*id));
-        let visible_folders =
-            folders.filter(|(id, _)| self.is_visible(context, &snapshot, Node::Folder(*id)));
-        Ok(visible_folders
-            .map(|(id, folder)| folder_view(&snapshot, id, folder))
-            .collect())
+        let mut views = Vec::new();
+        for (folder_id, folder) in snapshot.world().folders() {
+            let path_to_root = snapshot.world().chain(Node::Folder(folder_id));
+            let is_in_organisation = path_to_root.is_some_and(|nodes| nodes.contains(&node));
+            if is_in_organisation && self.is_visible(context, &snapshot, Node::Folder(folder_id)) {
+                views.push(folder_view(&snapshot, folder_id, folder));
+            }
+        }
+        Ok(views)
     }
 
     /// Gets a folder by name.
@@ -79,7 +78,8 @@ impl Aegis {
         Ok(folder_view(&snapshot, id, folder))
     }
 
-    /// Resolves the parent scope for a new or moved folder or project. The caller must be able to see it.
+    /// Resolves the parent scope for a new or moved folder or project: the named folder, or without one the
+    /// organisation itself. The caller must be able to see that scope.
     fn resolve_destination(
         &self,
         context: &OpContext,
@@ -124,14 +124,14 @@ impl Aegis {
             };
             let change = Change::PutFolder(id, folder.clone());
             authorize_change(context, snapshot, &change, ApiError::from)?;
-            let organisation_id = find_organisation(snapshot, organisation);
-            if organisation_id
-                .and_then(|organisation_id| find_folder(snapshot, organisation_id, new.name.as_str()))
-                .is_some()
-            {
+
+            let same_name = find_organisation(snapshot, organisation)
+                .and_then(|organisation_id| find_folder(snapshot, organisation_id, new.name.as_str()));
+            if same_name.is_some() {
                 return Err(already_exists("folder", &new.name));
             }
             snapshot.world().check_folder(id, &folder).map_err(graph_error)?;
+
             let mut view = folder_view(snapshot, id, &folder);
             // The folder is not in the snapshot yet, so `folder_view` could not resolve its path.
             view.path = format!("folder/{organisation}/{}", new.name);
@@ -193,9 +193,9 @@ impl Aegis {
     ) -> Result<(FolderId, &'a Folder), ApiError> {
         let missing = || no_such("scope", &format!("folder/{organisation}/{name}"));
         let organisation_id = find_organisation(snapshot, organisation).ok_or_else(missing)?;
-        let entry = find_folder(snapshot, organisation_id, name).ok_or_else(missing)?;
-        if self.is_visible(context, snapshot, Node::Folder(entry.0)) {
-            Ok(entry)
+        let (id, folder) = find_folder(snapshot, organisation_id, name).ok_or_else(missing)?;
+        if self.is_visible(context, snapshot, Node::Folder(id)) {
+            Ok((id, folder))
         } else {
             Err(missing())
         }
@@ -258,13 +258,10 @@ impl Aegis {
                 return Err(missing());
             }
 
+            // If the request names no organisation, the project stays in its current one.
             let current_organisation = snapshot.world().organisation(old.organisation);
-            let current_organisation =
-                current_organisation.map_or("", |organisation| organisation.name.as_str());
-            let organisation = request
-                .organisation
-                .as_ref()
-                .map_or(current_organisation, Name::as_str);
+            let current_name = current_organisation.map_or("", |organisation| organisation.name.as_str());
+            let organisation = request.organisation.as_ref().map_or(current_name, Name::as_str);
             let parent =
                 self.resolve_destination(context, snapshot, organisation, request.folder.as_ref())?;
             let project = Project {
@@ -275,6 +272,7 @@ impl Aegis {
                     Node::Root | Node::Organisation(_) | Node::Project(_) => None,
                 },
             };
+
             let change = Change::PutProject(id, project.clone());
             authorize_change(context, snapshot, &change, invisible_as_missing(missing))?;
             Ok(Plan {

@@ -1,7 +1,9 @@
 //! The default quota and per-project limits. Each service enforces the limits for its own resource kinds.
 //!
-//! A floor is a per-project minimum for a default limit. It keeps a new or lowered default from falling below
-//! what the project already uses.
+//! A project's limit for a kind is its own limit if it has one, and otherwise the default.
+//!
+//! A *floor* raises a default limit for one project. When a default is introduced or lowered, a project that
+//! would exceed it gets a floor, so that its limit does not fall below what it already uses.
 
 use std::collections::BTreeMap;
 
@@ -27,9 +29,10 @@ const SET_ACTION: &str = "vmc.quota.set";
 const MIGRATED_KEY: &str = "/aegis/v1/migrations/default-quota";
 /// A project that predates the default quota may grow to this multiple of its usage.
 const UPGRADE_HEADROOM: u64 = 2;
-
 /// When a default is lowered, a project keeps only what it already uses.
 const NO_HEADROOM: u64 = 1;
+/// Stands for the absence of a limit when limits are compared.
+const UNLIMITED: u64 = u64::MAX;
 
 /// Why floors are being set.
 #[derive(Clone, Copy)]
@@ -61,8 +64,8 @@ impl FloorReason<'_> {
     }
 }
 
-/// Counts a project's resources of a kind that Aegis stores. Returns `None` for other kinds.
-fn count_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
+/// Counts a project's resources of a kind that Aegis itself stores. Returns `None` for other services' kinds.
+fn count_own_resources(world: &World, project: ProjectId, kind: ResourceKind) -> Option<usize> {
     let node = Node::Project(project);
     Some(match kind {
         ResourceKind::ServiceAccounts => world
@@ -82,13 +85,15 @@ pub(crate) fn check_quota(
     scope: Node,
     kind: ResourceKind,
 ) -> Result<(), ApiError> {
-    match scope {
-        Node::Project(project) => limits.admit_one(kind, count_resources(world, project, kind).unwrap_or(0)),
-        _ => Ok(()),
-    }
+    let Node::Project(project) = scope else {
+        return Ok(());
+    };
+    let used = count_own_resources(world, project, kind).unwrap_or(0);
+    limits.admit_one(kind, used)
 }
 
-/// Validates an update, and returns the resource kinds that it names.
+/// Validates an update of a project's quota, or of the default quota if `project` is `None`. Returns the
+/// resource kinds that the update names.
 fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<ResourceKind>, ApiError> {
     let mut kinds = Vec::new();
     for name in update.limits.keys().chain(&update.unlimited).chain(&update.reset) {
@@ -100,6 +105,7 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
         if kinds.contains(&kind) {
             return Err(invalid(format!("`{name}` is named twice")).hint("name each kind once"));
         }
+
         let info = kind.info();
         let limit = update.limits.get(name);
         let is_per_user = info.default.is_none();
@@ -109,12 +115,19 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
                 info.noun
             )));
         }
-        // For a kind with a `limit_route`, only the default is stored here.
-        if let (Some(_), Some(project), Some(route)) = (limit, project, info.limit_route) {
+        // Aegis stores only the default of a kind that has a `limit_route`. A project's own limit is set
+        // through that route of PlasmaVMC, the VM service.
+        if limit.is_some()
+            && let Some(project) = project
+            && let Some(route) = info.limit_route
+        {
             return Err(invalid(format!("PlasmaVMC stores a project's limit of `{name}`"))
                 .hint(format!("set it with PUT /v1/projects/{project}/{route}")));
         }
-        if let Some(maximum) = info.maximum.filter(|maximum| limit > Some(maximum)) {
+        if let Some(limit) = limit
+            && let Some(maximum) = info.maximum
+            && *limit > maximum
+        {
             return Err(
                 invalid(format!("a project can have at most {maximum} {}", info.noun))
                     .hint("choose a lower limit"),
@@ -125,19 +138,17 @@ fn validate(update: &ResourceQuotasUpdate, project: Option<&str>) -> Result<Vec<
     Ok(kinds)
 }
 
-/// Applies an update to a record. A limit of `None` means unlimited; a missing limit means the default.
+/// Applies an update to a record. In `record.limits`, an entry of `None` means unlimited, and a kind without
+/// an entry has the default limit.
 fn apply(update: &ResourceQuotasUpdate, record: &mut QuotaRecord) {
     record.limits.retain(|name, _| !update.reset.contains(name));
     record.floors.retain(|name, _| !update.reset.contains(name));
-    record.limits.extend(
-        update
-            .limits
-            .iter()
-            .map(|(name, limit)| (name.clone(), Some(*limit))),
-    );
-    record
-        .limits
-        .extend(update.unlimited.iter().map(|name| (name.clone(), None)));
+    for (name, limit) in &update.limits {
+        record.limits.insert(name.clone(), Some(*limit));
+    }
+    for name in &update.unlimited {
+        record.limits.insert(name.clone(), None);
+    }
 }
 
 impl Aegis {
@@ -158,7 +169,8 @@ impl Aegis {
         Ok(Limits::new(defaults, project_quota))
     }
 
-    /// Returns the limits to pass to [`check_quota`] for the scope with this path.
+    /// Returns the limits to pass to [`check_quota`] for the scope with this path. If the scope is not a
+    /// project, the result is a placeholder that [`check_quota`] ignores.
     pub(crate) async fn limits_for_scope(&self, scope: &str) -> Result<Limits, ApiError> {
         match parse_scope(&self.authorizer().snapshot(), scope) {
             Ok(Node::Project(project)) => self.limits(project).await,
@@ -174,11 +186,13 @@ impl Aegis {
     ) -> Result<Responses, ApiError> {
         let names = kinds.iter().map(|kind| kind.info().name.to_owned()).collect();
         let mut responses = self.call_services(Call::Usage(project, names)).await?;
+
+        // Add the kinds that Aegis itself stores.
         let limits = self.limits(project).await?;
         let snapshot = self.authorizer().snapshot();
         let resources = responses.inventory.entry(project).or_default();
         for &kind in kinds {
-            if let Some(used) = count_resources(snapshot.world(), project, kind) {
+            if let Some(used) = count_own_resources(snapshot.world(), project, kind) {
                 resources.push(ResourceQuota::new(kind, &limits, Some(used as u64)));
             }
         }
@@ -237,18 +251,17 @@ impl Aegis {
     ) -> Result<ResourceQuotas, ApiError> {
         self.catch_up().await?;
         context.check(SET_ACTION, &ResourceRef::Root)?;
-        let find = |name: &str| {
-            let entry = name
-                .parse()
-                .ok()
-                .and_then(|name| self.authorizer().project(&name));
-            entry
-                .map(|project| project.id)
-                .ok_or_else(|| no_such("project", name))
+        let find_project = |name: &str| {
+            let parsed_name = name.parse().ok();
+            match parsed_name.and_then(|parsed_name| self.authorizer().project(&parsed_name)) {
+                Some(project) => Ok(project.id),
+                None => Err(no_such("project", name)),
+            }
         };
-        let id = project.map(find).transpose()?;
+        let id = project.map(find_project).transpose()?;
         let actor = AuditActor::from_context(context);
         let mut kinds = validate(update, project)?;
+
         let is_default_quota = id.is_none();
         if is_default_quota {
             let (mut record, _) = self.quota_record(DEFAULT_QUOTA_KEY).await?;
@@ -256,7 +269,12 @@ impl Aegis {
             apply(update, &mut record);
             let new = Limits::new(record, QuotaRecord::default());
             // For each lowered default, first protect the projects that already use more.
-            kinds.retain(|kind| new.get(*kind).unwrap_or(u64::MAX) < old.get(*kind).unwrap_or(u64::MAX));
+            let is_lowered = |kind: &ResourceKind| {
+                let old_limit = old.get(*kind).unwrap_or(UNLIMITED);
+                let new_limit = new.get(*kind).unwrap_or(UNLIMITED);
+                new_limit < old_limit
+            };
+            kinds.retain(is_lowered);
             self.set_floors(&actor, FloorReason::LoweredDefaults(&new), &kinds)
                 .await?;
         }
@@ -265,7 +283,8 @@ impl Aegis {
         self.quotas_view(id).await
     }
 
-    /// Edits a project's quota record, or the default quota for `None`. A record that becomes empty is deleted.
+    /// Edits a project's quota record, or the default quota for `None`. A record that becomes empty is
+    /// deleted.
     async fn edit_quota(
         &self,
         actor: &AuditActor,
@@ -279,10 +298,12 @@ impl Aegis {
             let (old, revision) = self.quota_record(&key).await?;
             let mut new = old.clone();
             edit(&mut new);
-            let non_empty = Some(&new).filter(|new| **new != QuotaRecord::default());
-            let commit = Commit::default()
-                .guard(&key, revision)
-                .replace(key.clone(), Some(&old), non_empty);
+            let is_empty = new == QuotaRecord::default();
+            let replacement = if is_empty { None } else { Some(&new) };
+            let commit =
+                Commit::default()
+                    .guard(&key, revision)
+                    .replace(key.clone(), Some(&old), replacement);
             let audited = commit.audit(
                 actor,
                 SET_ACTION,
@@ -290,8 +311,10 @@ impl Aegis {
                 &serde_json::json!(new.limits).to_string(),
             );
             match self.commit(audited).await {
+                Ok(_) => return Ok(()),
+                // Another request has changed the record. Read it again.
                 Err(StoreError::Conflict) => {}
-                outcome => return Ok(outcome.map(drop)?),
+                Err(error) => return Err(error.into()),
             }
         }
         Err(StoreError::Conflict.into())
@@ -314,27 +337,32 @@ impl Aegis {
             .projects()
             .map(|(id, _)| id)
             .collect();
-        let mut uncounted = None;
+        // The description of a resource whose usage is unknown, if there is any.
+        let mut unmeasured = None;
         for project in projects {
             let mut floors = BTreeMap::new();
             let mut inventory = self.usage(project, kinds).await?.require_complete()?;
             for resource in inventory.remove(&project).unwrap_or_default() {
-                let default = reason.default_limit(&resource);
-                match resource.used.map(|used| used.saturating_mul(reason.headroom())) {
-                    Some(floor) if default.is_some_and(|default| floor > default) => {
-                        floors.insert(resource.kind, floor);
-                    }
-                    Some(_) => {}
-                    // The usage is unknown. Finish the other floors, and fail at the end.
-                    None => uncounted = Some(resource.description),
+                let Some(used) = resource.used else {
+                    // Set the other floors first, and fail at the end.
+                    unmeasured = Some(resource.description);
+                    continue;
+                };
+                let floor = used.saturating_mul(reason.headroom());
+                if reason
+                    .default_limit(&resource)
+                    .is_some_and(|default| floor > default)
+                {
+                    floors.insert(resource.kind, floor);
                 }
             }
 
-            // New defaults replace the earlier floors of their kinds.
+            // Lowering the default of a kind discards the earlier floors of that kind.
             let is_replaced = |name: &String| {
                 matches!(reason, FloorReason::LoweredDefaults(_))
                     && kinds.iter().any(|kind| kind.info().name == name)
             };
+            // Skip the write if there is no floor to add and none to discard.
             if floors.is_empty() {
                 let (stored, _) = self.quota_record(&quota_key(project)).await?;
                 if !stored.floors.keys().any(is_replaced) {
@@ -349,7 +377,7 @@ impl Aegis {
             self.edit_quota(actor, Some(project), &edit).await?;
         }
 
-        if let Some(description) = uncounted {
+        if let Some(description) = unmeasured {
             let message = format!("cannot measure the projects' {description}");
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("`hearth status` shows whether a backup target is unreachable"));
@@ -374,7 +402,8 @@ impl Aegis {
             .set_floors(&AuditActor::system(), FloorReason::Upgrade, &kinds)
             .await
         {
-            // A backup target may be permanently unreachable, which must not block the migration.
+            // This error means that some usage is unknown, because a backup target is unreachable. The target
+            // may never return, so the migration goes on.
             Err(error) if error.kind == ErrorKind::FailedPrecondition => tracing::warn!(
                 error = error.message,
                 "the default quota applies regardless of this usage"

@@ -1,6 +1,7 @@
 //! Calls to the services that store projects' resources.
 //!
-//! Here a *role* is the name of such a service, not an IAM role. An `Inventory` lists resources by project.
+//! A *role* in this module is the name under which such a service runs in the cluster, not an IAM role. An
+//! `Inventory` lists resources by project.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -38,6 +39,7 @@ impl Responses {
     }
 }
 
+/// Returns whether the call must be sent to the service with this role.
 fn concerns_service(call: &Call, role: &str) -> bool {
     match call {
         Call::Usage(_, kind_names) => kind_names
@@ -61,7 +63,9 @@ async fn send(
         .iter()
         .map(|endpoint| format!("https://{endpoint}"))
         .collect();
+    // The block collects the errors of both steps, so that they are converted in one place below.
     let response = async {
+        let no_bearer_token = None;
         let tls = rustls::ClientConfig::clone(&identity.client_config());
         let client = RestClient::new(
             Server {
@@ -70,29 +74,32 @@ async fn send(
             },
             &urls.join(","),
             tls,
-            None,
+            no_bearer_token,
             TIMEOUT,
         )?;
         client
             .strict_json(client.request(Method::POST, PATH).json(request))
             .await
     };
-    response.await.map_err(|error| {
-        let message = match &error {
-            RestError::Refused(detail) if detail.kind == ErrorKind::FailedPrecondition => {
-                return ApiError::new(detail.kind, detail.message.clone());
-            }
-            RestError::Refused(detail) => format!("the service `{role}` failed: {}", detail.message),
-            _ => format!("the service `{role}` is not responding"),
-        };
-        ApiError::new(ErrorKind::Unavailable, message)
-            .hint(HINT)
-            .source(error)
-    })
+    response.await.map_err(|error| service_error(role, error))
+}
+
+fn service_error(role: &str, error: RestError) -> ApiError {
+    let message = match &error {
+        RestError::Refused(detail) if detail.kind == ErrorKind::FailedPrecondition => {
+            return ApiError::new(detail.kind, detail.message.clone());
+        }
+        RestError::Refused(detail) => format!("the service `{role}` failed: {}", detail.message),
+        _ => format!("the service `{role}` is not responding"),
+    };
+    ApiError::new(ErrorKind::Unavailable, message)
+        .hint(HINT)
+        .source(error)
 }
 
 impl Aegis {
-    /// Sets the endpoints of the services that the cluster runs. Later calls are ignored.
+    /// Sets the endpoints of the services that the cluster runs, keyed by role, and the TLS identity with
+    /// which Aegis calls them. Later calls are ignored.
     pub fn connect_services(&self, identity: Identity, endpoints: BTreeMap<String, Vec<String>>) {
         self.inner
             .services
@@ -104,9 +111,8 @@ impl Aegis {
     pub(crate) fn offered_kinds(&self) -> Vec<ResourceKind> {
         let endpoints = self.inner.services.endpoints.get();
         let is_running = |service: Service| {
-            // `Identity` is Aegis itself.
-            service == Service::Identity
-                || endpoints.is_some_and(|(_, roles)| roles.contains_key(service.role()))
+            let is_aegis = service == Service::Identity;
+            is_aegis || endpoints.is_some_and(|(_, by_role)| by_role.contains_key(service.role()))
         };
         ResourceKind::all()
             .filter(|kind| is_running(kind.info().service))
@@ -117,7 +123,8 @@ impl Aegis {
     #[hearth_service::boxed]
     pub(crate) async fn call_services(&self, call: Call) -> Result<Responses, ApiError> {
         let mut responses = Responses::default();
-        let Some((identity, roles)) = self.inner.services.endpoints.get() else {
+        let Some((identity, endpoints_by_role)) = self.inner.services.endpoints.get() else {
+            // No other service is connected.
             return Ok(responses);
         };
         let request = Request {
@@ -125,7 +132,7 @@ impl Aegis {
             call,
         };
         let mut calls = Vec::new();
-        for (role, endpoints) in roles {
+        for (role, endpoints) in endpoints_by_role {
             if concerns_service(&request.call, role) {
                 calls.push(send(identity, role, endpoints, &request));
             }
@@ -150,12 +157,8 @@ impl Aegis {
     ) -> Result<Vec<ResourceQuota>, ApiError> {
         let mut kinds = self.offered_kinds();
         kinds.retain(|kind| kind.info().blocks_deletion);
-        let mut resources = self
-            .usage(project, &kinds)
-            .await?
-            .require_complete()?
-            .remove(&project)
-            .unwrap_or_default();
+        let mut inventory = self.usage(project, &kinds).await?.require_complete()?;
+        let mut resources = inventory.remove(&project).unwrap_or_default();
         // An unknown usage (`None`) blocks the deletion too.
         resources.retain(|resource| resource.used != Some(0));
         Ok(resources)
@@ -168,21 +171,22 @@ impl Aegis {
     /// 503 unless all services have finished.
     #[hearth_service::boxed]
     pub async fn sync_project_names(&self) -> Result<(), ApiError> {
-        let deleted = self
-            .tombstones()
-            .await?
+        // A tombstone is the record of a deleted project.
+        let tombstones = self.tombstones().await?;
+        let former_names = tombstones
             .iter()
             .map(|tombstone| tombstone.former_name())
             .collect();
-        self.call_services(Call::SyncNames(deleted))
+        self.call_services(Call::SyncNames(former_names))
             .await?
             .require_complete()
             .map(drop)
     }
 
     /// Runs [`Self::sync_project_names`] after a committed change. If that fails or the request is cancelled,
-    /// the background task retries.
+    /// the task that waits in [`Self::project_names_out_of_sync`] is woken to retry.
     pub(crate) async fn announce_project_change(&self) {
+        /// Wakes the retry task when dropped, unless the `Notify` has been taken out.
         struct NotifyOnDrop<'a>(Option<&'a Notify>);
         impl Drop for NotifyOnDrop<'_> {
             fn drop(&mut self) {

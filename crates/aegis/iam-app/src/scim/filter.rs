@@ -8,13 +8,16 @@ use super::schema::{GROUP, USER, canonical};
 
 const MAX_LENGTH: usize = 4096;
 const MAX_DEPTH: usize = 16;
+/// Equal, not equal, contains, starts with, ends with, and the four orderings.
 const OPERATORS: [&str; 9] = ["eq", "ne", "co", "sw", "ew", "gt", "ge", "lt", "le"];
 
-/// An attribute path of the form `attribute[filter].sub`, with canonical names.
+/// An attribute path of the form `attribute[filter].sub`, such as `emails[type eq "work"].value`. The names
+/// are in their canonical spelling.
 #[derive(Debug)]
 pub(super) struct Path {
     pub(super) attribute: String,
     pub(super) filter: Option<Box<Filter>>,
+    /// The sub-attribute.
     pub(super) sub: Option<String>,
 }
 
@@ -24,6 +27,7 @@ pub(super) enum Filter {
     All(Vec<Filter>),
     Not(Box<Filter>),
     Present(Path),
+    /// A path, one of [`OPERATORS`], and the expected value.
     Compare(Path, &'static str, Value),
 }
 
@@ -37,7 +41,8 @@ pub(super) fn items(value: &Value) -> &[Value] {
     }
 }
 
-/// A recursive-descent parser for filters and attribute paths.
+/// A recursive-descent parser for filters and attribute paths. A rule returns `None` on a syntax error. An
+/// `eat_` method consumes the given token if it comes next, and returns whether it did.
 struct Parser<'a> {
     rest: &'a str,
     depth: usize,
@@ -74,12 +79,12 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses terms joined by `and` and `or`; `and` binds more tightly.
-    fn expression(&mut self) -> Option<Filter> {
+    fn parse_expression(&mut self) -> Option<Filter> {
         let mut alternatives = Vec::new();
         loop {
-            let mut conjuncts = vec![self.term()?];
+            let mut conjuncts = vec![self.parse_term()?];
             while self.eat_keyword("and") {
-                conjuncts.push(self.term()?);
+                conjuncts.push(self.parse_term()?);
             }
             alternatives.push(Filter::All(conjuncts));
             if !self.eat_keyword("or") {
@@ -89,28 +94,32 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses an expression and its closing bracket. The caller has consumed the opening one.
-    fn enclosed(&mut self, close: char) -> Option<Filter> {
+    fn parse_enclosed(&mut self, close: char) -> Option<Filter> {
         if self.depth >= MAX_DEPTH {
             return None;
         }
         self.depth += 1;
-        let filter = self.expression()?;
+        let filter = self.parse_expression()?;
         self.depth -= 1;
-        self.eat_symbol(close).then_some(filter)
+        if !self.eat_symbol(close) {
+            return None;
+        }
+        Some(filter)
     }
 
-    fn term(&mut self) -> Option<Filter> {
+    fn parse_term(&mut self) -> Option<Filter> {
         if self.eat_keyword("not") {
             if !self.eat_symbol('(') {
                 return None;
             }
-            return Some(Filter::Not(Box::new(self.enclosed(')')?)));
+            return Some(Filter::Not(Box::new(self.parse_enclosed(')')?)));
         }
         if self.eat_symbol('(') {
-            return self.enclosed(')');
+            return self.parse_enclosed(')');
         }
-        let path = self.path()?;
-        // `emails[type eq "work"]` is a complete term, which holds if any value matches.
+        let path = self.parse_path()?;
+        // `emails[type eq "work"]` is a complete term, which holds if any value matches. `pr` means
+        // "present".
         let is_value_filter = path.filter.is_some() && path.sub.is_none();
         if is_value_filter || self.eat_keyword("pr") {
             return Some(Filter::Present(path));
@@ -118,39 +127,31 @@ impl<'a> Parser<'a> {
         let operator = OPERATORS
             .into_iter()
             .find(|operator| self.eat_keyword(operator))?;
-        Some(Filter::Compare(path, operator, self.literal()?))
+        Some(Filter::Compare(path, operator, self.parse_literal()?))
     }
 
     /// Parses a JSON string, number, boolean or null. The keywords may be in any case.
-    fn literal(&mut self) -> Option<Value> {
+    fn parse_literal(&mut self) -> Option<Value> {
         let text = self.rest.trim_start();
         if !text.starts_with('"') {
             return self.next_word().to_lowercase().parse().ok();
         }
+        // Let serde_json read one string from the front of the text, and continue where it stopped.
         let mut strings = serde_json::Deserializer::from_str(text).into_iter::<Value>();
         let value = strings.next()?.ok()?;
         self.rest = text.get(strings.byte_offset()..)?;
         Some(value)
     }
 
-    fn path(&mut self) -> Option<Path> {
+    fn parse_path(&mut self) -> Option<Path> {
         let word = self.next_word();
         if !word.starts_with(|c: char| c.is_ascii_alphabetic() || c == '$') {
             return None;
         }
-        let is_core = |urn: &str| [USER, GROUP].iter().any(|core| core.eq_ignore_ascii_case(urn));
-        let (attribute, mut sub) = match word.rsplit_once(':') {
-            // An attribute of a schema extension. Keep the full name, which matches nothing in any resource.
-            Some((urn, _)) if !is_core(urn) => (word, None),
-            split => {
-                let name = split.map_or(word, |(_, name)| name);
-                name.split_once('.')
-                    .map_or((name, None), |(attribute, sub)| (attribute, Some(sub)))
-            }
-        };
+        let (attribute, mut sub) = split_attribute_name(word);
         let mut filter = None;
         if sub.is_none() && self.eat_symbol('[') {
-            filter = Some(Box::new(self.enclosed(']')?));
+            filter = Some(Box::new(self.parse_enclosed(']')?));
             if self.eat_symbol('.') {
                 sub = Some(self.next_word());
             }
@@ -163,36 +164,65 @@ impl<'a> Parser<'a> {
     }
 }
 
+/// Splits `[urn:]attribute[.sub]` into the attribute and the sub-attribute.
+fn split_attribute_name(word: &str) -> (&str, Option<&str>) {
+    let mut name = word;
+    if let Some((urn, unqualified)) = word.rsplit_once(':') {
+        let is_core_schema = USER.eq_ignore_ascii_case(urn) || GROUP.eq_ignore_ascii_case(urn);
+        if !is_core_schema {
+            // Schema extensions are not supported. Keep the full name, which matches nothing in any resource.
+            return (word, None);
+        }
+        name = unqualified;
+    }
+    match name.split_once('.') {
+        Some((attribute, sub)) => (attribute, Some(sub)),
+        None => (name, None),
+    }
+}
+
+/// Parses the whole text with one rule of the parser.
 fn parse<'a, T>(text: &'a str, rule: fn(&mut Parser<'a>) -> Option<T>) -> Option<T> {
     if text.len() > MAX_LENGTH {
         return None;
     }
     let mut parser = Parser { rest: text, depth: 0 };
     let parsed = rule(&mut parser)?;
-    let is_at_end = parser.rest.trim().is_empty();
-    is_at_end.then_some(parsed)
+    if !parser.rest.trim().is_empty() {
+        return None;
+    }
+    Some(parsed)
 }
 
 impl Path {
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        parse(text, Parser::path)
+        parse(text, Parser::parse_path)
             .ok_or_else(|| ScimType::InvalidPath.error(format!("invalid attribute path `{text:.100}`")))
     }
 
+    /// Returns the non-null values that this path refers to in the resource.
     fn select<'a>(&self, resource: &'a Value) -> Vec<&'a Value> {
-        let values = items(&resource[&self.attribute]).iter();
-        let values = values.filter(|value| self.filter.as_ref().is_none_or(|filter| filter.matches(value)));
-        values
-            .map(|value| self.sub.as_ref().map_or(value, |sub| &value[sub]))
-            .filter(|value| !value.is_null())
-            .collect()
+        let mut selected = Vec::new();
+        for item in items(&resource[&self.attribute]) {
+            let passes_filter = self.filter.as_ref().is_none_or(|filter| filter.matches(item));
+            let value = match &self.sub {
+                Some(sub) => &item[sub],
+                None => item,
+            };
+            if passes_filter && !value.is_null() {
+                selected.push(value);
+            }
+        }
+        selected
     }
 }
 
+/// Compares one value with any operator except `ne`, which [`Filter::matches`] evaluates as a negated `eq`.
 fn compare(path: &Path, actual: &Value, operator: &str, expected: &Value) -> bool {
     // A complex attribute is compared by its `value`.
     let actual = actual.get("value").unwrap_or(actual);
     let (Some(actual), Some(expected)) = (actual.as_str(), expected.as_str()) else {
+        // Values other than strings can only be tested for equality.
         return operator == "eq" && actual == expected;
     };
     // IDs are case-sensitive. All other text is compared without regard to case.
@@ -217,7 +247,7 @@ fn compare(path: &Path, actual: &Value, operator: &str, expected: &Value) -> boo
 
 impl Filter {
     pub(super) fn parse(text: &str) -> Result<Self, ApiError> {
-        parse(text, Parser::expression)
+        parse(text, Parser::parse_expression)
             .ok_or_else(|| ScimType::InvalidFilter.error(format!("invalid filter `{text:.100}`")))
     }
 
@@ -227,10 +257,10 @@ impl Filter {
             Self::All(filters) => filters.iter().all(|filter| filter.matches(resource)),
             Self::Not(filter) => !filter.matches(resource),
             Self::Present(path) => !path.select(resource).is_empty(),
-            // `eq null` tests that the attribute is absent. Any other operator tests that it is present.
-            Self::Compare(path, operator, Value::Null) => {
-                path.select(resource).is_empty() == (*operator == "eq")
-            }
+            Self::Compare(path, "eq", Value::Null) => path.select(resource).is_empty(),
+            // With any other operator, a comparison with null tests that the attribute is present.
+            Self::Compare(path, _, Value::Null) => !path.select(resource).is_empty(),
+            // `ne` holds if none of the values is equal.
             Self::Compare(path, "ne", expected) => !path
                 .select(resource)
                 .iter()
@@ -245,6 +275,7 @@ impl Filter {
     /// Returns the attribute and value if the filter is a single `eq` comparison.
     pub(super) fn equality(&self) -> Option<(&str, &Value)> {
         match self {
+            // The parser wraps even a single term in `Any` and `All`.
             Self::Any(filters) | Self::All(filters) if filters.len() == 1 => filters.first()?.equality(),
             Self::Compare(path, "eq", value) => Some((&path.attribute, value)),
             _ => None,
@@ -283,6 +314,7 @@ mod tests {
             );
         }
 
+        // Syntax errors, and nesting beyond `MAX_DEPTH`.
         let deep = format!("{}a pr{}", "(".repeat(1000), ")".repeat(1000));
         for filter in [
             "",

@@ -35,10 +35,12 @@ impl Kind {
     pub(super) fn exists(self, snapshot: &Snapshot, id: PrincipalId) -> bool {
         match self {
             Self::User => user_by_id(snapshot, id).is_ok(),
+            // A shard is a hidden group that stores part of a large group's members.
             Self::Group => snapshot.world().group(id).is_some() && !is_shard(id),
         }
     }
 
+    /// Returns the resource as JSON. `base` is the base URL of the SCIM endpoints.
     pub(super) fn render(self, snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
         match self {
             Self::User => resources::user(snapshot, base, id),

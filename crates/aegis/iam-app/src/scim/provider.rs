@@ -18,6 +18,9 @@ use crate::policy::paths::user_ids;
 use crate::policy::provision::{GroupSpec, UserSpec};
 use crate::users::admin::{Edit, Target};
 
+/// SCIM numbers the results of a list from 1.
+const FIRST_INDEX: usize = 1;
+
 /// The kind of write request.
 #[derive(Clone, Copy, Debug)]
 pub enum Write<'a> {
@@ -34,6 +37,12 @@ fn list_response(total: usize, start: usize, resources: &[Value]) -> Value {
         "itemsPerPage": resources.len(), "Resources": resources})
 }
 
+/// Returns whether the attribute holds the unique name of the resources that are searched. For a group that
+/// is `displayName`; a user's `displayName` is not in the name index.
+fn is_name_attribute(attribute: &str, kinds: &[Kind]) -> bool {
+    attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group])
+}
+
 /// Returns the resources that may match `filter`, sorted by ID.
 fn search_candidates(
     snapshot: &Snapshot,
@@ -44,11 +53,10 @@ fn search_candidates(
     // of rendering every resource.
     let indexed_ids = match filter.and_then(Filter::equality) {
         Some(("externalId", Value::String(id))) => Some(snapshot.candidates(IndexKey::ExternalId(id))),
-        Some((attribute, Value::String(name)))
-            if attribute == "userName" || (attribute == "displayName" && kinds == [Kind::Group]) =>
-        {
+        Some((attribute, Value::String(name))) if is_name_attribute(attribute, kinds) => {
             Some(snapshot.candidates(IndexKey::Name(FoldedName::new(name).as_str())))
         }
+        // No index applies, so every resource is a candidate.
         _ => None,
     };
 
@@ -87,7 +95,8 @@ impl<'a> ScimProvider<'a> {
         format!("{}/scim/v2", self.aegis.issuer())
     }
 
-    /// Returns a discovery document, or its item with the given `id`.
+    /// Returns a discovery document, or its item with the given `id`. Returns `None` if there is no such
+    /// thing.
     #[must_use]
     pub fn discovery(&self, endpoint: &str, id: Option<&str>) -> Option<Value> {
         let base = self.base_url();
@@ -99,7 +108,7 @@ impl<'a> ScimProvider<'a> {
         };
         match id {
             Some(id) => documents.into_iter().find(|document| document["id"] == id),
-            None => Some(list_response(documents.len(), 1, &documents)),
+            None => Some(list_response(documents.len(), FIRST_INDEX, &documents)),
         }
     }
 
@@ -115,12 +124,14 @@ impl<'a> ScimProvider<'a> {
             Value::Null => None,
             filter => Some(Filter::parse(filter.as_str().unwrap_or_default())?),
         };
-        // SCIM counts from 1.
-        let start = integer_parameter(query, "startIndex")?.unwrap_or(1).max(1);
+        let start = integer_parameter(query, "startIndex")?
+            .unwrap_or(FIRST_INDEX)
+            .max(FIRST_INDEX);
         let count = integer_parameter(query, "count")?.unwrap_or(MAX_RESULTS);
         let projection = Projection::new(query)?;
-        // Catch up first: a client expects to read what it has just written, possibly through another
-        // replica.
+
+        // A client expects to read what it has just written, possibly through another replica of Aegis. So
+        // wait until this replica's snapshot is up to date.
         self.aegis.catch_up().await?;
         let snapshot = self.aegis.authorizer().snapshot();
         let base = self.base_url();
@@ -128,8 +139,10 @@ impl<'a> ScimProvider<'a> {
         if let Some(filter) = &filter {
             results.retain(|(id, kind)| filter.matches(&kind.render(&snapshot, &base, *id)));
         }
-        let page = results.iter().skip(start - 1).take(count.min(MAX_RESULTS));
-        let page: Vec<_> = page
+        let page: Vec<_> = results
+            .iter()
+            .skip(start - FIRST_INDEX)
+            .take(count.min(MAX_RESULTS))
             .map(|(id, kind)| projection.apply(kind.render(&snapshot, &base, *id)))
             .collect();
         Ok(list_response(results.len(), start, &page))
@@ -146,12 +159,12 @@ impl<'a> ScimProvider<'a> {
         kind.check_read(context)?;
         self.aegis.catch_up().await?;
         let snapshot = self.aegis.authorizer().snapshot();
-        let parsed = kind.parse_id(id)?;
+        let principal_id = kind.parse_id(id)?;
         let projection = Projection::new(query)?;
-        if !kind.exists(&snapshot, parsed) {
+        if !kind.exists(&snapshot, principal_id) {
             return Err(no_such(kind.noun(), id));
         }
-        Ok(projection.apply(kind.render(&snapshot, &self.base_url(), parsed)))
+        Ok(projection.apply(kind.render(&snapshot, &self.base_url(), principal_id)))
     }
 
     /// Creates, replaces or patches a resource and returns it.
@@ -170,19 +183,21 @@ impl<'a> ScimProvider<'a> {
         kind.check_read(context)?;
         let base = self.base_url();
         let projection = Projection::new(query)?;
-        // `missing_error` is reported if the result lacks a required attribute. In a patch, that means an
-        // attempt to remove it (RFC 7644 section 3.5.2.2).
+        // `missing_error` is the error type for a resource that lacks a required attribute. If a patch causes
+        // that, the patch has tried to remove the attribute (RFC 7644 section 3.5.2.2).
         let (target, missing_error) = match write {
             Write::Create => (Target::with_new_id(), ScimType::InvalidValue),
             Write::Replace(id) => (Target::Id(kind.parse_id(id)?), ScimType::InvalidValue),
             Write::Patch(id) => (Target::Id(kind.parse_id(id)?), ScimType::Mutability),
         };
+
         // A patch is applied to the resource as it is inside the transaction, so that concurrent patches do
         // not undo each other.
         let desired_resource = |snapshot: &Snapshot, id| match write {
             Write::Patch(_) => {
                 let mut resource = kind.render(snapshot, &base, id);
-                patch::apply(&mut resource, body).map(|()| resource)
+                patch::apply(&mut resource, body)?;
+                Ok::<_, ApiError>(resource)
             }
             Write::Create | Write::Replace(_) => Ok(body.clone()),
         };
@@ -194,28 +209,42 @@ impl<'a> ScimProvider<'a> {
         let edit_group: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
             resources::read_group(snapshot, &desired_resource(snapshot, id)?, missing_error, spec)
         };
+        let no_password_hash = None;
         let result = match kind {
-            Kind::User => self.aegis.write_user(context, target, None, edit_user).await,
+            Kind::User => {
+                self.aegis
+                    .write_user(context, target, no_password_hash, edit_user)
+                    .await
+            }
             Kind::Group => self.aegis.write_group(context, target, edit_group).await,
         };
-        let (id, snapshot) = match (result, target) {
-            // The update was rejected for good. Still apply any part of it that revokes access.
-            (Err(rejection), Target::Id(id)) if rejection.kind != ErrorKind::Unavailable => {
-                let valid_part = |snapshot: &Snapshot| match write {
-                    Write::Patch(_) => {
-                        let mut resource = kind.render(snapshot, &base, id);
-                        patch::apply_valid(&mut resource, body);
-                        resource
-                    }
-                    Write::Create | Write::Replace(_) => body.clone(),
-                };
-                return Err(self
-                    .apply_revocations(rejection, context, kind, id, &valid_part)
-                    .await);
+        let rejection = match result {
+            Ok(written) => {
+                let (id, snapshot) = written.value;
+                return Ok(projection.apply(kind.render(&snapshot, &base, id)));
             }
-            (result, _) => result?.value,
+            // The client will retry after a transient error.
+            Err(error) if error.kind == ErrorKind::Unavailable => return Err(error),
+            Err(rejection) => rejection,
         };
-        Ok(projection.apply(kind.render(&snapshot, &base, id)))
+
+        // The write was rejected for good. If it was an update, still apply any part of it that revokes
+        // access.
+        let Target::Id(id) = target else {
+            return Err(rejection);
+        };
+        let valid_part = |snapshot: &Snapshot| match write {
+            Write::Patch(_) => {
+                let mut resource = kind.render(snapshot, &base, id);
+                patch::apply_valid(&mut resource, body);
+                resource
+            }
+            Write::Create | Write::Replace(_) => body.clone(),
+        };
+        let error = self
+            .apply_revocations(rejection, context, kind, id, &valid_part)
+            .await;
+        Err(error)
     }
 
     /// Deletes a resource.
@@ -231,10 +260,12 @@ impl<'a> ScimProvider<'a> {
         };
         match result {
             Err(rejection) if rejection.kind == ErrorKind::FailedPrecondition => {
+                // `active` applies to a user, and `members` to a group.
                 let without_access = |_: &Snapshot| json!({"active": false, "members": []});
-                Err(self
+                let error = self
                     .apply_revocations(rejection, context, kind, id, &without_access)
-                    .await)
+                    .await;
+                Err(error)
             }
             result => result.map(drop),
         }

@@ -28,39 +28,50 @@ pub fn parse_query(query: &str) -> Value {
 /// Reads an integer parameter. A negative number counts as 0 (RFC 7644 section 3.4.2.4).
 pub(super) fn integer_parameter(query: &Value, name: &str) -> Result<Option<usize>, ApiError> {
     let value = &query[name];
-    match value.as_i64().or_else(|| value.as_str()?.parse().ok()) {
-        None if !value.is_null() => Err(ScimType::InvalidValue.error(format!("`{name}` must be an integer"))),
-        parsed => Ok(parsed.map(|number| usize::try_from(number).unwrap_or(0))),
+    if value.is_null() {
+        return Ok(None);
     }
+    // The value is a number in a request body, and a string in a query string.
+    let number = match value.as_str() {
+        Some(text) => text.parse::<i64>().ok(),
+        None => value.as_i64(),
+    };
+    let number =
+        number.ok_or_else(|| ScimType::InvalidValue.error(format!("`{name}` must be an integer")))?;
+    Ok(Some(usize::try_from(number).unwrap_or(0)))
+}
+
+/// Reads a parameter that lists attribute paths, as a JSON array or separated by commas.
+fn paths_parameter(query: &Value, name: &str) -> Result<Vec<Path>, ApiError> {
+    items(&query[name])
+        .iter()
+        .filter_map(Value::as_str)
+        .flat_map(|list| list.split(','))
+        .filter(|path| !path.trim().is_empty())
+        .map(Path::parse)
+        .collect()
 }
 
 /// The attributes to return, from `attributes` or `excludedAttributes` (RFC 7644 section 3.9).
 pub(super) struct Projection {
     paths: Vec<Path>,
+    /// Whether `paths` lists the attributes to omit, rather than the attributes to return.
     excludes: bool,
 }
 
 impl Projection {
     pub(super) fn new(query: &Value) -> Result<Self, ApiError> {
-        let paths = |name: &str| {
-            let names = items(&query[name])
-                .iter()
-                .filter_map(Value::as_str)
-                .flat_map(|list| list.split(','));
-            names
-                .filter(|name| !name.trim().is_empty())
-                .map(Path::parse)
-                .collect::<Result<Vec<_>, _>>()
-        };
-        let included = paths("attributes")?;
-        let excludes = included.is_empty();
+        let included = paths_parameter(query, "attributes")?;
+        if !included.is_empty() {
+            return Ok(Self {
+                paths: included,
+                excludes: false,
+            });
+        }
+        // With neither parameter, nothing is excluded.
         Ok(Self {
-            paths: if excludes {
-                paths("excludedAttributes")?
-            } else {
-                included
-            },
-            excludes,
+            paths: paths_parameter(query, "excludedAttributes")?,
+            excludes: true,
         })
     }
 
@@ -77,6 +88,7 @@ impl Projection {
 
     /// Returns whether the attribute stays, and removes its unwanted sub-attributes.
     fn project_attribute(&self, name: &str, value: &mut Value) -> bool {
+        // These attributes are always returned.
         if matches!(name, "id" | "schemas") {
             return true;
         }

@@ -23,25 +23,26 @@ use crate::policy::reserved_names::refuse_reserved_name;
 const MAX_EMAILS: usize = 10;
 
 /// Recursively removes null and empty attributes, because SCIM omits unassigned attributes.
-fn compact(value: Value) -> Value {
+fn without_unassigned(value: Value) -> Value {
     let is_assigned = |value: &Value| !value.is_null() && *value != json!([]) && *value != json!({});
     match value {
         Value::Object(fields) => fields
             .into_iter()
-            .map(|(name, value)| (name, compact(value)))
+            .map(|(name, value)| (name, without_unassigned(value)))
             .filter(|(_, value)| is_assigned(value))
             .collect(),
         other => other,
     }
 }
 
-fn reference(snapshot: &Snapshot, base: &str, kind: &str, id: PrincipalId) -> Value {
-    json!({"value": id, "$ref": format!("{base}/{kind}s/{id}"), "display": snapshot.name_of(id)})
+/// Renders a link to another resource. `kind` is `User` or `Group`.
+fn reference(snapshot: &Snapshot, base_url: &str, kind: &str, id: PrincipalId) -> Value {
+    json!({"value": id, "$ref": format!("{base_url}/{kind}s/{id}"), "display": snapshot.name_of(id)})
 }
 
-fn meta(base: &str, kind: &str, id: PrincipalId, modified_ms: Option<u64>) -> Value {
+fn meta(base_url: &str, kind: &str, id: PrincipalId, modified_ms: Option<u64>) -> Value {
     let modified = modified_ms.and_then(|ms| rfc3339(Duration::from_millis(ms)));
-    json!({"resourceType": kind, "location": format!("{base}/{kind}s/{id}"), "lastModified": modified})
+    json!({"resourceType": kind, "location": format!("{base_url}/{kind}s/{id}"), "lastModified": modified})
 }
 
 /// Returns the address that Aegis uses: the primary one, else the work address, else the first.
@@ -53,18 +54,24 @@ fn main_address(emails: &[Value]) -> Option<&str> {
     preferred.or(emails.first())?["value"].as_str()
 }
 
+/// Returns the `emails` list that is derived from a user's single address.
 fn default_emails(address: Option<&str>) -> Vec<Value> {
-    Vec::from_iter(address.map(|address| json!({"value": address, "type": "work", "primary": true})))
+    match address {
+        Some(address) => vec![json!({"value": address, "type": "work", "primary": true})],
+        None => Vec::new(),
+    }
 }
 
-pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
+/// Renders a user as a SCIM resource.
+pub(super) fn user(snapshot: &Snapshot, base_url: &str, id: PrincipalId) -> Value {
     let UserSpec {
         name,
         disabled,
         profile,
         ..
     } = UserSpec::current(snapshot, id);
-    // Return the provisioned list unless the address has since been changed outside SCIM.
+    // Aegis uses one address, `email`, and keeps the full list that the client sent in `scim_emails`. That
+    // list is out of date if the address has since been changed outside SCIM.
     let is_current = main_address(&profile.scim_emails) == profile.email.as_deref();
     let emails = if is_current {
         profile.scim_emails
@@ -73,16 +80,24 @@ pub(super) fn user(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
     };
     let groups: Vec<_> = groups_of(snapshot, id)
         .into_iter()
-        .map(|group| reference(snapshot, base, "Group", group))
+        .map(|group| reference(snapshot, base_url, "Group", group))
         .collect();
-    compact(json!({
-        "schemas": [USER], "id": id, "externalId": profile.external_id, "meta": meta(base, "User", id, profile.modified_ms),
-        "userName": name, "displayName": profile.display_name, "active": !disabled, "emails": emails, "groups": groups,
+    without_unassigned(json!({
+        "schemas": [USER],
+        "id": id,
+        "externalId": profile.external_id,
+        "meta": meta(base_url, "User", id, profile.modified_ms),
+        "userName": name,
+        "displayName": profile.display_name,
+        "active": !disabled,
+        "emails": emails,
+        "groups": groups,
         "name": {"givenName": profile.given_name, "familyName": profile.family_name},
     }))
 }
 
-pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
+/// Renders a group as a SCIM resource. Members that SCIM cannot represent are left out.
+pub(super) fn group(snapshot: &Snapshot, base_url: &str, id: PrincipalId) -> Value {
     let spec = GroupSpec::current(snapshot, id);
     let members = spec.members.iter().filter_map(|member| {
         let (kind, id) = match member {
@@ -90,46 +105,57 @@ pub(super) fn group(snapshot: &Snapshot, base: &str, id: PrincipalId) -> Value {
             Subject::Group(id) => ("Group", *id),
             Subject::ServiceAccount(_) | Subject::Workload(_) => return None,
         };
-        let mut member = reference(snapshot, base, kind, id);
+        let mut member = reference(snapshot, base_url, kind, id);
         member["type"] = kind.into();
         Some(member)
     });
-    compact(json!({
-        "schemas": [GROUP], "id": id, "externalId": spec.profile.external_id, "meta": meta(base, "Group", id, spec.profile.modified_ms),
-        "displayName": spec.name, "members": Vec::from_iter(members),
+    without_unassigned(json!({
+        "schemas": [GROUP],
+        "id": id,
+        "externalId": spec.profile.external_id,
+        "meta": meta(base_url, "Group", id, spec.profile.modified_ms),
+        "displayName": spec.name,
+        "members": Vec::from_iter(members),
     }))
 }
 
 fn optional_string(parent: &Value, name: &str) -> Result<Option<String>, ApiError> {
     match &parent[name] {
+        // Indexing also yields null if `parent` is, say, a string or a list. That is malformed, not absent.
         Value::Null if parent.is_object() || parent.is_null() => Ok(None),
         Value::String(text) => Ok(Some(text.clone())),
         _ => Err(ScimType::InvalidValue.error(format!("`{name}` must be a string attribute"))),
     }
 }
 
-fn required_string(resource: &Value, name: &str, missing: ScimType) -> Result<String, ApiError> {
-    optional_string(resource, name)?.ok_or_else(|| missing.error(format!("`{name}` is required")))
+fn required_string(resource: &Value, name: &str, missing_error: ScimType) -> Result<String, ApiError> {
+    optional_string(resource, name)?.ok_or_else(|| missing_error.error(format!("`{name}` is required")))
 }
 
 /// Reads a boolean attribute. Entra ID sends booleans as the strings `"True"` and `"False"`.
 pub(super) fn boolean(parent: &Value, name: &str) -> Result<Option<bool>, ApiError> {
     let value = &parent[name];
-    match value
-        .as_bool()
-        .or_else(|| value.as_str()?.to_lowercase().parse().ok())
-    {
-        None if !value.is_null() => {
-            Err(ScimType::InvalidValue.error(format!("`{name}` must be true or false")))
-        }
-        parsed => Ok(parsed),
+    if value.is_null() {
+        return Ok(None);
     }
+    let parsed = match value.as_str() {
+        Some(text) => text.to_lowercase().parse::<bool>().ok(),
+        None => value.as_bool(),
+    };
+    if parsed.is_none() {
+        return Err(ScimType::InvalidValue.error(format!("`{name}` must be true or false")));
+    }
+    Ok(parsed)
 }
 
-/// Replaces the SCIM-managed fields of a user. `missing` is the error type to report if a required attribute
-/// is absent.
-pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec) -> Result<(), ApiError> {
-    spec.name = required_string(resource, "userName", missing)?;
+/// Reads a user resource into the SCIM-managed fields of `spec`. `missing_error` is the error type to report
+/// if a required attribute is absent.
+pub(super) fn read_user(
+    resource: &Value,
+    missing_error: ScimType,
+    spec: &mut UserSpec,
+) -> Result<(), ApiError> {
+    spec.name = required_string(resource, "userName", missing_error)?;
     spec.profile.display_name = optional_string(resource, "displayName")?;
     spec.profile.given_name = optional_string(&resource["name"], "givenName")?;
     spec.profile.family_name = optional_string(&resource["name"], "familyName")?;
@@ -138,14 +164,17 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     // Turn on the tracking of `lastModified`. The write replaces the 0 with the current time.
     spec.profile.modified_ms.get_or_insert(0);
     // Omitting `active` must not re-enable a disabled user.
-    spec.disabled = boolean(resource, "active")?.map_or(spec.disabled, |active| !active);
+    if let Some(is_active) = boolean(resource, "active")? {
+        spec.disabled = !is_active;
+    }
+
     let mut emails = Vec::new();
     for email in items(&resource["emails"]) {
         if let Some(address) = clean_email(optional_string(email, "value")?.as_deref())? {
             let kind = clean_text("type", optional_string(email, "type")?.as_deref())?;
-            emails.push(compact(
-                json!({"value": address, "type": kind, "primary": boolean(email, "primary")?}),
-            ));
+            let is_primary = boolean(email, "primary")?;
+            let email = json!({"value": address, "type": kind, "primary": is_primary});
+            emails.push(without_unassigned(email));
         }
     }
     if emails.len() > MAX_EMAILS {
@@ -162,14 +191,14 @@ pub(super) fn read_user(resource: &Value, missing: ScimType, spec: &mut UserSpec
     Ok(())
 }
 
-/// Replaces the SCIM-managed fields of a group. Service accounts remain members.
+/// Reads a group resource into the SCIM-managed fields of `spec`. Service accounts remain members.
 pub(super) fn read_group(
     snapshot: &Snapshot,
     resource: &Value,
-    missing: ScimType,
+    missing_error: ScimType,
     spec: &mut GroupSpec,
 ) -> Result<(), ApiError> {
-    let name = required_string(resource, "displayName", missing)?;
+    let name = required_string(resource, "displayName", missing_error)?;
     if name != spec.name {
         refuse_reserved_name(&name)?;
     }
@@ -178,17 +207,21 @@ pub(super) fn read_group(
         clean_text("external ID", optional_string(resource, "externalId")?.as_deref())?;
     // Turn on the tracking of `lastModified`. The write replaces the 0 with the current time.
     spec.profile.modified_ms.get_or_insert(0);
+
     spec.members
         .retain(|member| matches!(member, Subject::ServiceAccount(_)));
     for member in items(&resource["members"]) {
         let value = required_string(member, "value", ScimType::InvalidValue)?;
-        spec.members.push(match value.parse() {
-            Ok(id) if user_by_id(snapshot, id).is_ok() => Subject::User(id),
-            Ok(id) if snapshot.world().group(id).is_some() && !is_shard(id) => Subject::Group(id),
-            // Skip unknown IDs, because a provider keeps listing a member that was deleted in Aegis.
-            Ok(_) => continue,
-            _ => return Err(ScimType::InvalidValue.error(format!("no user or group has the ID `{value:.60}`"))),
-        });
+        let Ok(id) = value.parse::<PrincipalId>() else {
+            return Err(ScimType::InvalidValue.error(format!("no user or group has the ID `{value:.60}`")));
+        };
+        // An unknown ID is skipped, because a client keeps listing a member that was deleted in Aegis. So is
+        // the ID of a shard, a hidden group that stores part of a large group's members.
+        if user_by_id(snapshot, id).is_ok() {
+            spec.members.push(Subject::User(id));
+        } else if snapshot.world().group(id).is_some() && !is_shard(id) {
+            spec.members.push(Subject::Group(id));
+        }
     }
     Ok(())
 }

@@ -1,6 +1,6 @@
 //! Applies the part of a rejected SCIM request that revokes access, with the usual permission checks.
 //!
-//! A provider may retry a failing request for days, and a user who has left must not keep access in the
+//! A SCIM client may retry a failing request for days, and a user who has left must not keep access in the
 //! meantime.
 
 use std::collections::HashSet;
@@ -20,6 +20,7 @@ use crate::users::admin::{Edit, Target};
 
 /// Returns the member IDs that a group resource lists, or `None` if it is too malformed to tell.
 fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
+    // A group with a name and no `members` is empty. A body with neither attribute is not a group at all.
     if group.get("members").is_none() && group.get("displayName").is_none() {
         return None;
     }
@@ -37,7 +38,9 @@ fn listed_members(group: &Value) -> Option<HashSet<PrincipalId>> {
 
 impl ScimProvider<'_> {
     /// Deactivates the user, or removes the group's members, as far as the desired resource asks for that.
-    /// Returns the error to respond with.
+    ///
+    /// The request fails in any case, so this returns the error to respond with. That is normally
+    /// `rejection`, with a note if something was revoked.
     pub(super) async fn apply_revocations(
         &self,
         mut rejection: ApiError,
@@ -46,9 +49,14 @@ impl ScimProvider<'_> {
         id: PrincipalId,
         desired_resource: &(dyn Fn(&Snapshot) -> Value + Sync),
     ) -> ApiError {
+        // An edit returns this error to cancel the write. The client never sees it.
         let nothing_to_revoke = || ApiError::new(ErrorKind::FailedPrecondition, "nothing to revoke");
         let edit_user: Edit<'_, UserSpec> = &|snapshot, _, spec| {
-            if spec.disabled || resources::boolean(&desired_resource(snapshot), "active")? != Some(false) {
+            if spec.disabled {
+                return Err(nothing_to_revoke());
+            }
+            let active = resources::boolean(&desired_resource(snapshot), "active")?;
+            if active != Some(false) {
                 return Err(nothing_to_revoke());
             }
             spec.disabled = true;
@@ -66,10 +74,12 @@ impl ScimProvider<'_> {
             }
             Ok(())
         };
+
+        let no_password_hash = None;
         let (result, message_suffix) = match kind {
             Kind::User => (
                 self.aegis
-                    .write_user(context, Target::Id(id), None, edit_user)
+                    .write_user(context, Target::Id(id), no_password_hash, edit_user)
                     .await,
                 "; only the deactivation was applied",
             ),
@@ -80,8 +90,9 @@ impl ScimProvider<'_> {
         };
         match result {
             Ok(_) => rejection.message.push_str(message_suffix),
-            // Return the transient error instead, so that the provider retries.
+            // Return the transient error instead, so that the client retries.
             Err(error) if error.kind == ErrorKind::Unavailable => return error,
+            // There was nothing to revoke, or the revocation was rejected too.
             Err(_) => {}
         }
         rejection

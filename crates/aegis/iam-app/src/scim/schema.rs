@@ -57,6 +57,8 @@ fn string_attribute(name: &str) -> Value {
     attribute(name, "string", Value::Null)
 }
 
+/// Describes a list of links to resources of the given `types`. `mutability` applies to the list, and
+/// `sub_mutability` to the fields of its items.
 fn reference_list_attribute(name: &str, types: &[&str], mutability: &str, sub_mutability: &str) -> Value {
     let mut sub_attributes = vec![
         attribute("value", "string", json!({"mutability": sub_mutability})),
@@ -81,13 +83,14 @@ fn reference_list_attribute(name: &str, types: &[&str], mutability: &str, sub_mu
     )
 }
 
-fn document(base: &str, kind: &str, path: &str, mut fields: Value) -> Value {
+/// Adds `schemas` and `meta` to the fields of the discovery document that is served at `path`.
+fn document(base_url: &str, kind: &str, path: &str, mut fields: Value) -> Value {
     fields["schemas"] = json!([format!("urn:ietf:params:scim:schemas:core:2.0:{kind}")]);
-    fields["meta"] = json!({"resourceType": kind, "location": format!("{base}/{path}")});
+    fields["meta"] = json!({"resourceType": kind, "location": format!("{base_url}/{path}")});
     fields
 }
 
-pub(super) fn schemas(base: &str) -> Vec<Value> {
+pub(super) fn schemas(base_url: &str) -> Vec<Value> {
     let unique = json!({"required": true, "uniqueness": "server"});
     let email = [
         string_attribute("value"),
@@ -118,26 +121,26 @@ pub(super) fn schemas(base: &str) -> Vec<Value> {
         attribute("displayName", "string", unique),
         reference_list_attribute("members", &["User", "Group"], "readWrite", "immutable"),
     ];
-    let schema = |(id, name, attributes)| {
+    let schema = |id: &str, name: &str, attributes: Vec<Value>| {
         document(
-            base,
+            base_url,
             "Schema",
             &format!("Schemas/{id}"),
             json!({"id": id, "name": name, "attributes": attributes}),
         )
     };
-    [(USER, "User", user), (GROUP, "Group", group)].map(schema).into()
+    vec![schema(USER, "User", user), schema(GROUP, "Group", group)]
 }
 
-pub(super) fn resource_types(base: &str) -> Vec<Value> {
-    let resource_type = |(name, schema)| {
+pub(super) fn resource_types(base_url: &str) -> Vec<Value> {
+    let resource_type = |name: &str, schema: &str| {
         let fields = json!({"id": name, "name": name, "endpoint": format!("/{name}s"), "schema": schema});
-        document(base, "ResourceType", &format!("ResourceTypes/{name}"), fields)
+        document(base_url, "ResourceType", &format!("ResourceTypes/{name}"), fields)
     };
-    [("User", USER), ("Group", GROUP)].map(resource_type).into()
+    vec![resource_type("User", USER), resource_type("Group", GROUP)]
 }
 
-pub(super) fn service_provider_config(base: &str) -> Value {
+pub(super) fn service_provider_config(base_url: &str) -> Value {
     let unsupported = json!({"supported": false});
     let fields = json!({
         "patch": {"supported": true},
@@ -148,5 +151,5 @@ pub(super) fn service_provider_config(base: &str) -> Value {
         "etag": unsupported,
         "authenticationSchemes": [{"type": "oauthbearertoken", "name": "API key", "description": "A service account's API key as a bearer token"}],
     });
-    document(base, "ServiceProviderConfig", "ServiceProviderConfig", fields)
+    document(base_url, "ServiceProviderConfig", "ServiceProviderConfig", fields)
 }

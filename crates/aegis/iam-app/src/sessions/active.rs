@@ -20,9 +20,9 @@ use crate::store::openid_records::{BROWSERS, BrowserRecord, CHAINS, ChainRecord,
 use crate::store::records::{SESSIONS, SessionRecord, session_key};
 use crate::store::{Commit, StoreError};
 
-/// Returns a session's start time. Its handle is a version 7 UUID, which contains the creation time.
-fn session_start_ms(handle: &str) -> u64 {
-    let stamp = handle.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
+/// Returns a session's start time. Its ID is a version 7 UUID, which contains the creation time.
+fn session_start_ms(session_id: &str) -> u64 {
+    let stamp = session_id.parse::<Uuid>().ok().and_then(|id| id.get_timestamp());
     let (seconds, nanos) = stamp.map_or((0, 0), |stamp| stamp.to_unix());
     seconds * 1000 + u64::from(nanos) / 1_000_000
 }
@@ -36,7 +36,8 @@ impl Aegis {
         user: Option<&str>,
         action: &'static str,
     ) -> Result<PrincipalId, ApiError> {
-        if context.actor().cap().is_some() || context.actor().api_key().is_some() {
+        let is_restricted_token = context.actor().cap().is_some();
+        if is_restricted_token || context.actor().api_key().is_some() {
             let message = "a restricted token or an API key cannot list or end sessions";
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
         }
@@ -70,7 +71,9 @@ impl Aegis {
 
     pub(crate) async fn sign_ins_of(&self, user_id: PrincipalId) -> Result<Vec<SignInView>, StoreError> {
         let now = now_ms();
+        // `program` is the name of the client that uses the session. Only browsers have an `address`.
         let view = |key: &str, kind, program: &str, address: Option<String>, end_ms| {
+            // The session's ID is the last segment of its record's key.
             let id = key.rsplit('/').next().unwrap_or_default().to_owned();
             SignInView {
                 began_ms: session_start_ms(&id),
@@ -82,6 +85,7 @@ impl Aegis {
             }
         };
         let mut sessions = Vec::new();
+
         for stored in self.store().list(BROWSERS).await? {
             let record: BrowserRecord = stored.read()?;
             if record.principal == user_id {
@@ -119,7 +123,9 @@ impl Aegis {
                 sessions.push(view(&stored.key, SignInKind::Program, name, None, end));
             }
         }
+
         sessions.retain(|session| now < session.end_ms);
+        // IDs sort by creation time.
         sessions.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(sessions)
     }
@@ -154,7 +160,8 @@ impl Aegis {
             SignInKind::Program => chain_key(id),
         };
         let detail = format!("of user/{user_id} {}", session.program);
-        // An OAuth client is sent a logout token. For the other kinds, this adds nothing.
+        // If the session is an OAuth client's, the commit also arranges for a logout token to be sent to that
+        // client.
         let commit = self
             .with_logout_of_chain(Commit::default().delete(key), id)
             .await?;

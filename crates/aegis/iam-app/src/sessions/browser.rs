@@ -21,7 +21,9 @@ use crate::time::duration_ms;
 pub struct Browser {
     pub(crate) handle: String,
     pub(crate) principal: PrincipalId,
+    /// The user's credential epoch at sign-in. Raising the user's epoch ends the session.
     pub(crate) epoch: u64,
+    /// When and with which factors the user signed in.
     pub(crate) proof: AuthenticationEvent,
     pub(crate) name: Name,
     pub(crate) username: String,
@@ -76,6 +78,7 @@ impl Browser {
         }
     }
 
+    /// Returns the first factor as an `amr` value (RFC 8176), in which `pwd` is a password.
     pub(crate) fn first_method(&self) -> &str {
         self.proof.methods.first().map_or("pwd", String::as_str)
     }
@@ -90,6 +93,7 @@ impl Browser {
         format!("by {first} and {second}")
     }
 
+    /// Builds the record that stores this session for `lifetime` from now.
     pub(crate) fn record(&self, lifetime: Duration, caller: &Caller) -> BrowserRecord {
         BrowserRecord {
             v: VERSION,

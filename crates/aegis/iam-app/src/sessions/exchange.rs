@@ -32,6 +32,21 @@ impl std::fmt::Debug for TokenExchangeRequest<'_> {
     }
 }
 
+/// Parses a scope of the form `ROLE@SCOPE`.
+fn parse_access_limit(scope: &str) -> Result<AccessLimit, SessionError> {
+    let Some((role, on)) = scope.split_once('@') else {
+        let message = "the scope must be one `ROLE@SCOPE`, for example viewer@project/web";
+        return Err(SessionError::Scope(ApiError::new(
+            ErrorKind::InvalidArgument,
+            message,
+        )));
+    };
+    Ok(AccessLimit {
+        role: role.to_owned(),
+        on: on.to_owned(),
+    })
+}
+
 impl Aegis {
     /// Exchanges a token.
     ///
@@ -49,26 +64,20 @@ impl Aegis {
         {
             return Err(SessionError::Target);
         }
+
         let actor = self
             .authorizer()
             .authenticate(request.subject_token, SystemTime::now());
         let actor = actor.map_err(|error| match error {
+            // This replica's view of the policy is too old to tell whether the token is valid.
             AuthnError::Stale => SessionError::Api(error.into()),
             _ => SessionError::Subject,
         })?;
         let actor = actor.with_source_address(caller.origin.address);
-        let limit = match request.scope.filter(|scope| !scope.is_empty()) {
-            None => None,
-            Some(scope) => {
-                let message = "the scope must be one `ROLE@SCOPE`, for example viewer@project/web";
-                let (role, on) = scope
-                    .split_once('@')
-                    .ok_or_else(|| SessionError::Scope(ApiError::new(ErrorKind::InvalidArgument, message)))?;
-                Some(AccessLimit {
-                    role: role.to_owned(),
-                    on: on.to_owned(),
-                })
-            }
+
+        let limit = match request.scope {
+            None | Some("") => None,
+            Some(scope) => Some(parse_access_limit(scope)?),
         };
         let context = OpContext::new(
             actor,

@@ -1,4 +1,8 @@
-//! Refresh-token rotation with reuse detection (RFC 9700, section 4.14.2), for sessions and OAuth clients alike.
+//! Refresh-token rotation with reuse detection (RFC 9700, section 4.14.2), for sessions and OAuth clients
+//! alike.
+//!
+//! A *family* is the series of refresh tokens that descend from one sign-in. Each refresh replaces the
+//! current token with a successor.
 //!
 //! | token presented | result |
 //! |---|---|
@@ -7,9 +11,9 @@
 //! | the previous one, within 5 min, at most twice | a new successor, which supersedes the one that was lost |
 //! | any other | reuse: the family is revoked |
 //!
-//! A late retry gets a new successor, so a thief and the owner can share a family only while they refresh
-//! within 10 s of each other. Otherwise one of them holds a superseded token, and revokes the family with the
-//! next refresh or sign-out.
+//! Suppose that a thief has copied a token. If the thief and the owner use it more than 10 s apart, they get
+//! different successors, and only the later successor is valid. Whoever holds the earlier one revokes the
+//! family with their next refresh or sign-out.
 
 use std::time::Duration;
 
@@ -19,6 +23,7 @@ use iam_authn::{Secret, SecretHash, SecretKind};
 use crate::store::records::Rotation;
 use crate::time::duration_ms;
 
+/// Time after its first use in which a token yields the same successor again.
 const PARALLEL_GRACE: Duration = Duration::from_secs(10);
 /// Time in which a token may be retried, counted from its first use.
 const RETRY_GRACE: Duration = Duration::from_secs(5 * 60);
@@ -28,6 +33,7 @@ const MAX_LATE_RETRIES: u32 = 2;
 pub(crate) struct TokenFamily<'a> {
     pub(crate) kind: SecretKind,
     pub(crate) current: &'a SecretHash,
+    /// The most recent rotation; `None` until the first refresh.
     pub(crate) rotation: Option<&'a Rotation>,
 }
 
@@ -49,12 +55,16 @@ impl TokenFamily<'_> {
             retry_until_ms: now_ms + duration_ms(RETRY_GRACE),
             late_retries: 0,
         };
-        if !self.current.matches(&presented.hash()) {
+        let is_current = self.current.matches(&presented.hash());
+        if !is_current {
             let last = self.retryable_rotation(presented, now_ms)?;
-            if now_ms < last.until_ms {
+            let is_parallel_request = now_ms < last.until_ms;
+            if is_parallel_request {
+                // The stored salt yields the same successor as the first time.
                 let next = self.successor(presented, &last.salt);
                 return Some(RefreshOutcome { next, rotation: None });
             }
+            // This is a late retry. It gets a new successor, but does not extend the time for retries.
             rotation.retry_until_ms = last.retry_until_ms;
             rotation.late_retries = last.late_retries + 1;
             tracing::warn!(
@@ -72,7 +82,8 @@ impl TokenFamily<'_> {
     fn retryable_rotation(&self, presented: &Secret, now_ms: u64) -> Option<&Rotation> {
         let last = self.rotation?;
         let may_retry = now_ms < last.retry_until_ms && last.late_retries < MAX_LATE_RETRIES;
-        let is_in_grace = now_ms < last.until_ms || may_retry;
+        let is_parallel_request = now_ms < last.until_ms;
+        let is_in_grace = is_parallel_request || may_retry;
         let is_previous = last.previous.matches(&presented.hash());
         if is_previous && is_in_grace {
             Some(last)

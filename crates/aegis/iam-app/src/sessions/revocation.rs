@@ -26,12 +26,17 @@ impl Aegis {
         actor: &AuditActor,
         audit: RevocationAudit<'_>,
     ) -> Result<(), ApiError> {
+        let ended_sessions = [handle];
+        let reinstated_sessions: [&str; 0] = [];
         let mutation = self.mutate_as(actor, |snapshot| {
             Ok(Plan {
                 value: (),
-                commit: deletion
-                    .clone()
-                    .update_revocations(snapshot, owner, &[handle], &[]),
+                commit: deletion.clone().update_revocations(
+                    snapshot,
+                    owner,
+                    &ended_sessions,
+                    &reinstated_sessions,
+                ),
                 action: audit.action,
                 target: audit.target.to_owned(),
                 detail: audit.detail.to_owned(),

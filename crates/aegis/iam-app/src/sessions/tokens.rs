@@ -6,9 +6,12 @@
 //!                └── a token is reused, revoked, disabled, too old ──> gone
 //! ```
 //!
-//! - A *cap* (`Limit` in the API) restricts a token to one role on one scope.
+//! - A *cap* (`AccessLimit` in the API) restricts a token to one role on one scope.
 //! - A token carries its principal's *epoch*, a counter that is raised to revoke all credentials.
 //! - A token's *source* is the session or credential that it came from. Revoking that revokes the token.
+//! - A *handle* is the non-secret part of a refresh token or secret, by which its record is found.
+//! - Ordinary tokens have the default *audience*. The two other audiences allow creating long-lived
+//!   credentials, so a user gets them only shortly after signing in.
 
 use std::time::{Duration, SystemTime};
 
@@ -138,7 +141,8 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         let cap = match limit {
             Some(limit) => Some(self.validate_cap(context, &snapshot, limit)?),
-            // A token derived from an API key always gets a cap, so that it cannot create new keys.
+            // A token derived from an API key always gets a cap, because a capped token cannot create new
+            // keys. This cap, `admin` on the root, is the widest one.
             None if actor.cap().is_none() && actor.api_key().is_some() => Some(Cap {
                 role: Role::Admin.into(),
                 node: Node::Root,
@@ -186,10 +190,13 @@ impl Aegis {
             return Err(no_such("scope", &limit.on));
         }
         let is_within = |cap: Cap| {
-            let chain = world.chain(node).unwrap_or_default();
-            chain.contains(&cap.node) && role.actions().all(|action| world.role_has(cap.role, action.name))
+            let scope_and_ancestors = world.chain(node).unwrap_or_default();
+            scope_and_ancestors.contains(&cap.node)
+                && role.actions().all(|action| world.role_has(cap.role, action.name))
         };
-        if !actor.cap().is_none_or(is_within) {
+        if let Some(callers_cap) = actor.cap()
+            && !is_within(callers_cap)
+        {
             let message = "the token is already restricted to less than that";
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
         }
@@ -217,11 +224,13 @@ impl Aegis {
             mfa_at: None,
             auth_at: None,
         };
-        self.access_token(holder, None, client_id, DEFAULT_AUDIENCE, issued_at)
+        let no_source = None;
+        self.access_token(holder, no_source, client_id, DEFAULT_AUDIENCE, issued_at)
     }
 
-    /// Signs an access token for one request of the web console. `credentials_audience` is an audience that can create
-    /// credentials; it is used only if the user signed in recently.
+    /// Signs an access token for one request of the web console. If the request creates credentials, the
+    /// caller passes the audience that it needs. The token gets that audience only if the user signed in
+    /// recently.
     ///
     /// # Errors
     /// Fails if the signing key is unusable.
@@ -264,13 +273,16 @@ impl Aegis {
         let iat = since_epoch
             .map_err(|error| ApiError::internal("reading the clock", error))?
             .as_secs();
+        // The token's ID names its source, so that services can refuse the token once the source is revoked.
+        // Every source here is recorded as a `Session`, even a service account's secret or key.
+        let source = source.map(source_id).map(TokenSource::Session);
         let claims = AccessClaims {
             iss: self.issuer().to_owned(),
             sub: holder.principal,
             aud: audience.to_owned(),
             exp: iat + settings.access_token_lifetime_s,
             iat,
-            jti: TokenSource::token_id(source.map(source_id).map(TokenSource::Session), Uuid::now_v7()),
+            jti: TokenSource::token_id(source, Uuid::now_v7()),
             client_id: client_id.to_owned(),
             epoch: holder.epoch,
             scope: None,
@@ -279,7 +291,8 @@ impl Aegis {
         self.sign_token(|key| sign(&claims, key))
     }
 
-    /// Creates a session and its audit record in one transaction with `commit`.
+    /// Creates a session and its audit record in one transaction with `commit`. `method` tells the audit log
+    /// how the user signed in.
     pub(crate) async fn open_session(
         &self,
         holder: TokenHolder,
@@ -310,7 +323,8 @@ impl Aegis {
             &format!("session/{handle}"),
             method,
         );
-        // Sign first, so that a signing failure does not consume the code that `commit` deletes.
+        // `commit` may delete the device code that the user signed in with. Sign the tokens first, so that
+        // the code is not used up if signing fails.
         let tokens = self.token_response(holder, &handle, client_id, DEFAULT_AUDIENCE, Some(&secret))?;
         self.commit(commit).await?;
         Ok(tokens)
@@ -355,7 +369,7 @@ impl Aegis {
             .cloned())
     }
 
-    /// Like [`Self::active_principal`], for a new sign-in, which accepts the principal's current epoch.
+    /// Returns the principal if it is enabled, whatever its epoch. This is the check for a new sign-in.
     pub(crate) fn enabled_principal(&self, id: PrincipalId) -> Result<Option<Principal>, ApiError> {
         let snapshot = self.authorizer().snapshot();
         let epoch = snapshot.world().principal(id).map(|principal| principal.epoch);
@@ -386,24 +400,29 @@ impl Aegis {
                 return Err(SessionError::Ended);
             }
 
-            let Some(RefreshOutcome { next, rotation }) =
-                record.family().refresh(&presented, now, random_bytes()?)
-            else {
+            let outcome = record.family().refresh(&presented, now, random_bytes()?);
+            let Some(RefreshOutcome { next, rotation }) = outcome else {
+                // The token has been used before, so it may have been stolen.
                 self.end_session(&stored, &record, "session.refresh-reuse", caller)
                     .await?;
                 return Err(SessionError::Ended);
             };
+
+            // End the session if the user has lost access, or must now use a second factor.
             let lacks_mfa = record.mfa_at.is_none() && self.requires_mfa(record.principal);
-            if self.active_principal(record.principal, record.epoch)?.is_none() || lacks_mfa {
+            let is_revoked = self.active_principal(record.principal, record.epoch)?.is_none();
+            if is_revoked || lacks_mfa {
                 self.end_session(&stored, &record, "session.end-revoked", caller)
                     .await?;
                 return Err(SessionError::Ended);
             }
 
             let is_recent = |auth_at_s: u64| now / 1000 < auth_at_s + CREDENTIALS_WINDOW_S;
-            if audience != DEFAULT_AUDIENCE && !record.auth_at.is_some_and(is_recent) {
+            let creates_credentials = audience != DEFAULT_AUDIENCE;
+            if creates_credentials && !record.auth_at.is_some_and(is_recent) {
                 return Err(SessionError::TooOld);
             }
+
             let holder = TokenHolder {
                 principal: record.principal,
                 epoch: record.epoch,
@@ -419,7 +438,8 @@ impl Aegis {
                 Some(&next),
             )?;
             // A parallel request or immediate retry gets the same successor, which is already stored.
-            if rotation.is_none() {
+            let is_already_stored = rotation.is_none();
+            if is_already_stored {
                 return Ok(tokens);
             }
 
@@ -452,18 +472,18 @@ impl Aegis {
         let subject = Subject::User(record.principal);
         // The audit log fills in the user's name.
         let actor = AuditActor::principal(&subject, "", caller);
-        let target = stored.key.trim_start_matches(SESSIONS);
+        let handle = stored.key.trim_start_matches(SESSIONS);
         // No revision guard: the session must end even if it was refreshed in the meantime.
         let commit = Commit::default().delete(&stored.key);
         let audit = RevocationAudit {
             action,
-            target: &format!("session/{target}"),
+            target: &format!("session/{handle}"),
             detail: "",
         };
-        self.revoke_session(record.principal, target, commit, &actor, audit)
+        self.revoke_session(record.principal, handle, commit, &actor, audit)
             .await?;
         self.inner.metrics.record_session_end(action);
-        tracing::warn!(session = target, act = action, "a session was revoked");
+        tracing::warn!(session = handle, act = action, "a session was revoked");
         Ok(())
     }
 
@@ -476,8 +496,8 @@ impl Aegis {
             return Ok(());
         };
         let record: SessionRecord = stored.read()?;
-        // As in a refresh, a superseded token also ends the session, because a thief may hold the current
-        // one.
+        // The token is not compared with the session's current one. A superseded token must end the session
+        // too, because a thief may hold the current token.
         self.end_session(&stored, &record, "session.revoke", caller).await
     }
 
@@ -551,6 +571,7 @@ impl Aegis {
             mfa_at: None,
             auth_at: None,
         };
-        Ok(self.token_response(holder, source, &id.to_string(), audience, None)?)
+        let no_refresh_token = None;
+        Ok(self.token_response(holder, source, &id.to_string(), audience, no_refresh_token)?)
     }
 }

@@ -48,6 +48,7 @@ impl Mailer {
 }
 
 fn to_smtp_record(settings: &SmtpSettings) -> Result<SmtpRecord, ApiError> {
+    // Called only to validate the sender.
     clean_text("sender", Some(&settings.from))?;
     let server = SmtpServer::new(settings)?;
     Ok(SmtpRecord {
@@ -79,12 +80,14 @@ fn view(record: SmtpRecord) -> SmtpSettings {
 }
 
 impl Aegis {
+    /// Reads the SMTP settings. If there are none, fails with an error of the kind `missing_kind`.
     async fn smtp_record(&self, missing_kind: ErrorKind) -> Result<SmtpRecord, ApiError> {
         let stored = self.store().get(SMTP_KEY).await?;
         Ok(stored.ok_or_else(|| not_configured(missing_kind))?.read()?)
     }
 
     pub(crate) async fn mailer(&self) -> Result<Mailer, ApiError> {
+        // A restore drill is a test copy of a cluster, which must not affect the outside world.
         if self.settings().is_drill() {
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, "a restore drill sends no mail")
@@ -94,6 +97,7 @@ impl Aegis {
         Ok(Mailer {
             server: to_smtp_server(self.smtp_record(ErrorKind::FailedPrecondition).await?),
             organisation: self.branding().name,
+            // Passkeys are bound to the cluster's public host name, which is the name that `EHLO` needs.
             host: self.passkey_host(),
         })
     }
@@ -104,7 +108,8 @@ impl Aegis {
         self.smtp_record(ErrorKind::NotFound).await.map(view)
     }
 
-    /// Replaces the SMTP settings. The password is never carried over, so it cannot be diverted to another host.
+    /// Replaces the SMTP settings. The stored password is not kept, because changing only the host would then
+    /// send that password to another server.
     pub async fn set_smtp(
         &self,
         context: &OpContext,

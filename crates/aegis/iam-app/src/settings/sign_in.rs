@@ -73,7 +73,8 @@ impl Aegis {
         view
     }
 
-    /// Writes `commit` together with a change of the published settings.
+    /// Edits the sign-in settings, in one transaction with `commit`. `action` and `detail` go into the audit
+    /// log.
     pub(crate) async fn change_settings(
         &self,
         context: &OpContext,
@@ -85,6 +86,8 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             require_administrator(context, snapshot)?;
             let old = snapshot.sign_in_settings();
+            // A newer release wrote the record. Rewriting it would drop the fields that this release does not
+            // know.
             if old.v > VERSION {
                 return Err(StoreError::Record(SIGN_IN_SETTINGS_KEY.to_owned()).into());
             }
@@ -112,6 +115,7 @@ impl Aegis {
     ) -> Result<WithRevision<SignInSettings>, ApiError> {
         let name = clean_text("organisation's name", update.organisation_name.as_deref())?;
         let edit = |settings: &mut SignInSettingsRecord| {
+            // An empty name in the update is cleaned to `None`, which removes the stored name.
             if update.organisation_name.is_some() {
                 settings.organisation_name.clone_from(&name);
             }
@@ -136,19 +140,20 @@ impl Aegis {
         image: Option<&[u8]>,
     ) -> Result<WithRevision<()>, ApiError> {
         require_administrator(context, &self.authorizer().snapshot())?;
-        let record = image.map(|image| {
+        let mut record = None;
+        if let Some(image) = image {
             let content_type = image_type(image)
                 .ok_or_else(|| invalid("the logo must be a PNG, JPEG, GIF, WebP or SVG image"))?;
-            Ok::<_, ApiError>(LogoRecord {
+            record = Some(LogoRecord {
                 v: VERSION,
                 content_type: content_type.to_owned(),
                 image: STANDARD.encode(image),
-            })
-        });
-        let record = record.transpose()?;
+            });
+        }
         let hash = record
             .as_ref()
             .map(|record| SecretHash::of(&record.image).as_str().to_owned());
+        // This stores the record, or deletes it if there is none. No old value is passed for the audit log.
         let commit = Commit::default().replace(LOGO_KEY.to_owned(), None, record.as_ref());
         self.change_settings(context, commit, "settings.update", "logo", &|settings| {
             settings.logo_hash.clone_from(&hash)

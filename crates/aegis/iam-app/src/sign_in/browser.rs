@@ -5,6 +5,9 @@
 //!
 //! Authentication methods are named by their `amr` values (RFC 8176): `pwd` is a password, `otp` a one-time
 //! code, `pop` a passkey, and `mfa` says that there were two factors.
+//!
+//! A session's *handle* is its ID, which is the non-secret part of its cookie. A parameter named `previous`
+//! is the session that the browser had before this sign-in.
 
 use std::time::Duration;
 
@@ -37,13 +40,13 @@ const PENDING_SESSION_LIFETIME: Duration = Duration::from_secs(5 * 60);
 pub enum BrowserSignIn {
     /// The user is signed in.
     Complete(Browser),
-    /// A second factor is still required. The cookie is valid only for presenting it, and for a session that
-    /// the user already had.
+    /// A second factor is still required, and the cookie identifies the pending session. If the same user was
+    /// already signed in, the cookie also continues that earlier session.
     NeedsSecondFactor(Browser),
 }
 
-/// A user who has just authenticated, and the session that the browser had before.
-struct Authentication {
+/// The session of a user who has just authenticated, before it is stored.
+struct PreparedSession {
     /// The session, with a new cookie.
     browser: Browser,
     /// The caller's commit, with a guard on the continued session if there is one.
@@ -67,8 +70,14 @@ impl Aegis {
     /// # Errors
     /// If the store is unavailable, or the policy snapshot is too stale to decide.
     pub async fn browser(&self, cookie: &str) -> Result<Option<Browser>, ApiError> {
-        let browser = self.load_browser(cookie, browser_key).await?;
-        Ok(browser.filter(|browser| browser.proof.is_mfa() || !self.requires_mfa(browser.principal)))
+        let Some(browser) = self.load_browser(cookie, browser_key).await? else {
+            return Ok(None);
+        };
+        let lacks_required_mfa = !browser.proof.is_mfa() && self.requires_mfa(browser.principal);
+        if lacks_required_mfa {
+            return Ok(None);
+        }
+        Ok(Some(browser))
     }
 
     /// Returns the pending session for a cookie, whose user still has to present a second factor.
@@ -97,7 +106,7 @@ impl Aegis {
         methods: &[&str],
         previous: Option<&Browser>,
         mut commit: Commit,
-    ) -> Result<Authentication, ApiError> {
+    ) -> Result<PreparedSession, ApiError> {
         let AuthenticatedUser { principal, account } = user;
         let mut handle = Uuid::now_v7().to_string();
         let mut continued = None;
@@ -105,7 +114,9 @@ impl Aegis {
             && let Some(stored) = self.store().get(&browser_key(&previous.handle)).await?
         {
             let record: BrowserRecord = stored.read()?;
-            if record.principal == principal && record.epoch == account.epoch && now_ms() < record.end_ms {
+            // A user's epoch is raised to revoke all of that user's sessions.
+            let is_live = record.epoch == account.epoch && now_ms() < record.end_ms;
+            if record.principal == principal && is_live {
                 // The guard keeps a concurrent sign-out from being undone.
                 commit = commit.guard(stored.key, stored.mod_revision);
                 handle = previous.handle.clone();
@@ -133,7 +144,7 @@ impl Aegis {
             name: account.name.clone(),
             username: self.username(principal),
         };
-        Ok(Authentication {
+        Ok(PreparedSession {
             browser,
             commit,
             continued,
@@ -150,7 +161,7 @@ impl Aegis {
         commit: Commit,
         caller: &Caller,
     ) -> Result<Browser, ApiError> {
-        let Authentication { browser, commit, .. } =
+        let PreparedSession { browser, commit, .. } =
             self.prepare_session(user, methods, previous, commit).await?;
         let commit = commit.put(
             browser_key(&browser.handle),
@@ -167,6 +178,8 @@ impl Aegis {
         Ok(browser)
     }
 
+    /// Returns the live session that the cookie identifies. `key_for_handle` selects full or pending
+    /// sessions.
     async fn load_browser(
         &self,
         cookie: &str,
@@ -224,12 +237,14 @@ impl Aegis {
     ) -> Result<BrowserSignIn, ApiError> {
         let user = AuthenticatedUser { principal, account };
         let methods = [method];
-        if !self.requires_mfa(principal) && !self.has_factor(principal).await? {
+        let needs_second_factor = self.requires_mfa(principal) || self.has_factor(principal).await?;
+        if !needs_second_factor {
             let started =
                 self.start_session(user, &methods, audit_detail, previous, Commit::default(), caller);
             return Ok(BrowserSignIn::Complete(started.await?));
         }
-        let Authentication {
+
+        let PreparedSession {
             browser: pending,
             mut commit,
             continued,
@@ -250,8 +265,8 @@ impl Aegis {
         Ok(BrowserSignIn::NeedsSecondFactor(pending))
     }
 
-    /// Creates a pending session for a single-factor session, so that its user can add a second factor. The
-    /// cookie stays the same.
+    /// Lets a user who is signed in with one factor present a second one. This stores a pending session
+    /// beside the full one, under the same cookie.
     pub async fn step_up(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
         let record = browser.record(PENDING_SESSION_LIFETIME, caller);
         self.store()
@@ -325,10 +340,12 @@ impl Aegis {
         let account = self
             .enabled_principal(principal)?
             .ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "this passkey's account is disabled"))?;
+
         let mut methods = vec!["pop", "mfa"];
         let mut audit_detail = "by passkey".to_owned();
         if let Some(pending) = &pending {
             commit = commit.delete(pending_mfa_browser_key(&pending.handle));
+            // The pending session's first factor counts only if the passkey belongs to the same user.
             if pending.principal == principal {
                 methods.insert(0, pending.first_method());
                 audit_detail = pending.describe_two_factors("passkey");
@@ -344,8 +361,8 @@ impl Aegis {
         Ok(browser)
     }
 
-    /// Signs a browser out. This also ends the token chains that were started from its session, except
-    /// offline ones.
+    /// Signs a browser out. This also ends the refresh tokens that OAuth clients got through its session,
+    /// except those for offline access.
     pub async fn sign_out_browser(&self, browser: &Browser, caller: &Caller) -> Result<(), ApiError> {
         self.end_browser_session(
             browser.principal,

@@ -16,9 +16,11 @@ use crate::store::Commit;
 const ALL_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 impl Aegis {
-    /// Logs a failure, and adds it to the audit log if the rate limit allows. An unknown name also gets a
-    /// record, so that the request takes equally long. That name is not stored, because it is often a
-    /// password typed into the wrong field.
+    /// Logs a failure, and adds it to the audit log if the rate limit allows.
+    ///
+    /// `user` is `None` if the name is unknown. Such a failure is recorded too, so that the response time
+    /// does not reveal which names exist. The unknown name is not stored, because it is often a password
+    /// typed into the wrong field.
     pub(crate) async fn record_failed_sign_in(
         &self,
         user: Option<PrincipalId>,

@@ -4,8 +4,9 @@
 //!  page with a challenge ──> authenticator verifies the user and signs ──> form post ──> challenge is consumed
 //! ```
 //!
-//! A challenge is its purpose and expiry time, sealed with the cluster's key. Loading a page therefore writes
-//! nothing to the store, and any server can verify a challenge that another one issued.
+//! A challenge is the text `EXPIRY_MS PURPOSE`, sealed (encrypted and authenticated) with the cluster's key.
+//! Loading a page therefore writes nothing to the store, and any server can verify a challenge that another
+//! server issued.
 
 use std::time::{Duration, Instant};
 
@@ -35,7 +36,8 @@ const MAX_PASSKEYS: usize = 20;
 const MAX_NAME_CHARS: usize = 50;
 /// The purpose label with which challenges are sealed.
 const SEAL_PURPOSE: &[u8] = b"passkey challenge";
-/// The pseudo user name under which the limiter counts an address's rejected passkeys.
+/// The rate limiter counts failures per address and username. A passkey sign-in has no username, so it uses
+/// this placeholder.
 const PASSKEY_LIMITER_KEY: &str = "(passkey)";
 
 /// The operation that a challenge is valid for.
@@ -111,7 +113,9 @@ impl Aegis {
         Url::parse(self.issuer()).ok()?.domain().map(str::to_owned)
     }
 
+    /// Issues a challenge, or returns `None` if passkeys are unavailable.
     fn challenge(&self, purpose: Purpose<'_>) -> Option<String> {
+        // Passkeys need a host name.
         self.passkey_host()?;
         let plaintext = format!(
             "{} {}",
@@ -131,19 +135,33 @@ impl Aegis {
     /// Checks that the challenge was issued for `purpose` and is still valid. Returns its expiry time in Unix
     /// milliseconds.
     fn verify_challenge(&self, challenge: &str, purpose: Purpose<'_>) -> Result<u64, ApiError> {
-        let sealed = URL_SAFE_NO_PAD.decode(challenge).unwrap_or_default();
-        let plaintext = self.inner.sealer.open_current(SEAL_PURPOSE, &sealed);
-        let plaintext = plaintext
-            .and_then(|plaintext| String::from_utf8(plaintext).ok())
-            .unwrap_or_default();
-        let end_ms = plaintext
-            .split_once(' ')
-            .filter(|(_, sealed_purpose)| *sealed_purpose == purpose.label())
-            .and_then(|(end, _)| end.parse::<u64>().ok())
-            .filter(|end| now_ms() < *end);
-        end_ms.ok_or_else(|| {
+        let expired = || {
             ApiError::new(ErrorKind::Unauthenticated, "the page has expired").hint("reload it and try again")
-        })
+        };
+        let sealed = URL_SAFE_NO_PAD.decode(challenge).unwrap_or_default();
+        let plaintext = self
+            .inner
+            .sealer
+            .open_current(SEAL_PURPOSE, &sealed)
+            .ok_or_else(expired)?;
+        let plaintext = String::from_utf8(plaintext).map_err(|_| expired())?;
+        let (expiry, sealed_purpose) = plaintext.split_once(' ').ok_or_else(expired)?;
+        let expires_ms: u64 = expiry.parse().map_err(|_| expired())?;
+        if sealed_purpose != purpose.label() || now_ms() >= expires_ms {
+            return Err(expired());
+        }
+        Ok(expires_ms)
+    }
+
+    /// Marks a challenge as used, and fails if it was used before. This prevents the replay of a response.
+    async fn consume_challenge(&self, challenge: &str, expires_ms: u64) -> Result<(), ApiError> {
+        let is_first_use = self
+            .use_once(&format!("passkey\n{challenge}"), expires_ms)
+            .await?;
+        if !is_first_use {
+            return Err(passkey_error(PasskeyError::WrongContext));
+        }
+        Ok(())
     }
 
     /// Lists a user's passkeys, oldest first.
@@ -176,8 +194,8 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<String, ApiError> {
         self.confirm_identity(browser, password, caller).await?;
-        // A passkey counts as a second factor. A password-only session from before the factor was enabled
-        // must not be able to bypass it permanently.
+        // A passkey counts as two factors. If the user has set up an authenticator app since this session
+        // began, the session must not add a passkey, because that would bypass the app from then on.
         if browser.mfa_at().is_none() && self.has_factor(browser.principal()).await? {
             let message =
                 "this session was started without two-factor authentication; sign out and sign in again";
@@ -219,7 +237,7 @@ impl Aegis {
         let client_data = decode(client_data)?;
         let authenticator_data = decode(authenticator_data)?;
         let challenge = claimed_challenge(&client_data)?;
-        let end_ms = self.verify_challenge(&challenge, Purpose::Register(browser))?;
+        let expires_ms = self.verify_challenge(&challenge, Purpose::Register(browser))?;
         let rp_id = self.passkey_host().unwrap_or_default();
         let credential = register(
             &self.expectation(&rp_id, &challenge),
@@ -227,10 +245,7 @@ impl Aegis {
             &authenticator_data,
         );
         let credential = credential.map_err(passkey_error)?;
-        // Consume the challenge, or it could register any number of passkeys.
-        if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
-            return Err(passkey_error(PasskeyError::WrongContext));
-        }
+        self.consume_challenge(&challenge, expires_ms).await?;
 
         let record = PasskeyRecord {
             v: VERSION,
@@ -258,6 +273,7 @@ impl Aegis {
         }
     }
 
+    /// Returns what an authenticator's response must match. `rp_id` is the relying party ID.
     fn expectation<'a>(&'a self, rp_id: &'a str, challenge: &'a str) -> Expectation<'a> {
         Expectation {
             origin: self.issuer(),
@@ -302,19 +318,13 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(PrincipalId, Commit), ApiError> {
         let address = caller.origin.address;
-        refuse_when_limited(self.inner.failure_limiter.wait_time(
-            address,
-            PASSKEY_LIMITER_KEY,
-            Instant::now(),
-        ))?;
+        let limiter = &self.inner.failure_limiter;
+        refuse_when_limited(limiter.wait_time(address, PASSKEY_LIMITER_KEY, Instant::now()))?;
         let result = self.verify_passkey_assertion(assertion).await;
-        if result
-            .as_ref()
-            .is_err_and(|error| error.kind == ErrorKind::Unauthenticated)
+        if let Err(error) = &result
+            && error.kind == ErrorKind::Unauthenticated
         {
-            self.inner
-                .failure_limiter
-                .record_failure(address, PASSKEY_LIMITER_KEY, Instant::now());
+            limiter.record_failure(address, PASSKEY_LIMITER_KEY, Instant::now());
             self.inner.metrics.record_sign_in(false);
         }
         result
@@ -328,7 +338,9 @@ impl Aegis {
         let authenticator_data = decode(assertion.authenticator_data)?;
         let signature = decode(assertion.signature)?;
         let challenge = claimed_challenge(&client_data)?;
-        let end_ms = self.verify_challenge(&challenge, Purpose::SignIn)?;
+        let expires_ms = self.verify_challenge(&challenge, Purpose::SignIn)?;
+
+        // Find the passkey that the assertion names.
         let unknown = || {
             ApiError::new(ErrorKind::Unauthenticated, "this passkey is not registered")
                 .hint("sign in with the password")
@@ -338,6 +350,8 @@ impl Aegis {
         let key = passkey_key(user_id, &SecretHash::of(assertion.id));
         let stored = self.store().get(&key).await?.ok_or_else(unknown)?;
         let record: PasskeyRecord = stored.read()?;
+
+        // Verify the signature, which yields the new signature counter.
         let rp_id = self.passkey_host().unwrap_or_default();
         let expected = self.expectation(&rp_id, &challenge);
         let counter = verify(
@@ -349,9 +363,7 @@ impl Aegis {
             &signature,
         );
         let counter = counter.map_err(passkey_error)?;
-        if !self.use_once(&format!("passkey\n{challenge}"), end_ms).await? {
-            return Err(passkey_error(PasskeyError::WrongContext));
-        }
+        self.consume_challenge(&challenge, expires_ms).await?;
 
         let updated = PasskeyRecord {
             counter,

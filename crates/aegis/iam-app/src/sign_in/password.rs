@@ -30,14 +30,14 @@ fn invalid_credentials() -> ApiError {
 
 impl Aegis {
     /// Verifies a password for a username or verified email address, locally or at the user's directory, and
-    /// returns the user. An unknown name takes equally long.
+    /// returns the user. An unknown name takes as long as a wrong password.
     pub(crate) async fn verify_password(
         &self,
         username: &str,
         password: &str,
         caller: &Caller,
     ) -> Result<(PrincipalId, Principal), ApiError> {
-        // Rate-limit by the folded name, so that another spelling gets no extra attempts.
+        // Rate-limit by the case-folded name, so that another spelling gets no extra attempts.
         let address = caller.origin.address;
         let folded_name = FoldedName::new(username);
         let failures = &self.inner.failure_limiter;
@@ -47,32 +47,46 @@ impl Aegis {
         let snapshot = self.inner.authorizer.snapshot();
         let user = find_user(&snapshot, username).or_else(|| find_by_email(&snapshot, username));
         let user_id = user.map(|(id, _)| id);
-        // Do the same reads for an unknown name, so that timing does not reveal whether the user exists.
-        let key = password_key(user_id.unwrap_or(PrincipalId::from_uuid(uuid::Uuid::nil())));
+
+        // Check the local password. An unknown name causes the same reads, with an ID that no user has, and
+        // the same hashing. The response time therefore does not reveal whether the user exists.
+        let nobody = PrincipalId::from_uuid(uuid::Uuid::nil());
+        let key = password_key(user_id.unwrap_or(nobody));
         let stored = self.store().get(&key).await?;
-        let revision = stored
+        let password_revision = stored
             .as_ref()
             .map_or(ABSENT_REVISION, |stored| stored.mod_revision);
-        let stored = stored.map(|stored| stored.read::<PasswordRecord>()).transpose()?;
-        let is_imported = stored
+        let record = match stored {
+            Some(stored) => Some(stored.read::<PasswordRecord>()?),
+            None => None,
+        };
+        // An imported hash uses another algorithm or cost than Aegis does.
+        let is_imported_hash = record
             .as_ref()
             .is_some_and(|record| !password::is_current(&record.hash));
         let ldap = Ldap::new(self);
         let directories = ldap.stored_directories().await?;
-        let password_matches = self
+        let local_password_matches = self
             .inner
             .hashing
-            .verify(password, stored.map(|record| record.hash))
+            .verify(password, record.map(|record| record.hash))
             .await?;
 
-        // A directory checks the password of its own users, and of names that Aegis does not know yet.
+        // Decide whose password this is, if anyone's. The local check counts only for local users. A
+        // directory checks the password of its own users, and of names that Aegis does not know yet.
         let is_local = |id| {
             snapshot
                 .profile(id)
                 .is_none_or(|profile| profile.directory.is_none())
         };
         let verified = match user {
-            Some((id, user)) if is_local(id) => password_matches.then(|| (id, user.clone())),
+            Some((id, user)) if is_local(id) => {
+                if local_password_matches {
+                    Some((id, user.clone()))
+                } else {
+                    None
+                }
+            }
             _ => {
                 let verified_id = ldap
                     .verify_password(&directories, user_id, username, password)
@@ -80,17 +94,19 @@ impl Aegis {
                     .inspect_err(|_| count_failure())?;
                 // The directory may have just created or updated the user.
                 let latest = self.inner.authorizer.snapshot();
-                verified_id.and_then(|id| Some((id, latest.world().principal(id)?.clone())))
+                match verified_id {
+                    Some(id) => latest.world().principal(id).map(|user| (id, user.clone())),
+                    None => None,
+                }
             }
         };
 
-        let (id, reason) = match verified {
+        // Return on success. Otherwise find the user and the reason for the audit log.
+        let (failed_user, reason) = match verified {
             Some((id, user)) if !user.disabled => {
                 self.inner.metrics.record_sign_in(true);
-                if password_matches
-                    && is_imported
-                    && let Err(error) = self.rehash(id, password, revision).await
-                {
+                let needs_rehash = local_password_matches && is_imported_hash;
+                if needs_rehash && let Err(error) = self.rehash(id, password, password_revision).await {
                     tracing::info!(%error, "an imported password hash stays until the next sign-in");
                 }
                 return Ok((id, user));
@@ -101,19 +117,24 @@ impl Aegis {
         };
         count_failure();
         self.inner.metrics.record_sign_in(false);
-        self.record_failed_sign_in(id, reason, caller).await;
+        self.record_failed_sign_in(failed_user, reason, caller).await;
         Err(invalid_credentials())
     }
 
-    /// Replaces an imported hash, unless the password has changed since `revision`.
-    async fn rehash(&self, user: PrincipalId, password: &str, revision: i64) -> Result<(), ApiError> {
+    /// Replaces an imported hash with one of Aegis's own, unless the password has changed since it was read.
+    async fn rehash(
+        &self,
+        user: PrincipalId,
+        password: &str,
+        password_revision: i64,
+    ) -> Result<(), ApiError> {
         let hash = self.inner.hashing.hash(password, random_bytes()?).await?;
-        let commit = Commit::default().guard(password_key(user), revision);
+        let commit = Commit::default().guard(password_key(user), password_revision);
         self.store().commit(commit.put_password(user, &hash)).await?;
         Ok(())
     }
 
-    /// Signs in with a password.
+    /// Signs the CLI in with a password, and with a one-time code if the user has an authenticator app.
     ///
     /// # Errors
     /// 401 for invalid credentials, 429 after too many failures from the same address.
@@ -125,24 +146,24 @@ impl Aegis {
         let (id, principal) = self
             .verify_password(&request.username, &request.password, caller)
             .await?;
-        let mfa_at = match (self.has_factor(id).await?, request.code.as_deref()) {
-            (false, _) if self.requires_mfa(id) => {
-                let message = "this account requires a second factor and has no authenticator app";
-                return Err(ApiError::new(ErrorKind::Unauthenticated, message).hint(
-                    "sign in with `hearth login` alone; the browser asks for a passkey or sets up the app",
-                ));
-            }
-            (false, _) => None,
-            (true, Some(code)) => {
-                self.check_factor(id, code, caller).await?;
-                Some(now_s())
-            }
-            (true, None) => {
+        let has_authenticator_app = self.has_factor(id).await?;
+        let mfa_at = if has_authenticator_app {
+            let Some(code) = request.code.as_deref() else {
                 let message = "this account also requires a code from its authenticator app";
                 return Err(ApiError::new(ErrorKind::Unauthenticated, message)
                     .hint("add `--code CODE`, or sign in with `hearth login` alone"));
-            }
+            };
+            self.check_factor(id, code, caller).await?;
+            Some(now_s())
+        } else if self.requires_mfa(id) {
+            let message = "this account requires a second factor and has no authenticator app";
+            return Err(ApiError::new(ErrorKind::Unauthenticated, message).hint(
+                "sign in with `hearth login` alone; the browser asks for a passkey or sets up the app",
+            ));
+        } else {
+            None
         };
+
         let actor = AuditActor::principal(&Subject::User(id), principal.name.as_str(), caller);
         self.open_session(
             TokenHolder {

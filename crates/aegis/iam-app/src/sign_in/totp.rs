@@ -5,7 +5,8 @@
 //! server.
 //!
 //! Unless stated otherwise, *factor* means the authenticator app here. A *pending session* is that of a user
-//! who has presented only the first factor.
+//! who has presented only the first factor. *Enrolment* is the setup of an app from such a session, for a
+//! user who must use a second factor and has none yet.
 
 use std::time::Duration;
 
@@ -63,20 +64,26 @@ fn wrong_code() -> ApiError {
 fn consume_code(record: &mut FactorRecord, entered_code: &str) -> bool {
     let parameters = record.parameters.unwrap_or_default();
     let now_s = now_s();
+    // A user who was imported may have several apps, and so several keys. They share `used_step`, the time
+    // step of the last accepted code. Only a code of a later step is valid.
     let mut keys = std::iter::once(&record.key).chain(&record.other_keys);
     if let Some(step) = keys.find_map(|key| parameters.verify(key, entered_code, now_s, record.used_step)) {
         record.used_step = step;
         return true;
     }
-    let Some(hash) = totp::normalise_recovery(entered_code).map(|code| SecretHash::of(&code)) else {
+
+    // It is not a TOTP code. Try it as a recovery code, which is removed when it is used.
+    let Some(recovery_code) = totp::normalise_recovery(entered_code) else {
         return false;
     };
+    let hash = SecretHash::of(&recovery_code);
     let count_before = record.recovery.len();
     record.recovery.retain(|candidate| !candidate.matches(&hash));
     record.recovery.len() < count_before
 }
 
 impl Aegis {
+    /// Reads the user's factor, whether or not its setup is confirmed.
     async fn factor(&self, user: PrincipalId) -> Result<Option<(StoredEntry, FactorRecord)>, StoreError> {
         let Some(stored) = self.store().get(&factor_key(user)).await? else {
             return Ok(None);
@@ -116,6 +123,7 @@ impl Aegis {
                 record.failures = 0;
             } else {
                 record.failures = record.failures.saturating_add(1);
+                // The lockout starts with the wrong code that reaches the threshold.
                 if let Some(excess_failures) = record.failures.checked_sub(FAILURES_BEFORE_BACKOFF) {
                     record.wait_until_ms = now_ms() + duration_ms(LOCKOUT.delay(excess_failures));
                 }
@@ -131,6 +139,7 @@ impl Aegis {
                         .await;
                     return Err(wrong_code());
                 }
+                // Another attempt has changed the record. Check the code against its new state.
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),
             }
@@ -153,15 +162,15 @@ impl Aegis {
         self.new_factor(browser).await
     }
 
-    /// Whether the user has an authenticator app or a passkey.
-    async fn has_any_factor(&self, user: PrincipalId) -> Result<bool, ApiError> {
+    /// Returns whether the user has a second factor of either kind.
+    async fn has_app_or_passkey(&self, user: PrincipalId) -> Result<bool, ApiError> {
         Ok(self.has_factor(user).await? || !self.passkeys(user).await?.is_empty())
     }
 
     /// Starts setting up an authenticator app during a sign-in. Returns `None` if the user already has a
     /// second factor and must present that instead.
     pub async fn begin_enrolment(&self, pending_session: &Browser) -> Result<Option<NewFactor>, ApiError> {
-        if self.has_any_factor(pending_session.principal).await? {
+        if self.has_app_or_passkey(pending_session.principal).await? {
             return Ok(None);
         }
         self.new_factor(pending_session).await.map(Some)
@@ -179,7 +188,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(Browser, Vec<String>), ApiError> {
         // The password alone must not be enough to add a factor to an account that has a passkey.
-        if self.has_any_factor(pending_session.principal).await? {
+        if self.has_app_or_passkey(pending_session.principal).await? {
             return Err(ApiError::new(
                 ErrorKind::FailedPrecondition,
                 "this account already has a second factor",
@@ -187,21 +196,26 @@ impl Aegis {
             .hint("sign in again"));
         }
         let codes = self.confirm_factor(pending_session, entered_code, caller).await?;
-        Ok((
-            self.complete_sign_in(pending_session, "otp", Commit::default(), caller)
-                .await?,
-            codes,
-        ))
+        let session = self
+            .complete_sign_in(pending_session, "otp", Commit::default(), caller)
+            .await?;
+        Ok((session, codes))
     }
 
-    /// Returns the factor that is being set up, if `key` is its key.
+    /// Returns the factor whose setup is unfinished. The caller must already know its base32 `key`, so this
+    /// never reveals a key.
     pub async fn pending_factor(&self, browser: &Browser, key: &str) -> Result<Option<NewFactor>, ApiError> {
-        let pending = self
-            .factor(browser.principal)
-            .await?
-            .filter(|(_, record)| !record.confirmed);
-        let pending = pending.map(|(_, record)| self.factor_setup_data(browser, &record.key));
-        Ok(pending.filter(|pending| SecretHash::of(&pending.key).matches_plaintext(key)))
+        let Some((_, record)) = self.factor(browser.principal).await? else {
+            return Ok(None);
+        };
+        if record.confirmed {
+            return Ok(None);
+        }
+        let setup = self.factor_setup_data(browser, &record.key);
+        if !SecretHash::of(&setup.key).matches_plaintext(key) {
+            return Ok(None);
+        }
+        Ok(Some(setup))
     }
 
     fn factor_setup_data(&self, browser: &Browser, key: &[u8]) -> NewFactor {
@@ -256,10 +270,11 @@ impl Aegis {
         let (stored, mut record) = entry.ok_or_else(wrong_code)?;
         let no_used_step = 0;
         let step = totp::verify(&record.key, entered_code, now_s(), no_used_step).ok_or_else(wrong_code)?;
-        let codes: Result<Vec<String>, ApiError> = (0..totp::RECOVERY_CODES)
-            .map(|_| Ok(totp::recovery_code(&random_bytes()?)))
-            .collect();
-        let codes = codes?;
+
+        let mut codes: Vec<String> = Vec::new();
+        for _ in 0..totp::RECOVERY_CODES {
+            codes.push(totp::recovery_code(&random_bytes()?));
+        }
         record.confirmed = true;
         record.used_step = step;
         record.recovery = codes.iter().map(|code| SecretHash::of(code)).collect();
@@ -308,6 +323,7 @@ impl Aegis {
         context.check("iam.user.update", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
         let (id, _) = find_user(&snapshot, name).ok_or_else(|| no_such("user", name))?;
+        // Whoever removes a second factor is one step closer to signing in as that user.
         refuse_acting_as(context, &snapshot, &Subject::User(id))?;
         let commit = Commit::default().delete(factor_key(id)).delete_passkeys(id);
         let audited = commit.audit(
@@ -336,6 +352,7 @@ mod tests {
             other_keys: vec![b"second".to_vec()],
             ..FactorRecord::default()
         };
+        // A TOTP step lasts 30 s.
         let step = now_ms() / 30_000;
         assert!(consume_code(&mut record, &totp::code(b"second", step)));
         assert!(!consume_code(&mut record, &totp::code(b"second", step)));

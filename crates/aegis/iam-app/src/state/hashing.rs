@@ -18,14 +18,15 @@ const MAX_QUEUED_HASHES: usize = 64;
 #[derive(Debug)]
 pub(crate) struct HashingPool {
     running: Arc<Semaphore>,
-    waiting: Semaphore,
+    /// Has a permit for each hash that is running or queued.
+    admitted: Semaphore,
 }
 
 impl Default for HashingPool {
     fn default() -> Self {
         Self {
             running: Semaphore::new(MAX_CONCURRENT_HASHES).into(),
-            waiting: Semaphore::new(MAX_CONCURRENT_HASHES + MAX_QUEUED_HASHES),
+            admitted: Semaphore::new(MAX_CONCURRENT_HASHES + MAX_QUEUED_HASHES),
         }
     }
 }
@@ -35,8 +36,8 @@ impl HashingPool {
         let busy = |_| {
             ApiError::new(ErrorKind::Unavailable, "too many concurrent sign-ins").hint("retry in a moment")
         };
-        let _queue_permit = self.waiting.try_acquire().map_err(busy)?;
-        let slot = self
+        let _queue_permit = self.admitted.try_acquire().map_err(busy)?;
+        let running_permit = self
             .running
             .clone()
             .acquire_owned()
@@ -44,7 +45,7 @@ impl HashingPool {
             .map_err(|error| ApiError::internal("hashing", error))?;
         // The blocking task owns the permit, because it keeps running if the request is cancelled.
         tokio::task::spawn_blocking(move || {
-            let _slot = slot;
+            let _running_permit = running_permit;
             work()
         })
         .await
@@ -62,6 +63,8 @@ impl HashingPool {
             .map_err(|error| invalid(error.to_string()))
     }
 
+    /// Returns whether the password matches the stored hash. Without a stored hash, this takes as long and
+    /// returns false.
     pub(crate) async fn verify(&self, text: &str, stored: Option<String>) -> Result<bool, ApiError> {
         let text = text.to_owned();
         self.run(move || password_hash::verify(&text, stored.as_deref()))

@@ -1,10 +1,11 @@
-//! Updates a node's seal key files as a rotation progresses.
+//! Updates a machine's seal key files as a key rotation progresses.
 //!
-//! The seal key encrypts the secrets in the store. A file holds a keyring: all keys so far, of which the
-//! *active* one encrypts new data. Each machine reports to the store which key it has.
+//! The seal key encrypts the secrets in Chainfire, the cluster's store. A file holds a keyring: all keys so
+//! far, of which the *active* (or *current*) one encrypts new data. Each machine reports to the store whether
+//! it has the rotation's key.
 //!
-//! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where the
-//! old key could decrypt them.
+//! Keys are transferred between Aegis servers over mutual TLS. They never pass through Chainfire, where
+//! anyone who has the old key could decrypt them.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,7 +30,7 @@ use crate::store::{Commit, Store};
 const DNS_FILE: &str = "dns-seal.key";
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The seal key files of this server's node.
+/// The seal key files of this server's machine.
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
     /// The path of Aegis's seal key file.
@@ -40,6 +41,7 @@ pub struct KeyFiles {
     pub url: Option<String>,
 }
 
+/// Returns an ID for a key that is safe to publish.
 pub(crate) fn key_id(key: &Key) -> String {
     STANDARD.encode(hmac_sha256(key, b"seal key id"))
 }
@@ -70,6 +72,7 @@ fn save(file: &Path, keyring: &Keyring) -> Result<(), ApiError> {
 }
 
 impl KeyFiles {
+    /// Returns this machine's name, as its certificate states it.
     pub(crate) fn machine(&self) -> String {
         self.identity
             .names()
@@ -78,6 +81,7 @@ impl KeyFiles {
             .to_owned()
     }
 
+    /// Returns the machines that were removed from the cluster. Their list is kept beside the CA file.
     pub(crate) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
         machines::read_refused(&self.identity.files().ca)
             .map_err(|error| ApiError::internal("reading the removed machines", error))
@@ -86,33 +90,36 @@ impl KeyFiles {
     /// Checks that the files are writable by rewriting them unchanged.
     pub(crate) fn check_writable(&self) -> Result<(), ApiError> {
         let files = [self.seal_key.clone(), self.seal_key.with_file_name(DNS_FILE)];
-        files
-            .iter()
-            .filter(|file| file.exists())
-            .try_for_each(|file| save(file, &load(file)?))
+        for file in &files {
+            if file.exists() {
+                let keyring = load(file)?;
+                save(file, &keyring)?;
+            }
+        }
+        Ok(())
     }
 
+    /// Stores a new key without activating it.
     pub(crate) fn add(&self, key: Key) -> Result<(), ApiError> {
         let mut keyring = load(&self.seal_key)?;
         keyring.add(key);
-        self.merge(&keyring)
+        self.write_keyring(&keyring)
     }
 
     /// Adds the keys of `keyring` to Aegis's file, and the keys derived from them to FlashDNS's.
-    fn merge(&self, keyring: &Keyring) -> Result<(), ApiError> {
+    fn write_keyring(&self, keyring: &Keyring) -> Result<(), ApiError> {
         let dns_file = self.seal_key.with_file_name(DNS_FILE);
         if dns_file.exists() {
             let derive = |key: &Key| hmac_sha256(key, b"flashdns seal key");
-            // Skip the original key. FlashDNS has its own; only the keys of rotations are derived.
-            extend_keyring_file(
-                &dns_file,
-                keyring.keys().skip(1).map(derive),
-                &derive(keyring.current()),
-            )?;
+            // FlashDNS began with an independent key of its own. Only the keys that rotations have added are
+            // derived, so Aegis's first key is skipped.
+            let derived_keys = keyring.keys().skip(1).map(derive);
+            extend_keyring_file(&dns_file, derived_keys, &derive(keyring.current()))?;
         }
         extend_keyring_file(&self.seal_key, keyring.keys().copied(), keyring.current())
     }
 
+    /// Builds this machine's report. `seal_key` is the ID of the rotation's key, if the machine has it.
     pub(crate) fn report(&self, seal_key: Option<String>, is_active: bool) -> KeyHolderRecord {
         KeyHolderRecord {
             v: VERSION,
@@ -122,14 +129,21 @@ impl KeyFiles {
         }
     }
 
+    /// Fetches another server's keyring. Returns `None` on any failure, so that the next server can be tried.
     async fn fetch(&self, url: &str) -> Option<Keyring> {
         let client = AegisClient::with_identity(url, &self.identity).ok()?;
-        let response = tokio::time::timeout(FETCH_TIMEOUT, client.seal_keyring())
+        let result = tokio::time::timeout(FETCH_TIMEOUT, client.seal_keyring())
             .await
             .ok()?;
-        let response = response
-            .inspect_err(|error| tracing::warn!(url, error = %chain(error), "cannot fetch the new seal key"));
-        Keyring::parse(&STANDARD.decode(response.ok()?.keyring).ok()?)
+        let response = match result {
+            Ok(response) => response,
+            Err(error) => {
+                tracing::warn!(url, error = %chain(&error), "cannot fetch the new seal key");
+                return None;
+            }
+        };
+        let bytes = STANDARD.decode(response.keyring).ok()?;
+        Keyring::parse(&bytes)
     }
 
     /// Fetches, stores and activates the newest seal key, as far as the rotation's phase allows. The
@@ -143,30 +157,34 @@ impl KeyFiles {
         let machine = self.machine();
         // Until the rotation's key is found, report that it is neither stored nor active.
         let mut report = self.report(None, false);
-        if let Some(id) = &rotation.seal_key {
+        if let Some(new_key_id) = &rotation.seal_key {
             let mut keyring = load(&self.seal_key)?;
             let removed = self.removed_machines()?;
             // If this machine lacks the key, fetch it from one that has reported it.
             for (other_machine, holder) in &holders {
-                if find_key(&keyring, id).is_some() {
+                if find_key(&keyring, new_key_id).is_some() {
                     break;
                 }
                 let is_source = *other_machine != machine
                     && !removed.contains(other_machine)
                     && rotation.is_stored_by(holder);
-                if is_source && let Some(url) = &holder.url {
-                    keyring = self.fetch(url).await.unwrap_or(keyring);
+                if is_source
+                    && let Some(url) = &holder.url
+                    && let Some(fetched) = self.fetch(url).await
+                {
+                    keyring = fetched;
                 }
             }
 
-            // No machine encrypts with the key while it is being distributed, because others could not decrypt yet.
+            // While the key is being distributed, some machines cannot decrypt with it yet. So no machine
+            // encrypts with it before that phase is over.
             let is_active = rotation.phase != RotationPhase::DistributingSealKey;
-            if let Some(key) = find_key(&keyring, id) {
+            if let Some(key) = find_key(&keyring, new_key_id) {
                 if is_active {
                     keyring.activate(&key);
                 }
-                self.merge(&keyring)?;
-                report = self.report(Some(id.clone()), is_active);
+                self.write_keyring(&keyring)?;
+                report = self.report(Some(new_key_id.clone()), is_active);
             } else if is_active {
                 let message = format!(
                     "`{}` lacks the current seal key; start another control-plane node, or copy the file from one",
@@ -177,7 +195,8 @@ impl KeyFiles {
         }
 
         // A single machine has nothing to report before its first rotation.
-        let must_report = self.url.is_some() || rotation.seal_key.is_some();
+        let is_multi_machine = self.url.is_some();
+        let must_report = is_multi_machine || rotation.seal_key.is_some();
         if must_report && holders.get(&machine) != Some(&report) {
             store
                 .commit(Commit::default().put(format!("{KEY_HOLDERS}{machine}"), &report))
@@ -187,7 +206,7 @@ impl KeyFiles {
     }
 }
 
-/// The node name used in a single-node cluster.
+/// The machine's name in a single-machine cluster.
 pub(crate) const LOCAL_MACHINE: &str = "local";
 
 #[cfg(test)]
@@ -196,6 +215,8 @@ mod tests {
 
     #[test]
     fn a_new_seal_key_survives_a_power_cut() {
+        // `begin` reruns this test under `strace` and checks that acknowledged writes would survive a power
+        // cut. The rest of the test runs only in that traced process.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

@@ -14,7 +14,7 @@ pub(crate) struct OpenIdState {
     pub(crate) session_ended: tokio::sync::Notify,
 }
 
-/// Decrypted RSA keys, indexed by the ID of the paired signing key.
+/// Decrypted RSA keys for ID tokens. Each accompanies a token signing key, and is indexed by that key's ID.
 #[derive(Default)]
 pub(crate) struct RsaKeyCache(Mutex<HashMap<String, Arc<RsaKey>>>);
 
@@ -24,8 +24,8 @@ impl RsaKeyCache {
     }
 }
 
-/// The allowed origins, with the policy revision at which they were read. Every change to a client advances
-/// that revision, which invalidates the cache.
+/// The origins that OAuth clients are allowed for CORS, with the policy revision at which they were read.
+/// Every change to a client advances that revision, which invalidates the cache.
 #[derive(Default)]
 pub(crate) struct CachedOrigins {
     pub(crate) revision: i64,

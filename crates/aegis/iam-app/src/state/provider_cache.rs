@@ -58,6 +58,7 @@ type MetadataCacheEntry = tokio::sync::Mutex<Option<FetchOutcome>>;
 
 struct FetchOutcome {
     fetched_at: Instant,
+    /// The error is kept as its message, so that it can be cloned.
     result: Result<Arc<ProviderMetadata>, String>,
 }
 
@@ -89,6 +90,7 @@ impl ProviderCache {
     /// Replaces the set of known providers, and evicts the metadata of all others.
     pub(crate) fn set_providers(&self, providers: &[ProviderRecord]) {
         let mut state = self.lock();
+        // Users can sign in only through a provider at which Aegis is registered as an OAuth client.
         let with_sign_in = providers.iter().filter(|provider| provider.client.is_some());
         state.sign_in_providers = with_sign_in.map(|provider| provider.name.clone()).collect();
         state
@@ -107,8 +109,8 @@ impl ProviderCache {
         self.metadata_with_max_age(provider, METADATA_TTL).await
     }
 
-    /// Returns the cached metadata if it is younger than `max_age`, and fetches it otherwise. A failure is cached
-    /// for `MIN_REFETCH_INTERVAL`.
+    /// Returns the cached metadata if it is younger than `max_age`, and fetches it otherwise. A failure is
+    /// cached for `MIN_REFETCH_INTERVAL`.
     async fn metadata_with_max_age(
         &self,
         provider: &ProviderRecord,
@@ -146,18 +148,19 @@ impl ProviderCache {
             audience,
         };
         let check = |metadata: Arc<ProviderMetadata>| verify(token, &metadata.keys, expect, now_s());
-        let outcome = match check(self.metadata(provider).await?) {
-            // The provider may have rotated its keys.
-            Err(TokenError::Signature) => {
-                check(self.metadata_with_max_age(provider, MIN_REFETCH_INTERVAL).await?)
+        let mut outcome = check(self.metadata(provider).await?);
+        if matches!(outcome, Err(TokenError::Signature)) {
+            // The provider may have rotated its keys. Fetch them again, unless that has just been done.
+            let metadata = self.metadata_with_max_age(provider, MIN_REFETCH_INTERVAL).await?;
+            outcome = check(metadata);
+        }
+        match outcome {
+            Ok(claims) => Ok(Some(claims)),
+            Err(reason) => {
+                tracing::info!(provider = %provider.name, why = ?reason, "a token was rejected");
+                Ok(None)
             }
-            outcome => outcome,
-        };
-        Ok(outcome
-            .inspect_err(
-                |reason| tracing::info!(provider = %provider.name, why = ?reason, "a token was rejected"),
-            )
-            .ok())
+        }
     }
 }
 
@@ -174,13 +177,14 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
     struct Jwks {
         keys: Vec<serde_json::Value>,
     }
-    let http = client(provider.ca.as_deref()).map_err(|error| provider_unavailable(chain(&error)))?;
+    let http =
+        build_http_client(provider.ca.as_deref()).map_err(|error| provider_unavailable(chain(&error)))?;
     let discovery_url = format!(
         "{}/.well-known/openid-configuration",
         provider.issuer.trim_end_matches('/')
     );
     let endpoints: Endpoints = fetch(http.get(discovery_url)).await?;
-    // Section 4.3: the document's issuer must match the configured one exactly.
+    // The document's issuer must match the configured one exactly (OpenID Connect Discovery, section 4.3).
     if endpoints.issuer != provider.issuer {
         return Err(provider_unavailable(format!(
             "its discovery document names the issuer `{}`",
@@ -188,11 +192,13 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
         )));
     }
     let sign_in_urls = [&endpoints.authorization_endpoint, &endpoints.token_endpoint];
-    if provider.client.is_some() && !sign_in_urls.iter().all(|url| url.starts_with("https://")) {
+    let is_used_for_sign_in = provider.client.is_some();
+    if is_used_for_sign_in && !sign_in_urls.iter().all(|url| url.starts_with("https://")) {
         return Err(provider_unavailable(
             "it has no https authorization and token endpoints",
         ));
     }
+
     let jwks: Jwks = fetch(http.get(&endpoints.jwks_uri)).await?;
     let keys = jwks
         .keys
@@ -207,7 +213,8 @@ pub(crate) async fn discover(provider: &ProviderRecord) -> Result<ProviderMetada
     })
 }
 
-fn client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
+/// Builds a client that trusts only `ca` (PEM), if that is given.
+fn build_http_client(ca: Option<&str>) -> reqwest::Result<reqwest::Client> {
     let mut builder = http_client::direct().https_only(true).timeout(REQUEST_TIMEOUT);
     if let Some(ca) = ca {
         builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(ca.as_bytes())?);

@@ -19,6 +19,7 @@ pub struct MemoryStore {
 #[derive(Debug)]
 struct Inner {
     revision: i64,
+    /// Each key's value, and the revision of its last change.
     values: BTreeMap<String, (Vec<u8>, i64)>,
 }
 
@@ -88,42 +89,41 @@ impl MemoryStore {
 
     pub(super) fn commit(&self, commit: Commit) -> Result<i64, StoreError> {
         let mut inner = self.lock();
-        let guard_holds = |(key, revision): &(String, i64)| {
-            inner
+        let guard_holds = |(key, expected_revision): &(String, i64)| {
+            let actual_revision = inner
                 .values
                 .get(key)
-                .map_or(ABSENT_REVISION, |(_, mod_revision)| *mod_revision)
-                == *revision
+                .map_or(ABSENT_REVISION, |(_, mod_revision)| *mod_revision);
+            actual_revision == *expected_revision
         };
         if !commit.guards.iter().all(guard_holds) {
             return Err(StoreError::Conflict);
         }
+
         inner.revision += 1;
         let revision = inner.revision;
         for key in &commit.deletes {
             inner.values.remove(key);
         }
-
         for prefix in &commit.delete_prefixes {
             inner.values.retain(|key, _| !key.starts_with(prefix));
         }
         for (key, value) in &commit.puts {
             inner.values.insert(key.clone(), (value.clone(), revision));
         }
-        let is_public = |key: &&str| key.starts_with(PUBLIC_PREFIX);
-        let deletes = commit
-            .deletes
-            .iter()
-            .map(String::as_str)
-            .filter(is_public)
-            .map(|key| (key, None));
+
+        // The authorizer follows the policy, which is stored under `PUBLIC_PREFIX`. A value of `None` is a
+        // deletion.
+        let deletes = commit.deletes.iter().map(|key| (key.as_str(), None));
         let puts = commit
             .puts
             .iter()
             .map(|(key, value)| (key.as_str(), Some(value.as_slice())));
-        let puts = puts.filter(|(key, _)| key.starts_with(PUBLIC_PREFIX));
+        let policy_changes = deletes
+            .chain(puts)
+            .filter(|(key, _)| key.starts_with(PUBLIC_PREFIX));
         // The lock is still held, so the authorizer sees the revisions in order.
-        self.authorizer.apply(revision, deletes.chain(puts));
+        self.authorizer.apply(revision, policy_changes);
         Ok(revision)
     }
 }

@@ -1,5 +1,5 @@
-//! Aegis's storage: a small key-value interface with compare-and-swap transactions, backed by Chainfire or by
-//! memory.
+//! Aegis's storage: a small key-value interface with compare-and-swap transactions, backed by Chainfire (the
+//! cluster's replicated store) or by memory.
 
 mod chainfire;
 mod memory;
@@ -29,6 +29,7 @@ pub(crate) const ABSENT_REVISION: i64 = 0;
 /// that reads only version 1 rejects such a record instead of ignoring the restrictions.
 pub const RESTRICTED_VERSION: u32 = 2;
 
+/// This build reads every format version up to [`RESTRICTED_VERSION`].
 pub(crate) const FORMAT: Format = Format::new("the Aegis record", RESTRICTED_VERSION);
 
 /// The storage backend.
@@ -62,7 +63,8 @@ pub struct Commit {
     pub delete_prefixes: Vec<String>,
     /// The previous values of replaced or deleted records. They are used only for the audit log.
     pub before: Vec<(String, serde_json::Value)>,
-    /// Writes that do not fit into one transaction. A policy change commits them first, one transaction each.
+    /// Further transactions, for a change of the authorization policy that is too large for one. The code
+    /// that applies policy changes commits each of them first; [`Store::commit`] does not accept them.
     pub staged: Vec<Commit>,
 }
 
@@ -75,7 +77,8 @@ pub enum StoreError {
     /// Too many changes were competing, and this one gave up waiting. Nothing was written.
     #[error("too many concurrent changes")]
     Busy,
-    /// The audit log cannot free space, and the caller has used its daily share. Nothing was written.
+    /// The audit log cannot free space, and the caller has used up its daily allowance of audit records.
+    /// Nothing was written.
     #[error("the audit log is full, and you have used today's share of it")]
     AuditFull,
     /// A write may or may not have happened.
@@ -310,10 +313,12 @@ impl Store {
     ) -> Result<HashMap<PrincipalId, T>, StoreError> {
         let mut records = HashMap::new();
         for stored in self.list(prefix).await? {
-            if let Some(id) = stored
+            let id_text = stored
                 .key
                 .strip_prefix(prefix)
-                .and_then(|rest| rest.strip_suffix(suffix)?.parse().ok())
+                .and_then(|rest| rest.strip_suffix(suffix));
+            if let Some(id_text) = id_text
+                && let Ok(id) = id_text.parse::<PrincipalId>()
             {
                 records.insert(id, stored.read()?);
             }

@@ -6,6 +6,9 @@
 //!
 //! A *handle* is the non-secret part of a token, by which its record is found. A user's *credential epoch* is
 //! a counter; raising it revokes everything that was issued earlier.
+//!
+//! "Requires version 2" marks a field that restricts access. A record that uses such a field is written with
+//! format version 2, so that an older build rejects the record instead of ignoring the restriction.
 
 use std::collections::BTreeMap;
 
@@ -280,7 +283,8 @@ pub struct ChainRecord {
     pub idle_end_ms: u64,
     /// When the chain expires regardless of use, in Unix milliseconds.
     pub end_ms: u64,
-    /// The last rotation. An older build drops it, which only ends the grace period early.
+    /// The last rotation, which lets the client retry a refresh. An older build drops this field when it
+    /// rewrites the record, which only ends the time for retries early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotation: Option<Rotation>,
 }

@@ -5,6 +5,9 @@
 //!
 //! A *handle* is the non-secret part of a token, by which its record is found. A principal's *credential
 //! epoch* is a counter; raising it revokes everything that was issued earlier.
+//!
+//! Each *tenant* (a user, or the service accounts of one project) has a daily *share* of the audit log. When
+//! the log is full, its oldest records are trimmed, and those within their tenant's share are appended again.
 
 use hearth_types::PrincipalId;
 use iam_authn::SecretHash;
@@ -259,7 +262,8 @@ pub struct SessionRecord {
     pub idle_end_ms: u64,
     /// When the session expires regardless of use, in Unix milliseconds.
     pub end_ms: u64,
-    /// The last rotation. An older build drops it, which only ends the grace period early.
+    /// The last rotation, which lets the client retry a refresh. An older build drops this field when it
+    /// rewrites the record, which only ends the time for retries early.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rotation: Option<Rotation>,
 }
@@ -443,8 +447,8 @@ pub struct AuditRecord {
     /// Whether the record exceeds its tenant's daily share of the log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub excess: bool,
-    /// The tenant whose share the record uses. Records from an outbox carry it, because the actor may have
-    /// been deleted since.
+    /// The tenant whose share the record uses. It is set for events that other services have queued for the
+    /// log, because their actor may have been deleted in the meantime.
     #[serde(skip)]
     pub tenant: Option<String>,
 }
@@ -470,8 +474,9 @@ impl AuditRecord {
     /// Returns the project whose administrators may read this record.
     #[must_use]
     pub fn project_id(&self) -> Option<hearth_types::ProjectId> {
-        // Only Aegis's own records name their target by ID. In other records the target is text from the
-        // caller and cannot be trusted. Aegis's own records have either no request or one with `resource` set.
+        // Aegis's own records name a project by its ID in `target`. In another service's record, `target` is
+        // text from the caller, and cannot be trusted. Only Aegis's own records lack a request or set its
+        // `resource`.
         let is_from_aegis = self
             .request
             .as_ref()

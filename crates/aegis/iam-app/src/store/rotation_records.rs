@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{ABSENT_REVISION, Store, StoreError};
 
-/// Where the [`RotationRecord`] is stored. It is among the authorization policy's records, so a change wakes
-/// every server and survives a restore of Chainfire.
+/// Where the [`RotationRecord`] is stored. The key is among those of the authorization policy. A change to it
+/// therefore wakes every server, and survives a restore of Chainfire as the policy does.
 pub(crate) const ROTATION_KEY: &str = "/aegis/v1/public/key-rotation";
 /// Key prefix of the records of machines that hold or once held the seal key.
 pub(crate) const KEY_HOLDERS: &str = "/aegis/v1/key-holders/";
@@ -23,11 +23,11 @@ pub(crate) struct RotationRecord {
     pub(crate) phase: RotationPhase,
     /// When the record was last written.
     pub(crate) since_ms: u64,
-    /// Whether each CA step stops waiting for lagging processes after a timeout.
+    /// Whether the steps that replace the CA go ahead after a timeout, even if some processes are not ready.
     pub(crate) force: bool,
     /// The ID of the newest seal key.
     pub(crate) seal_key: Option<String>,
-    /// The CAs whose keys were stored under an earlier seal key.
+    /// The names of the CAs that the rotation must retire, because an earlier seal key protected their keys.
     pub(crate) old_authorities: Vec<String>,
     /// The control-plane machines that had been removed when this rotation began.
     pub(crate) removed: BTreeSet<String>,
@@ -65,14 +65,11 @@ impl RotationRecord {
 impl KeyHolderRecord {
     /// Returns all reports, by machine name.
     pub(crate) async fn list(store: &Store) -> Result<BTreeMap<String, Self>, StoreError> {
-        let records = store.list(KEY_HOLDERS).await?.into_iter();
-        records
-            .map(|stored| {
-                Ok((
-                    stored.key.trim_start_matches(KEY_HOLDERS).to_owned(),
-                    stored.read()?,
-                ))
-            })
-            .collect()
+        let mut reports = BTreeMap::new();
+        for stored in store.list(KEY_HOLDERS).await? {
+            let machine = stored.key.trim_start_matches(KEY_HOLDERS).to_owned();
+            reports.insert(machine, stored.read()?);
+        }
+        Ok(reports)
     }
 }

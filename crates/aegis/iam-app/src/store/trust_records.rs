@@ -21,7 +21,7 @@ pub const LINKS: &str = "/aegis/v1/secret/links/";
 pub const CLUSTER_ID_KEY: &str = "/aegis/v1/secret/home";
 
 /// The key of a [`LinkRecord`]. An external identity can be linked to at most one user, but to several
-/// service accounts.
+/// service accounts. `account` is the service account, or `None` for the link to a user.
 #[must_use]
 pub fn link_key(provider: Uuid, sub: &str, account: Option<PrincipalId>) -> String {
     let holder = account.map_or_else(|| "user".to_owned(), |id| id.to_string());
@@ -59,7 +59,8 @@ pub struct CertificateHolderRecord {
     pub v: u32,
     /// The CA that signed the process's certificate.
     pub issuer: String,
-    /// The CAs that the process trusts, and the label of its build's feature level.
+    /// The names of the CAs that the process trusts. One further entry is not a CA: it states which formats
+    /// the process's build supports, so that Aegis can tell whether the process has been upgraded.
     pub trusted: Vec<String>,
 }
 
@@ -78,11 +79,12 @@ pub struct ProviderRecord {
     pub ca: Option<String>,
     /// Aegis's OAuth client registration at the provider.
     pub client: Option<RegistrationRecord>,
-    /// Whether the provider's multi-factor authentication is accepted. An older build that ignores this field
-    /// is only stricter.
+    /// Whether the provider's multi-factor authentication is accepted. An older build ignores this field,
+    /// which is safe because it then does not accept that authentication.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub trust_mfa: bool,
-    /// How the provider's claims are used. Requires version 2.
+    /// How the provider's claims are used. A record with rules has format version 2, so that an older build
+    /// rejects it instead of ignoring the rules.
     #[serde(default, skip_serializing_if = "ClaimRules::is_default")]
     pub rules: ClaimRules,
 }

@@ -47,8 +47,8 @@ pub struct AttributesRecord {
     pub attributes: Attributes,
 }
 
-/// A user's state in a Keycloak realm at the last import, mostly as digests. The next import applies only
-/// what differs, so it does not undo local changes.
+/// A user's state in a Keycloak realm at the last import. The next import applies only what differs, so it
+/// does not undo local changes. The `u64` fields are digests of the imported values.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRecord {
     /// The format version.
@@ -75,7 +75,8 @@ pub struct UserLinkRecord {
     pub v: u32,
     /// The hash of the link's token.
     pub token: SecretHash,
-    /// The user's credential epoch. Changing the password or disabling the user invalidates the link.
+    /// The user's credential epoch, a counter that is raised when the password changes or the user is
+    /// disabled. The link is valid only while the counter has this value.
     pub epoch: u64,
     /// The address that the link was sent to.
     pub email: Option<String>,

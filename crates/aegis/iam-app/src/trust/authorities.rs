@@ -7,7 +7,9 @@
 //! Every process reports which CAs it trusts and which one issued its certificate (`iam_client::certs`). A
 //! step waits for all processes instead of for a fixed time, because a node that is powered off would
 //! otherwise be locked out permanently. A process that is not ready for the next step is *lagging*.
-//! Its report is a `CertificateHolderRecord`, stored under `MACHINE/IDENTITY/PROCESS`.
+//!
+//! A process's report is a `CertificateHolderRecord`, stored under `MACHINE/IDENTITY/PROCESS`. A CA's private
+//! key is stored *sealed*, that is, encrypted with the cluster's seal key.
 
 use std::time::SystemTime;
 
@@ -61,6 +63,7 @@ pub(crate) fn unseal_authority(
 }
 
 impl AuthoritiesRecord {
+    /// Returns a record with a single CA and no rotation in progress.
     pub(crate) const fn only(signing: AuthorityRecord) -> Self {
         Self {
             v: VERSION,
@@ -97,8 +100,8 @@ impl AuthoritiesRecord {
 }
 
 impl Aegis {
-    /// Returns the CA record and the revision of its last change. If none is stored, returns the initial CA
-    /// and revision 0.
+    /// Returns the CA record and the revision of its last change. No record is stored before the first
+    /// rotation, so until then this returns the cluster's initial CA and `ABSENT_REVISION`.
     pub(crate) async fn authorities_record(&self) -> Result<(AuthoritiesRecord, i64), ApiError> {
         if let Some(stored) = self.store().get(AUTHORITIES_KEY).await? {
             return Ok((stored.read()?, stored.mod_revision));
@@ -121,7 +124,8 @@ impl Aegis {
         Ok((authority, record.bundle()))
     }
 
-    /// Returns the processes for which `is_lagging` is true, except those on removed nodes.
+    /// Returns the processes whose report satisfies `is_lagging`, as `MACHINE/IDENTITY/PROCESS`. Processes on
+    /// machines that have left the cluster are ignored.
     pub(crate) async fn processes_where(
         &self,
         is_lagging: impl Fn(&CertificateHolderRecord) -> bool,
@@ -188,20 +192,27 @@ impl Aegis {
     ) -> Result<WithRevision<TrustBundle>, ApiError> {
         let precondition_error = |message: String| ApiError::new(ErrorKind::FailedPrecondition, message);
         let lagging = self.lagging_processes(&record).await?;
-        let (name, outcome) = match (change.step, record.next.take(), record.previous.take()) {
+
+        // Take both optional CAs out of the record. Each step then sets the ones that remain.
+        let next_ca = record.next.take();
+        let previous_ca = record.previous.take();
+        let (ca_name, outcome) = match (change.step, next_ca, previous_ca) {
+            // No rotation is in progress. Create the next CA.
             (AuthorityStep::Prepare, None, None) => {
                 let next = self
                     .new_authority()
                     .map_err(|error| ApiError::internal("creating the CA", error))?;
-                let name = next.name.clone();
+                let ca_name = next.name.clone();
                 record.next = Some(next);
-                (name, "prepared")
+                (ca_name, "prepared")
             }
+            // The next CA starts signing, and the signing CA becomes the previous one.
             (AuthorityStep::Activate, Some(next), _) => {
-                record.previous = Some(std::mem::replace(&mut record.signing, next));
+                let replaced = std::mem::replace(&mut record.signing, next);
+                record.previous = Some(replaced);
                 (record.signing.name.clone(), "activated")
             }
-            // The `take` above has already removed the CA from the record.
+            // The previous CA is not put back, so it is no longer trusted.
             (AuthorityStep::Retire, _, Some(previous)) => (previous.name, "retired"),
             _ => {
                 return Err(precondition_error(
@@ -221,12 +232,12 @@ impl Aegis {
         let mut commit = commit
             .guard(AUTHORITIES_KEY, record_revision)
             .put(AUTHORITIES_KEY, &record);
-        // A forced step forgets up to `MAX_EVICTED_PROCESSES` lagging processes, so that those do not block
-        // later steps. Any others stay on record.
-        for holder in lagging.iter().take(MAX_EVICTED_PROCESSES) {
-            commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{holder}"));
+        // Only a forced step gets here with lagging processes. Delete their reports, so that they do not
+        // block later steps. Reports that do not fit into the transaction stay.
+        for process in lagging.iter().take(MAX_EVICTED_PROCESSES) {
+            commit = commit.delete(format!("{CERTIFICATE_HOLDERS}{process}"));
         }
-        let commit = commit.audit(actor, ROTATE_ACTION, &format!("authority/{name}"), outcome);
+        let commit = commit.audit(actor, ROTATE_ACTION, &format!("authority/{ca_name}"), outcome);
         Ok(WithRevision {
             revision: self.commit(commit).await?,
             value: record.bundle(),
@@ -262,26 +273,26 @@ impl Aegis {
         } = status;
         let is_valid_name =
             |name: &String| (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
-        if trusted.len() > MAX_TRUSTED_CAS || !trusted.iter().chain([&process, &issuer]).all(is_valid_name) {
+        let are_names_valid = trusted.iter().chain([&process, &issuer]).all(is_valid_name);
+        if trusted.len() > MAX_TRUSTED_CAS || !are_names_valid {
             return Err(invalid(format!(
                 "a process trusts at most {MAX_TRUSTED_CAS} CAs, and names must have 1 to {MAX_NAME_BYTES} bytes"
             )));
         }
 
-        let prefix = format!(
-            "{CERTIFICATE_HOLDERS}{}/{workload}/",
-            names.machine().unwrap_or(LOCAL_MACHINE)
-        );
+        let machine = names.machine().unwrap_or(LOCAL_MACHINE);
+        let prefix = format!("{CERTIFICATE_HOLDERS}{machine}/{workload}/");
         let key = format!("{prefix}{process}");
-        let siblings = self.store().list(&prefix).await?;
+        let reports = self.store().list(&prefix).await?;
         let record = CertificateHolderRecord {
             v: VERSION,
             issuer,
             trusted,
         };
-        let should_write = match siblings.iter().find(|stored| stored.key == key) {
+        // Store a report only if it has changed. A new process beyond the limit is not tracked.
+        let should_write = match reports.iter().find(|stored| stored.key == key) {
             Some(stored) => stored.read::<CertificateHolderRecord>()? != record,
-            None => siblings.len() < MAX_PROCESSES,
+            None => reports.len() < MAX_PROCESSES,
         };
         if should_write {
             self.store().commit(Commit::default().put(key, &record)).await?;

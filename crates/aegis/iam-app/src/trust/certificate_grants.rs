@@ -1,8 +1,9 @@
 //! Grants behind database certificates. A grant records who obtained a certificate, with which credential,
 //! and for which project.
 //!
-//! FlareDB's stores do not read the policy, so every Aegis server tells the stores on its node which grants
-//! are revoked (`hearth_service::grants`). All certificates of one credential and project share a grant.
+//! The storage servers of FlareDB, the database service, do not read the authorization policy. So every Aegis
+//! server tells those on its node which grants are revoked (`hearth_service::grants`). All certificates of
+//! one credential and project share a grant.
 
 use std::time::Duration;
 
@@ -26,7 +27,8 @@ pub(crate) const GRANTS: &str = "/aegis/v1/secret/certificate-grants/";
 pub(crate) const DATABASE_ACTIONS: [&str; 2] = ["db.key.read", "db.key.write"];
 const MAX_GRANTS_PER_PROJECT: usize = 1000;
 const MAX_GRANTS_PER_OWNER: usize = 100;
-/// Extra lifetime of a grant, so that further certificates with the same lifetime need no write.
+/// A grant outlives its certificate by this time. Certificates that are issued soon afterwards are then
+/// covered without another write.
 const HEADROOM_MS: u64 = 3_600_000;
 
 #[derive(Serialize, Deserialize)]
@@ -35,6 +37,7 @@ pub(crate) struct GrantRecord {
     owner: Subject,
     /// The credential that requested the certificates, so that it can be checked again later.
     delegation: Delegation,
+    /// `None` for certificates that are not limited to a project.
     project: Option<ProjectId>,
     /// The time by which all certificates of this grant have expired.
     pub(crate) end_ms: u64,
@@ -51,31 +54,36 @@ impl Aegis {
         let owner = actor.subject().clone();
         let delegation = self.authorizer().delegation_of(actor);
         // The ID is a hash, so the same credential and project always lead to the same grant.
-        let id = source_id(&serde_json::json!([owner, delegation, project]).to_string()).to_string();
-        let prefix = format!(
-            "{GRANTS}{}/",
-            project.map_or_else(|| "root".to_owned(), |id| id.to_string())
-        );
+        let grant_identity = serde_json::json!([owner, delegation, project]).to_string();
+        let id = source_id(&grant_identity).to_string();
+        let scope = project.map_or_else(|| "root".to_owned(), |project| project.to_string());
+        let prefix = format!("{GRANTS}{scope}/");
         let key = format!("{prefix}{id}");
-        let end_ms = now_ms() + duration_ms(lifetime);
+        let certificate_end_ms = now_ms() + duration_ms(lifetime);
         let record = GrantRecord {
             v: VERSION,
             owner,
             delegation,
             project,
-            end_ms: end_ms + HEADROOM_MS,
+            end_ms: certificate_end_ms + HEADROOM_MS,
         };
+
         let mut retry = Retry::new();
         loop {
             retry.attempt().await?;
             let commit = match self.store().get(&key).await? {
-                // The existing grant already outlasts the new certificate.
-                Some(stored) if stored.read::<GrantRecord>()?.end_ms >= end_ms => return Ok(id),
-                Some(stored) => Commit::default().guard(&key, stored.mod_revision),
+                Some(stored) => {
+                    let existing: GrantRecord = stored.read()?;
+                    if existing.end_ms >= certificate_end_ms {
+                        return Ok(id);
+                    }
+                    // Extend the existing grant.
+                    Commit::default().guard(&key, stored.mod_revision)
+                }
                 None => {
                     self.check_grant_limits(&prefix, &record.owner).await?;
-                    // Commit this as a policy change, which makes the servers recompute the revoked grants.
-                    // The caller's credential may have been revoked since it was checked.
+                    // The caller's credential may have been revoked since it was checked. So commit the new
+                    // grant as a policy change, which makes the servers recompute the revoked grants.
                     self.with_policy_bump(Commit::default().guard_absent(&key))
                         .await?
                 }
@@ -105,7 +113,9 @@ impl Aegis {
             .hint("use one that has, or wait until their certificates expire"))
     }
 
+    /// Returns whether the grant's credential is still valid and still has the database permissions.
     fn is_certificate_grant_valid(&self, grant: &GrantRecord) -> bool {
+        // Reconstruct the caller from the stored credential. This fails if the credential is revoked.
         let Ok(actor) = self
             .authorizer()
             .last_known_delegate(&grant.owner, &grant.delegation)
@@ -118,32 +128,36 @@ impl Aegis {
             subject: actor.subject(),
             context: actor.context(),
         };
-        grant
-            .project
-            .is_none_or(|id| snapshot.world().project(id).is_some())
-            && DATABASE_ACTIONS.into_iter().all(|action| {
-                require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok()
-            })
+        if let Some(project) = grant.project
+            && snapshot.world().project(project).is_none()
+        {
+            return false;
+        }
+        DATABASE_ACTIONS.into_iter().all(|action| {
+            require_unconditional_permission(snapshot.world(), &requester, action, node).is_ok()
+        })
     }
 
     /// Returns the IDs of the grants whose credential is revoked or whose owner has lost access. Only a
     /// policy change can add to this list.
     pub async fn revoked_grants(&self) -> Result<Vec<String>, ApiError> {
-        let mut grants = self.store().list(GRANTS).await?;
+        let grants = self.store().list(GRANTS).await?;
         if !grants.is_empty() {
-            // A grant may be newer than the snapshot.
+            // A grant may be newer than this server's snapshot of the policy, so bring the snapshot up to
+            // date.
             self.catch_up().await?;
         }
-        // An unreadable grant counts as revoked.
-        grants.retain(|stored| {
-            !stored
-                .read()
-                .is_ok_and(|grant| self.is_certificate_grant_valid(&grant))
-        });
-        Ok(grants
-            .iter()
-            .filter_map(|stored| stored.key.rsplit_once('/'))
-            .map(|(_, id)| id.to_owned())
-            .collect())
+        let mut revoked = Vec::new();
+        for stored in &grants {
+            let is_valid = match stored.read::<GrantRecord>() {
+                Ok(grant) => self.is_certificate_grant_valid(&grant),
+                // An unreadable grant counts as revoked.
+                Err(_) => false,
+            };
+            if !is_valid && let Some((_, id)) = stored.key.rsplit_once('/') {
+                revoked.push(id.to_owned());
+            }
+        }
+        Ok(revoked)
     }
 }

@@ -1,5 +1,8 @@
 //! Certificate issuance: renewals for workloads that present their current certificate, initial certificates
-//! for nodes that Kindling admits, and client certificates for databases.
+//! for joining nodes, and client certificates for databases.
+//!
+//! A *workload* is a process that authenticates with a certificate. Its identity is a path such as
+//! `service/api`. *Kindling* is the service that admits new nodes to the cluster.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, SystemTime};
@@ -28,6 +31,7 @@ use crate::store::Commit;
 const MAX_CSR_BYTES: usize = 8192;
 /// Maximum lifetime of a database client certificate.
 const MAX_LIFETIME_DAYS: u32 = 365;
+/// The identity of the proxy that serves the public API on every node.
 const API_PROXY: &str = "service/api";
 const LOCAL_NAME: &str = "localhost";
 const LOCAL_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -111,10 +115,12 @@ impl Aegis {
             ips: vec![LOCAL_ADDRESS, request.address],
         };
         if workload.to_string() == AEGIS_IDENTITY {
-            // This certificate lets the node fetch the seal key.
+            // An Aegis certificate lets the node fetch the key that encrypts the stored secrets. Key
+            // rotations must know every node that may hold that key.
             self.record_key_holder(machine.as_str()).await?;
         }
-        // In a restored cluster, certificates name the restore, which tells them from the original's.
+        // A restored cluster has an *incarnation*, which identifies the restore. Its certificates carry that
+        // as a DNS name, so that they can be told from those of the original cluster.
         if let Some(incarnation) = &self.settings().incarnation {
             names.dns.push(incarnation.dns_name(&self.settings().domain));
         }
@@ -133,8 +139,8 @@ impl Aegis {
     /// has no workload identity, so other services reject it and it cannot be renewed.
     ///
     /// # Errors
-    /// 401 for an ordinary access token; 403 unless the caller may unconditionally read and write keys in the
-    /// scope.
+    /// 401 for an ordinary access token, which may not create credentials; 403 unless the caller may
+    /// unconditionally read and write database keys in the scope.
     pub async fn create_database_certificate(
         &self,
         context: &OpContext,
@@ -168,25 +174,30 @@ impl Aegis {
             lifetime_s = lifetime_s.min(end_s.saturating_sub(now_s()));
         }
         let lifetime = Duration::from_secs(lifetime_s);
-        let mut names = PeerNames::default();
+
         // Validate the CSR before anything is stored.
         requested_key(&request.csr).map_err(invalid_csr)?;
-        // The certificate names a grant, through which it is revoked when the caller loses access.
-        if context.actor().workload().is_none() {
+
+        // A grant records who obtained the certificate, and is revoked when that caller loses access. The
+        // certificate carries the grant's ID as a pseudo DNS name. A workload's certificate has no grant.
+        let mut names = PeerNames::default();
+        let is_workload = context.actor().workload().is_some();
+        if !is_workload {
             let grant = self.record_grant(context.actor(), project, lifetime).await?;
             names.dns.push(grants::dns_name(&grant));
         }
         let project = project.map(|id| id.to_string());
-        let path = client_identity(project.as_deref(), request.database.as_str(), request.generation);
-        self.sign_and_audit(context, ACTION, path, names, lifetime, &request.csr)
+        let identity = client_identity(project.as_deref(), request.database.as_str(), request.generation);
+        self.sign_and_audit(context, ACTION, identity, names, lifetime, &request.csr)
             .await
     }
 
+    /// Signs a certificate for the key in `csr`, and records that in the audit log.
     async fn sign_and_audit(
         &self,
         context: &OpContext,
         action: &str,
-        path: String,
+        identity: String,
         mut names: PeerNames,
         lifetime: Duration,
         csr: &str,
@@ -194,9 +205,9 @@ impl Aegis {
         if csr.len() > MAX_CSR_BYTES {
             return Err(invalid("the certificate signing request is too long"));
         }
-        let detail = names.machine().unwrap_or_default().to_owned();
+        let machine = names.machine().unwrap_or_default().to_owned();
         // Every node's API proxy serves the cluster's public name.
-        if path == API_PROXY
+        if identity == API_PROXY
             && let Some(public_name) = self.public_name()
             && !names.dns.contains(&public_name)
         {
@@ -205,7 +216,7 @@ impl Aegis {
 
         let request = LeafRequest {
             trust_domain: self.settings().domain.clone(),
-            path: path.clone(),
+            path: identity.clone(),
             dns: names.dns,
             ips: names.ips,
             lifetime,
@@ -216,7 +227,7 @@ impl Aegis {
             .map_err(invalid_csr)?;
         // Commit the audit record first, so that no certificate is returned without one.
         let actor = AuditActor::from_context(context);
-        let commit = Commit::default().audit(&actor, action, &format!("workload/{path}"), &detail);
+        let commit = Commit::default().audit(&actor, action, &format!("workload/{identity}"), &machine);
         let revision = self.commit(commit).await?;
         let ca = bundle.certificates;
         Ok(WithRevision {

@@ -58,14 +58,12 @@ pub(crate) fn is_same_origin(left: &str, right: &str) -> bool {
 /// Validates an issuer URL. Issuers are compared as strings, so only a trailing slash is normalised.
 fn validate_issuer_url(text: &str) -> Result<&str, ApiError> {
     let url = text.trim_end_matches('/');
-    let is_plain = |rest: &str| {
-        rest.bytes()
+    let is_host_and_port = |text: &str| {
+        text.bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte))
     };
-    if url.len() > MAX_URL_BYTES
-        || !url.strip_prefix("https://").is_some_and(is_plain)
-        || Url::parse(url).is_err()
-    {
+    let is_https_origin = url.strip_prefix("https://").is_some_and(is_host_and_port);
+    if url.len() > MAX_URL_BYTES || !is_https_origin || Url::parse(url).is_err() {
         return Err(
             invalid("invalid issuer URL").hint("use https://HOST or https://HOST:PORT, without a path")
         );
@@ -80,19 +78,20 @@ impl Aegis {
         self.issuer.as_deref().unwrap_or(&self.settings().public_url)
     }
 
-    /// Returns a handle for a request that was sent to `host` (`NAME[:PORT]`). The host selects one of the
-    /// published issuers; any other host gets `public_url`.
+    /// Returns a copy of this `Aegis` for serving a request that was sent to `host` (`NAME[:PORT]`). If the
+    /// host is that of a published issuer, the copy acts as that issuer. Otherwise it acts as `public_url`.
     #[must_use]
     pub(crate) fn for_host(&self, host: &str) -> Self {
         let requested = format!("https://{host}");
-        let mut accepted = self.accepted_issuers().into_iter();
+        let issuer = self
+            .accepted_issuers()
+            .into_iter()
+            .find(|url| is_same_origin(url, &requested));
         Self {
             inner: self.inner.clone(),
             address: self.address,
             node_url: node_url(&self.settings().public_url, self.address, host).map(Arc::from),
-            issuer: accepted
-                .find(|url| is_same_origin(url, &requested))
-                .map(Arc::from),
+            issuer: issuer.map(Arc::from),
         }
     }
 
@@ -113,8 +112,8 @@ impl Aegis {
         urls.map(str::to_owned).collect()
     }
 
-    /// Returns the issuer to verify `token` against. That is the token's own issuer if it is accepted;
-    /// otherwise verification against the result fails.
+    /// Returns the issuer to verify `token` against: the token's own issuer if that is accepted, and
+    /// otherwise `public_url`, against which the verification then fails.
     pub(crate) fn expected_issuer(&self, token: &str) -> String {
         let snapshot = self.authorizer().snapshot();
         let own_url = &self.settings().public_url;
@@ -122,8 +121,10 @@ impl Aegis {
     }
 
     /// Publishes or renews this server's issuer and removes expired ones. Every replica calls this before it
-    /// serves, and then periodically. `previous` is the issuer used under an older release that did not
-    /// publish issuers.
+    /// serves, and then periodically.
+    ///
+    /// `previous` is the issuer that the cluster used under an older release, which did not publish issuers.
+    /// It is published too, but only at the first start after the upgrade.
     ///
     /// # Errors
     /// 409 if the policy changed concurrently.
@@ -134,48 +135,60 @@ impl Aegis {
             generation,
             revision: policy_revision,
         } = self.policy_version().await?;
-        let mut commit = Commit::default();
-        let mut published = None;
-        let mut has_others = false;
         let stored_issuers = self.store().list(ISSUERS).await?;
-        // A new cluster is at its first generation, and has never had another issuer.
+        // The generation counts policy changes. A cluster that has had changes but has no published issuer
+        // must have been running an older release.
         let is_first_start_after_upgrade = stored_issuers.is_empty() && generation > 1;
-        let previous = previous.filter(|url| is_first_start_after_upgrade && *url != own_record.url);
+        let previous = match previous {
+            Some(url) if is_first_start_after_upgrade && url != own_record.url => Some(url),
+            _ => None,
+        };
+
+        // Find this server's issuer among the stored ones, and delete the others that have expired.
+        let mut commit = Commit::default();
+        let mut own_stored_record = None;
+        let mut has_other_issuers = false;
         for stored in stored_issuers {
             let record: IssuerRecord = stored.read()?;
             if stored.key == key {
-                published = Some(record);
+                own_stored_record = Some(record);
             } else if record.expires_s <= now_s {
                 commit = commit.delete(stored.key);
             } else {
-                has_others = true;
+                has_other_issuers = true;
             }
         }
 
-        if published.is_none() && (has_others || previous.is_some()) {
+        let is_additional_issuer = own_stored_record.is_none() && (has_other_issuers || previous.is_some());
+        if is_additional_issuer {
             return self.publish_additional_issuer(&own_record, previous, now_s).await;
         }
 
-        // Renew at most once a day.
-        if published.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s) {
+        // Store the cluster's first issuer, or renew a stored one at most once a day.
+        let is_write_due =
+            own_stored_record.is_none_or(|record| record.expires_s + DAY_S <= own_record.expires_s);
+        if is_write_due {
             commit = commit.put(&key, &own_record);
         }
         if commit.puts.is_empty() && commit.deletes.is_empty() {
             return Ok(());
         }
-        // This write does not change which issuers are accepted now, so it has no audit record. It must
-        // therefore leave the generation unchanged: the revocation snapshot (`restore.rs`) is updated along
-        // with the audit log, and would otherwise look older than the next backup.
+
+        // This write does not change which issuers are accepted now, so it has no audit record.
+        //
+        // For that reason it must keep the generation. Each server saves the policy to a file whenever the
+        // audit log grows (see `restore.rs`). A new generation without an audit record would make that file
+        // look older than the next backup.
         let policy = PolicyRecord {
             v: VERSION,
             generation,
         };
         let commit = commit.guard(POLICY_KEY, policy_revision).put(POLICY_KEY, &policy);
         let revision = self.store().commit(commit).await?;
-        Ok(self
-            .authorizer()
+        self.authorizer()
             .wait_for_revision(revision, CATCH_UP_TIMEOUT)
-            .await?)
+            .await?;
+        Ok(())
     }
 
     /// Publishes this server's issuer, and `previous` if given. An additional issuer changes which tokens
@@ -222,7 +235,8 @@ impl Aegis {
     /// Accepts an issuer for 90 days from now.
     ///
     /// # Errors
-    /// 400 for an invalid URL, 401 for an ordinary access token, 409 for the issuer of an identity provider.
+    /// 400 for an invalid URL; 401 for an ordinary access token, which may not create credentials; 409 for
+    /// the issuer of an identity provider.
     pub async fn add_issuer(
         &self,
         context: &OpContext,
@@ -232,24 +246,19 @@ impl Aegis {
         refuse_ordinary_token(context)?;
         let now_s = now_s();
         let record = renewed_record(validate_issuer_url(url)?, now_s);
-        if self
-            .provider_records()
-            .await?
-            .iter()
-            .any(|provider| provider.issuer == record.url)
-        {
+        let providers = self.provider_records().await?;
+        if providers.iter().any(|provider| provider.issuer == record.url) {
             let message = format!("`{}` is the issuer of an identity provider", record.url);
             return Err(ApiError::new(ErrorKind::AlreadyExists, message));
         }
 
         self.mutate(context, |snapshot| {
             context.check(MANAGE_ACTION, &ResourceRef::Root)?;
-            if snapshot
+            let other_issuers = snapshot
                 .issuers(now_s)
                 .filter(|other| other.url != record.url)
-                .count()
-                >= MAX_ISSUERS
-            {
+                .count();
+            if other_issuers >= MAX_ISSUERS {
                 let message = format!("the limit of {MAX_ISSUERS} issuers is reached");
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message).hint("delete one first"));
             }

@@ -1,7 +1,8 @@
 //! Keeps browser sign-in working on every node of a cluster that has no public name.
 //!
-//! The issuer of such a cluster is the address of the first node, which may no longer exist. The issuer does
-//! not change, but clients are directed to the URLs of the node that they have reached.
+//! The token issuer of such a cluster is a URL with the IP address of the first node, which may no longer
+//! exist. Tokens keep that issuer, but clients are directed to the endpoints of the node that they have
+//! reached.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -17,13 +18,15 @@ fn address_in(url: &Url) -> Option<IpAddr> {
     }
 }
 
-/// Returns this node's URL if the request's `host` is this node and the issuer is another IP address.
+/// Returns this node's URL if the request's `host` is this node and the issuer is another IP address. Returns
+/// `None` if the client should use the issuer's URL.
 pub(crate) fn node_url(issuer: &str, own_address: Option<IpAddr>, host: &str) -> Option<String> {
     let own_address = own_address?;
     let requested = host.parse::<SocketAddr>().ok()?;
-    let issuer = address_in(&Url::parse(issuer).ok()?)?;
+    let issuer_url = Url::parse(issuer).ok()?;
+    let issuer_address = address_in(&issuer_url)?;
     let is_this_node = requested.ip() == own_address || requested.ip().is_loopback();
-    if issuer == own_address || !is_this_node {
+    if issuer_address == own_address || !is_this_node {
         return None;
     }
     Some(format!(
@@ -44,8 +47,8 @@ impl Aegis {
         self.node_url.as_deref().unwrap_or_else(|| self.issuer())
     }
 
-    /// Sets the `issuer` of a discovery document that was built for [`Self::base_url`] to the issuer used in
-    /// tokens.
+    /// Corrects the `issuer` of a discovery document. The document was built from [`Self::base_url`], but
+    /// must name the issuer that tokens carry.
     pub(crate) fn with_issuer(&self, mut document: serde_json::Value) -> serde_json::Value {
         document["issuer"] = self.issuer().into();
         document

@@ -10,6 +10,9 @@
 //! The seal key is replaced first, so that the other new keys are never stored under the old one. Any server
 //! may take the next step when it is due. Each step is guarded by the revision of the rotation record, so
 //! only one server takes it, and a rotation continues after any crash.
+//!
+//! Two kinds of reports in the store show the progress. Each control-plane machine, or *key holder*, reports
+//! which seal key it has. Each process reports its certificate's issuer and the CAs that it trusts.
 
 mod steps;
 
@@ -37,13 +40,19 @@ use crate::store::{Commit, StoreError};
 /// The service identity of the Aegis servers, which hold the keys.
 pub(crate) const AEGIS_IDENTITY: &str = "service/aegis";
 
-/// Returns the machine in a certificate report's key (`MACHINE/IDENTITY/PROCESS`), if the identity is Aegis's.
+/// Returns the machine in a certificate report's key (`MACHINE/IDENTITY/PROCESS`), if the identity is
+/// Aegis's.
 fn aegis_machine(report_key: &str) -> Option<&str> {
     let (machine, rest) = report_key
         .trim_start_matches(CERTIFICATE_HOLDERS)
         .split_once('/')?;
+    // Require a slash after the identity, so that a longer identity with the same prefix does not match.
     let after_identity = rest.strip_prefix(AEGIS_IDENTITY)?;
-    after_identity.starts_with('/').then_some(machine)
+    if after_identity.starts_with('/') {
+        Some(machine)
+    } else {
+        None
+    }
 }
 
 impl Aegis {
@@ -53,18 +62,27 @@ impl Aegis {
     }
 
     pub(crate) fn removed_machines(&self) -> Result<BTreeSet<String>, ApiError> {
-        self.inner
-            .key_files
-            .get()
-            .map_or_else(|| Ok(BTreeSet::new()), KeyFiles::removed_machines)
+        match self.inner.key_files.get() {
+            Some(files) => files.removed_machines(),
+            None => Ok(BTreeSet::new()),
+        }
     }
 
-    /// Returns whether a machine name is still in use. When a cluster gains or loses its address, its
-    /// machines are renamed from or to `LOCAL_MACHINE`, so names of the other kind than this server's are
+    /// Returns whether a machine name is still in use.
+    ///
+    /// The machine of a single-machine cluster is called `LOCAL_MACHINE`. It is renamed when the cluster is
+    /// configured for several machines, and again when that is undone. Reports under the former name are
     /// obsolete.
     pub(crate) fn is_member(&self, machine: &str, removed: &BTreeSet<String>) -> bool {
-        let is_renamed = |files: &KeyFiles| (files.machine() == LOCAL_MACHINE) != (machine == LOCAL_MACHINE);
-        !removed.contains(machine) && !self.inner.key_files.get().is_some_and(is_renamed)
+        if removed.contains(machine) {
+            return false;
+        }
+        let Some(files) = self.inner.key_files.get() else {
+            return true;
+        };
+        let is_single_machine_cluster = files.machine() == LOCAL_MACHINE;
+        let is_single_machine_name = machine == LOCAL_MACHINE;
+        is_single_machine_name == is_single_machine_cluster
     }
 
     /// Records a joining machine as a key holder. This must happen before the machine can fetch the seal key.
@@ -94,6 +112,7 @@ impl Aegis {
         Ok(holders)
     }
 
+    /// Returns the machines that have held the keys and were then removed from the cluster.
     async fn removed_key_holders(&self) -> Result<BTreeSet<String>, ApiError> {
         let mut removed = self.removed_machines()?;
         if !removed.is_empty() {
@@ -104,7 +123,7 @@ impl Aegis {
     }
 
     /// Adds the next rotation state to `commit`, guarded by the `revision` at which the current state was
-    /// read.
+    /// read. The commit becomes a policy change, so that it wakes every server.
     async fn with_rotation(
         &self,
         commit: Commit,
@@ -124,12 +143,9 @@ impl Aegis {
         let mut status = RotationStatus::default();
         status.phase = rotation.phase;
         status.waiting_for = self.rotation_blockers(rotation).await?;
-        status.exposed_to = self
-            .removed_key_holders()
-            .await?
-            .difference(&rotation.locked_out)
-            .cloned()
-            .collect();
+        // A removed machine has valid keys until a completed rotation has locked it out.
+        let removed = self.removed_key_holders().await?;
+        status.exposed_to = removed.difference(&rotation.locked_out).cloned().collect();
         Ok(status)
     }
 
@@ -145,7 +161,8 @@ impl Aegis {
     /// that machine, and starting it would already prevent a rollback.
     async fn refuse_older_servers(&self) -> Result<(), ApiError> {
         let mut outdated = self.member_reports().await?;
-        // In a cluster of several machines, this release always reports a URL.
+        // In a cluster of several machines, this release always reports a URL. A machine without one has
+        // therefore run only older releases.
         outdated.retain(|machine, holder| machine != LOCAL_MACHINE && holder.url.is_none());
         if outdated.is_empty() {
             return Ok(());
@@ -180,6 +197,7 @@ impl Aegis {
                 rotation.seal_key = None;
                 rotation.removed.extend(self.removed_key_holders().await?);
             }
+            // A repeated request can turn `force` on for the rotation in progress, but not off.
             rotation.force |= request.force;
             let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
             let audited = commit.audit(

@@ -2,7 +2,10 @@
 //!
 //! The seal key encrypts the secrets in the store. A new one is distributed to every control-plane machine,
 //! activated, and used to encrypt ("reseal") the existing records. Then the token signing key and the CA are
-//! replaced. `revision` is always the one at which the rotation record was read.
+//! replaced.
+//!
+//! `rotation_revision` is always the revision at which the rotation record was read. Each step's commit is
+//! guarded by it, so that only one server takes the step.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,8 +30,10 @@ const FORCE_AFTER_MS: u64 = 120_000;
 /// Number of secrets that are read and decrypted at a time.
 const RESEAL_PAGE_RECORDS: usize = MAX_PAGE_RECORDS / 10;
 
-/// Returns the next step of the CA replacement, or `None` if it is complete. A replacement that was started
-/// manually is finished first, and its CA counts as old.
+/// Returns the next step of the CA replacement, or `None` if it is complete.
+///
+/// An administrator may have started a replacement before the rotation. That one is finished first. Its new
+/// CA is in `old_authorities` too, so a second replacement follows.
 fn next_ca_step(rotation: &RotationRecord, authorities: &AuthoritiesRecord) -> Option<AuthorityStep> {
     if authorities.next.is_some() {
         Some(AuthorityStep::Activate)
@@ -55,10 +60,11 @@ impl Aegis {
         match rotation.phase {
             RotationPhase::DistributingSealKey | RotationPhase::ActivatingSealKey => {
                 let must_be_active = rotation.phase == RotationPhase::ActivatingSealKey;
+                let is_ready = |holder: &KeyHolderRecord| {
+                    rotation.is_stored_by(holder) && (holder.is_active || !must_be_active)
+                };
                 let mut members = self.member_reports().await?;
-                members.retain(|_, holder| {
-                    !rotation.is_stored_by(holder) || (must_be_active && !holder.is_active)
-                });
+                members.retain(|_, holder| !is_ready(holder));
                 Ok(members.into_keys().collect())
             }
             RotationPhase::ReplacingCa => {
@@ -79,13 +85,9 @@ impl Aegis {
         if next_ca_step(rotation, authorities).is_some() {
             return self.lagging_processes(authorities).await;
         }
-        self.processes_where(|holder| {
-            holder
-                .trusted
-                .iter()
-                .any(|name| rotation.old_authorities.contains(name))
-        })
-        .await
+        let is_old_ca = |name: &String| rotation.old_authorities.contains(name);
+        self.processes_where(|holder| holder.trusted.iter().any(is_old_ca))
+            .await
     }
 
     /// Updates this server's key files, and takes the next rotation step if it is due. Returns whether a
@@ -94,7 +96,7 @@ impl Aegis {
     /// # Errors
     /// 409 if another server took the step first. Also fails if the store or the key files are unusable.
     pub async fn advance_key_rotation(&self) -> Result<bool, ApiError> {
-        let (mut rotation, revision) = RotationRecord::read(self.store()).await?;
+        let (mut rotation, rotation_revision) = RotationRecord::read(self.store()).await?;
         let Some(files) = self.inner.key_files.get() else {
             return Ok(false);
         };
@@ -102,24 +104,27 @@ impl Aegis {
         if rotation.phase == RotationPhase::Idle {
             return Ok(false);
         }
+
         let removed = self.removed_key_holders().await?;
-        let is_key_missing = rotation.phase == RotationPhase::DistributingSealKey
-            && !self
-                .member_reports()
-                .await?
-                .values()
-                .any(|holder| rotation.is_stored_by(holder));
+        // No machine has the new key if the rotation has just been requested, or if a crash has lost the key.
+        let is_key_missing = if rotation.phase == RotationPhase::DistributingSealKey {
+            let reports = self.member_reports().await?;
+            !reports.values().any(|holder| rotation.is_stored_by(holder))
+        } else {
+            false
+        };
         // A machine that is removed during the rotation may already have the new keys, so the rotation
         // restarts.
         let has_newly_removed_machine = !removed.is_subset(&rotation.removed);
         if is_key_missing || has_newly_removed_machine {
             rotation.removed.extend(removed);
-            self.create_seal_key(files, rotation, revision).await?;
+            self.create_seal_key(files, rotation, rotation_revision).await?;
         } else if rotation.phase == RotationPhase::ReplacingCa {
+            // The previous phase replaced the token signing key. Load the new one.
             self.sync_signing_keys().await?;
-            self.replace_ca(rotation, revision).await?;
+            self.replace_ca(rotation, rotation_revision).await?;
         } else if self.rotation_blockers(&rotation).await?.is_empty() {
-            self.finish_seal_phase(rotation, revision).await?;
+            self.finish_seal_phase(rotation, rotation_revision).await?;
         }
         Ok(true)
     }
@@ -128,25 +133,26 @@ impl Aegis {
         &self,
         commit: Commit,
         next: &RotationRecord,
-        revision: i64,
+        rotation_revision: i64,
         description: &str,
     ) -> Result<(), ApiError> {
-        let commit = self.with_rotation(commit, next, revision).await?;
+        let commit = self.with_rotation(commit, next, rotation_revision).await?;
         self.commit(commit.audit(&AuditActor::system(), ROTATE_ACTION, "key-rotation", description))
             .await?;
         tracing::info!(step = description, "the key rotation has advanced");
         Ok(())
     }
 
-    /// Creates a new seal key. Its ID is committed before the key is written to disk, so that only one
-    /// server's key wins. If a crash loses the key in between, the machine's next report shows that and
-    /// another key is created. This is safe because nothing is sealed with a key until every machine has it
-    /// on disk.
+    /// Creates a new seal key.
+    ///
+    /// The key's ID is committed before the key is written to disk, so that only one server's key wins. A
+    /// crash between the two loses the key. The machine then reports that it lacks the key, and another one
+    /// is created. No data is lost, because nothing is sealed with a key until every machine has it on disk.
     async fn create_seal_key(
         &self,
         files: &KeyFiles,
         mut rotation: RotationRecord,
-        revision: i64,
+        rotation_revision: i64,
     ) -> Result<(), ApiError> {
         files.check_writable()?;
         let key = random_bytes()?;
@@ -155,12 +161,17 @@ impl Aegis {
         let is_active = false;
         let report = files.report(rotation.seal_key.clone(), is_active);
         let commit = Commit::default().put(format!("{KEY_HOLDERS}{}", files.machine()), &report);
-        self.record_step(commit, &rotation, revision, "created a seal key")
+        self.record_step(commit, &rotation, rotation_revision, "created a seal key")
             .await?;
         files.add(key)
     }
 
-    async fn finish_seal_phase(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+    /// Moves on from one of the three phases that concern the seal key.
+    async fn finish_seal_phase(
+        &self,
+        mut rotation: RotationRecord,
+        rotation_revision: i64,
+    ) -> Result<(), ApiError> {
         let mut commit = Commit::default();
         let description = match rotation.phase {
             RotationPhase::DistributingSealKey => {
@@ -173,7 +184,7 @@ impl Aegis {
             }
             // `Resealing`. The caller handles the other phases.
             _ => {
-                self.reseal(revision).await?;
+                self.reseal(rotation_revision).await?;
                 let (authorities, _) = self.authorities_record().await?;
                 rotation.old_authorities = authorities
                     .all()
@@ -184,7 +195,8 @@ impl Aegis {
                 "replaced the token signing key"
             }
         };
-        self.record_step(commit, &rotation, revision, description).await
+        self.record_step(commit, &rotation, rotation_revision, description)
+            .await
     }
 
     /// Returns the writes that replace the token signing key with no grace period for the old one.
@@ -195,10 +207,12 @@ impl Aegis {
         Ok(commit)
     }
 
-    /// Rewrites the sealed records that are older than `revision`, the point from which every server seals
-    /// with the new key. A conflict means that the record has been written or deleted since, so it is
-    /// ignored.
-    async fn reseal(&self, revision: i64) -> Result<(), StoreError> {
+    /// Encrypts the stored secrets with the new seal key.
+    ///
+    /// Every server has used that key since `rotation_revision`, when this phase began, so only older records
+    /// are rewritten. A conflict is ignored, because the record has then been rewritten or deleted by someone
+    /// else.
+    async fn reseal(&self, rotation_revision: i64) -> Result<(), StoreError> {
         let mut start_key = SECRET_PREFIX.to_owned();
         loop {
             let mut page = self
@@ -208,7 +222,7 @@ impl Aegis {
             let Some(last) = page.last() else { return Ok(()) };
             // The smallest key after the last one.
             start_key = format!("{}\0", last.key);
-            page.retain(|stored| stored.mod_revision < revision);
+            page.retain(|stored| stored.mod_revision < rotation_revision);
             for stored in page {
                 let mut commit = Commit::default().guard(&stored.key, stored.mod_revision);
                 // The value is written unchanged. The store encrypts it with the active key.
@@ -221,21 +235,28 @@ impl Aegis {
         }
     }
 
-    async fn replace_ca(&self, mut rotation: RotationRecord, revision: i64) -> Result<(), ApiError> {
+    /// Takes the next step of the CA replacement if it is due. After the last step, completes the rotation.
+    async fn replace_ca(&self, mut rotation: RotationRecord, rotation_revision: i64) -> Result<(), ApiError> {
         let (authorities, authorities_revision) = self.authorities_record().await?;
         let waited_ms = now_ms().abs_diff(rotation.since_ms);
         let force = rotation.force && waited_ms >= FORCE_AFTER_MS;
-        if !force && !self.blocking_processes(&rotation, &authorities).await?.is_empty() {
-            return Ok(());
-        }
-        match next_ca_step(&rotation, &authorities) {
-            // Wait for newly started processes to send their first report; until then Aegis does not know of
-            // them.
-            Some(AuthorityStep::Activate) if Duration::from_millis(waited_ms) < FIRST_REPORT_TIMEOUT => {
-                Ok(())
+        if !force {
+            let blockers = self.blocking_processes(&rotation, &authorities).await?;
+            if !blockers.is_empty() {
+                return Ok(());
             }
+        }
+
+        // Aegis does not know of a newly started process until its first report. Activating the new CA before
+        // that could lock the process out.
+        let may_lack_reports = Duration::from_millis(waited_ms) < FIRST_REPORT_TIMEOUT;
+        match next_ca_step(&rotation, &authorities) {
+            Some(AuthorityStep::Activate) if may_lack_reports => Ok(()),
             Some(step) => {
-                let commit = self.with_rotation(Commit::default(), &rotation, revision).await?;
+                // Rewriting the rotation record restarts the waiting time for the following step.
+                let commit = self
+                    .with_rotation(Commit::default(), &rotation, rotation_revision)
+                    .await?;
                 self.step_authority(
                     authorities,
                     authorities_revision,
@@ -248,8 +269,9 @@ impl Aegis {
             }
             None => {
                 rotation.phase = RotationPhase::Idle;
+                // The machines that were removed before this point now hold no valid keys.
                 rotation.locked_out = rotation.removed.clone();
-                self.record_step(Commit::default(), &rotation, revision, "completed")
+                self.record_step(Commit::default(), &rotation, rotation_revision, "completed")
                     .await
             }
         }
