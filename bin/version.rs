@@ -6,8 +6,11 @@ use std::process::Command;
 
 pub(crate) fn emit() {
     println!("cargo::rerun-if-env-changed=HEARTH_COMMIT");
-    let given = std::env::var_os("HEARTH_COMMIT").and_then(|commit| commit.into_string().ok());
-    let commit = given.filter(|commit| !commit.is_empty()).or_else(checked_out);
+    let commit = match std::env::var("HEARTH_COMMIT") {
+        Ok(given) if !given.is_empty() => Some(given),
+        _ => checked_out_commit(),
+    };
+    // As in `git describe`, the abbreviated commit follows a `g`.
     let suffix = commit.map(|commit| format!("+g{commit:.8}")).unwrap_or_default();
     println!(
         "cargo::rustc-env=HEARTH_VERSION={}{suffix}",
@@ -17,11 +20,12 @@ pub(crate) fn emit() {
 
 /// Returns the checked-out commit. Debug builds get `None`, so that making a commit does not trigger a
 /// rebuild.
-fn checked_out() -> Option<String> {
+fn checked_out_commit() -> Option<String> {
     // `PROFILE` cannot be used here, because the `dist` profile inherits from `dev`.
     if std::env::var_os("CARGO_CFG_DEBUG_ASSERTIONS").is_some() {
         return None;
     }
+    // Rebuild after a checkout, which changes `HEAD`, and after a commit, which changes its reflog.
     for name in ["HEAD", "logs/HEAD"] {
         let path = rev_parse(&["--git-path", name])?;
         if Path::new(&path).exists() {

@@ -39,16 +39,12 @@ fn main() -> Result<(), Box<dyn Error>> {
         collect_files(path, &mut files).map_err(|error| format!("cannot read {source}: {error}"))?;
     }
 
+    // Write a plain and a compressed copy of each file to `OUT_DIR`, named after the file's index.
     files.sort();
     let mut table = String::from("&[\n");
     for (index, file) in files.iter().enumerate() {
-        let source = file.strip_prefix(ROOT)?;
-        let path = match source.strip_prefix(DIST) {
-            Ok(path) => path.to_owned(),
-            Err(_) if source.extension().is_some_and(|extension| extension == "md") => {
-                source.with_extension("txt")
-            }
-            Err(_) => continue,
+        let Some(path) = served_path(file.strip_prefix(ROOT)?) else {
+            continue;
         };
         let path = path.display();
         let plain = std::fs::read(file)?;
@@ -64,22 +60,31 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(std::fs::write(out.join("console.rs"), table + "]")?)
 }
 
+/// Returns the path under which the console serves `source`, or `None` if the file is not served. The console
+/// fetches the manual's page `docs/PAGE.md` as `docs/PAGE.txt`.
+fn served_path(source: &Path) -> Option<PathBuf> {
+    if let Ok(console_file) = source.strip_prefix(DIST) {
+        return Some(console_file.to_owned());
+    }
+    let is_manual_page = source.extension().is_some_and(|extension| extension == "md");
+    is_manual_page.then(|| source.with_extension("txt"))
+}
+
 /// Returns whether the target's loader supports `DT_RELR`, as glibc does since 2.36. This can be determined
 /// only for a native build.
 fn has_packed_relocations() -> bool {
-    let glibc_version = || {
-        let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
-        let text = String::from_utf8(output.stdout).ok()?;
-        let mut numbers = text
-            .trim()
-            .strip_prefix("glibc ")?
-            .split('.')
-            .map(|number| number.parse::<u32>().ok());
-        let major = numbers.next().flatten()?;
-        let minor = numbers.next().flatten()?;
-        Some((major, minor))
-    };
-    std::env::var_os("HOST") == std::env::var_os("TARGET") && glibc_version() >= Some((2, 36))
+    let is_native_build = std::env::var_os("HOST") == std::env::var_os("TARGET");
+    is_native_build && host_glibc_version().is_some_and(|version| version >= (2, 36))
+}
+
+/// Returns the major and minor version, which `getconf` prints like `glibc 2.36`.
+fn host_glibc_version() -> Option<(u32, u32)> {
+    let output = Command::new("getconf").arg("GNU_LIBC_VERSION").output().ok()?;
+    let text = String::from_utf8(output.stdout).ok()?;
+    let mut numbers = text.trim().strip_prefix("glibc ")?.split('.');
+    let major = numbers.next()?.parse().ok()?;
+    let minor = numbers.next()?.parse().ok()?;
+    Some((major, minor))
 }
 
 fn collect_files(path: PathBuf, files: &mut Vec<PathBuf>) -> std::io::Result<()> {

@@ -33,22 +33,22 @@ pub(crate) async fn wait_settled(
             Ok(vm) if vm.is_settled() => return Ok(vm),
             Ok(vm) => {
                 let reason = vm.state_reason.clone().unwrap_or_default();
-                progress.show(format!(
-                    "{name}: {}{}{reason}",
-                    vm.state,
-                    if reason.is_empty() { "" } else { ", " }
-                ));
+                let separator = if reason.is_empty() { "" } else { ", " };
+                progress.show(format!("{name}: {}{separator}{reason}", vm.state));
                 last_state = vm.state;
-                if vm.state != VmState::Failed {
+                if vm.state == VmState::Failed {
+                    let first_failure = *failed_since.get_or_insert_with(Instant::now);
+                    if first_failure.elapsed() > FAILURE_GRACE_PERIOD {
+                        return Err(fail(
+                            ErrorKind::FailedPrecondition,
+                            format!("the VM `{name}` did not reach the requested state: {reason}"),
+                            format!(
+                                "its node keeps retrying; check with `hearth vm show {name}`, or cancel with `hearth vm delete {name}`"
+                            ),
+                        ));
+                    }
+                } else {
                     failed_since = None;
-                } else if failed_since.get_or_insert_with(Instant::now).elapsed() > FAILURE_GRACE_PERIOD {
-                    return Err(fail(
-                        ErrorKind::FailedPrecondition,
-                        format!("the VM `{name}` did not reach the requested state: {reason}"),
-                        format!(
-                            "its node keeps retrying; check with `hearth vm show {name}`, or cancel with `hearth vm delete {name}`"
-                        ),
-                    ));
                 }
             }
             Err(error) if error.kind() == Some(ErrorKind::Unavailable) => {

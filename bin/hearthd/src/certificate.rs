@@ -1,10 +1,14 @@
 //! Ensures that a process has a usable certificate.
 //!
-//! A new one is needed when the role is new on this node, when the public name has changed, or when the
-//! current certificate has lapsed: it is outside its validity period because the machine was off or its clock
-//! was wrong.
+//! A new certificate is needed when the role is new on this node, when the cluster's public DNS name has
+//! changed, or when the current certificate has *lapsed*. A lapsed certificate is one that peers reject, for
+//! example because the machine was off until after it expired, or because the clock was wrong.
 //!
 //! Aegis, the identity service, issues certificates. Kindling, which admits machines, replaces lapsed ones.
+//! A node that has the CA key can also do both by itself.
+//!
+//! The *operator certificate* is the one that local tools and the supervisor use. A node that joined an
+//! existing cluster uses the certificate of its first process for this.
 
 use std::time::{Duration, Instant};
 
@@ -24,6 +28,16 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a running process checks that its certificate is still valid.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
+/// Returns a service's URLs on this host and on each peer, as the comma-separated list that clients take.
+fn service_urls(layout: &Layout, port: roles::Port) -> String {
+    let endpoints = layout.endpoints(port);
+    let urls: Vec<_> = endpoints
+        .iter()
+        .map(|endpoint| format!("https://{endpoint}"))
+        .collect();
+    urls.join(",")
+}
+
 /// Replaces a lapsed certificate. This bypasses Aegis, which would reject the lapsed certificate.
 async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
     if !pki::is_lapsed(layout, identity) {
@@ -32,17 +46,16 @@ async fn renew_lapsed(layout: &Layout, identity: &Identity) -> Result<()> {
     if pki::has_ca_key(layout) {
         pki::renew_lapsed(layout)?;
     } else {
-        let urls = layout
-            .endpoints(roles::KINDLING)
-            .into_iter()
-            .map(|endpoint| format!("https://{endpoint}"));
-        let urls = Vec::from_iter(urls).join(",");
-        reissue(&urls, identity).await?;
-        // Renew the operator certificate too. The supervisor needs it for readiness probes, and starts the
-        // process that owns it only after the relay is ready.
+        let kindling_urls = service_urls(layout, roles::KINDLING);
+        reissue(&kindling_urls, identity).await?;
+
+        // The relay, which connects a compute-only node to the control plane, also renews the operator
+        // certificate. The process that owns that certificate cannot: it is started only after the
+        // supervisor has found the relay ready, and the readiness probe needs the certificate.
         let operator = Identity::load(&layout.tls(&layout.operator()))?;
-        if identity.files() == &layout.tls("relay") && pki::is_lapsed(layout, &operator) {
-            reissue(&urls, &operator).await?;
+        let is_relay = identity.files() == &layout.tls("relay");
+        if is_relay && pki::is_lapsed(layout, &operator) {
+            reissue(&kindling_urls, &operator).await?;
         }
     }
     tracing::warn!("replaced a certificate that was not valid at this machine's time or address");
@@ -58,10 +71,13 @@ pub(crate) fn spawn_lapse_check(layout: Layout, process: &Process, tasks: &Tasks
     let stop = tasks.clone();
     tasks.spawn("certificate-lapse-check", Kind::Background, async move {
         let mut has_failed = false;
-        while tokio::time::timeout(CHECK_INTERVAL, stop.stopping())
-            .await
-            .is_err()
-        {
+        loop {
+            let is_stopping = tokio::time::timeout(CHECK_INTERVAL, stop.stopping())
+                .await
+                .is_ok();
+            if is_stopping {
+                break;
+            }
             let outcome = tokio::select! {
                 outcome = renew_lapsed(&layout, &identity) => outcome,
                 () = stop.stopping() => break,
@@ -97,6 +113,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     }
     let started_at = Instant::now();
     loop {
+        // The cluster's first node signs with its own CA key. A joined node asks Aegis.
         let outcome = if layout.spec.joined {
             request_certificate(layout, process).await
         } else {
@@ -111,6 +128,7 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
                 );
                 return Ok(());
             }
+            // A client error may only mean that Aegis is still starting.
             Err(error) if error.is::<iam_client::ClientError>() && started_at.elapsed() < AEGIS_TIMEOUT => {
                 tokio::time::sleep(RETRY_INTERVAL).await;
             }
@@ -127,34 +145,30 @@ pub(crate) async fn ensure(layout: &Layout, process: &Process) -> Result<()> {
     Ok(())
 }
 
-/// Requests a certificate from Aegis, because a node that has just joined has no CA key. Aegis issues any
-/// service's certificate to Kindling, and a node's certificate to that node.
+/// Requests a certificate from Aegis, because a node that has just joined has no CA key.
 async fn request_certificate(layout: &Layout, process: &Process) -> Result<()> {
     let (key, csr) = signing_request(&process.identity)?;
-    let client = |certificate: &str| {
-        let identity = Identity::load(&layout.tls(certificate))?;
-        anyhow::Ok(AegisClient::with_identity(&layout.url(roles::AEGIS), &identity)?)
-    };
     let response = if layout.spec.runs("kindling") {
+        // Aegis issues a certificate for any service to a caller that authenticates as Kindling.
         let request = IssueRequest {
             path: process.identity.clone(),
             machine: pki::machine_name(layout),
             address: layout.spec.address.context("this node has no address")?,
             csr,
         };
-        client("kindling")?.issue_certificate(&request).await?
+        let kindling_identity = Identity::load(&layout.tls("kindling"))?;
+        let aegis = AegisClient::with_identity(&layout.url(roles::AEGIS), &kindling_identity)?;
+        aegis.issue_certificate(&request).await?
     } else {
-        // Without Kindling, the node can only renew its own certificate, for a process with that identity.
-        let holder = layout
+        // Without Kindling, the node can only ask for a renewal of its operator certificate. The result
+        // serves `process` only if both have the same identity.
+        let operator_process = layout
             .process(&layout.operator())
-            .filter(|holder| holder.identity == process.identity);
-        let holder = holder.context("a compute-only node holds no service certificates")?;
-        let peers = layout
-            .endpoints(roles::AEGIS)
-            .into_iter()
-            .map(|peer| format!("https://{peer}"));
-        let identity = Identity::load(&layout.tls(&holder.name))?;
-        let aegis = AegisClient::with_identity(&peers.collect::<Vec<_>>().join(","), &identity)?;
+            .filter(|operator| operator.identity == process.identity)
+            .context("a compute-only node holds no service certificates")?;
+        let aegis_urls = service_urls(layout, roles::AEGIS);
+        let identity = Identity::load(&layout.tls(&operator_process.name))?;
+        let aegis = AegisClient::with_identity(&aegis_urls, &identity)?;
         aegis.renew_certificate(&RenewRequest { csr }).await?
     };
 

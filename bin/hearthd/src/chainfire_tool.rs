@@ -1,5 +1,5 @@
-//! `hearthd chainfire-tool`: offline operations on stopped Chainfire members. `hearth chainfire` runs it as a
-//! child process, because the CLI does not link any server.
+//! `hearthd chainfire-tool`: offline operations on stopped members of Chainfire, the etcd-compatible store.
+//! `hearth chainfire` runs this tool as a child process, because the CLI does not link any server.
 //!
 //! Prints one JSON value to standard output: the result, or `{"error": .., "kind": ..}` with a non-zero exit
 //! status.
@@ -65,11 +65,7 @@ struct ErrorResponse {
 fn error_kind(error: &anyhow::Error) -> &'static str {
     match error.downcast_ref::<OfflineError>() {
         Some(OfflineError::Backup(error)) => backup_error_kind(error),
-        Some(OfflineError::DataDir(_)) | None => match error.downcast_ref::<BackupError>() {
-            Some(error) => backup_error_kind(error),
-            None if error.is::<VersionError>() => "failed_precondition",
-            None => "internal",
-        },
+        Some(OfflineError::DataDir(_)) | None => other_error_kind(error),
         Some(OfflineError::State { .. } | OfflineError::Log { .. }) => "data_loss",
         Some(
             OfflineError::Incarnation(_)
@@ -77,6 +73,17 @@ fn error_kind(error: &anyhow::Error) -> &'static str {
             | OfflineError::InconsistentConfigs(_),
         ) => "invalid_argument",
         Some(_) => "failed_precondition",
+    }
+}
+
+/// Classifies an error by a `BackupError` or `VersionError` that is not wrapped in an `OfflineError`.
+fn other_error_kind(error: &anyhow::Error) -> &'static str {
+    if let Some(error) = error.downcast_ref::<BackupError>() {
+        backup_error_kind(error)
+    } else if error.is::<VersionError>() {
+        "failed_precondition"
+    } else {
+        "internal"
     }
 }
 
@@ -104,6 +111,7 @@ pub(crate) fn run(tool: Tool) -> Result<bool> {
     Ok(succeeded)
 }
 
+/// Runs the subcommand and returns its result as JSON text.
 fn execute(tool: Tool) -> Result<String> {
     Ok(match tool {
         Tool::BackupStatus { file } => serde_json::to_string(&offline::check_backup(&file)?)?,
@@ -123,12 +131,9 @@ fn execute(tool: Tool) -> Result<String> {
             } else {
                 Checksum::Verify
             };
-            serde_json::to_string(&offline::restore_with(
-                &file,
-                &load_configs(&config)?,
-                &options,
-                checksum,
-            )?)?
+            let configs = load_configs(&config)?;
+            let report = offline::restore_with(&file, &configs, &options, checksum)?;
+            serde_json::to_string(&report)?
         }
         Tool::Export { backup, file } => serde_json::to_string(&offline::export(&backup, &file)?)?,
         Tool::Inspect { config } => {
@@ -149,7 +154,9 @@ fn execute(tool: Tool) -> Result<String> {
                 bump: bump_revision,
                 survivor,
                 force,
+                // A random name that distinguishes the recovered cluster from the old one.
                 incarnation: format!("{:016x}", rand::random::<u64>()),
+                // The suffix of the directories that keep the old data.
                 stamp: format!("recovery-{}", utc_timestamp(SystemTime::now())),
             };
             serde_json::to_string(&offline::recover(&configs, &options)?)?
@@ -209,8 +216,8 @@ fn utc_timestamp(now: SystemTime) -> String {
     )
 }
 
-/// Converts days since 1970-01-01 to a Gregorian year, month and day. The calculation uses years that begin
-/// in March, so that the leap day comes last.
+/// Converts days since 1970-01-01 to a Gregorian year, month and day, with Howard Hinnant's algorithm of the
+/// same name. The calculation uses years that begin in March, so that the leap day comes last.
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     // Count from 0000-03-01. An era is the 400 years, or 146 097 days, after which the calendar repeats.
     let days = days + 719_468;
@@ -251,7 +258,7 @@ mod tests {
     #[test]
     fn recovery_is_refused_if_other_members_cannot_be_queried() {
         let data = tempfile::tempdir().unwrap();
-        // The node has no certificates.
+        // The node has no certificates, so the tool cannot connect to other members.
         let layout = Layout::new(data.path(), NodeSpec::new("node01".parse().unwrap())).unwrap();
         let member = layout.processes_of("chainfire").remove(0);
         let file = data.path().join("member.toml");

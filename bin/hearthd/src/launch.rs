@@ -18,8 +18,8 @@ use crate::source::{self, Source};
 use crate::{RoleArgs, certificate, roles, store_check, supervise};
 
 /// Roles that run on a single-threaded runtime. They have little work and no deadlines, so several workers
-/// would only wake each other. The guard (fencing agent) is excluded, because a certificate renewal on a slow
-/// disk would block its lease renewals.
+/// would only wake each other. The guard (fencing agent) also has little work, but it needs several threads:
+/// otherwise a certificate renewal on a slow disk would block its lease renewals.
 const SINGLE_THREADED_ROLES: [&str; 3] = ["metrics", "monitor", "node-monitor"];
 
 /// An action to perform on a process's configuration. `roles::dispatch` supplies the configuration's type.
@@ -36,9 +36,9 @@ enum Action {
     Serve { supervised: bool },
 }
 
-/// The tables that every role has.
+/// The tables that every role's configuration has.
 #[derive(Deserialize)]
-struct Common {
+struct CommonConfig {
     service: ServiceConfig,
     tls: TlsConfig,
 }
@@ -50,13 +50,15 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
         (None, Some(spec)) => (Source::from_node_spec(role, spec, args.process.as_deref())?, spec),
         (None, None) => bail!("specify --node or --config"),
     };
-    let action = match (args.check_config, args.dump_config) {
-        (true, _) => Action::Check,
-        (_, true) => Action::Dump,
-        (false, false) => Action::Serve {
-            // The supervisor passes the hidden flag `--own-session` to its processes.
+    let action = if args.check_config {
+        Action::Check
+    } else if args.dump_config {
+        Action::Dump
+    } else {
+        // The supervisor passes the hidden flag `--own-session` to its processes.
+        Action::Serve {
             supervised: args.own_session,
-        },
+        }
     };
     roles::dispatch(Job {
         role,
@@ -64,6 +66,7 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
         action,
     })?;
     if args.check_config {
+        // The dispatch has parsed the configuration. Chainfire also checks its values and its certificate.
         if role.name == "chainfire" {
             chainfire_server::check(&source.load()?)?;
         }
@@ -72,7 +75,7 @@ pub(crate) fn run(role: &'static Role, args: &RoleArgs) -> Result<()> {
     Ok(())
 }
 
-/// Implements `hearthd validate`.
+/// Implements `hearthd validate`: checks the configuration of each of the node's processes, then lists them.
 pub(crate) fn validate(spec: &Path, data: Option<&Path>, spec_only: bool) -> Result<()> {
     let layout = source::load_node(spec, data)?;
     let edits = if spec_only {
@@ -96,7 +99,9 @@ pub(crate) fn validate(spec: &Path, data: Option<&Path>, spec_only: bool) -> Res
 }
 
 impl Job<'_> {
-    pub(crate) fn run<C, R, F, E>(self, format: Format, run: R) -> Result<()>
+    /// Loads the configuration as a `C` and performs the action. `format` is the format of the role's data
+    /// directory, and `run_role` is the role's entry point.
+    pub(crate) fn run<C, R, F, E>(self, format: Format, run_role: R) -> Result<()>
     where
         C: DeserializeOwned + Serialize + Send + 'static,
         R: FnOnce(C, Tasks) -> F + Send + 'static,
@@ -116,7 +121,7 @@ impl Job<'_> {
             Action::Serve { supervised } => self.serve(format, supervised, |tasks| {
                 let group = tasks.clone();
                 tasks.spawn("role", Kind::Critical, async move {
-                    run(config, group.clone()).await?;
+                    run_role(config, group.clone()).await?;
                     // A role may return as soon as it has spawned its tasks. Keep this critical task alive
                     // until the group stops.
                     group.stopping().await;
@@ -130,6 +135,7 @@ impl Job<'_> {
     fn prepare_data_dir_and_logging(&self, format: Format, service: &ServiceConfig) -> Result<()> {
         format.check_directory(&service.data_dir)?;
         hearth_service::telemetry::init(service);
+        // If the role's data has gone missing, this blocks until the data is back.
         store_check::wait_for_store(self.role, self.source, service);
 
         // Check again, because the directory may have been restored during the wait.
@@ -150,8 +156,8 @@ impl Job<'_> {
     }
 
     /// Runs the role until a signal or the failure of a critical task.
-    fn serve(&self, format: Format, supervised: bool, start: impl FnOnce(&Tasks)) -> Result<()> {
-        let Common { service, tls } = self.source.load()?;
+    fn serve(&self, format: Format, supervised: bool, spawn_role: impl FnOnce(&Tasks)) -> Result<()> {
+        let CommonConfig { service, tls } = self.source.load()?;
         if supervised {
             nix::unistd::setsid().context("cannot start a new session")?;
         }
@@ -165,6 +171,8 @@ impl Job<'_> {
             "starting"
         );
         let runtime = self.build_runtime()?;
+
+        // A process with a standalone configuration file is not part of a node, and skips the node's upkeep.
         let node = match self.source {
             Source::Node(node) => Some(node),
             Source::File(_) => None,
@@ -178,11 +186,13 @@ impl Job<'_> {
             );
         }
 
-        // The node manages the certificate only if the configuration does not point to other files.
-        let managing_node = node.filter(|node| node.layout.tls(&node.process.name) == tls);
-        if let Some(node) = managing_node {
+        // The node provides the certificate, unless the configuration points to other files than the node's.
+        let certificate_provider = node.filter(|node| node.layout.tls(&node.process.name) == tls);
+        if let Some(node) = certificate_provider {
             runtime.block_on(certificate::ensure(&node.layout, &node.process))?;
         }
+
+        // Spawn the background tasks and the role, and run them until shutdown.
         let outcome = runtime.block_on(async {
             let tasks = Tasks::new();
             if let Some(aegis) = &service.renew_certificate_at {
@@ -192,19 +202,21 @@ impl Job<'_> {
                     Err(error) => tracing::debug!(%error, "no renewal"),
                 }
             }
+            // An old supervisor does not know the roles that later releases added. Kindling, the service that
+            // carries out upgrades, runs these roles in its place.
             if let Some(node) = node
                 && supervised
                 && self.role.name == supervise::KINDLING
             {
                 supervise::spawn_added_roles(&node.layout.data, &tasks);
             }
-            if let Some(node) = managing_node {
+            if let Some(node) = certificate_provider {
                 certificate::spawn_lapse_check(node.layout.clone(), &node.process, &tasks);
             }
             if let Some(node) = node {
                 store_check::spawn_recorder(node.layout.clone(), node.process.clone(), &tasks);
             }
-            start(&tasks);
+            spawn_role(&tasks);
             tasks
                 .run_until_signal(Duration::from_secs(service.shutdown_grace_s))
                 .await

@@ -1,7 +1,7 @@
 //! Rotates a process's log file while it runs.
 //!
-//! The process renames the file and reopens its own standard output and error. Unlike copying and truncating, that loses no
-//! line, and it works under the supervisor of any release.
+//! The process renames the file and reopens its own standard output and error. Unlike copying and truncating,
+//! this loses no line. It also needs no help from the supervisor, which may be of an older release.
 
 use std::fs::{self, File};
 use std::io;
@@ -26,11 +26,10 @@ pub(crate) fn rotate_if_large(log: &Path) -> io::Result<()> {
         return Ok(());
     }
     let rotated_path = |number: u32| log.with_extension(format!("log.{number}"));
-    for number in (1..MAX_ROTATED_FILES)
-        .rev()
-        .filter(|number| rotated_path(*number).exists())
-    {
-        durable::rename_volatile(&rotated_path(number), &rotated_path(number + 1))?;
+    for number in (1..MAX_ROTATED_FILES).rev() {
+        if rotated_path(number).exists() {
+            durable::rename_volatile(&rotated_path(number), &rotated_path(number + 1))?;
+        }
     }
     durable::rename_volatile(log, &rotated_path(1))
 }
@@ -48,6 +47,7 @@ pub(crate) fn start() {
     let rotate = move || {
         let mut failing = false;
         loop {
+            // The hook that is registered below unparks this thread for every log line.
             std::thread::park_timeout(MAX_CHECK_INTERVAL);
             let outcome = rotate_if_large(&log).and_then(|()| reopen_if_moved(&log));
             // Log only the first of consecutive failures.
@@ -87,7 +87,8 @@ mod tests {
     fn a_large_log_is_renamed_and_three_old_ones_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let log = directory.path().join("a.log");
-        // Each file is recognised by how far it exceeds the limit. The last one is not rotated.
+        // Each file is recognised by how far it exceeds the limit. The last file is exactly at the limit, so
+        // it is not rotated.
         for extra in [1, 2, 3, 4, 0] {
             File::create(&log)
                 .unwrap()

@@ -1,4 +1,7 @@
 //! Locates and loads a process's configuration, from a standalone file or from the node spec.
+//!
+//! The node spec, `DATA/conf/node.toml`, describes a machine. The configuration of each of the machine's
+//! processes is derived from the spec, and can be edited in `DATA/conf/NAME.toml`.
 
 use std::path::{Path, PathBuf};
 
@@ -46,26 +49,28 @@ fn data_dir_of(file: &Path) -> Option<PathBuf> {
     Some(conf.parent()?.to_owned())
 }
 
-/// Loads a node's layout from its spec file. A data directory of release 0.1.0 has no spec file, so its spec
-/// is inferred.
-pub(crate) fn load_node(spec: &Path, data: Option<&Path>) -> Result<Layout> {
-    let data = data
-        .map(Path::to_owned)
-        .or_else(|| data_dir_of(spec))
-        .with_context(|| {
+/// Loads a node's layout from its spec file. `data_dir` defaults to the directory whose `conf/` holds the
+/// spec.
+pub(crate) fn load_node(spec: &Path, data_dir: Option<&Path>) -> Result<Layout> {
+    let data = match data_dir {
+        Some(data_dir) => data_dir.to_owned(),
+        None => data_dir_of(spec).with_context(|| {
             format!(
                 "`{}` is not in a data directory; the node spec belongs at DATA/conf/node.toml",
                 spec.display()
             )
-        })?;
+        })?,
+    };
     let layout = match SpecFile::read(spec)? {
         Some(file) => Layout::new(&data, file.spec()?)?,
+        // A data directory of release 0.1.0 has no spec file, so the spec is inferred from its other files.
         None if spec.ends_with("node.toml") && Layout::exists(&data) => Layout::load(&data)?,
         None => bail!(
             "the node spec `{}` does not exist; `hearth cluster init` creates one",
             spec.display()
         ),
     };
+    // Some settings are fixed when the node is created. Refuse a spec that changes them.
     layout.check_unchanged()?;
     Ok(layout)
 }
@@ -83,12 +88,14 @@ impl Source {
     /// supervisor of release 0.1.0 starts newer builds this way.
     pub(crate) fn from_config_file(role: &Role, file: &Path) -> Result<Self> {
         let is_toml = file.extension().is_some_and(|extension| extension == "toml");
-        if let Some(data) = data_dir_of(file).filter(|data| is_toml && Layout::exists(data)) {
+        if is_toml
+            && let Some(data) = data_dir_of(file)
+            && Layout::exists(&data)
+        {
             let layout = Layout::load(&data)?;
             let name = file.file_stem().unwrap_or_default().to_string_lossy();
-            if let Some(process) = layout
-                .process(&name)
-                .filter(|process| process.role.name == role.name)
+            if let Some(process) = layout.process(&name)
+                && process.role.name == role.name
             {
                 return Ok(Self::node(layout, process, FileEdits::Apply));
             }
@@ -101,16 +108,17 @@ impl Source {
         let layout = load_node(spec, None)?;
         let processes = layout.processes_of(role.name);
         let names: Vec<_> = processes.iter().map(|process| process.name.as_str()).collect();
-        let process = match (name, processes.as_slice()) {
-            (_, []) => bail!(
+        if processes.is_empty() {
+            bail!(
                 "this node does not run `{}`; see `roles` in `{}`",
                 role.name,
                 spec.display()
-            ),
-            (None, [only]) => Some(only),
-            _ => processes
-                .iter()
-                .find(|process| Some(process.name.as_str()) == name),
+            );
+        }
+        let process = match name {
+            Some(name) => processes.iter().find(|process| process.name == name),
+            None if processes.len() == 1 => processes.first(),
+            None => None,
         };
         let process =
             process.with_context(|| format!("select one of {} with --process", names.join(", ")))?;
@@ -118,39 +126,49 @@ impl Source {
     }
 
     pub(crate) fn load<C: DeserializeOwned>(&self) -> Result<C> {
-        let NodeProcess {
-            layout,
-            process,
-            edits,
-        } = match self {
-            Self::File(path) => return Ok(config::load(path)?),
-            Self::Node(node) => &**node,
-        };
-        let from_spec = layout.config_from_spec(process);
-        let table = match edits {
-            FileEdits::Apply => layout.config(process)?,
-            FileEdits::Ignore => from_spec.clone(),
-        };
-        let one_line = |error: toml::de::Error| error.to_string().trim_end().replace('\n', " ");
-        // Blame the spec if it is invalid by itself, and otherwise the edits in the file.
-        table.try_into().map_err(|error| {
-            let file = layout.conf(&process.name);
-            if let Err(error) = from_spec.try_into::<C>() {
-                return anyhow!(
-                    "the node spec's overrides for `{}` are not valid: {}",
-                    process.name,
-                    one_line(error)
-                );
-            }
-            // Parse the file on its own, to get an error with a line number.
-            match config::load::<C>(&file) {
-                Err(error) => error.into(),
-                Ok(_) => anyhow!(
-                    "the configuration file `{}` is not valid: {}",
-                    file.display(),
-                    one_line(error)
-                ),
-            }
-        })
+        match self {
+            Self::File(path) => Ok(config::load(path)?),
+            Self::Node(node) => load_node_config(node),
+        }
+    }
+}
+
+/// Derives a process's configuration. If it is invalid, the error names the cause: the spec or the edited
+/// file.
+fn load_node_config<C: DeserializeOwned>(node: &NodeProcess) -> Result<C> {
+    let NodeProcess {
+        layout,
+        process,
+        edits,
+    } = node;
+    let from_spec = layout.config_from_spec(process);
+    let table = match edits {
+        FileEdits::Apply => layout.config(process)?,
+        FileEdits::Ignore => from_spec.clone(),
+    };
+    let table_error = match table.try_into::<C>() {
+        Ok(config) => return Ok(config),
+        Err(error) => error,
+    };
+
+    // Blame the spec if it is invalid even without the edits.
+    let one_line = |error: toml::de::Error| error.to_string().trim_end().replace('\n', " ");
+    if let Err(spec_error) = from_spec.try_into::<C>() {
+        bail!(
+            "the node spec's overrides for `{}` are not valid: {}",
+            process.name,
+            one_line(spec_error)
+        );
+    }
+
+    // Otherwise blame the file. Prefer the error from parsing the file on its own, which has a line number.
+    let file = layout.conf(&process.name);
+    match config::load::<C>(&file) {
+        Err(file_error) => Err(file_error.into()),
+        Ok(_) => Err(anyhow!(
+            "the configuration file `{}` is not valid: {}",
+            file.display(),
+            one_line(table_error)
+        )),
     }
 }

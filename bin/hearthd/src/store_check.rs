@@ -1,5 +1,6 @@
-//! Prevents a process from creating a new, empty store after its existing one has gone missing (see
-//! `hearth_node::stored`).
+//! Prevents a process from creating a new, empty store after its existing data has gone missing, for example
+//! because a file system is not mounted. To detect this, the node records which of its processes have created
+//! a store (see `hearth_node::stored`).
 
 use std::path::Path;
 use std::time::Duration;
@@ -18,20 +19,23 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Blocks while a store that the process previously had is missing. Does not write to the store's directory.
 pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConfig) {
-    let missing = || match source {
-        Source::Node(node) => node
-            .layout
-            .missing_store(&node.process)
-            .filter(|missing| !missing.may_join),
+    let find_missing_data = || match source {
+        Source::Node(node) => {
+            // A member that can get its data from the cluster by joining again need not wait.
+            let missing = node.layout.missing_store(&node.process);
+            missing.filter(|missing| !missing.may_join)
+        }
         Source::File(_) => MissingNodeData::in_directory(role.name, &service.name, &service.data_dir),
     };
-    let Some(MissingNodeData { cause, fix, .. }) = missing() else {
+    let Some(MissingNodeData { cause, fix, .. }) = find_missing_data() else {
         return;
     };
     tracing::error!("waiting: {cause}; {fix}");
+
+    // Wait until the data is back and its size has stopped changing.
     let mut last_size = None;
     loop {
-        if missing().is_some() {
+        if find_missing_data().is_some() {
             last_size = None;
             std::thread::sleep(POLL_INTERVAL);
             continue;
@@ -45,17 +49,17 @@ pub(crate) fn wait_for_store(role: &Role, source: &Source, service: &ServiceConf
     }
 }
 
+/// Returns the total size of the files under `dir`. Whatever cannot be read counts as empty.
 fn size_of_tree(dir: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(dir) else {
+        return 0;
+    };
     let size = |entry: std::fs::DirEntry| match entry.metadata() {
         Ok(metadata) if metadata.is_dir() => size_of_tree(&entry.path()),
-        metadata => metadata.map_or(0, |file| file.len()),
+        Ok(metadata) => metadata.len(),
+        Err(_) => 0,
     };
-    std::fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(size)
-        .sum()
+    entries.flatten().map(size).sum()
 }
 
 /// Spawns a task that records that the process has a store, as soon as the store exists.
@@ -63,6 +67,7 @@ pub(crate) fn spawn_recorder(layout: Layout, process: Process, tasks: &Tasks) {
     let stop = tasks.clone();
     tasks.spawn("record store", Kind::Background, async move {
         while !layout.is_store_recorded(&process) && !stop.is_stopping() {
+            // Sleep for one interval, or until shutdown.
             let _ = tokio::time::timeout(POLL_INTERVAL, stop.stopping()).await;
             if let Err(error) = layout.record_stores() {
                 tracing::warn!(error = chain(&error), "cannot record that the store exists");

@@ -1,6 +1,7 @@
 //! Generates the key tables of docs/guides/configuration.md.
 //!
-//! Keys and descriptions come from the source of the `Config` structs, values from `--dump-config` of an example node.
+//! Keys and descriptions come from the source of the `Config` structs. Values come from `--dump-config` of an
+//! example node. A value is *derived* if it is computed from the node spec, the file that describes the node.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -26,6 +27,7 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
+/// Returns the sorted entries of `directory`, or nothing if the path is not a directory.
 fn children(directory: &Path) -> Vec<PathBuf> {
     let mut paths: Vec<_> = fs::read_dir(directory)
         .into_iter()
@@ -42,6 +44,7 @@ struct Sources {
 }
 
 impl Sources {
+    /// Parses each file under `crates/*/*/src` that mentions `Deserialize`.
     fn read() -> Self {
         let mut pending = vec![];
         let mut files = vec![];
@@ -61,20 +64,21 @@ impl Sources {
     /// Finds the deserializable type `name` whose file shares the longest path prefix with `near`. Ties go to
     /// `config.rs`.
     fn find(&self, name: &str, near: &Path) -> Option<(&Path, &Item)> {
-        let defines = |item: &&Item| match item {
-            Item::Struct(item) => {
-                item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize")
-            }
-            Item::Enum(item) => {
-                item.ident == name && attribute_text(&item.attrs, "derive").contains("Deserialize")
-            }
-            _ => false,
+        let is_wanted_type = |item: &&Item| {
+            let (ident, attributes) = match item {
+                Item::Struct(item) => (&item.ident, &item.attrs),
+                Item::Enum(item) => (&item.ident, &item.attrs),
+                _ => return false,
+            };
+            ident == name && attribute_text(attributes, "derive").contains("Deserialize")
         };
-        let candidates = self
-            .files
-            .iter()
-            .filter_map(|(path, items)| Some((path.as_path(), items.iter().find(defines)?)));
-        candidates.max_by_key(|(path, _)| {
+        let mut candidates = vec![];
+        for (path, items) in &self.files {
+            if let Some(item) = items.iter().find(is_wanted_type) {
+                candidates.push((path.as_path(), item));
+            }
+        }
+        candidates.into_iter().max_by_key(|(path, _)| {
             let stem = path.with_extension("");
             let near = near.with_extension("");
             let shared_components = stem.iter().zip(&near).take_while(|(a, b)| a == b).count();
@@ -82,6 +86,7 @@ impl Sources {
         })
     }
 
+    /// Returns the `src` directory of the crate `name`.
     fn crate_source(&self, name: &str) -> PathBuf {
         let suffix = format!("{}/src", name.replace('_', "-"));
         let mut directories = self.files.iter().flat_map(|(path, _)| path.ancestors());
@@ -102,17 +107,25 @@ fn attribute_text(attributes: &[Attribute], name: &str) -> String {
         .collect()
 }
 
+/// Returns the text of an attribute if it is one line of a doc comment.
+fn doc_line(attribute: &Attribute) -> Option<String> {
+    if let Meta::NameValue(doc) = &attribute.meta
+        && doc.path.is_ident("doc")
+        && let Expr::Lit(literal) = &doc.value
+        && let Lit::Str(text) = &literal.lit
+    {
+        return Some(text.value().trim().to_owned());
+    }
+    None
+}
+
+/// Returns the doc comment among `attributes` as one line.
 fn description(attributes: &[Attribute]) -> String {
-    let line = |attribute: &Attribute| match &attribute.meta {
-        Meta::NameValue(doc) if doc.path.is_ident("doc") => match &doc.value {
-            Expr::Lit(syn::ExprLit {
-                lit: Lit::Str(text), ..
-            }) => Some(text.value().trim().to_owned()),
-            _ => None,
-        },
-        _ => None,
-    };
-    let text = attributes.iter().filter_map(line).collect::<Vec<_>>().join(" ");
+    let text = attributes
+        .iter()
+        .filter_map(doc_line)
+        .collect::<Vec<_>>()
+        .join(" ");
     // Strip intra-doc links, which do not work in the guide.
     text.replace(" [`", " `")
         .replace("`] ", "` ")
@@ -153,6 +166,51 @@ impl<'a> Values<'a> {
     }
 }
 
+/// Returns a field's key in the configuration file: the value of `#[serde(rename)]`, or else the field's
+/// name.
+fn key_of(field: &syn::Field) -> String {
+    let serde = attribute_text(&field.attrs, "serde");
+    match serde.split_once("rename = \"") {
+        Some((_, rest)) => rest.split('"').next().unwrap().to_owned(),
+        None => field.ident.as_ref().unwrap().to_string(),
+    }
+}
+
+/// Returns whether a type is documented as a nested table. Such structs reject unknown fields.
+fn is_table(item: &Item) -> bool {
+    matches!(item, Item::Struct(item) if attribute_text(&item.attrs, "serde").contains("deny_unknown_fields"))
+}
+
+/// Appends an enum's choices to a description, if the file spells them in lower case or snake case.
+fn append_choices(choices: &syn::ItemEnum, text: &mut String) {
+    let serde = attribute_text(&choices.attrs, "serde");
+    if serde.contains("lowercase") || serde.contains("snake_case") {
+        let names = choices
+            .variants
+            .iter()
+            .map(|choice| format!("`{}`", snake_case(&choice.ident.to_string())));
+        write!(text, " One of {}.", names.collect::<Vec<_>>().join(", ")).unwrap();
+    }
+}
+
+/// Returns the text of a key's `default` column.
+fn default_cell(values: Values, is_nested_table: bool, is_optional: bool) -> String {
+    // The values in a nested table are shown in the rows of its own keys.
+    if is_nested_table && values.derived.is_some() {
+        "derived".to_owned()
+    } else if is_nested_table && values.effective.is_some_and(Value::is_table) {
+        String::new()
+    } else if let Some(value) = values.derived {
+        format!("derived: `{value}`")
+    } else if let Some(value) = values.effective {
+        format!("`{value}`")
+    } else if is_optional {
+        "unset".to_owned()
+    } else {
+        "required".to_owned()
+    }
+}
+
 /// Appends one row for each key of a struct that [`Sources::find`] returned.
 fn write_key_rows(
     sources: &Sources,
@@ -165,12 +223,8 @@ fn write_key_rows(
     let Item::Struct(item) = item else { return };
     let all_optional = attribute_text(&item.attrs, "serde").contains("default");
     for field in &item.fields {
-        let serde = attribute_text(&field.attrs, "serde");
-        let renamed = serde
-            .split_once("rename = \"")
-            .and_then(|(_, rest)| rest.split('"').next());
-        let key = renamed.map_or_else(|| field.ident.as_ref().unwrap().to_string(), str::to_owned);
-        let (name, wrappers) = unwrap_type(&field.ty);
+        let key = key_of(field);
+        let (type_name, wrappers) = unwrap_type(&field.ty);
         let values = values.get(&key);
         let is_list = wrappers.iter().any(|wrapper| wrapper == "Vec");
         let mut text = description(&field.attrs);
@@ -179,41 +233,23 @@ fn write_key_rows(
             "`{prefix}{key}` in {} has no description",
             file.display()
         );
-        // A struct that rejects unknown fields is a nested table, and an enum lists its choices.
-        let inner = sources.find(&name, file);
-        let table = inner.filter(|(_, item)| {
-            matches!(item, Item::Struct(item) if attribute_text(&item.attrs, "serde").contains("deny_unknown_fields"))
-        });
-        if let Some((_, Item::Enum(choices))) = inner {
-            let serde_attributes = attribute_text(&choices.attrs, "serde");
-            if ["lowercase", "snake_case"]
-                .iter()
-                .any(|case| serde_attributes.contains(case))
-            {
-                let names = choices
-                    .variants
-                    .iter()
-                    .map(|choice| format!("`{}`", snake_case(&choice.ident.to_string())));
-                write!(text, " One of {}.", names.collect::<Vec<_>>().join(", ")).unwrap();
-            }
+        let field_type = sources.find(&type_name, file);
+        let table = field_type.filter(|(_, item)| is_table(item));
+        if let Some((_, Item::Enum(choices))) = field_type {
+            append_choices(choices, &mut text);
         }
         let is_optional = all_optional
-            || serde.contains("default")
+            || attribute_text(&field.attrs, "serde").contains("default")
             || wrappers.first().is_some_and(|outermost| outermost == "Option");
-        let default = match (values.derived, values.effective) {
-            (Some(_), _) if table.is_some() => "derived".to_owned(),
-            (_, Some(Value::Table(_))) if table.is_some() => String::new(),
-            (Some(value), _) => format!("derived: `{value}`"),
-            (None, Some(value)) => format!("`{value}`"),
-            (None, None) if is_optional => "unset".to_owned(),
-            (None, None) => "required".to_owned(),
-        };
+        let default = default_cell(values, table.is_some(), is_optional);
         writeln!(
             page,
             "| `{prefix}{key}` | {default} | {} |",
             text.replace('|', "\\|")
         )
         .unwrap();
+
+        // The keys of a nested table follow its row. The tables in a list have no example values.
         match table {
             Some(table) if is_list => write_key_rows(
                 sources,
@@ -244,28 +280,29 @@ fn example_config(role: &Role) -> (Value, Value) {
     let data = tempfile::tempdir().unwrap();
     let path = SpecFile::path(data.path());
     fs::create_dir(path.parent().unwrap()).unwrap();
-    let with_role = |text: &str| {
-        fs::write(&path, text).unwrap();
-        let layout = Layout::new(data.path(), SpecFile::read(&path).unwrap()?.spec().unwrap()).unwrap();
-        Some(layout.config_from_spec(layout.processes_of(role.name).first()?))
-    };
-    let derived = [CONTROL_PLANE_SPEC, COMPUTE_SPEC]
-        .into_iter()
-        .find_map(with_role)
-        .unwrap();
-    let mut dump = Command::new(env!("CARGO_BIN_EXE_hearthd"));
-    let dump = dump
+
+    // Use the first example node that runs the role. Its spec stays in the file for `--dump-config`.
+    let mut derived = None;
+    for spec_text in [CONTROL_PLANE_SPEC, COMPUTE_SPEC] {
+        fs::write(&path, spec_text).unwrap();
+        let spec = SpecFile::read(&path).unwrap().unwrap().spec().unwrap();
+        let layout = Layout::new(data.path(), spec).unwrap();
+        if let Some(process) = layout.processes_of(role.name).first() {
+            derived = Some(layout.config_from_spec(process));
+            break;
+        }
+    }
+    let derived = derived.unwrap();
+
+    let dump = Command::new(env!("CARGO_BIN_EXE_hearthd"))
         .args([role.name, "--dump-config", "--node"])
         .arg(&path)
         .output()
         .unwrap();
     assert!(dump.status.success(), "{dump:?}");
     let parse = |text: &str| {
-        Value::Table(
-            text.replace(data.path().to_str().unwrap(), "DATA")
-                .parse()
-                .unwrap(),
-        )
+        let text = text.replace(data.path().to_str().unwrap(), "DATA");
+        Value::Table(text.parse().unwrap())
     };
     (
         parse(&String::from_utf8(dump.stdout).unwrap()),
@@ -275,6 +312,8 @@ fn example_config(role: &Role) -> (Value, Value) {
 
 /// Finds the `Config` struct of the function that `src/roles.rs` runs for `role`.
 fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
+    // The role's match arm looks like `"relay" => job.run(STATELESS, kindling_server::relay::run)`. The
+    // module is the word before `::run`.
     let (_, arm) = include_str!("../src/roles.rs")
         .split_once(&format!("\"{}\" =>", role.name))
         .unwrap();
@@ -282,7 +321,9 @@ fn config_of<'a>(sources: &'a Sources, role: &Role) -> (&'a Path, &'a Item) {
     let module = before_run.rsplit([' ', '\n']).next().unwrap();
     let mut segments = module.split("::");
     let server_source = sources.crate_source(segments.next().unwrap());
-    // A server may re-export the configuration of another crate. Crate names have an underscore.
+
+    // A server may re-export its `Config` with `pub use ORIGIN::config::{Config, ..}`. `ORIGIN` is another
+    // crate if it has an underscore, as all crate names do.
     let lib = fs::read_to_string(server_source.join("lib.rs")).unwrap();
     let reexport = lib
         .lines()
@@ -318,6 +359,7 @@ fn roles_section() -> String {
 }
 
 fn node_spec_section(sources: &Sources) -> String {
+    // The defaults are those of a new spec. The name has no default, and `joined` is not serialized if false.
     let mut spec = Table::try_from(hearth_node::NodeSpec::new("node01".parse().unwrap())).unwrap();
     spec.remove("name");
     spec.insert("joined".to_owned(), false.into());
@@ -344,7 +386,7 @@ fn process_keys_section(sources: &Sources) -> String {
     let mut page = String::from(
         "\n## Keys of the processes\n\nDerived values are those of a node `node01` at 10.0.0.1.\n",
     );
-    let mut shared = BTreeMap::new();
+    let mut shared_rows = BTreeMap::new();
     for role in ROLES {
         let (effective, derived) = example_config(role);
         let values = Values {
@@ -373,7 +415,7 @@ fn process_keys_section(sources: &Sources) -> String {
                 );
             } else if role.name == "flashdns" {
                 // The shared tables are documented once, with this role as the example.
-                let rows = shared.entry(table.clone()).or_default();
+                let rows = shared_rows.entry(table.clone()).or_default();
                 write_key_rows(sources, item, &format!("ROLE.{table}."), values.get(&table), rows);
             }
         }
@@ -381,7 +423,7 @@ fn process_keys_section(sources: &Sources) -> String {
 
     let rows: String = SHARED_TABLES
         .iter()
-        .map(|table| shared[*table].as_str())
+        .map(|table| shared_rows[*table].as_str())
         .collect();
     write!(
         page,

@@ -16,15 +16,18 @@ use test_env::wait;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
+// The names of uploaded releases. Any 16 hexadecimal digits are a valid name.
 const MISSING_RELEASE: &str = "000000000000000f";
 const CRASHING_RELEASE: &str = "000000000000000a";
 const WORKING_RELEASE: &str = "000000000000000b";
 const PLANLESS_RELEASE: &str = "000000000000000c";
+
 /// A request that names no release asks only for the status.
 const STATUS_REQUEST: &str = "null";
 
-/// A data directory whose plan consists of sleeping shell processes. Stage 1 becomes ready when the test
-/// binds `first.sock`.
+/// A data directory whose plan (the list of processes to supervise) consists of three shell processes:
+/// - `first` and `second` are in stage 1, and count as ready once the test binds `first.sock`;
+/// - `late` is in stage 2, and counts as ready once the test binds `late.sock`.
 struct TestNode {
     dir: tempfile::TempDir,
     supervisors: Vec<Child>,
@@ -40,6 +43,8 @@ impl TestNode {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
         fs::create_dir_all(data.join("conf")).unwrap();
+
+        // The supervisor loads a certificate for its readiness probes.
         let authority = Authority::create("test.internal", SystemTime::now()).unwrap();
         let leaf = LeafRequest {
             trust_domain: "test.internal".into(),
@@ -52,6 +57,7 @@ impl TestNode {
         fs::write(data.join("ca.crt"), authority.cert_pem()).unwrap();
         fs::write(data.join("root.crt"), issued.cert_pem).unwrap();
         fs::write(data.join("root.key"), issued.key_pem).unwrap();
+
         let root = data.display();
         let process = |name: &str, stage: u32, ready: &str| {
             format!(
@@ -91,9 +97,14 @@ impl TestNode {
         text.split(' ').next()?.parse().ok()
     }
 
-    /// Waits until the pid file of `name` holds a pid that differs from `other_than`, and returns that pid.
-    fn wait_for_pid(&self, name: &str, other_than: Option<u32>) -> u32 {
-        wait(name, || self.pid(name).filter(|pid| Some(*pid) != other_than))
+    /// Waits until the process `name` has a pid file, and returns the pid.
+    fn wait_for_pid(&self, name: &str) -> u32 {
+        wait(name, || self.pid(name))
+    }
+
+    /// Waits until the pid file of `name` no longer holds `old_pid`, and returns the new pid.
+    fn wait_for_restart(&self, name: &str, old_pid: u32) -> u32 {
+        wait(name, || self.pid(name).filter(|pid| *pid != old_pid))
     }
 }
 
@@ -103,6 +114,7 @@ impl Drop for TestNode {
             let _ = child.kill();
             let _ = child.wait();
         }
+        // The supervised processes outlive a killed supervisor. The upgrade test adds the last two names.
         for name in ["first", "second", "late", "kindling", "added"] {
             // A pid file outlives its process and the pid may be reused, so compare the start time before
             // killing.
@@ -149,8 +161,8 @@ fn is_alive(pid: u32) -> bool {
 fn starts_stages_in_order_restarts_exited_processes_and_stops_all() {
     let mut node = TestNode::new();
     let supervisor = node.start_supervisor();
-    let first = node.wait_for_pid("first", None);
-    node.wait_for_pid("second", None);
+    let first = node.wait_for_pid("first");
+    node.wait_for_pid("second");
     std::thread::sleep(Duration::from_millis(500));
     assert_eq!(
         node.pid("late"),
@@ -158,18 +170,21 @@ fn starts_stages_in_order_restarts_exited_processes_and_stops_all() {
         "stage 2 was started before stage 1 was ready"
     );
 
+    // Stage 2 starts once stage 1 is ready.
     let _ready = UnixListener::bind(node.path("first.sock")).unwrap();
-    let late = node.wait_for_pid("late", None);
+    let late = node.wait_for_pid("late");
     wait("the output of `late` in its log", || {
         let log = fs::read_to_string(node.path("log/late.log")).ok()?;
         log.contains("late is here").then_some(())
     });
 
+    // A process that dies is restarted, and the others are left alone.
     signal(first, Signal::SIGKILL);
-    let restarted = node.wait_for_pid("first", Some(first));
+    let restarted = node.wait_for_restart("first", first);
     assert!(is_alive(restarted));
     assert!(is_alive(late));
 
+    // SIGTERM stops all processes and removes the pid files.
     signal(supervisor, Signal::SIGTERM);
     let status = node.supervisors.remove(0).wait().unwrap();
     assert!(status.success(), "{status}");
@@ -189,6 +204,7 @@ fn a_process_that_keeps_crashing_restarts_with_back_off() {
         let log = fs::read_to_string(node.path("log/first.log")).ok()?;
         (log.matches("first is here").count() >= 5).then_some(())
     });
+    // Five starts are separated by four delays, which begin at 250 ms and double.
     let delays = Duration::from_millis(250 + 500 + 1000 + 2000);
     assert!(started_at.elapsed() >= delays, "{:?}", started_at.elapsed());
 }
@@ -197,7 +213,7 @@ fn a_process_that_keeps_crashing_restarts_with_back_off() {
 fn a_process_that_ignores_sigterm_is_killed_after_20_seconds() {
     let mut node = TestNode::with_script(r#"trap "" TERM; echo ignoring; exec sleep 1000"#);
     let supervisor = node.start_supervisor();
-    let first = node.wait_for_pid("first", None);
+    let first = node.wait_for_pid("first");
     wait("the SIGTERM trap to be installed", || {
         let log = fs::read_to_string(node.path("log/first.log")).ok()?;
         log.contains("ignoring").then_some(())
@@ -225,7 +241,7 @@ fn second_supervisor_is_refused_and_a_successor_adopts_the_processes() {
     let supervisor = node.start_supervisor();
     let pids: Vec<u32> = ["first", "second", "late"]
         .iter()
-        .map(|name| node.wait_for_pid(name, None))
+        .map(|name| node.wait_for_pid(name))
         .collect();
 
     let stderr = supervisor_failure(node.dir.path());
@@ -238,6 +254,7 @@ fn second_supervisor_is_refused_and_a_successor_adopts_the_processes() {
         "processes must outlive their supervisor"
     );
 
+    // The successor adopts the processes. Give it time in which it could wrongly start them again.
     let successor = node.start_supervisor();
     wait("the new supervisor's pid file", || {
         (node.pid("supervisor") == Some(successor)).then_some(())
@@ -245,7 +262,7 @@ fn second_supervisor_is_refused_and_a_successor_adopts_the_processes() {
     std::thread::sleep(Duration::from_millis(500));
     let current_pids: Vec<u32> = ["first", "second", "late"]
         .iter()
-        .map(|name| node.wait_for_pid(name, None))
+        .map(|name| node.wait_for_pid(name))
         .collect();
     assert_eq!(current_pids, pids, "running processes were started again");
 
@@ -267,13 +284,14 @@ fn process_can_run_without_the_supervisor() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    let pid = node.wait_for_pid("first", None);
+    let pid = node.wait_for_pid("first");
     assert_eq!(pid, child.id(), "the pid file names another process");
     wait("the exec of the plan's program", || {
         let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).ok()?;
         line.starts_with("sleep").then_some(())
     });
 
+    // A second instance of the process is refused, and so is a name that is not in the plan.
     for (name, expected) in [
         ("first", "already running"),
         ("nobody", "are: late, first, second"),
@@ -286,19 +304,20 @@ fn process_can_run_without_the_supervisor() {
 
     // A supervisor that is started later adopts the running process.
     let supervisor = node.start_supervisor();
-    node.wait_for_pid("late", None);
+    node.wait_for_pid("late");
     assert_eq!(node.pid("first"), Some(pid));
     signal(supervisor, Signal::SIGTERM);
     assert!(node.supervisors.remove(0).wait().unwrap().success());
     child.wait().unwrap();
 }
 
-/// Sends a request to the supervisor. The response is the status from before the requested trial.
-fn ask_supervisor(releases: &Path, trial: &str) -> String {
+/// Sends a request to the supervisor, and returns the JSON response. If the request names a release, the
+/// supervisor first responds with its current status and then tries that release.
+fn ask_supervisor(releases: &Path, request: &str) -> String {
     let mut stream = wait("the socket", || {
         UnixStream::connect(releases.join("supervisor.sock")).ok()
     });
-    stream.write_all(trial.as_bytes()).unwrap();
+    stream.write_all(request.as_bytes()).unwrap();
     stream.shutdown(Shutdown::Write).unwrap();
     let mut response = String::new();
     stream.read_to_string(&mut response).unwrap();
@@ -311,6 +330,7 @@ fn try_release(releases: &Path, release: &str, script: &str) -> String {
     fs::write(&program, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
     ask_supervisor(releases, &format!(r#"{{"release":"{release}"}}"#));
+    // The supervisor answers this request only after the trial has ended.
     ask_supervisor(releases, STATUS_REQUEST)
 }
 
@@ -318,24 +338,28 @@ fn try_release(releases: &Path, release: &str, script: &str) -> String {
 fn upgrade_starts_added_processes_and_rollback_removes_them() {
     let mut node = TestNode::new();
     let _ready = ["first.sock", "late.sock"].map(|name| UnixListener::bind(node.path(name)).unwrap());
+
+    // The supervisor accepts upgrade requests only if the plan has a process named `kindling`.
     let plan_file = node.path("conf/processes.toml");
-    let ready = node.path("late.sock");
     let plan = fs::read_to_string(&plan_file)
         .unwrap()
         .replace("name='second'", "name='kindling'");
     fs::write(&plan_file, &plan).unwrap();
-    let added = format!(
-        "[[process]]\nname='added'\nstage=3\nargs=['added']\nready='unix:{}'",
-        ready.display()
-    );
     let releases = node.path("kindling/releases");
     fs::create_dir_all(&releases).unwrap();
     let supervisor = node.start_supervisor();
 
-    // Returns a script whose plan has the process `added`, and that executes `run` when started as it.
-    let script_with_added_process =
-        |run: &str| format!("[ $1 = plan ] || {run}\ncat <<'END'\n{plan}{added}\nEND");
+    // Each release is a shell script in place of `hearthd`. Called as `hearthd plan`, the script prints the
+    // node's plan with one more process, `added`. Called as that process, it runs `added_command`.
+    let added_entry = format!(
+        "[[process]]\nname='added'\nstage=3\nargs=['added']\nready='unix:{}'",
+        node.path("late.sock").display()
+    );
+    let script_with_added_process = |added_command: &str| {
+        format!("[ $1 = plan ] || {added_command}\ncat <<'END'\n{plan}{added_entry}\nEND")
+    };
 
+    // A release that was never uploaded is refused.
     let refusal = ask_supervisor(&releases, &format!(r#"{{"release":"{MISSING_RELEASE}"}}"#));
     assert!(refusal.contains("has no release"), "{refusal}");
 
@@ -353,10 +377,11 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
         &script_with_added_process("exec sleep 1000"),
     );
     assert!(has_field(&status, "running", WORKING_RELEASE), "{status}");
-    let pid = node.wait_for_pid("added", None);
+    let pid = node.wait_for_pid("added");
     assert!(is_alive(pid));
 
-    // Simulate release 0.1.0, which has no `plan` subcommand.
+    // Release 0.1.0 has no `plan` subcommand, and exits with the usage error 2. The supervisor then uses the
+    // plan file, which lacks `added`, so that process is stopped.
     let status = try_release(&releases, PLANLESS_RELEASE, "exit 2");
     assert!(has_field(&status, "running", PLANLESS_RELEASE), "{status}");
     assert!(!is_alive(pid));
@@ -370,8 +395,10 @@ fn upgrade_starts_added_processes_and_rollback_removes_them() {
     check_interrupted_upgrade(&mut node, &releases);
 }
 
-/// Simulates the state that a supervisor leaves when it exits during a trial.
+/// Checks that a supervisor rolls back a trial which its predecessor did not finish. Expects that no
+/// supervisor runs, and that `PLANLESS_RELEASE` is selected.
 fn check_interrupted_upgrade(node: &mut TestNode, releases: &Path) {
+    // Leave the state that a supervisor leaves when it exits during a trial.
     let selection_file = releases.join("choice.json");
     let selection = fs::read_to_string(&selection_file).unwrap();
     fs::write(
@@ -401,6 +428,7 @@ fn supervisor_failure(data: &Path) -> String {
 
 #[test]
 fn allocator_uses_the_built_in_settings() {
+    // With `confirm_conf`, jemalloc prints each setting that it applies.
     let output = Command::new(env!("CARGO_BIN_EXE_hearthd"))
         .arg("--version")
         .env("_RJEM_MALLOC_CONF", "confirm_conf:true")

@@ -1,8 +1,8 @@
 //! Runs the roles that a supervisor of release 0.1.0 does not know.
 //!
 //! `hearth cluster upgrade` does not replace the supervisor, and the supervisor of 0.1.0 never reloads its
-//! plan. In that case the upgraded Kindling process supervises the added roles. They stop when Kindling
-//! stops, so a rollback removes them.
+//! plan (the list of the node's processes). In that case the process of Kindling, the service that carries
+//! out upgrades, supervises the added roles. They stop when Kindling stops, so a rollback removes them.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,16 +14,18 @@ use hearth_service::tasks::{Kind, Tasks};
 use super::process::{Process, TICK, stop_all};
 
 pub(crate) fn spawn_added_roles(data_dir: &Path, tasks: &Tasks) {
+    // A supervisor that follows the node spec is newer than 0.1.0, and runs all roles itself.
     if supervisor_follows_spec(data_dir) {
         return;
     }
     let mut processes = match added_processes(data_dir) {
         Ok(processes) => processes,
         Err(error) => {
-            return tracing::error!(
+            tracing::error!(
                 error = format!("{error:#}"),
                 "cannot start the roles that this release adds"
             );
+            return;
         }
     };
     let data_dir = data_dir.to_owned();

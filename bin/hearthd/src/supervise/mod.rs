@@ -5,11 +5,13 @@
 //! each process:  Down --start--> Running --exit--> Waiting(back-off) --time--> Running
 //! ```
 //!
-//! Processes run in their own sessions and are identified by pid and start time (DATA/run/NAME.pid): a supervisor that
-//! is killed leaves them running, and the next one adopts them. Signals go to one process each, never to a group, so
-//! an agent's guests are not affected.
+//! Processes run in their own sessions and are identified by pid and start time (DATA/run/NAME.pid). A
+//! supervisor that is killed therefore leaves them running, and the next supervisor adopts them. Signals go
+//! to one process each, never to a group, so the VMs that a process has started are not affected.
 //!
-//! The *plan* lists the node's processes with their arguments, stages and readiness targets.
+//! The *plan* lists the node's processes with their arguments, stages and readiness targets. The supervisor
+//! also carries out upgrades: it runs the processes from another build *on trial*, and rolls back if they
+//! fail.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -21,7 +23,7 @@ use hearth_node::plan::{FOLLOWS_SPEC_FILE, Plan, PlanEntry, RELOAD_FILE};
 use hearth_service::config::ServiceConfig;
 use kindling_client::release::Release;
 use nix::fcntl::{Flock, FlockArg};
-use tokio::net::UnixListener;
+use tokio::net::{UnixListener, UnixStream};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 mod added_roles;
@@ -40,12 +42,15 @@ pub(crate) use releases::KINDLING;
 use releases::ReleaseStore;
 pub(crate) use unsupervised::exec_process;
 
-/// How long a stage may take to become ready before the next one starts anyway. Services wait for each other by
-/// themselves; the order only keeps their logs quiet.
+/// How long a stage may take to become ready before the next one starts anyway. Services wait for each other
+/// by themselves; the order only keeps their logs quiet.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often to check for a reload request while all processes are running. `hearth up` sends SIGCHLD with
-/// its request to wake the supervisor, but earlier releases of it do not.
+/// How often to check for a reload request while all processes are running. `hearth up` requests a reload by
+/// creating `RELOAD_FILE`, and then sends SIGCHLD to wake the supervisor. Older releases of `hearth up` send
+/// no signal, so the file must also be polled.
 const IDLE_TICK: Duration = Duration::from_secs(4);
+/// The longest pause between two rounds of readiness probes.
+const MAX_PROBE_PAUSE: Duration = TICK.saturating_mul(10);
 /// The processes that forward upgrade requests to the supervisor.
 const UPGRADE_CLIENTS: [&str; 2] = [KINDLING, "relay"];
 
@@ -66,13 +71,15 @@ pub(crate) fn run(data_dir: &Path, detach: bool) -> Result<()> {
     }
 
     let _lock = lock(data_dir)?;
+    // On a full disk, free enough space for the node to start.
     crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_node_start);
     crate::log_rotation::start();
+    // The plan is about to be loaded, so an earlier reload request is obsolete.
     let _ = fs::remove_file(data_dir.join(RELOAD_FILE));
     let pid_file = data_dir.join("run/supervisor.pid");
 
-    // The marker says that this supervisor can reload its plan. Write it before the pid file, because
-    // `hearth up` replaces a supervisor that has no marker.
+    // `FOLLOWS_SPEC_FILE` marks this supervisor as one that can reload its plan. Write the marker before the
+    // pid file, because `hearth up` replaces a running supervisor that has no marker.
     pidfile::write(&data_dir.join(FOLLOWS_SPEC_FILE), std::process::id())?;
     pidfile::write(&pid_file, std::process::id())?;
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -97,6 +104,12 @@ fn lock(data_dir: &Path) -> Result<Flock<File>> {
     }
 }
 
+/// Waits for a connection. Returns `None` if there is no listener or accepting fails.
+async fn accept(listener: Option<&UnixListener>) -> Option<UnixStream> {
+    let (stream, _) = listener?.accept().await.ok()?;
+    Some(stream)
+}
+
 struct Supervisor {
     /// The supervised processes, in start order.
     processes: Vec<Process>,
@@ -109,6 +122,8 @@ impl Supervisor {
     async fn new(data_dir: &Path) -> Result<Supervisor> {
         let releases = ReleaseStore::open(data_dir)?;
         let program = releases.running_program();
+        // The supervisor always runs the installed build, which is the default release. After an upgrade, the
+        // processes run another build, and only that build knows its plan.
         let runs_installed_build = releases.selection.running == Release::default();
         let plan = if runs_installed_build {
             Plan::prepare(data_dir)?
@@ -138,6 +153,8 @@ impl Supervisor {
             };
             self.processes.push(process);
         }
+
+        // The processes that are left in `old` have no entry any more.
         for process in old.iter_mut().rev() {
             tracing::info!(
                 process = process.entry.name,
@@ -163,15 +180,21 @@ impl Supervisor {
             .processes
             .iter()
             .any(|process| UPGRADE_CLIENTS.contains(&process.entry.name.as_str()));
-        let requests = accepts_upgrades.then(|| self.releases.listen()).transpose()?;
+        let upgrade_listener = if accepts_upgrades {
+            Some(self.releases.listen()?)
+        } else {
+            None
+        };
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
-        let exits = signal(SignalKind::child())?;
+        let child_exits = signal(SignalKind::child())?;
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
-            () = self.supervise(requests, exits) => {}
+            () = self.supervise(upgrade_listener, child_exits) => {}
         }
+
+        // Stop the stages in reverse order.
         tracing::info!("stopping");
         let _ = fs::remove_file(self.data_dir.join("run/started"));
         for stage in self
@@ -199,6 +222,7 @@ impl Supervisor {
             while stage_start.elapsed() < STAGE_TIMEOUT {
                 self.tick(stage);
                 let probe_start = Instant::now();
+                // Probe until the first target that is not ready yet.
                 while let Some(target) = pending_targets.last()
                     && self.probe.is_ready(target).await
                 {
@@ -209,7 +233,8 @@ impl Supervisor {
                 }
                 // Each probe is a TLS handshake, so back off on a slow machine to leave CPU time for the
                 // services.
-                tokio::time::sleep((4 * probe_start.elapsed()).clamp(TICK, 10 * TICK)).await;
+                let pause = (4 * probe_start.elapsed()).clamp(TICK, MAX_PROBE_PAUSE);
+                tokio::time::sleep(pause).await;
             }
             let ready = stage_start.elapsed() < STAGE_TIMEOUT;
             tracing::info!(
@@ -226,7 +251,7 @@ impl Supervisor {
 
     /// Starts the stages in order, then keeps all processes running. This future never completes; drop it to
     /// stop.
-    async fn supervise(&mut self, requests: Option<UnixListener>, mut exits: Signal) {
+    async fn supervise(&mut self, upgrade_listener: Option<UnixListener>, mut child_exits: Signal) {
         self.start_stages().await;
         self.roll_back_interrupted_trial().await;
         loop {
@@ -234,16 +259,16 @@ impl Supervisor {
             // The exit of an adopted process sends no SIGCHLD, so such processes must be polled.
             let all_are_children = self.processes.iter().all(Process::is_running_child);
             let pause = if all_are_children { IDLE_TICK } else { TICK };
-            let request = tokio::select! {
-                () = tokio::time::sleep(pause) => None,
-                _ = exits.recv() => None,
-                Some(Ok((stream, _))) = async { Some(requests.as_ref()?.accept().await) } => Some(stream),
+            let upgrade_request = tokio::select! {
+            () = tokio::time::sleep(pause) => None,
+            _ = child_exits.recv() => None,
+            Some(stream) = accept(upgrade_listener.as_ref()) => Some(stream),
             };
             let reload_requested = fs::remove_file(self.data_dir.join(RELOAD_FILE)).is_ok();
             if reload_requested {
                 self.reload().await;
             }
-            if let Some(stream) = request
+            if let Some(stream) = upgrade_request
                 && let Err(error) = self.handle_request(stream).await
             {
                 tracing::debug!(error = format!("{error:#}"), "cannot handle an upgrade request");

@@ -23,6 +23,7 @@ impl ProcessIdentity {
         // spaces.
         let (_, rest) = stat.rsplit_once(')')?;
         let mut fields = rest.split_whitespace();
+        // The state `Z` (zombie) or `X` (dead) means that the process has exited.
         if matches!(fields.next()?, "Z" | "X") {
             return None;
         }
@@ -45,15 +46,16 @@ pub(crate) fn write(path: &Path, pid: u32) -> Result<()> {
     let process =
         ProcessIdentity::lookup(pid).with_context(|| format!("process {pid} has already exited"))?;
     let temp_path = path.with_extension("new");
-    let write = || fs::write(&temp_path, format!("{} {}\n", process.pid, process.start_ticks));
-    write()
-        .or_else(|_| {
-            // The file is in `DATA/run/`.
-            if let Some(data_dir) = path.ancestors().nth(2) {
-                crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_pid_file);
-            }
-            write()
-        })
+    let write_temp_file = || fs::write(&temp_path, format!("{} {}\n", process.pid, process.start_ticks));
+    let mut written = write_temp_file();
+    if written.is_err() {
+        // The path is `DATA/run/FILE`, so the data directory is two levels up.
+        if let Some(data_dir) = path.ancestors().nth(2) {
+            crate::store_check::release_disk_reserves(data_dir, chainfire_server::release_for_pid_file);
+        }
+        written = write_temp_file();
+    }
+    written
         .and_then(|()| durable::rename_volatile(&temp_path, path))
         .with_context(|| format!("cannot write {}", path.display()))
 }

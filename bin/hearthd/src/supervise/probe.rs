@@ -21,24 +21,29 @@ impl Probe {
         Ok(Probe { identity })
     }
 
-    /// Sends a GET request with a new client, which picks up the current certificates. The supervisor runs
-    /// for longer than they are valid.
+    /// Sends a GET request. The supervisor runs for longer than a certificate is valid, so each request
+    /// builds a new client, which picks up the current certificates.
     async fn get(&self, url: &str) -> reqwest::Result<reqwest::Response> {
         let http = hearth_service::http_client::direct_with_tls(&self.identity.client_config())
             .timeout(PROBE_TIMEOUT);
         http.build()?.get(url).send().await
     }
 
-    /// Returns whether an agent is registered, or a guard holds its lease. Readiness does not imply this,
-    /// because both must work during a control-plane outage. Other processes, and agents too old to report
-    /// it, count as connected.
+    /// Returns whether the process is connected to the cluster: the agent (which runs VMs) is registered, or
+    /// the guard (the fencing agent) holds its lease. All other processes count as connected.
+    ///
+    /// Readiness does not imply this, because the agent and the guard must work during a control-plane
+    /// outage.
     pub(crate) async fn is_connected(entry: &PlanEntry) -> bool {
         let socket = Path::new(entry.ready.trim_start_matches("unix:"));
-        match entry.args.first().map(String::as_str) {
-            Some("agent") => matches!(
-                control::is_registered(socket, PROBE_TIMEOUT).await,
-                Ok(None | Some(true))
-            ),
+        let role = entry.args.first().map(String::as_str);
+        match role {
+            Some("agent") => match control::is_registered(socket, PROBE_TIMEOUT).await {
+                Ok(Some(is_registered)) => is_registered,
+                // The agent is too old to report its registration.
+                Ok(None) => true,
+                Err(_) => false,
+            },
             Some("guard") => control::holds_lease(socket, PROBE_TIMEOUT).await,
             _ => true,
         }

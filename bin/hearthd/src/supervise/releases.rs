@@ -1,4 +1,7 @@
 //! Stores the builds of `hearthd` on a machine, and which of them is selected.
+//!
+//! The *installed* build is the program that the supervisor itself runs. Other builds are uploaded for an
+//! upgrade, and are kept in one directory together with the selection.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +15,7 @@ use kindling_client::release::{RELEASES_DIR, Release, SOCKET};
 use serde::{Deserialize, Serialize};
 use tokio::net::UnixListener;
 
-/// Name of the process that receives uploaded releases, and of its directory.
+/// Name of the process that receives uploaded releases, and of its subdirectory in the data directory.
 pub(crate) const KINDLING: &str = "kindling";
 const SELECTION_FILE: &str = "choice.json";
 const SELECTION_FORMAT: Format = Format::new("the release selection", 1);
@@ -23,29 +26,33 @@ pub(super) struct Selection {
     /// Size and modification time of the installed program. If they change, the selection is reset, so that a
     /// newly installed program runs.
     pub(super) installed: (u64, i64),
+    /// The release that the node's processes run.
     pub(super) running: Release,
+    /// The release that ran before the last successful upgrade.
     pub(super) previous: Option<Release>,
+    /// Why the last upgrade was rolled back.
     pub(super) failure: Option<String>,
-    /// Whether another release is being tried, so that some processes may not run `running`.
+    /// Whether an upgrade is in progress. Some processes may then already run the new release.
     pub(super) is_trying: bool,
 }
 
 pub(super) struct ReleaseStore {
     directory: PathBuf,
-    installed: PathBuf,
+    installed_program: PathBuf,
     pub(super) selection: Selection,
 }
 
 impl ReleaseStore {
     pub(super) fn open(data_dir: &Path) -> Result<ReleaseStore> {
         let directory = data_dir.join(KINDLING).join(RELEASES_DIR);
-        let installed = std::env::current_exe().context("cannot find this program")?;
-        let fingerprint = fs::metadata(&installed).map(|file| (file.len(), file.mtime()))?;
+        let installed_program = std::env::current_exe().context("cannot find this program")?;
+        let metadata = fs::metadata(&installed_program)?;
+        let fingerprint = (metadata.len(), metadata.mtime());
         let path = directory.join(SELECTION_FILE);
         let mut selection = match fs::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Selection::default(),
-            text => {
-                let text = text?;
+            Err(error) => return Err(error.into()),
+            Ok(text) => {
                 SELECTION_FORMAT.check_json(path.display(), "version", &text)?;
                 serde_json::from_slice(&text).with_context(|| format!("cannot read {}", path.display()))?
             }
@@ -58,23 +65,24 @@ impl ReleaseStore {
         }
         Ok(ReleaseStore {
             directory,
-            installed,
+            installed_program,
             selection,
         })
     }
 
     /// Binds the socket on which the supervisor receives upgrade requests.
     pub(super) fn listen(&self) -> Result<UnixListener> {
-        let created = durable::create_dir_all(&self.directory, durable::PRIVATE_DIR_MODE);
-        created
+        durable::create_dir_all(&self.directory, durable::PRIVATE_DIR_MODE)
             .and_then(|()| hearth_service::socket::bind(&self.directory.join(SOCKET)))
             .with_context(|| format!("cannot listen in {}", self.directory.display()))
     }
 
+    /// Returns the path of a release's `hearthd` binary.
     pub(super) fn program(&self, release: &Release) -> PathBuf {
-        release
-            .file_name()
-            .map_or_else(|| self.installed.clone(), |name| self.directory.join(name))
+        match release.file_name() {
+            Some(uploaded_file) => self.directory.join(uploaded_file),
+            None => self.installed_program.clone(),
+        }
     }
 
     pub(super) fn running_program(&self) -> PathBuf {
@@ -103,7 +111,10 @@ impl ReleaseStore {
             self.selection.running.file_name(),
             previous,
         ];
-        for entry in fs::read_dir(&self.directory).into_iter().flatten().flatten() {
+        let Ok(entries) = fs::read_dir(&self.directory) else {
+            return;
+        };
+        for entry in entries.flatten() {
             if !retained.contains(&entry.file_name().to_str()) {
                 let _ = fs::remove_file(entry.path());
             }
@@ -127,6 +138,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_selected_release_survives_a_power_cut() {
+        // The harness runs this test again under strace, and checks that all writes were durable by the time
+        // of `acknowledge`. Only the traced run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
@@ -172,10 +185,14 @@ mod tests {
             .update_selection(|selection| selection.running = Release::from_sha256([1; 32]))
             .unwrap();
         assert_eq!(reopen().unwrap().running_program(), store.running_program());
+
+        // A different recorded modification time looks like a newly installed program.
         store
             .update_selection(|selection| selection.installed.1 += 1)
             .unwrap();
-        assert_eq!(reopen().unwrap().running_program(), store.installed);
+        assert_eq!(reopen().unwrap().running_program(), store.installed_program);
+
+        // A damaged file is an error, not a reason to reset the selection.
         fs::write(store.directory.join(SELECTION_FILE), "{}").unwrap();
         assert!(reopen().is_err());
     }

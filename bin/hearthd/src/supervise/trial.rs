@@ -5,8 +5,9 @@
 //!                        └── a process exits, or is not ready in time ──> restore old plan and release
 //! ```
 //!
-//! An agent or guard that was connected to the cluster before the trial must also reconnect. One that was
-//! already disconnected need not, so that it cannot block a release that would repair it.
+//! The agent (which runs VMs) and the guard (the fencing agent) must also reconnect to the cluster if they
+//! were connected before the trial. A process that was already disconnected is exempt, because it would
+//! otherwise block a release that repairs it.
 //!
 //! The supervisor itself keeps running the installed program, so no release can prevent its own rollback. The
 //! trial is recorded on disk before any process changes, so the next supervisor rolls it back after a crash.
@@ -32,15 +33,12 @@ const MAX_REQUEST_BYTES: u64 = 1024;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Supervisor {
-    /// Responds to one request from Kindling with the current status, and then runs the requested trial, if
-    /// any.
+    /// Responds to one request from Kindling, the service that coordinates upgrades, with the current status.
+    /// Then runs the requested trial, if any.
     pub(super) async fn handle_request(&mut self, mut stream: UnixStream) -> Result<()> {
         let mut request = Vec::new();
-        tokio::time::timeout(
-            REQUEST_TIMEOUT,
-            (&mut stream).take(MAX_REQUEST_BYTES).read_to_end(&mut request),
-        )
-        .await??;
+        let mut limited_stream = (&mut stream).take(MAX_REQUEST_BYTES);
+        tokio::time::timeout(REQUEST_TIMEOUT, limited_stream.read_to_end(&mut request)).await??;
         // A request of `null` asks only for the status.
         let trial: Option<UpgradeRequest> = serde_json::from_slice(&request)?;
         let response = match &trial {
@@ -52,7 +50,9 @@ impl Supervisor {
         // If the client has disconnected, this write fails and no trial is started.
         stream.write_all(&serde_json::to_vec(&response)?).await?;
         drop(stream);
-        if let (Some(UpgradeRequest { release }), Ok(_)) = (trial, response) {
+        if response.is_ok()
+            && let Some(UpgradeRequest { release }) = trial
+        {
             self.run_trial(&release).await;
         }
         Ok(())
@@ -66,13 +66,9 @@ impl Supervisor {
         match self.try_release(release, &must_reconnect, &mut restarted).await {
             Ok(()) => tracing::info!(%release, "upgrade complete"),
             Err(error) => {
-                self.roll_back(
-                    previous_entries,
-                    &must_reconnect,
-                    &restarted,
-                    format!("{error:#}"),
-                )
-                .await
+                let reason = format!("{error:#}");
+                self.roll_back(previous_entries, &must_reconnect, &restarted, reason)
+                    .await;
             }
         }
         self.releases.prune();
@@ -100,16 +96,13 @@ impl Supervisor {
             let is_ready = self.probe.is_ready(&process.entry.ready).await;
             (!is_ready).then(|| process.entry.name.clone())
         };
+        let unready_names = join_all(self.processes.iter().map(name_if_unready)).await;
         let selection = self.releases.selection.clone();
         UpgradeStatus {
             running: selection.running,
             previous: selection.previous,
             failure: selection.failure,
-            unready: join_all(self.processes.iter().map(name_if_unready))
-                .await
-                .into_iter()
-                .flatten()
-                .collect(),
+            unready: unready_names.into_iter().flatten().collect(),
         }
     }
 
@@ -122,6 +115,7 @@ impl Supervisor {
 
     /// Returns the names of the processes that run `hearthd`, in start order.
     fn hearthd_processes(&self) -> Vec<String> {
+        // An entry names its program only if that is not `hearthd`.
         let runs_hearthd = |entry: &PlanEntry| entry.program.is_none();
         let entries = self.entries().into_iter().filter(runs_hearthd);
         entries.map(|entry| entry.name).collect()
@@ -159,17 +153,22 @@ impl Supervisor {
             .update_selection(|selection| selection.is_trying = true)?;
         let plan = plan::query_plan(&program, &self.data_dir).await?;
         self.apply(plan.process, &program).await;
-        let mut started = Vec::new();
+
+        let mut start_times = Vec::new();
         for name in self.hearthd_processes() {
             restarted.push(name.clone());
-            self.process(&name)?.hearthd.clone_from(&program);
-            let since = self.restart(&name, must_reconnect).await?;
-            started.push((since, name));
+            let process = self.process(&name)?;
+            process.hearthd.clone_from(&program);
+            let started_at = self.restart(&name, must_reconnect).await?;
+            start_times.push((name, started_at));
         }
+
+        // After the probation, each process must be ready and must not have restarted in between.
         tokio::time::sleep(PROBATION).await;
-        for (since, name) in started {
-            self.wait_ready(&name, since, must_reconnect).await?;
+        for (name, started_at) in start_times {
+            self.wait_ready(&name, started_at, must_reconnect).await?;
         }
+
         self.releases.update_selection(|selection| {
             selection.previous = Some(std::mem::replace(&mut selection.running, release.clone()));
             selection.failure = None;
@@ -192,11 +191,9 @@ impl Supervisor {
         for process in &mut self.processes {
             process.hearthd.clone_from(&program);
         }
-        for name in self
-            .hearthd_processes()
-            .iter()
-            .filter(|name| restarted.contains(name))
-        {
+        let mut to_restart = self.hearthd_processes();
+        to_restart.retain(|name| restarted.contains(name));
+        for name in &to_restart {
             if let Err(error) = self.restart(name, must_reconnect).await {
                 tracing::error!(%error, "the previous release fails too");
             }
@@ -217,21 +214,21 @@ impl Supervisor {
         stop_all(std::slice::from_mut(process)).await;
         // The tick starts the stopped process.
         process.tick(Instant::now());
-        let since = process
+        let started_at = process
             .running_since()
             .with_context(|| format!("`{name}` does not start"))?;
-        self.wait_ready(name, since, must_reconnect).await?;
-        Ok(since)
+        self.wait_ready(name, started_at, must_reconnect).await?;
+        Ok(started_at)
     }
 
-    /// Waits until a process is ready and, if it is in `must_reconnect`, connected again. Fails if the instance
-    /// that was started at `since` exits.
-    async fn wait_ready(&mut self, name: &str, since: Instant, must_reconnect: &[String]) -> Result<()> {
+    /// Waits until a process is ready and, if it is in `must_reconnect`, connected again. Fails if the
+    /// instance that was started at `started_at` exits.
+    async fn wait_ready(&mut self, name: &str, started_at: Instant, must_reconnect: &[String]) -> Result<()> {
         let wait_start = Instant::now();
         let entry = self.process(name)?.entry.clone();
         loop {
             ensure!(
-                self.process(name)?.running_since() == Some(since),
+                self.process(name)?.running_since() == Some(started_at),
                 "`{name}` exited"
             );
             let unmet_condition = if !self.probe.is_ready(&entry.ready).await {

@@ -1,4 +1,8 @@
 //! Self-service operations on a user's own account, from a browser or through the API.
+//!
+//! Several operations exist in two forms. The API form takes an [`OpContext`], which holds the authenticated
+//! actor. The account page's form takes a [`Browser`], which is a session whose cookie has been verified. A
+//! [`Caller`] holds the client's address and the request ID.
 
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -55,8 +59,8 @@ impl Aegis {
             .to_owned()
     }
 
-    /// Rate-limits users' changes to their own account. These need no permission and each writes an audit
-    /// record, so without a limit any user could fill the store.
+    /// Rate-limits users' changes to their own account. Such changes need no permission and each writes an
+    /// audit record, so without a limit any user could fill the store.
     pub(crate) fn limit_own_changes(&self, user: PrincipalId, actor: &AuditActor) -> Result<(), ApiError> {
         let is_own_account = actor.actor == Subject::User(user).to_string();
         if is_own_account && let Ok(address) = actor.address.parse() {
@@ -67,12 +71,13 @@ impl Aegis {
 
     /// Returns whether the user has a password, either here or in an LDAP directory.
     async fn signs_in_with_password(&self, user: PrincipalId) -> Result<bool, ApiError> {
+        // `refuse_directory_entry` fails exactly for the users that an LDAP directory manages.
         let is_from_directory = refuse_directory_entry(&self.authorizer().snapshot(), user).is_err();
         Ok(is_from_directory || self.has_password(user).await?)
     }
 
     /// Re-authenticates the user before a sensitive change, which protects against misuse of an unlocked
-    /// browser.
+    /// browser. A user who has a password must enter it. Any other user must have signed in recently.
     pub(crate) async fn confirm_identity(
         &self,
         browser: &Browser,
@@ -80,10 +85,9 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         if self.signs_in_with_password(browser.principal()).await? {
-            return self
-                .verify_password(browser.name().as_str(), password, caller)
-                .await
-                .map(drop);
+            self.verify_password(browser.name().as_str(), password, caller)
+                .await?;
+            return Ok(());
         }
         if now_s() > browser.auth_at() + RECENT_SIGN_IN_S {
             let message = "this change requires a sign-in within the last 10 minutes";
@@ -125,8 +129,9 @@ impl Aegis {
     /// Updates the caller's profile.
     ///
     /// # Errors
-    /// 401 if an ordinary access token is used to change the email address; 412 if a directory manages the
-    /// user, or if the address is changed while SMTP is not configured.
+    /// 401 if the email address is changed with an ordinary access token, instead of a token that may create
+    /// credentials; 412 if a directory manages the user, or if the address is changed while SMTP is not
+    /// configured.
     pub async fn update_own_profile(
         &self,
         context: &OpContext,
@@ -169,8 +174,10 @@ impl Aegis {
         refuse_directory_entry(&self.authorizer().snapshot(), id)?;
         self.limit_own_changes(id, actor)?;
         if update.email.is_some() {
-            let email = clean_email(update.email.as_deref())?;
-            let email = email.ok_or_else(|| invalid("only an administrator can remove an email address"))?;
+            // An empty address is cleaned to `None`, which would remove the address.
+            let Some(email) = clean_email(update.email.as_deref())? else {
+                return Err(invalid("only an administrator can remove an email address"));
+            };
             // The address changes only once the user follows the link that this sends.
             self.request_email_change(id, &email, actor).await?;
         }
@@ -178,6 +185,7 @@ impl Aegis {
             return Ok(());
         }
         let mutation = self.mutate_as(actor, |snapshot| {
+            // Fail if the user has been deleted in the meantime.
             user_by_id(snapshot, id)?;
             let mut spec = UserSpec::current(snapshot, id);
             set_if_present(&mut spec.profile.display_name, update.display_name.as_ref());
@@ -240,8 +248,9 @@ impl Aegis {
         let (_, verified_user) = self.verify_password(&name, &change.old_password, caller).await?;
         let hash = self.hash_new_password(&change.new_password, &name).await?;
         self.mutate_as(actor, |snapshot| {
-            // The old password was verified outside this transaction. A different epoch means that the user's
-            // credentials were revoked in the meantime.
+            // The old password was verified outside this transaction. The epoch is a counter that each
+            // revocation of the user's credentials raises, so a different value means a revocation since
+            // then.
             if user_by_id(snapshot, id)?.epoch != verified_user.epoch {
                 return Err(
                     ApiError::new(ErrorKind::Unauthenticated, "the account has changed")

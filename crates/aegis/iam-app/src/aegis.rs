@@ -1,5 +1,5 @@
-//! The handle to the application, and the state that its clones share. The resource modules add its
-//! operations.
+//! The handle to Aegis, the identity service, and the state that the handle's clones share. The resource
+//! modules add its operations.
 
 use std::fmt;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ pub struct Settings {
     pub access_token_lifetime_s: u64,
     /// Retention period of audit records, in days; 0 keeps them forever.
     pub audit_keep_days: u32,
-    /// The FlareDB keyspace `iam`, where older audit records are archived. With `None` they stay in
-    /// Chainfire.
+    /// The keyspace `iam` in FlareDB, the database in which older audit records are archived. With `None`,
+    /// all records stay in Chainfire, the etcd-compatible store that holds the rest of Aegis's state.
     pub audit_database: Option<flaredb_client::Raw>,
     /// Identifies the restore that created this cluster, if there was one.
     pub incarnation: Option<hearth_service::incarnation::Incarnation>,
@@ -56,11 +56,13 @@ impl Settings {
 #[derive(Clone)]
 pub struct Aegis {
     pub(crate) inner: SyncArc<Inner>,
-    /// The published issuer that the current request was addressed to; `None`: `public_url`.
+    /// The issuer URL for the current request. The cluster can publish several issuers, and each request gets
+    /// its own handle, in which the `Host` header has selected one. `None` stands for `Settings::public_url`.
     pub(crate) issuer: Option<Arc<str>>,
     /// The address at which other nodes reach this node.
     pub(crate) address: Option<std::net::IpAddr>,
-    /// This node's URL for the current request, if the issuer is another node's address.
+    /// The base URL that the current request's client should use instead of the issuer. It is set if the
+    /// client addressed this node directly while the issuer URL has the IP address of another node.
     pub(crate) node_url: Option<Arc<str>>,
 }
 
@@ -82,9 +84,10 @@ pub(crate) struct Inner {
     /// Rate-limits the audit records of failed sign-ins.
     pub(crate) failure_audit_limiter: Limiter,
     pub(crate) reset_queue: ResetQueue,
-    /// Rate-limits, by client address, requests that write to the store but need no permission: device flows
-    /// (an anonymous caller creates a record that lasts ten minutes), password resets, and users' changes to
-    /// their own account and API keys.
+    /// Rate-limits, by client address, the requests that write to the store but need no permission:
+    /// - device flows, in which an anonymous caller creates a record that lasts ten minutes;
+    /// - password resets;
+    /// - users' changes to their own account and API keys.
     pub(crate) self_service_limiter: Limiter,
     pub(crate) metrics: Metrics,
     pub(crate) audit_log: AuditLog,
@@ -92,6 +95,7 @@ pub(crate) struct Inner {
     pub(crate) services: Services,
     /// Serialises this server's policy changes.
     pub(crate) policy_lock: tokio::sync::Mutex<()>,
+    /// Detects devices that poll too fast during a device flow.
     pub(crate) polls: PollTracker,
 }
 

@@ -1,4 +1,7 @@
 //! Applications that define their own permissions, `APPLICATION.TYPE.VERB`, for roles and deny policies.
+//!
+//! An application's *actions* are its permissions without the application's name: `TYPE.VERB`. An application
+//! belongs to one scope (the field `node`), whose policies apply to the application's resources.
 
 use std::collections::BTreeSet;
 
@@ -30,8 +33,10 @@ pub(crate) fn find_application<'a>(snapshot: &'a Snapshot, name: &str) -> Option
 
 /// The verbs that an application defines for a resource type.
 pub(crate) fn verbs<'a>(application: &'a ApplicationRecord, kind: &'a str) -> impl Iterator<Item = &'a str> {
-    let actions = application.actions.iter();
-    actions.filter_map(move |action| action.strip_prefix(kind)?.strip_prefix('.'))
+    application
+        .actions
+        .iter()
+        .filter_map(move |action| action.strip_prefix(kind)?.strip_prefix('.'))
 }
 
 fn view(snapshot: &Snapshot, record: &ApplicationRecord) -> Application {
@@ -70,7 +75,8 @@ fn check_resources(application: &ApplicationRecord) -> Result<(), ApiError> {
     }
     let mut seen = BTreeSet::new();
     for ApplicationResource { kind, id, .. } in &application.resources {
-        let problem = if verbs(application, kind).next().is_none() {
+        let is_known_type = verbs(application, kind).next().is_some();
+        let problem = if !is_known_type {
             "has a type that no action has"
         } else if !(1..=MAX_RESOURCE_ID_BYTES).contains(&id.len()) || id.contains(char::is_control) {
             "must have an ID of 1 to 255 bytes without control characters"
@@ -92,13 +98,13 @@ fn refuse_removing_used_actions(
     remaining_actions: &BTreeSet<String>,
 ) -> Result<(), ApiError> {
     for action in old.actions.difference(remaining_actions) {
-        let action = format!("{}.{action}", old.name);
-        if let Some((_, role)) = snapshot
+        let permission = format!("{}.{action}", old.name);
+        let using_role = snapshot
             .world()
             .roles()
-            .find(|(_, role)| role.application_actions.contains(&action))
-        {
-            let message = format!("the role `{}` has the permission `{action}`", role.name);
+            .find(|(_, role)| role.application_actions.contains(&permission));
+        if let Some((_, role)) = using_role {
+            let message = format!("the role `{}` has the permission `{permission}`", role.name);
             return Err(
                 ApiError::new(ErrorKind::FailedPrecondition, message).hint("change or delete the role first")
             );
@@ -115,19 +121,20 @@ fn require_permissions_to_move(
     old: &ApplicationRecord,
 ) -> Result<(), ApiError> {
     let actor = context.actor();
-    let scope = old.node.as_resource();
-    // The scope may have been deleted.
-    let scope = if snapshot.world().chain(old.node).is_some() {
-        scope
+    // If the application's scope has been deleted, require the permissions on the root instead.
+    let scope_exists = snapshot.world().chain(old.node).is_some();
+    let scope = if scope_exists {
+        old.node.as_resource()
     } else {
         ResourceRef::Root
     };
     for action in &old.actions {
-        let action = format!("{}.{action}", old.name);
-        let request = AuthzRequest::new(actor.subject(), &action, &scope, actor.context());
+        let permission = format!("{}.{action}", old.name);
+        let request = AuthzRequest::new(actor.subject(), &permission, &scope, actor.context());
         if !decide(snapshot.world(), &request).allowed {
-            let message =
-                format!("moving the application requires all of its permissions, and you lack `{action}`");
+            let message = format!(
+                "moving the application requires all of its permissions, and you lack `{permission}`"
+            );
             return Err(ApiError::new(ErrorKind::PermissionDenied, message));
         }
     }
@@ -178,6 +185,7 @@ impl Aegis {
                 return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
             }
 
+            // The scope and the resources stay as they are if the request omits them.
             let mut record = old
                 .cloned()
                 .unwrap_or_else(|| ApplicationRecord::new(name.clone()));
@@ -222,7 +230,8 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             context.check("iam.application.delete", &ResourceRef::Root)?;
             let old = find_application(snapshot, name).ok_or_else(|| no_such("application", name))?;
-            refuse_removing_used_actions(snapshot, old, &BTreeSet::new())?;
+            let remaining_actions = BTreeSet::new();
+            refuse_removing_used_actions(snapshot, old, &remaining_actions)?;
             Ok(Plan {
                 value: (),
                 commit: Commit::default().replace(format!("{APPLICATIONS}{name}"), Some(old), None),

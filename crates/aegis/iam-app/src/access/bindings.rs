@@ -1,4 +1,5 @@
-//! Role bindings: listing, creation and deletion.
+//! Role bindings: listing, creation and deletion. A binding grants a role to a subject on a scope (a `Node`
+//! of the resource hierarchy).
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::BindingId;
@@ -22,11 +23,11 @@ impl Aegis {
     pub fn whoami(&self, context: &OpContext) -> WhoAmI {
         let snapshot = self.authorizer().snapshot();
         let subject = context.actor().subject();
-        let subjects = snapshot.world().subjects_of(subject).unwrap_or_default();
+        let caller_and_groups = snapshot.world().subjects_of(subject).unwrap_or_default();
         let own_bindings = snapshot
             .world()
             .bindings()
-            .filter(|binding| subjects.contains(&binding.subject));
+            .filter(|binding| caller_and_groups.contains(&binding.subject));
         let projects = self.authorizer().projects_visible_to(context.actor());
         WhoAmI {
             subject: subject_path(&snapshot, subject),
@@ -83,9 +84,11 @@ impl Aegis {
                 ));
             }
 
-            // A tenant that uses up the quota must not block a cluster administrator's bindings.
+            // A tenant that uses up the quota must not block a cluster administrator's bindings. A caller who
+            // may set quotas on the root is therefore exempt.
+            let may_set_quotas = || context.check("vmc.quota.set", &Node::Root.as_resource()).is_ok();
             if let Err(quota_error) = check_quota(&limits, snapshot.world(), node, ResourceKind::RoleBindings)
-                && context.check("vmc.quota.set", &Node::Root.as_resource()).is_err()
+                && !may_set_quotas()
             {
                 return Err(quota_error);
             }
@@ -108,24 +111,20 @@ impl Aegis {
     /// 412 for the last administrator of the cluster.
     pub async fn delete_binding(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("binding", id);
-        let parsed: BindingId = id.parse().map_err(|_| missing())?;
+        let binding_id: BindingId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
-            let binding = snapshot.world().binding(parsed).ok_or_else(missing)?;
-            context
-                .check("iam.binding.delete", &binding.node.as_resource())
-                .map_err(|denied| match denied {
-                    // A caller who may not list the scope's bindings must not learn that this one exists.
-                    Denied::Invisible => missing(),
-                    Denied::Forbidden { .. }
-                        if context
-                            .check("iam.binding.list", &binding.node.as_resource())
-                            .is_err() =>
-                    {
-                        missing()
-                    }
-                    other => other.into(),
-                })?;
-            if is_last_admin(snapshot, parsed) {
+            let binding = snapshot.world().binding(binding_id).ok_or_else(missing)?;
+            let scope = binding.node.as_resource();
+            if let Err(denied) = context.check("iam.binding.delete", &scope) {
+                // A caller who may not list the scope's bindings must not learn that this binding exists.
+                let must_hide = match &denied {
+                    Denied::Invisible => true,
+                    Denied::Forbidden { .. } => context.check("iam.binding.list", &scope).is_err(),
+                    Denied::Stale => false,
+                };
+                return Err(if must_hide { missing() } else { denied.into() });
+            }
+            if is_last_admin(snapshot, binding_id) {
                 return Err(ApiError::new(
                     ErrorKind::FailedPrecondition,
                     "this is the cluster's last administrator",
@@ -134,11 +133,11 @@ impl Aegis {
             }
             Ok(Plan {
                 value: (),
-                commit: Commit::default().change(snapshot.world(), &Change::RemoveBinding(parsed)),
+                commit: Commit::default().change(snapshot.world(), &Change::RemoveBinding(binding_id)),
                 action: "iam.binding.delete",
                 target: binding.node.to_string(),
                 detail: format!(
-                    "binding {parsed}: {} for {}",
+                    "binding {binding_id}: {} for {}",
                     role_name(snapshot, binding.role),
                     subject_path(snapshot, &binding.subject)
                 ),
@@ -170,19 +169,20 @@ pub(crate) fn resolve_binding(
 /// root scope. Groups do not count, because they may be empty.
 fn is_last_admin(snapshot: &Snapshot, id: BindingId) -> bool {
     let world = snapshot.world();
-    let is_root_admin = |binding: &&iam_authz::Binding| {
-        binding.node == Node::Root && binding.role == Role::Admin.into() && binding.condition.is_none()
-    };
-    let is_enabled_user = |binding: &iam_authz::Binding| match &binding.subject {
+    let is_enabled_user = |subject: &Subject| match subject {
         Subject::User(user) => world.principal(*user).is_some_and(|user| !user.disabled),
         Subject::ServiceAccount(_) | Subject::Group(_) | Subject::Workload(_) => false,
     };
-    let mut admins = world
+    let is_admin_binding = |binding: &iam_authz::Binding| {
+        binding.node == Node::Root
+            && binding.role == Role::Admin.into()
+            && binding.condition.is_none()
+            && is_enabled_user(&binding.subject)
+    };
+    if !world.binding(id).is_some_and(is_admin_binding) {
+        return false;
+    }
+    !world
         .bindings()
-        .filter(is_root_admin)
-        .filter(|binding| is_enabled_user(binding));
-    let is_admin_binding = world
-        .binding(id)
-        .is_some_and(|binding| is_root_admin(&binding) && is_enabled_user(binding));
-    is_admin_binding && admins.all(|binding| binding.id == id)
+        .any(|other| other.id != id && is_admin_binding(other))
 }

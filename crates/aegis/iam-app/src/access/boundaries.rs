@@ -1,5 +1,5 @@
 //! Permission boundaries. A boundary limits a user or service account to one role on one scope, whatever its
-//! role bindings allow.
+//! role bindings allow. The limit is an `AccessLimit` in the API and a `Cap` in the policy.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -55,7 +55,9 @@ impl Aegis {
                 return Err(invalid("only users and service accounts have boundaries"));
             };
             let mut principal = snapshot.world().principal(id).ok_or_else(missing)?.clone();
+
             // Check the permission first, because the later errors reveal whether scopes and roles exist.
+            // It is required on a service account's project, or on the root for a user.
             let owning_scope = principal.project.map_or(Node::Root, Node::Project);
             context
                 .check("iam.boundary.set", &owning_scope.as_resource())
@@ -71,6 +73,7 @@ impl Aegis {
                 .reason(hearth_types::ErrorReason::EtagMismatch)
                 .hint("read it again, then retry with its new `ETag`"));
             }
+
             principal.boundary = match &requested.limit {
                 None => None,
                 Some(limit) => Some(Cap {
@@ -83,6 +86,7 @@ impl Aegis {
                 .principal(id)
                 .is_some_and(|old| *old == principal);
             let change = Change::PutPrincipal(id, principal);
+            // The restrictions on the caller apply only if the boundary actually changes.
             if !unchanged {
                 authorize_change(context, snapshot, &change, ApiError::from)?;
             }

@@ -21,9 +21,10 @@ const MAX_DENY_LIST_ENTRIES: usize = 64;
 /// Maximum number of deny policies in the cluster.
 const MAX_DENIES: usize = 1000;
 
+/// Validates a requested deny policy and resolves its names, without storing it.
 pub(crate) fn resolve_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Result<Deny, ApiError> {
     let node = parse_scope(snapshot, &new.on)?;
-    let subjects = |paths: &[String]| {
+    let parse_subjects = |paths: &[String]| {
         let parsed = paths.iter().map(|path| parse_subject(snapshot, path));
         parsed.collect::<Result<Vec<Subject>, _>>()
     };
@@ -41,20 +42,22 @@ pub(crate) fn resolve_deny(snapshot: &Snapshot, id: DenyId, new: &NewDeny) -> Re
         id,
         node,
         actions: new.actions.clone(),
-        subjects: subjects(&new.subjects)?,
-        except: subjects(&new.except)?,
+        subjects: parse_subjects(&new.subjects)?,
+        except: parse_subjects(&new.except)?,
         unless: new.unless.clone().filter(|unless| !unless.is_empty()),
     };
+
+    // Each pattern must match some permission. Test it with a copy of the policy that has only this pattern.
     for pattern in &new.actions {
         let single_pattern = Deny {
             actions: vec![pattern.clone()],
             ..deny.clone()
         };
-        if !snapshot
+        let matches_a_permission = snapshot
             .world()
             .action_names()
-            .any(|action| single_pattern.covers(action))
-        {
+            .any(|action| single_pattern.covers(action));
+        if !matches_a_permission {
             let message = format!("`{pattern}` matches no permission that a deny policy can deny");
             return Err(invalid(message).hint("use a permission, service.kind.*, service.* or *"));
         }
@@ -129,12 +132,13 @@ impl Aegis {
     /// Deletes a deny policy.
     pub async fn delete_deny(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("deny policy", id);
-        let parsed: DenyId = id.parse().map_err(|_| missing())?;
+        let deny_id: DenyId = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
-            let deny = snapshot.world().deny(parsed).ok_or_else(missing)?;
-            // An unreadable deny policy denies even `iam.deny.list`. That permission therefore only selects
-            // the error, and is not required for the deletion.
-            let change = Change::RemoveDeny(parsed);
+            let deny = snapshot.world().deny(deny_id).ok_or_else(missing)?;
+            // The deletion must not require `iam.deny.list`. If a stored deny policy cannot be parsed, it is
+            // replaced by one that denies everything, including that permission, and it must stay deletable.
+            // `may_list` only decides whether a refusal may reveal that the policy exists.
+            let change = Change::RemoveDeny(deny_id);
             let may_list = context.check("iam.deny.list", &deny.node.as_resource()).is_ok();
             authorize_change(context, snapshot, &change, |denied| {
                 if may_list {
@@ -148,7 +152,7 @@ impl Aegis {
                 commit: Commit::default().change(snapshot.world(), &change),
                 action: "iam.deny.delete",
                 target: deny.node.to_string(),
-                detail: format!("guard-rail {parsed}: {}", deny.actions.join(" ")),
+                detail: format!("guard-rail {deny_id}: {}", deny.actions.join(" ")),
             })
         })
         .await

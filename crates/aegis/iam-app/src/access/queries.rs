@@ -2,6 +2,10 @@
 //!
 //! Callers may always query their own access. A query about another subject requires `iam.binding.list` on
 //! the scope, and searches omit the scopes where the caller lacks that permission.
+//!
+//! The caller's own access is evaluated in the real context of the request. Another subject has no request,
+//! so the query supplies *assumptions* (its field `given`): the time, the source address and the age of the
+//! MFA.
 
 use std::time::SystemTime;
 
@@ -79,7 +83,7 @@ impl Aegis {
         assumptions: &AssumedAttributes,
     ) -> Result<(Subject, Context), ApiError> {
         let actor = context.actor();
-        let Some(path) = subject else {
+        let Some(requested_subject) = subject else {
             let caller = actor.subject().clone();
             if !is_scope_visible(snapshot.world(), &caller, &node.as_resource(), actor.context()) {
                 return Err(no_such("scope", scope_path));
@@ -87,7 +91,7 @@ impl Aegis {
             return Ok((caller, actor.context()));
         };
         check_can_list_bindings(context, node, scope_path)?;
-        let subject = parse_subject(snapshot, path)?;
+        let subject = parse_subject(snapshot, requested_subject)?;
         let authenticated_by = default_authentication(&subject);
         Ok((subject, assumed_context(assumptions, authenticated_by)))
     }
@@ -192,14 +196,13 @@ impl Aegis {
             None => (actor.subject().clone(), actor.context()),
             Some(path) => {
                 // A caller who cannot list bindings anywhere must not learn whether the subject exists.
-                if allowed_scopes(
+                let listable_scopes = allowed_scopes(
                     snapshot.world(),
                     actor.subject(),
                     "iam.binding.list",
                     actor.context(),
-                )
-                .is_empty()
-                {
+                );
+                if listable_scopes.is_empty() {
                     return Err(no_such("subject", path));
                 }
                 let subject = parse_subject(&snapshot, path)?;
@@ -207,9 +210,9 @@ impl Aegis {
                 (subject, assumed_context(&request.given, authenticated_by))
             }
         };
-        let is_visible = |node: &Node| {
-            request.subject.is_none() || context.check("iam.binding.list", &node.as_resource()).is_ok()
-        };
+        let is_about_caller = request.subject.is_none();
+        let is_visible =
+            |node: &Node| is_about_caller || context.check("iam.binding.list", &node.as_resource()).is_ok();
         let scopes = allowed_scopes(snapshot.world(), &subject, action, auth_context);
         let mut items: Vec<String> = scopes
             .iter()

@@ -1,4 +1,5 @@
-//! Built-in and custom roles.
+//! Built-in and custom roles. A custom role is owned by the root or by an organisation, and is visible to the
+//! callers who can see its owner.
 
 use std::collections::BTreeSet;
 
@@ -30,19 +31,21 @@ pub(crate) fn build_custom_role(
     world: &World,
     name: &Name,
     owner: Node,
-    names: &[String],
+    permissions: &[String],
 ) -> Result<CustomRole, ApiError> {
-    if names.is_empty() {
+    if permissions.is_empty() {
         return Err(invalid("a role requires at least one permission"));
     }
     let mut actions = BTreeSet::new();
     let mut application_actions = BTreeSet::new();
-    for name in names {
-        match action(name) {
-            Some(action) => actions.insert(action.name),
-            None if world.is_application_action(name) => application_actions.insert(name.clone()),
-            None => return Err(unknown_action(name)),
-        };
+    for permission in permissions {
+        if let Some(built_in) = action(permission) {
+            actions.insert(built_in.name);
+        } else if world.is_application_action(permission) {
+            application_actions.insert(permission.clone());
+        } else {
+            return Err(unknown_action(permission));
+        }
     }
     Ok(CustomRole {
         name: name.clone(),
@@ -68,11 +71,21 @@ fn role_view(snapshot: &Snapshot, role: &CustomRole) -> RoleView {
 
 fn is_role_in_use(world: &World, id: RoleId) -> bool {
     let role = iam_authz::RoleRef::Custom(id);
-    let uses_role = |cap: Option<Cap>| cap.is_some_and(|cap| cap.role == role);
+    let uses_role = |boundary: Option<Cap>| boundary.is_some_and(|boundary| boundary.role == role);
     world.bindings().any(|binding| binding.role == role)
         || world
             .principals()
             .any(|(_, principal)| uses_role(principal.boundary))
+}
+
+fn is_role_visible(context: &OpContext, snapshot: &Snapshot, role: &CustomRole) -> bool {
+    let actor = context.actor();
+    is_scope_visible(
+        snapshot.world(),
+        actor.subject(),
+        &role.owner.as_resource(),
+        actor.context(),
+    )
 }
 
 impl Aegis {
@@ -81,7 +94,7 @@ impl Aegis {
     pub fn roles(&self, context: &OpContext) -> Result<Vec<RoleView>, ApiError> {
         context.check("iam.role.list", &ResourceRef::Root)?;
         let snapshot = self.authorizer().snapshot();
-        let built_in = |role: Role| RoleView {
+        let built_in_view = |role: Role| RoleView {
             name: role.to_string(),
             description: role.description().to_owned(),
             actions: snapshot
@@ -92,18 +105,16 @@ impl Aegis {
                 .collect(),
             owner: None,
         };
-        let actor = context.actor();
-        let is_visible = |role: &CustomRole| {
-            is_scope_visible(
-                snapshot.world(),
-                actor.subject(),
-                &role.owner.as_resource(),
-                actor.context(),
-            )
-        };
-        let custom = snapshot.world().roles().filter(|(_, role)| is_visible(role));
-        let custom = custom.map(|(_, role)| role_view(&snapshot, role));
-        Ok(Role::ALL.into_iter().map(built_in).chain(custom).collect())
+        let custom_views = snapshot
+            .world()
+            .roles()
+            .filter(|(_, role)| is_role_visible(context, &snapshot, role))
+            .map(|(_, role)| role_view(&snapshot, role));
+        Ok(Role::ALL
+            .into_iter()
+            .map(built_in_view)
+            .chain(custom_views)
+            .collect())
     }
 
     /// Gets a role by name.
@@ -129,7 +140,8 @@ impl Aegis {
             let change = Change::PutRole(id, role.clone());
             authorize_change(context, snapshot, &change, scope_denied(scope))?;
             let world = snapshot.world();
-            if parse_role(snapshot, new.name.as_str()).is_ok() {
+            let is_name_taken = parse_role(snapshot, new.name.as_str()).is_ok();
+            if is_name_taken {
                 return Err(already_exists("role", &new.name));
             }
             if world.roles().count() >= MAX_ROLES {
@@ -160,21 +172,13 @@ impl Aegis {
                 format!("`{name}` is a built-in role and cannot be changed"),
             ));
         }
-        let actor = context.actor();
-        let entry = name
-            .parse()
-            .ok()
-            .and_then(|name| snapshot.world().role_by_name(&name));
-        entry
-            .filter(|(_, role)| {
-                is_scope_visible(
-                    snapshot.world(),
-                    actor.subject(),
-                    &role.owner.as_resource(),
-                    actor.context(),
-                )
-            })
-            .ok_or_else(|| no_such("role", name))
+        let missing = || no_such("role", name);
+        let role_name: Name = name.parse().map_err(|_| missing())?;
+        let (id, role) = snapshot.world().role_by_name(&role_name).ok_or_else(missing)?;
+        if !is_role_visible(context, snapshot, role) {
+            return Err(missing());
+        }
+        Ok((id, role))
     }
 
     /// Replaces a custom role's permissions. To add one, the caller must hold it on every scope where the

@@ -32,7 +32,10 @@ fn resolve_proposal(
     proposal: &SimulatedChange,
 ) -> Result<Change, ApiError> {
     let world = snapshot.world();
-    let check_scope = |on: &str| check_can_list_bindings(context, parse_scope(snapshot, on)?, on);
+    let check_scope = |path: &str| {
+        let scope = parse_scope(snapshot, path)?;
+        check_can_list_bindings(context, scope, path)
+    };
     match proposal.clone() {
         SimulatedChange::CreateBinding {
             subject,
@@ -121,6 +124,8 @@ fn resolve_proposal(
     }
 }
 
+/// Resolves the move of a project. Without `organisation`, the project stays in its organisation. Without
+/// `folder`, it is placed directly in the organisation.
 fn resolve_project_move(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -191,11 +196,14 @@ impl Aegis {
         let auth_context = assumed_context(&request.given, AuthenticatedBy::Token);
         let before = snapshot.clone();
         // This evaluates many thousands of decisions, so it must not block the event loop.
-        let work = move || {
-            let differences = access_changes(before.world(), after.world(), &changes, auth_context);
-            (differences, after)
+        let compare = move || {
+            let (differences, complete) =
+                access_changes(before.world(), after.world(), &changes, auth_context);
+            // Hand `after` back, because it is needed to name the subjects and scopes.
+            (differences, complete, after)
         };
-        let ((differences, complete), after) = tokio::task::spawn_blocking(work)
+        // `complete` is false if the comparison stopped at its size limit.
+        let (differences, complete, after) = tokio::task::spawn_blocking(compare)
             .await
             .map_err(|error| ApiError::internal("simulating the changes", error))?;
         let visible_differences = differences

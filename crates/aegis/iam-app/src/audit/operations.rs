@@ -1,5 +1,8 @@
 //! Reads and maintains the audit log. Users get filtered pages; verifiers get the records exactly as they
 //! were written.
+//!
+//! Records are numbered in the order in which they were appended (the field `n`). A *legacy* record was
+//! written by a release from before the signed log; its `adopted_ms` is the time at which it was imported.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -39,13 +42,13 @@ fn result_of(record: &AuditRecord) -> AuditResult {
         .unwrap_or_default()
 }
 
-/// Converts a record to its API form: the fields of [`view`], and those that describe the request.
-fn entry(mut record: AuditRecord) -> AuditEntry {
+/// Converts a record to its API form: the fields of [`to_view`], and those that describe the request.
+fn to_entry(mut record: AuditRecord) -> AuditEntry {
     let result = result_of(&record);
     let project_id = record.project_id();
     let original_id = record.original_n;
     let request = record.request.take().unwrap_or_default();
-    let mut entry = AuditEntry::from(view(record));
+    let mut entry = AuditEntry::from(to_view(record));
     entry.result = result;
     entry.project_id = project_id;
     entry.original_id = original_id;
@@ -55,17 +58,20 @@ fn entry(mut record: AuditRecord) -> AuditEntry {
     entry
 }
 
-/// Returns whether `resource` matches whole path segments of the record's target or resource. The trailing dot
-/// of a DNS name is ignored.
+/// Returns whether `resource` matches whole path segments of the record's target or resource. The trailing
+/// dot of a DNS name is ignored.
 fn matches_resource(record: &AuditRecord, resource: &str) -> bool {
-    let segments = |text: &str| format!("/{}/", text.trim_end_matches('.').to_lowercase());
-    let resources = record.request.iter().map(|request| &request.resource);
-    resources
-        .chain([&record.target])
-        .any(|target| segments(target).contains(&segments(resource)))
+    // With a slash at both ends, a substring match can only match whole segments.
+    let with_slashes = |path: &str| format!("/{}/", path.trim_end_matches('.').to_lowercase());
+    let is_match = |path: &str| with_slashes(path).contains(&with_slashes(resource));
+    record
+        .request
+        .as_ref()
+        .is_some_and(|request| is_match(&request.resource))
+        || is_match(&record.target)
 }
 
-fn view(record: AuditRecord) -> AuditView {
+fn to_view(record: AuditRecord) -> AuditView {
     let changes = record.changes.into_iter().map(|change| AuditChange {
         what: change.key,
         before: change.before,
@@ -111,28 +117,34 @@ fn matches_filter(query: &AuditFilter, record: &AuditRecord) -> bool {
 }
 
 /// Returns whether this record and all earlier ones are older than the query's `since_s`, so that the scan
-/// can stop. An imported legacy record never stops it, because its timestamp is unrelated to its position in
-/// the log.
+/// can stop.
 fn is_before_query_range(query: &AuditFilter, record: &AuditRecord) -> bool {
+    // The timestamp of a legacy record is unrelated to its position in the log.
+    let is_legacy = record.adopted_ms.is_some();
     let logged_ms = record.logged_ms.unwrap_or(record.time_ms);
+    // No earlier record can have a later timestamp than this.
     let latest_s = logged_ms.saturating_add(MAX_CLOCK_SKEW_MS) / 1000;
-    record.adopted_ms.is_none() && query.since_s.is_some_and(|since| latest_s < since)
+    !is_legacy && query.since_s.is_some_and(|since| latest_s < since)
 }
 
 impl Aegis {
-    /// Checks that the caller may read the log, or that of the named project, and returns the project's ID.
+    /// Checks that the caller may read the whole log or, if `project` is given, that project's records.
+    /// Returns the project's ID, or `None` for the whole log.
     fn audit_scope(&self, context: &OpContext, project: Option<&str>) -> Result<Option<ProjectId>, ApiError> {
         let root_check = context.check(READ_ACTION, &ResourceRef::Root);
         let Some(project) = project else {
-            return root_check.map(|_| None).map_err(|denied| match denied {
-                Denied::Stale => denied.into(),
-                _ => ApiError::from(denied)
-                    .hint("a project's administrators can read its records: select the project"),
-            });
+            return match root_check {
+                Ok(_) => Ok(None),
+                Err(Denied::Stale) => Err(Denied::Stale.into()),
+                Err(denied) => Err(ApiError::from(denied)
+                    .hint("a project's administrators can read its records: select the project")),
+            };
         };
         // An ID is not looked up, so a cluster administrator can still read a deleted project's records.
         if let Ok(id) = project.parse::<ProjectId>() {
-            root_check.or_else(|_| context.check(READ_ACTION, &ResourceRef::Project(id)))?;
+            if root_check.is_err() {
+                context.check(READ_ACTION, &ResourceRef::Project(id))?;
+            }
             return Ok(Some(id));
         }
         let name = project
@@ -161,10 +173,12 @@ impl Aegis {
         if page.is_none() {
             self.collect_audit_records().await;
         }
+
         // A page token is the number of the last record scanned. The scan continues before that record.
-        let number = page.map(|page| page.position().parse::<u64>()).transpose();
-        let mut before = number.map_err(|_| invalid("invalid page token for the audit log"))?;
-        let batch = if *query == AuditFilter::default() {
+        let token_number = page.map(|page| page.position().parse::<u64>()).transpose();
+        let mut before_number = token_number.map_err(|_| invalid("invalid page token for the audit log"))?;
+        // Without a filter every record matches, so a single batch fills the page.
+        let batch_size = if *query == AuditFilter::default() {
             limit
         } else {
             SCAN_BATCH_RECORDS
@@ -172,7 +186,11 @@ impl Aegis {
         let mut items = Vec::new();
         let mut scanned = 0;
         loop {
-            let stored = self.inner.archive.records_before(before, batch).await?;
+            let stored = self
+                .inner
+                .archive
+                .records_before(before_number, batch_size)
+                .await?;
             scanned += stored.len();
             for item in &stored {
                 let record: AuditRecord = item.read()?;
@@ -182,17 +200,17 @@ impl Aegis {
                         next_page: None,
                     });
                 }
-                before = Some(record.n);
-                if project.is_none_or(|id| record.project_id() == Some(id)) && matches_filter(query, &record)
-                {
-                    items.push(entry(record));
+                before_number = Some(record.n);
+                let is_in_scope = project.is_none_or(|id| record.project_id() == Some(id));
+                if is_in_scope && matches_filter(query, &record) {
+                    items.push(to_entry(record));
                 }
                 if items.len() >= limit {
                     break;
                 }
             }
 
-            let reached_oldest_record = stored.len() < batch && items.len() < limit;
+            let reached_oldest_record = stored.len() < batch_size && items.len() < limit;
             if reached_oldest_record {
                 return Ok(Page {
                     items,
@@ -200,7 +218,7 @@ impl Aegis {
                 });
             }
             if items.len() >= limit || scanned >= MAX_SCANNED_RECORDS {
-                let next = before.and_then(|number| PageToken::after(&number.to_string()).ok());
+                let next = before_number.and_then(|number| PageToken::after(&number.to_string()).ok());
                 return Ok(Page {
                     items,
                     next_page: next.map(|token| token.to_string()),
@@ -209,7 +227,8 @@ impl Aegis {
         }
     }
 
-    /// Returns the log's public key, its signed checkpoint and its starting position.
+    /// Returns the log's public key, its signed checkpoint, and its start: the Merkle tree of the expired
+    /// records.
     pub async fn audit_state(&self, context: &OpContext) -> Result<AuditState, ApiError> {
         context.check(READ_ACTION, &ResourceRef::Root)?;
         self.collect_audit_records().await;
@@ -241,13 +260,12 @@ impl Aegis {
         let imported = self.inner.audit_log.import_legacy_records().await?;
         let archived = self.inner.archive.archive_old_blocks().await?;
         let keep_ms = u64::from(self.settings().audit_keep_days) * DAY_MS;
-        let expired = match keep_ms {
-            // A retention period of 0 keeps records forever.
-            0 => 0,
-            _ => {
-                self.expire_audit_records(now_ms().saturating_sub(keep_ms))
-                    .await?
-            }
+        let keeps_forever = keep_ms == 0;
+        let expired = if keeps_forever {
+            0
+        } else {
+            self.expire_audit_records(now_ms().saturating_sub(keep_ms))
+                .await?
         };
         Ok(expired + u64::try_from(imported + archived).unwrap_or_default())
     }

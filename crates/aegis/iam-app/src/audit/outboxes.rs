@@ -1,7 +1,9 @@
 //! Moves records from the services' outboxes to the audit log. One transaction deletes the outbox entry and
 //! appends its records, so each record is logged exactly once.
 //!
-//! An outbox is a key prefix in Chainfire under which a service leaves its audit events for Aegis.
+//! An outbox is a key prefix in Chainfire under which a service leaves its audit events for Aegis. An entry
+//! has the key `OUTBOX/TENANT/ID`, where the tenant is the user or project that caused the events. While the
+//! log is far over its size limit, a tenant that has used its daily allowance of records is *throttled*.
 
 use hearth_api::audit::{Entry, Event, MAX_ENTRY_EVENTS, OUTBOXES};
 use hearth_service::clock::now_ms;
@@ -41,17 +43,21 @@ fn to_audit_record(event: Event, tenant: &str) -> AuditRecord {
     }
 }
 
-/// Parses an outbox entry; returns `None` if it is invalid. Verifiers trust `audit.*` actions, so only Aegis
-/// may write them.
+/// Parses an outbox entry; returns `None` if it is invalid.
 fn parse_events(stored: &StoredEntry) -> Option<Vec<Event>> {
-    let events = stored
-        .read::<Entry>()
-        .ok()
-        .filter(|entry| entry.v == VERSION)?
-        .events;
-    let is_valid =
-        events.len() <= MAX_ENTRY_EVENTS && !events.iter().any(|event| event.action.starts_with("audit."));
-    is_valid.then_some(events)
+    let entry: Entry = stored.read().ok()?;
+    if entry.v != VERSION || entry.events.len() > MAX_ENTRY_EVENTS {
+        return None;
+    }
+    // Verifiers of the log trust `audit.*` actions, so only Aegis itself may write them.
+    if entry
+        .events
+        .iter()
+        .any(|event| event.action.starts_with("audit."))
+    {
+        return None;
+    }
+    Some(entry.events)
 }
 
 impl Aegis {
@@ -72,22 +78,25 @@ impl Aegis {
         false
     }
 
-    /// Makes one pass over all outboxes. Returns false if an outbox or a throttled tenant's entry was skipped.
+    /// Makes one pass over all outboxes. Returns false if an outbox or a throttled tenant's entry was
+    /// skipped.
     async fn collect_once(&self) -> Result<bool, StoreError> {
         let mut pending = Vec::new();
         let mut is_complete = true;
         for outbox in OUTBOXES {
             match self.store().list(outbox).await {
                 Ok(entries) => pending.extend(entries),
-                // A Chainfire member that is not upgraded yet refuses the other services' outboxes.
+                // A Chainfire member of an older release does not yet let Aegis read other services'
+                // outboxes.
                 Err(StoreError::Chainfire(error))
                     if error.kind() == hearth_types::ErrorKind::PermissionDenied =>
                 {
-                    is_complete = false
+                    is_complete = false;
                 }
                 Err(error) => return Err(error),
             }
         }
+
         // Log the entries of all services in the order in which they were written.
         pending.sort_by_key(|stored| stored.mod_revision);
         let mut commit = Commit::default();
@@ -97,20 +106,20 @@ impl Aegis {
                 tracing::warn!(key = stored.key, "an audit record cannot be read");
                 continue;
             };
-            // The tenant is the key's last segment but one.
+            // The key ends in `TENANT/ID`.
             let tenant = stored.key.rsplit('/').nth(1).unwrap_or_default();
             if self.inner.audit_log.shares.is_throttled(tenant) {
                 is_complete = false;
                 continue;
             }
+
+            // Commit the batch so far if this entry would make the transaction too large.
             let ops_with_entry = commit.deletes.len() + records.len() + events.len();
             if ops_with_entry > MAX_BATCH_OPS {
-                self.commit(Audited::new(
-                    std::mem::take(&mut commit),
-                    std::mem::take(&mut records),
-                ))
-                .await?;
+                let full_batch = Audited::new(std::mem::take(&mut commit), std::mem::take(&mut records));
+                self.commit(full_batch).await?;
             }
+            // The guard makes the transaction fail if another server has already collected the entry.
             commit = commit.guard(&stored.key, stored.mod_revision).delete(&stored.key);
             records.extend(events.into_iter().map(|event| to_audit_record(event, tenant)));
         }

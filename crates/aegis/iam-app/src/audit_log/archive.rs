@@ -7,12 +7,14 @@
 //! ```
 //!
 //! A block's keys in FlareDB contain the hash of its last record. A repeated copy therefore writes the same
-//! data, and a log that continues from a restored backup never overwrites the abandoned history. A crash
-//! between the copy and the transaction leaves the records in Chainfire, and the next sweep copies them
-//! again.
+//! data. After a restore from a backup, new records reuse the numbers of the records that were lost, but
+//! their blocks have other hashes and do not overwrite the old ones.
 //!
-//! Readers look for records in Chainfire first and for pointers second, so they find a block that is moved in
-//! between.
+//! A crash between the copy and the transaction leaves the records in Chainfire, and the next sweep copies
+//! them again.
+//!
+//! Readers look for records in Chainfire first and for pointers second. A block that is archived between the
+//! two reads is therefore still found.
 
 use flaredb_client::{Pair, Raw};
 use iam_authn::trail::Hash;
@@ -39,7 +41,8 @@ pub(crate) struct Archive {
     database: Option<Raw>,
 }
 
-/// Returns the key prefix that all records in the block of `record_key` share.
+/// Returns the key prefix that all records in the block of `record_key` share: the key without its last two
+/// hex digits.
 fn block_prefix(record_key: &str) -> &str {
     record_key
         .get(..record_key.len().saturating_sub(2))
@@ -68,7 +71,7 @@ impl Archive {
     /// Reads the block that `pointer` refers to from FlareDB, and restores the records' Chainfire keys.
     async fn fetch_block(&self, pointer: &StoredEntry) -> Result<Vec<StoredEntry>, StoreError> {
         let start = archive_prefix(&pointer.read()?);
-        // `~` sorts after every hex digit.
+        // `~` sorts after every hex digit, so the range covers all keys with the prefix.
         let end = format!("{start}~");
         let pairs = self
             .database()?
@@ -85,7 +88,7 @@ impl Archive {
         Ok(pairs.into_iter().map(to_stored).collect())
     }
 
-    /// Writes a block to FlareDB. A `ttl_s` of 0 means that it does not expire.
+    /// Writes a block to FlareDB, where it expires after `ttl_s` unless that is [`NO_TTL`].
     async fn put_block(
         &self,
         pointer: &AuditBlockRecord,
@@ -100,7 +103,7 @@ impl Archive {
             value: stored.value.clone().into(),
         };
         let pairs: Vec<Pair> = block.iter().map(pair).collect();
-        // Size the batches by the largest record, because a record of a group's members can reach 120 KiB.
+        // Size the batches by the largest record. A record that lists a group's members can reach 120 KiB.
         let largest = pairs.iter().map(|pair| pair.value.len()).max().unwrap_or(0);
         let records_per_batch = (MAX_PUT_BYTES / (largest + 1)).max(1);
         for batch in pairs.chunks(records_per_batch) {
@@ -116,7 +119,8 @@ impl Archive {
             .store
             .list_from(AUDIT_RECORDS, &key, RECORDS_PER_BLOCK)
             .await?;
-        // Archived blocks are older than all records in Chainfire, so a block at or after `key` comes first.
+        // Archived blocks are older than all records in Chainfire. If a block at or after `key` is archived,
+        // it holds the earliest of the requested records, and is returned instead.
         let pointers = self.store.list_from(AUDIT_BLOCKS, &pointer_key(&key), 1).await?;
         if let Some(pointer) = pointers.first() {
             records = self.fetch_block(pointer).await?;
@@ -126,7 +130,7 @@ impl Archive {
     }
 
     /// Returns the last `limit` records before `number`, newest first, or fewer if it reaches the start of
-    /// the log.
+    /// the log. Without `number`, starts at the newest record.
     pub(crate) async fn records_before(
         &self,
         number: Option<u64>,
@@ -138,20 +142,27 @@ impl Archive {
             .list_descending(AUDIT_RECORDS, Some(&end), limit)
             .await?;
 
-        // Continue in the archive. The range may begin and end inside a block, which adds two blocks.
-        let end = records.last().map_or(end, |oldest| oldest.key.clone());
-        // The bound is exclusive. The `~` makes it include the block that contains `end`.
-        let pointers_end = pointer_key(&end) + "~";
+        // Continue in the archive, before the oldest record found so far.
+        let archive_end = match records.last() {
+            Some(oldest) => oldest.key.clone(),
+            None => end,
+        };
+        // The listing's bound is exclusive. Appending `~` makes it include the block that contains
+        // `archive_end`.
+        let pointers_end = pointer_key(&archive_end) + "~";
+        // The range may begin and end inside a block, which adds up to two blocks.
         let max_blocks = limit / RECORDS_PER_BLOCK + 2;
         let pointers = self
             .store
             .list_descending(AUDIT_BLOCKS, Some(&pointers_end), max_blocks)
             .await?;
         for pointer in pointers {
-            if records.len() < limit {
-                let block = self.fetch_block(&pointer).await?.into_iter().rev();
-                records.extend(block.filter(|record| record.key < end));
+            if records.len() >= limit {
+                break;
             }
+            let block = self.fetch_block(&pointer).await?;
+            let newest_first = block.into_iter().rev();
+            records.extend(newest_first.filter(|record| record.key < archive_end));
         }
         records.truncate(limit);
         Ok(records)
@@ -168,9 +179,11 @@ impl Archive {
 
     /// Returns the Chainfire writes that delete the block that starts at record `first`.
     ///
-    /// If the block is archived, its copy in FlareDB is first rewritten to expire after `grace_s`. The writes
-    /// are guarded by the pointer's revision, so they fail if another server archives or deletes the block
-    /// meanwhile.
+    /// If the block is archived, its copy in FlareDB is not deleted at once, because a backup of Chainfire
+    /// may still point to it. This function rewrites the copy to expire after `grace_s`.
+    ///
+    /// The returned writes are guarded by the pointer's revision, so they fail if another server archives or
+    /// deletes the block meanwhile.
     pub(crate) async fn prepare_removal(
         &self,
         first: u64,
@@ -194,18 +207,26 @@ impl Archive {
     /// block's worth of records stays in Chainfire, so that recent records can be read while FlareDB is
     /// unavailable.
     pub(crate) async fn archive_old_blocks(&self) -> Result<usize, StoreError> {
+        if self.database.is_none() {
+            return Ok(0);
+        }
         let mut moved = 0;
-        while self.database.is_some() && moved < MAX_BLOCKS_PER_SWEEP * RECORDS_PER_BLOCK {
+        while moved < MAX_BLOCKS_PER_SWEEP * RECORDS_PER_BLOCK {
+            // Read two blocks: one to move, and one that must stay.
             let oldest = self
                 .store
                 .list_from(AUDIT_RECORDS, AUDIT_RECORDS, 2 * RECORDS_PER_BLOCK)
                 .await?;
-            let Some(block @ [first, .., last]) = oldest.get(..RECORDS_PER_BLOCK) else {
-                break;
-            };
-            if oldest.len() < 2 * RECORDS_PER_BLOCK || !is_complete_block(block, &first.key) {
+            if oldest.len() < 2 * RECORDS_PER_BLOCK {
                 break;
             }
+            let block = &oldest[..RECORDS_PER_BLOCK];
+            let first = &block[0];
+            let last = &block[RECORDS_PER_BLOCK - 1];
+            if !is_complete_block(block, &first.key) {
+                break;
+            }
+
             let pointer = AuditBlockRecord {
                 v: VERSION,
                 last: Hash::of_record(&last.value),

@@ -8,34 +8,40 @@ use serde_json::Value;
 use crate::store::Commit;
 use crate::store::records::ChangeRecord;
 
-/// Describes the policy records that `commit` changes. Secrets and sign-ins are stored outside the public
-/// prefix, so they never appear.
+/// Describes the policy records that `commit` changes.
 pub(super) fn policy_changes(commit: &Commit) -> Vec<ChangeRecord> {
-    let deletes = commit.deletes.iter().map(|key| (key, None));
-    let puts = commit
-        .puts
-        .iter()
-        .map(|(key, value)| (key, Some(value.as_slice())));
-    let change_records = deletes.chain(puts).filter_map(|(key, value)| {
-        if key == POLICY_KEY {
-            return None;
-        }
-        let relative_key = key.strip_prefix(PUBLIC_PREFIX)?;
-        let before = commit.before.iter().find(|(old_key, _)| old_key == key);
-        let after = value.and_then(|value| serde_json::from_slice(value).ok());
-        let before = before.map(|(_, old)| old.clone());
-        let (before, after) = diff_objects(without_digest(before), without_digest(after));
-        Some(ChangeRecord {
-            key: relative_key.to_owned(),
-            before,
-            after,
-        })
-    });
-    change_records.collect()
+    let mut changes = Vec::new();
+    for key in &commit.deletes {
+        changes.extend(describe_change(commit, key, None));
+    }
+    for (key, value) in &commit.puts {
+        changes.extend(describe_change(commit, key, Some(value.as_slice())));
+    }
+    changes
 }
 
-/// Removes the `digest` member. The log contains nothing derived from a secret, not even a digest that every
-/// service can read.
+/// Describes one write of `commit`; `new_value` is `None` for a deletion. Returns `None` if the key is not a
+/// policy record.
+fn describe_change(commit: &Commit, key: &str, new_value: Option<&[u8]>) -> Option<ChangeRecord> {
+    // `POLICY_KEY` only holds the policy's version, and is written with every change.
+    if key == POLICY_KEY {
+        return None;
+    }
+    // Secrets and sign-ins are stored outside the public prefix, so they never appear in the log.
+    let relative_key = key.strip_prefix(PUBLIC_PREFIX)?;
+    let old_entry = commit.before.iter().find(|(old_key, _)| old_key == key);
+    let old = old_entry.map(|(_, value)| value.clone());
+    let new = new_value.and_then(|value| serde_json::from_slice(value).ok());
+    let (before, after) = diff_objects(without_digest(old), without_digest(new));
+    Some(ChangeRecord {
+        key: relative_key.to_owned(),
+        before,
+        after,
+    })
+}
+
+/// Removes the `digest` member, in which an API key's record holds the hash of its secret. Every service can
+/// read that hash, but the log must contain nothing that is derived from a secret.
 fn without_digest(mut value: Option<Value>) -> Option<Value> {
     if let Some(Value::Object(members)) = &mut value {
         members.remove("digest");

@@ -10,9 +10,12 @@
 //! the signed head always covers every record. The guard on the head serializes appends between servers.
 //! Within a server, a mutex serializes them, so the head can be cached and an append normally needs no read.
 //!
-//! The *head* holds the Merkle tree of all records and its signed checkpoint. The *start* holds the tree of
-//! the expired records. Records expire in *blocks* of 256. A tenant's *share* is its daily allowance of
-//! records.
+//! Terms:
+//! - The *head* holds the Merkle tree of all records and its signed checkpoint.
+//! - The *start* holds the tree of the expired records. Records expire in *blocks* of 256.
+//! - A *tenant* is a user, or a project with all its service accounts. Its *share* is its daily allowance of
+//!   records. While the log is far over its size limit, a tenant that has used its share is *throttled*.
+//! - A *guard* is a condition of a transaction: a key must still have the revision at which it was read.
 
 pub(crate) mod actor;
 pub(crate) mod archive;
@@ -94,7 +97,7 @@ pub(crate) struct AuditLog {
     /// The cached head, or `None` if it must be read again. The lock is held for the whole of an append.
     head: Mutex<Option<Head>>,
     pub(crate) shares: TenantShares,
-    /// Held while this server moves records from the outboxes into the log.
+    /// Held while this server moves the events that other services have queued into the log.
     pub(crate) collecting: Mutex<()>,
 }
 
@@ -103,7 +106,7 @@ impl Audited {
         Self { commit, records }
     }
 
-    /// Adds each project's name, and replaces a user's label with the user's readable name, such as
+    /// Adds each project's name. Also replaces a user's DNS-safe name with the display form, such as
     /// `Jane.Doe@example.org`.
     fn with_full_names(mut self, snapshot: &iam_client::Snapshot) -> Self {
         for record in &mut self.records {
@@ -152,39 +155,39 @@ impl Head {
     /// new head.
     fn append(&self, audited: &Audited, key: &SigningKey) -> (AuditHeadRecord, Commit) {
         let mut tree = self.record.tree.clone();
-        let mut last = self.record.last;
+        let mut last_hash = self.record.last;
         let mut commit = audited.commit.clone();
         for draft in &audited.records {
             let record = AuditRecord {
                 n: tree.size(),
-                prev: last,
+                prev: last_hash,
                 ..draft.clone()
             };
             // A plain struct with text keys: writing it as JSON cannot fail.
             let bytes = serde_json::to_vec(&record).unwrap_or_default();
-            last = Hash::of_record(&bytes);
-            tree.push(last);
+            last_hash = Hash::of_record(&bytes);
+            tree.push(last_hash);
             // The key must not exist. A record beyond the head was not written by Aegis, and must be neither
             // overwritten nor signed.
             let record_key = audit_record_key(record.n);
             commit = commit.guard_absent(&record_key);
             commit.puts.push((record_key, bytes));
         }
-        let next = AuditHeadRecord {
+        let next_head = AuditHeadRecord {
             v: VERSION,
             checkpoint: key.sign(&tree),
             tree,
-            last,
+            last: last_hash,
         };
         if self.revision == ABSENT_REVISION {
-            // Likewise, do not start a new log if the head is missing but the start record of an earlier log
-            // exists.
+            // Without a head, this append begins a new log. An existing start record would show that there
+            // was a log whose head has been removed, so the transaction must fail in that case.
             commit = commit.guard_absent(AUDIT_START_KEY);
         }
         let commit = commit
             .guard(AUDIT_HEAD_KEY, self.revision)
-            .put(AUDIT_HEAD_KEY, &next);
-        (next, commit)
+            .put(AUDIT_HEAD_KEY, &next_head);
+        (next_head, commit)
     }
 }
 
@@ -259,8 +262,8 @@ impl AuditLog {
         Err(StoreError::AuditLogTampered(AUDIT_HEAD_KEY.to_owned()))
     }
 
-    /// Like [`Self::commit`], for actions of users. It completes the records from the current request, and
-    /// counts them against their tenants' shares.
+    /// Like [`Self::commit`], for actions of users. Adds the details of the current API request to the
+    /// records, and counts the records against their tenants' shares.
     #[hearth_service::boxed]
     pub(crate) async fn commit_for_user(
         &self,
@@ -270,14 +273,15 @@ impl AuditLog {
         // The API request that this task is serving, if any.
         let call = hearth_api::audit::current();
         if let Some(call) = &call {
+            // The request has not ended, so it has no status yet.
             let event = call.event(None);
             let access = call.access();
             // A tenant that is throttled can still revoke access, and administrators are never throttled.
-            let revokes = call.is_deletion() || event.operation == "change_password";
+            let revokes_access = call.is_deletion() || event.operation == "change_password";
             let is_throttled = access
                 .tenant()
                 .is_some_and(|tenant| self.shares.is_throttled(&tenant));
-            if is_throttled && !revokes && !access.is_administrator() {
+            if is_throttled && !revokes_access && !access.is_administrator() {
                 return Err(StoreError::AuditFull);
             }
             let request = RequestFields {
@@ -290,9 +294,10 @@ impl AuditLog {
                 record.request.get_or_insert_with(|| request.clone());
             }
         }
-        let added = self.shares.mark_excess(snapshot, &mut audited.records);
+
+        let counts_by_tenant = self.shares.mark_excess(snapshot, &mut audited.records);
         let revision = self.commit(audited.with_full_names(snapshot)).await?;
-        self.shares.record_appended(added);
+        self.shares.record_appended(counts_by_tenant);
         if let Some(call) = call {
             call.mark_recorded();
         }
@@ -302,8 +307,8 @@ impl AuditLog {
     /// Commits an action and its record atomically, and returns the revision of the commit.
     ///
     /// # Errors
-    /// [`StoreError::Conflict`] if one of the action's own guards fails, or [`StoreError::AuditLogTampered`] if
-    /// something other than Aegis has written to the log.
+    /// [`StoreError::Conflict`] if one of the action's own guards fails, or [`StoreError::AuditLogTampered`]
+    /// if something other than Aegis has written to the log.
     pub(crate) async fn commit(&self, audited: Audited) -> Result<i64, StoreError> {
         let lock_result = tokio::time::timeout(HEAD_LOCK_TIMEOUT, self.head.lock()).await;
         let mut cached_head = lock_result.map_err(|_| StoreError::Busy)?;
@@ -315,11 +320,14 @@ impl AuditLog {
                 Some(head) => head,
                 None => self.read_verified_head().await?,
             };
-            let (record, commit) = head.append(&audited, &self.key);
+            let (next_head, commit) = head.append(&audited, &self.key);
             match self.store.commit(commit).await {
                 Ok(revision) => {
-                    self.metrics.set_audit_records(record.tree.size());
-                    *cached_head = Some(Head { record, revision });
+                    self.metrics.set_audit_records(next_head.tree.size());
+                    *cached_head = Some(Head {
+                        record: next_head,
+                        revision,
+                    });
                     return Ok(revision);
                 }
                 Err(StoreError::Conflict) => {
@@ -339,8 +347,8 @@ impl AuditLog {
                     let next_key = audit_record_key(new_size);
                     *cached_head = Some(current_head);
                     if head_unchanged {
-                        let tampering = self.find_unsigned_record(&next_key, head.revision).await?;
-                        return Err(tampering.unwrap_or(StoreError::Conflict));
+                        self.check_no_unsigned_record(&next_key, head.revision).await?;
+                        return Err(StoreError::Conflict);
                     }
                 }
                 Err(other) => return Err(other),
@@ -349,26 +357,22 @@ impl AuditLog {
         Err(StoreError::Busy)
     }
 
-    /// Returns the error to report if a record exists at or after `next_key`, beyond the signed head. Such a
-    /// record means that the head was rolled back or that the record was forged.
-    async fn find_unsigned_record(
-        &self,
-        next_key: &str,
-        head_revision: i64,
-    ) -> Result<Option<StoreError>, StoreError> {
+    /// Fails with [`StoreError::AuditLogTampered`] if a record exists at or after `next_key`, beyond the
+    /// signed head. Such a record means that the head was rolled back or that the record was forged.
+    async fn check_no_unsigned_record(&self, next_key: &str, head_revision: i64) -> Result<(), StoreError> {
         let beyond_head = self.store.list_from(AUDIT_RECORDS, next_key, 1).await?;
         let Some(record) = beyond_head.into_iter().next() else {
-            return Ok(None);
+            return Ok(());
         };
         // If the head has moved since it was read, another server has appended and signed the record.
         if self.read_head().await?.revision != head_revision {
-            return Ok(None);
+            return Ok(());
         }
         tracing::error!(
             key = record.key,
             "a record that Aegis did not sign is in the audit log"
         );
-        Ok(Some(StoreError::AuditLogTampered(record.key)))
+        Err(StoreError::AuditLogTampered(record.key))
     }
 
     /// Returns the public key, the signed checkpoint, and the Merkle tree of the expired records.
@@ -378,8 +382,8 @@ impl AuditLog {
         while retry.attempt().await.is_ok() {
             let head = self.read_head().await?.record;
             let (start, start_revision) = self.read_start().await?;
-            // The head and the start must be consistent: the checkpoint must cover the record that reports
-            // the latest expiry. They are if the start did not change while the head was read.
+            // An expiry changes both the start and the head, and the result must not mix the old value of one
+            // with the new value of the other. So retry if the start changed while the head was read.
             if start_revision == previous_revision {
                 // A log without records has no stored checkpoint.
                 let checkpoint = if head.checkpoint.is_empty() {
@@ -404,8 +408,8 @@ impl AuditLog {
     }
 
     /// Deletes the oldest blocks whose records are all older than `before_ms`, and returns the number of
-    /// records deleted. The rest of the log stays verifiable, and each deletion appends a record that
-    /// verifiers look for.
+    /// records deleted. The rest of the log stays verifiable. Each deletion appends an `audit.forget` record,
+    /// which tells verifiers that the deletion was legitimate.
     pub(crate) async fn expire_before(&self, archive: &Archive, before_ms: u64) -> Result<u64, StoreError> {
         let mut expired = 0;
         for _ in 0..MAX_EXPIRED_BLOCKS_PER_SWEEP {
@@ -429,7 +433,7 @@ impl AuditLog {
         let Some(block) = archive.block(first).await? else {
             return Ok(false);
         };
-        let mut tree = start.tree;
+
         let mut newest_ms = 0;
         let mut prev_hashes = Vec::new();
         let mut hashes = Vec::new();
@@ -449,13 +453,15 @@ impl AuditLog {
 
         // Each record holds the hash of its predecessor, so a mismatch means that a record was modified.
         // Deleting the block would then make the rest of the log unverifiable for good, and would destroy the
-        // evidence.
+        // evidence. The first link is skipped, because it leads to a record before this block.
         let mut links = prev_hashes.iter().skip(1).zip(&hashes);
         if links.any(|(prev, hash)| prev != hash) {
             tracing::error!(first, "the audit log was modified; its old records are kept");
             return Ok(false);
         }
 
+        // Advance the start past this block.
+        let mut tree = start.tree;
         for hash in hashes {
             tree.push(hash);
         }
@@ -463,6 +469,7 @@ impl AuditLog {
         let (reason, grace_s) = match expiry {
             Expiry::Age(_) => ("", GRACE_S),
             Expiry::Size(limit) => {
+                // Append again the records that a flood from another tenant must not push out of the log.
                 self.carry_forward(&block, limit).await?;
                 ("the log is full: ", SHORT_GRACE_S)
             }
@@ -473,10 +480,8 @@ impl AuditLog {
             .await?
             .guard(AUDIT_START_KEY, start_revision)
             .put(AUDIT_START_KEY, &new_start);
-        match self
-            .commit(commit.audit(&AuditActor::system(), "audit.forget", "audit", &detail))
-            .await
-        {
+        let audited = commit.audit(&AuditActor::system(), "audit.forget", "audit", &detail);
+        match self.commit(audited).await {
             Ok(_) => Ok(true),
             // Another server has expired or archived the block first.
             Err(StoreError::Conflict) => Ok(false),
@@ -484,8 +489,8 @@ impl AuditLog {
         }
     }
 
-    /// Imports the legacy records that servers from before the signed log wrote, and still write during an
-    /// upgrade. Returns the number of records imported.
+    /// Imports the *legacy* records: those that releases from before the signed log wrote. Servers of such a
+    /// release still write them during an upgrade. Returns the number of records imported.
     pub(crate) async fn import_legacy_records(&self) -> Result<usize, StoreError> {
         let legacy = self.store.list(LEGACY_AUDIT_RECORDS).await?;
         let mut imported = 0;
@@ -515,6 +520,7 @@ impl AuditLog {
             }
             match self.commit(audited).await {
                 Ok(_) => imported += count,
+                // Another server is importing the same records.
                 Err(StoreError::Conflict) => break,
                 Err(other) => return Err(other),
             }

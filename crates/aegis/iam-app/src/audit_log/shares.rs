@@ -1,5 +1,5 @@
 //! Tracks each tenant's daily share of the audit log. Records beyond the share are dropped first when the log
-//! is full.
+//! is full. A tenant is a user, or a project with all its service accounts.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -68,7 +68,8 @@ impl TenantShares {
     /// used its share.
     pub(crate) fn is_throttled(&self, tenant: &str) -> bool {
         let state = self.state();
-        state.is_congested && state.is_share_used(tenant, 0)
+        let pending = 0;
+        state.is_congested && state.is_share_used(tenant, pending)
     }
 
     /// Marks the records that exceed their tenant's share. Returns the number of records per tenant, to be
@@ -79,24 +80,25 @@ impl TenantShares {
         records: &mut [AuditRecord],
     ) -> HashMap<String, u64> {
         let state = self.state();
-        let mut added = HashMap::new();
+        let mut counts_by_tenant = HashMap::new();
         for record in records {
-            // Records from other services name their tenant. For Aegis's own, it follows from the actor.
+            // Records from other services name their tenant. For Aegis's own records, derive it from the
+            // actor.
             let tenant = record
                 .tenant
                 .take()
                 .unwrap_or_else(|| tenant_of(snapshot, &record.actor));
-            let count = added.entry(tenant.clone()).or_default();
+            let count = counts_by_tenant.entry(tenant.clone()).or_default();
             record.excess = state.is_share_used(&tenant, *count);
             *count += 1;
         }
-        added
+        counts_by_tenant
     }
 
     /// Adds stored records to today's counts, and triggers maintenance when it is due.
-    pub(super) fn record_appended(&self, added: HashMap<String, u64>) {
+    pub(super) fn record_appended(&self, counts_by_tenant: HashMap<String, u64>) {
         let mut state = self.state();
-        for (tenant, count) in added {
+        for (tenant, count) in counts_by_tenant {
             *state.counts.entry(tenant).or_default() += count;
             state.appended += count;
         }

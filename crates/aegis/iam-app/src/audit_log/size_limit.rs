@@ -1,9 +1,11 @@
 //! Keeps the audit log within its size limit.
 //!
-//! A Merkle log can be truncated only at its start, so a flood of records from one tenant would push out
-//! those of all others. To prevent that, records within their tenant's share are appended again ("carried
-//! forward") before their block of 256 expires. A tenant's share is its daily allowance of records; those
-//! beyond it are marked `excess`.
+//! Each tenant (a user or a project) has a *share*, a daily allowance of records. Records beyond the share
+//! are marked `excess`, and their presence is a *flood*.
+//!
+//! A Merkle log can be truncated only at its start, so a flood from one tenant would push out the records of
+//! all others. To prevent that, records within their tenant's share are appended again ("carried forward")
+//! before their block of 256 expires.
 
 use hearth_service::clock::now_ms;
 use serde::{Deserialize, Serialize};
@@ -35,14 +37,15 @@ pub struct AuditLimits {
 #[derive(Clone, Copy, Serialize, Deserialize)]
 struct TrimProgress {
     v: u32,
-    /// Records below this number predate the limit and do not count, so an upgrade deletes nothing.
+    /// The log's size when the limit was first enforced. Earlier records do not count towards the limit, so
+    /// that upgrading to a release with a limit deletes nothing.
     counted_from: u64,
-    /// Records below this number have been carried forward or may be dropped.
+    /// The number of the next record to examine. Earlier records have been carried forward or may be dropped.
     next: u64,
-    /// The number of records carried forward, minus those dropped since. Nothing more is carried once it
-    /// reaches half the limit, which ensures that the log shrinks.
+    /// Grows by one for each record that is carried forward, and shrinks by one for each that is dropped.
+    /// Carrying does not make the log smaller, so it stops once this reaches half the size limit.
     debt: u64,
-    /// When a tenant was last seen to exceed its share. Without a flood, old records simply expire.
+    /// The time of the newest `excess` record seen so far, in Unix milliseconds.
     flooded_ms: u64,
 }
 
@@ -59,41 +62,47 @@ impl AuditLog {
             debt: 0,
             flooded_ms: 0,
         };
-        let revision = self
-            .store
-            .commit(
-                Commit::default()
-                    .guard_absent(PROGRESS_KEY)
-                    .put(PROGRESS_KEY, &initial),
-            )
-            .await?;
+        let commit = Commit::default()
+            .guard_absent(PROGRESS_KEY)
+            .put(PROGRESS_KEY, &initial);
+        let revision = self.store.commit(commit).await?;
         Ok((initial, revision))
     }
 
-    /// Returns whether the log is over its limit. If it is far over, also turns on throttling of tenants that
-    /// have used their share.
-    async fn check_size_and_throttle(&self, total: u64, in_chainfire: u64) -> Result<bool, StoreError> {
+    /// Returns whether the log has more than `total_limit` records. If it is far over either limit, also
+    /// turns on throttling, which rejects the changes of tenants that have used their share.
+    async fn check_size_and_throttle(
+        &self,
+        total_limit: u64,
+        chainfire_limit: u64,
+    ) -> Result<bool, StoreError> {
         let (progress, _) = self.load_progress().await?;
         let counted_from = progress.counted_from;
-        let size = self.read_head().await?.record.tree.size();
+        let log_size = self.read_head().await?.record.tree.size();
+
+        // Count the records that have not expired.
         let (start, _) = self.read_start().await?;
-        let retained = size.saturating_sub(start.tree.size().max(counted_from));
+        let first_retained = start.tree.size();
+        let retained = log_size.saturating_sub(first_retained.max(counted_from));
 
+        // Count the records that are still in Chainfire.
         let oldest = self.store.list_from(AUDIT_RECORDS, AUDIT_RECORDS, 1).await?;
-        let oldest = oldest.first().map(StoredEntry::read::<AuditRecord>).transpose()?;
-        let first_unarchived = oldest.map_or(size, |record| record.n);
-        let unarchived = size.saturating_sub(first_unarchived.max(counted_from));
+        let first_unarchived = match oldest.first() {
+            Some(stored) => stored.read::<AuditRecord>()?.n,
+            None => log_size,
+        };
+        let unarchived = log_size.saturating_sub(first_unarchived.max(counted_from));
 
-        // A small excess is normal, because the log grows between two runs of maintenance.
+        // Being slightly over a limit is normal, because the log grows between two runs of maintenance.
         let is_far_over =
             |count: u64, limit: u64| count.saturating_sub(limit) > (limit / 4).max(2 * MIN_RECORDS);
-        let should_throttle = is_far_over(retained, total) || is_far_over(unarchived, in_chainfire);
-        self.shares.update_limit(Some(total), should_throttle);
-        Ok(retained > total)
+        let should_throttle = is_far_over(retained, total_limit) || is_far_over(unarchived, chainfire_limit);
+        self.shares.update_limit(Some(total_limit), should_throttle);
+        Ok(retained > total_limit)
     }
 
-    /// Expires the oldest blocks, at most `MAX_EXPIRED_BLOCKS_PER_SWEEP`, while the log is over its limit. Returns the number
-    /// of records expired.
+    /// Expires the oldest blocks, at most `MAX_EXPIRED_BLOCKS_PER_SWEEP`, while the log is over its limit.
+    /// Returns the number of records expired.
     pub(crate) async fn trim(&self, archive: &Archive, limits: AuditLimits) -> Result<u64, StoreError> {
         let total = limits.total.max(MIN_RECORDS);
         let mut expired = 0;
@@ -119,57 +128,62 @@ impl AuditLog {
     /// or a concurrent run on another server, therefore never appends a record twice.
     pub(super) async fn carry_forward(&self, block: &[StoredEntry], limit: u64) -> Result<(), StoreError> {
         let (mut progress, mut revision) = self.load_progress().await?;
-        let mut records = Vec::new();
-        let mut bytes = 0;
         let now = now_ms();
-        // Detect a flood from the newest records.
-        for stored in self
+
+        // Look for a flood among the newest records.
+        let newest = self
             .store
             .list_descending(AUDIT_RECORDS, None, block.len())
-            .await?
-        {
+            .await?;
+        for stored in newest {
             let record: AuditRecord = stored.read()?;
             if record.excess {
                 progress.flooded_ms = progress.flooded_ms.max(record.time_ms);
             }
         }
-
         let is_flooded = now.saturating_sub(progress.flooded_ms) < RECENT_WINDOW_MS;
+
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
         for (index, stored) in block.iter().enumerate() {
             let mut record: AuditRecord = stored.read()?;
+            // Skip the records that an earlier, interrupted run has already handled.
             if record.n < progress.next {
                 continue;
             }
             progress.next = record.n + 1;
             let is_recent = now.saturating_sub(record.time_ms) < RECENT_WINDOW_MS;
-            // Recent records may fill half of the log. Older ones are carried only during a flood, and up to
-            // a quarter.
-            let max_debt = match (is_recent, is_flooded) {
-                (true, _) => limit / 2,
-                (false, true) => limit / 4,
-                (false, false) => 0,
+            // Recent records may fill half of the log. Older records may fill a quarter, and only during a
+            // flood; otherwise they simply expire.
+            let max_debt = if is_recent {
+                limit / 2
+            } else if is_flooded {
+                limit / 4
+            } else {
+                0
             };
             let is_log_maintenance = record.action.starts_with("audit.");
             if !record.excess && !is_log_maintenance && progress.debt < max_debt {
-                // The copy gets a new number. It remembers its first one, however often it is carried.
+                // The copy gets a new number. It keeps the original number, however often it is carried.
                 record.original_n = record.original_n.or(Some(record.n));
                 record.logged_ms = Some(now);
-                records.push(record);
-                bytes += stored.value.len();
+                batch.push(record);
+                batch_bytes += stored.value.len();
                 progress.debt += 1;
             } else {
                 progress.debt = progress.debt.saturating_sub(1);
             }
-            let is_batch_full = records.len() == MAX_BATCH_OPS || bytes > MAX_CARRIED_BYTES;
+
+            let is_batch_full = batch.len() == MAX_BATCH_OPS || batch_bytes > MAX_CARRIED_BYTES;
             let is_last_record = index + 1 == block.len();
             if is_batch_full || is_last_record {
                 let commit = Commit::default()
                     .guard(PROGRESS_KEY, revision)
                     .put(PROGRESS_KEY, &progress);
                 revision = self
-                    .commit(Audited::new(commit, std::mem::take(&mut records)))
+                    .commit(Audited::new(commit, std::mem::take(&mut batch)))
                     .await?;
-                bytes = 0;
+                batch_bytes = 0;
             }
         }
         Ok(())

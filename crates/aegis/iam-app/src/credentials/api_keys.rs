@@ -10,7 +10,7 @@ use hearth_service::clock::{now_ms, now_s};
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
-use iam_authz::{Principal, ResourceRef, Subject};
+use iam_authz::{ResourceRef, Subject};
 use iam_client::records::{ApiKeyRecord, VERSION, api_key_key};
 use iam_client::wire::{AccessLimit, ApiKeyView, NewApiKey, NewApiKeySecret};
 use iam_client::{OpContext, Snapshot};
@@ -37,6 +37,34 @@ enum KeyOperation {
     Revoke,
 }
 
+fn permission_denied(message: &str) -> ApiError {
+    ApiError::new(ErrorKind::PermissionDenied, message)
+}
+
+/// Checks an operation on the caller's own keys. It needs no permission, but a leaked token or key must not
+/// be usable to create another key that outlives it.
+fn authorize_own_key_operation(context: &OpContext, operation: KeyOperation) -> Result<(), ApiError> {
+    if operation == KeyOperation::List {
+        return Ok(());
+    }
+    let actor = context.actor();
+    if actor.cap().is_some() {
+        return Err(permission_denied(
+            "a restricted token or API key cannot create or revoke API keys",
+        ));
+    }
+    if operation == KeyOperation::Create {
+        if actor.api_key().is_some() {
+            return Err(permission_denied(
+                "an API key cannot create another key for its owner; sign in instead",
+            ));
+        }
+        // Creating a key requires the special token that only a recent sign-in yields.
+        refuse_ordinary_token(context)?;
+    }
+    Ok(())
+}
+
 /// Checks that the caller may perform the operation on the keys of `holder`. If the caller may not know that
 /// the holder exists, returns the error from `missing`.
 fn authorize_key_operation(
@@ -46,21 +74,8 @@ fn authorize_key_operation(
     operation: KeyOperation,
     missing: impl Fn() -> ApiError,
 ) -> Result<(), ApiError> {
-    let actor = context.actor();
-    let deny = |message: &str| Err(ApiError::new(ErrorKind::PermissionDenied, message));
-    if actor.subject() == holder {
-        // A leaked token or key must not be usable to create another key that outlives it.
-        return match operation {
-            _ if actor.cap().is_some() && operation != KeyOperation::List => {
-                deny("a restricted token or API key cannot create or revoke API keys")
-            }
-            KeyOperation::Create if actor.api_key().is_some() => {
-                deny("an API key cannot create another key for its owner; sign in instead")
-            }
-            // This requires the special token that only a recent sign-in yields.
-            KeyOperation::Create => refuse_ordinary_token(context),
-            KeyOperation::List | KeyOperation::Revoke => Ok(()),
-        };
+    if context.actor().subject() == holder {
+        return authorize_own_key_operation(context, operation);
     }
     match holder {
         Subject::ServiceAccount(id) => {
@@ -84,7 +99,9 @@ fn authorize_key_operation(
             };
             context.check(action, &ResourceRef::Root).map_err(|_| missing())?;
             if operation == KeyOperation::Create {
-                return deny("you cannot create an API key for another user; use a service account");
+                return Err(permission_denied(
+                    "you cannot create an API key for another user; use a service account",
+                ));
             }
             Ok(())
         }
@@ -125,17 +142,26 @@ fn view(snapshot: &Snapshot, id: Uuid, key: &ApiKeyRecord, holder: &Subject) -> 
     }
 }
 
+/// Returns whether a key has not expired, was not revoked through the epoch, and has an enabled holder.
+fn is_valid_key(snapshot: &Snapshot, key: &ApiKeyRecord, now_s: u64) -> bool {
+    snapshot.api_key_owner(key, now_s).is_some()
+}
+
 fn keys_of(snapshot: &Snapshot, holder: PrincipalId) -> impl Iterator<Item = (Uuid, &ApiKeyRecord)> {
     snapshot
         .api_keys()
         .filter(move |(_, key)| key.principal == holder)
 }
 
-pub(crate) fn valid_key_views(snapshot: &Snapshot, holder: &Subject, id: PrincipalId) -> Vec<ApiKeyView> {
+pub(crate) fn valid_key_views(
+    snapshot: &Snapshot,
+    holder: &Subject,
+    holder_id: PrincipalId,
+) -> Vec<ApiKeyView> {
     let now_s = now_s();
-    let valid_keys = keys_of(snapshot, id).filter(|(_, key)| snapshot.api_key_owner(key, now_s).is_some());
-    valid_keys
-        .map(|(id, key)| view(snapshot, id, key, holder))
+    keys_of(snapshot, holder_id)
+        .filter(|(_, key)| is_valid_key(snapshot, key, now_s))
+        .map(|(key_id, key)| view(snapshot, key_id, key, holder))
         .collect()
 }
 
@@ -201,14 +227,12 @@ impl Aegis {
         self.mutate(context, |snapshot| {
             let path = new.subject.as_deref();
             let missing = || no_such("subject", path.unwrap_or_default());
-            let (holder, principal) = resolve_holder(context, snapshot, path)?;
+            let (holder, holder_id) = resolve_holder(context, snapshot, path)?;
             authorize_key_operation(context, snapshot, &holder, KeyOperation::Create, missing)?;
-            let epoch = snapshot
-                .world()
-                .principal(principal)
-                .map(|entry: &Principal| entry.epoch);
-            let is_valid = |key: &ApiKeyRecord| snapshot.api_key_owner(key, now_s).is_some();
-            let valid_keys: Vec<_> = keys_of(snapshot, principal)
+
+            // Only valid keys reserve their name and count towards the limit.
+            let is_valid = |key: &ApiKeyRecord| is_valid_key(snapshot, key, now_s);
+            let valid_keys: Vec<_> = keys_of(snapshot, holder_id)
                 .filter(|(_, key)| is_valid(key))
                 .collect();
             if valid_keys.iter().any(|(_, key)| key.name == new.name) {
@@ -221,18 +245,20 @@ impl Aegis {
                     .hint("revoke one with `hearth iam key revoke`"));
             }
 
-            let limit = new.limit.as_ref();
+            let epoch = snapshot.world().principal(holder_id).ok_or_else(missing)?.epoch;
+            let cap = match &new.limit {
+                Some(limit) => Some(self.validate_cap(context, snapshot, limit)?),
+                None => None,
+            };
             let record = ApiKeyRecord {
                 v: VERSION,
                 name: new.name.clone(),
-                principal,
-                epoch: epoch.ok_or_else(missing)?,
+                principal: holder_id,
+                epoch,
                 digest: secret.hash(),
                 created_ms,
                 expires_s: now_s + u64::from(days) * DAY_S,
-                cap: limit
-                    .map(|limit| self.validate_cap(context, snapshot, limit))
-                    .transpose()?,
+                cap,
             };
             let view = view(snapshot, id, &record, &holder);
             let limit_note = view.limit.as_ref().map_or_else(String::new, |limit| {
@@ -242,7 +268,7 @@ impl Aegis {
             let commit =
                 Commit::default()
                     .put(api_key_key(id), &record)
-                    .delete_api_keys(snapshot, principal, |key| !is_valid(key));
+                    .delete_api_keys(snapshot, holder_id, |key| !is_valid(key));
             Ok(Plan {
                 commit,
                 action: "key.create",
@@ -263,9 +289,9 @@ impl Aegis {
     /// 404 for a key that the caller may not revoke.
     pub async fn revoke_api_key(&self, context: &OpContext, id: &str) -> Result<WithRevision<()>, ApiError> {
         let missing = || no_such("API key", id);
-        let parsed: Uuid = id.parse().map_err(|_| missing())?;
+        let key_id: Uuid = id.parse().map_err(|_| missing())?;
         self.mutate(context, |snapshot| {
-            let key = snapshot.api_key(parsed).ok_or_else(missing)?;
+            let key = snapshot.api_key(key_id).ok_or_else(missing)?;
             let principal = snapshot.world().principal(key.principal).ok_or_else(missing)?;
             let holder = match principal.kind {
                 iam_authz::PrincipalKind::User => Subject::User(key.principal),
@@ -274,10 +300,10 @@ impl Aegis {
             authorize_key_operation(context, snapshot, &holder, KeyOperation::Revoke, missing)?;
             Ok(Plan {
                 value: (),
-                commit: Commit::default().replace(api_key_key(parsed), Some(key), None),
+                commit: Commit::default().replace(api_key_key(key_id), Some(key), None),
                 action: "key.revoke",
                 target: holder.to_string(),
-                detail: format!("key {parsed} ({})", key.name),
+                detail: format!("key {key_id} ({})", key.name),
             })
         })
         .await

@@ -10,11 +10,11 @@ use iam_authz::{ResourceRef, Subject};
 use iam_client::OpContext;
 use iam_client::wire::PublicKeys;
 
+use super::service_accounts::find_account_id;
 use crate::aegis::Aegis;
 use crate::errors::{invalid, no_such};
 use crate::mutate::{Plan, WithRevision};
 use crate::policy::checks::refuse_acting_as;
-use crate::policy::paths::find_account;
 use crate::store::records::{AccountKeysRecord, AssertionRecord, VERSION, account_keys_key, assertion_key};
 use crate::store::{Commit, StoreError};
 
@@ -50,8 +50,7 @@ impl Aegis {
         account: &str,
     ) -> Result<PublicKeys, ApiError> {
         self.authorize_project(context, "iam.serviceaccount.get", project)?;
-        let account_id = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
-        let id = account_id.ok_or_else(|| no_such("service account", account))?;
+        let id = find_account_id(&self.authorizer().snapshot(), project, account)?;
         Ok(PublicKeys {
             keys: self.account_keys(id).await?,
         })
@@ -110,29 +109,29 @@ impl Aegis {
             v: VERSION,
             keys: validate_public_keys(requested)?,
         };
-        self.catch_up().await?;
 
-        // Find the keys that are being removed. The tokens obtained with them are revoked below.
-        let lookup = find_account(&self.authorizer().snapshot(), project, account).map(|(id, _)| id);
-        let old_keys = self
-            .account_keys(lookup.ok_or_else(|| no_such("service account", account))?)
-            .await?;
+        // Find the keys that are being removed. Wait for the latest policy first, which may have a new
+        // account.
+        self.catch_up().await?;
+        let account_id = find_account_id(&self.authorizer().snapshot(), project, account)?;
+        let old_keys = self.account_keys(account_id).await?;
         let new_keys: Vec<&str> = record.keys.iter().map(String::as_str).collect();
-        let removed: Vec<&str> = old_keys
+        let removed_keys: Vec<&str> = old_keys
             .iter()
             .map(String::as_str)
             .filter(|key| !new_keys.contains(key))
             .collect();
         self.mutate(context, |snapshot| {
             self.authorize_project(context, "iam.serviceaccount.update", project)?;
-            let lookup = find_account(snapshot, project, account);
-            let (id, _) = lookup.ok_or_else(|| no_such("service account", account))?;
+            let id = find_account_id(snapshot, project, account)?;
             refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
+            // Revoke the tokens that were obtained with the removed keys.
+            let commit = Commit::default()
+                .put(account_keys_key(id), &record)
+                .update_revocations(snapshot, id, &removed_keys, &new_keys);
             Ok(Plan {
                 value: (),
-                commit: Commit::default()
-                    .put(account_keys_key(id), &record)
-                    .update_revocations(snapshot, id, &removed, &new_keys),
+                commit,
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
                 detail: format!("{account} has {} public keys", record.keys.len()),
@@ -176,11 +175,9 @@ impl Aegis {
                 return Ok(false);
             }
         };
-        self.use_once(
-            &format!("{client}\n{}", verified.id),
-            verified.expires_at_s * 1000,
-        )
-        .await
+        // An assertion's ID is unique only among the assertions of one client.
+        let replay_key = format!("{client}\n{}", verified.id);
+        self.use_once(&replay_key, verified.expires_at_s * 1000).await
     }
 
     /// Marks a single-use value as used until `end_ms` (Unix time), and returns whether this is its first

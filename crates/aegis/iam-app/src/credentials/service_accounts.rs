@@ -5,9 +5,9 @@ use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
 use iam_authn::{Secret, SecretKind};
 use iam_authz::{Change, Node, Principal, PrincipalKind, Subject};
-use iam_client::OpContext;
 use iam_client::projects::ResourceKind;
 use iam_client::wire::{NewSecret, NewServiceAccount, ServiceAccountView};
+use iam_client::{OpContext, Snapshot};
 use uuid::Uuid;
 
 use crate::aegis::Aegis;
@@ -23,6 +23,16 @@ use crate::store::records::{AccountSecretRecord, VERSION, account_keys_key, acco
 
 /// Maximum number of secrets per service account, so that old ones do not pile up.
 const MAX_SECRETS: usize = 10;
+
+/// Returns the ID of the project's service account `name`, or a 404 error.
+pub(super) fn find_account_id(
+    snapshot: &Snapshot,
+    project: &str,
+    name: &str,
+) -> Result<PrincipalId, ApiError> {
+    let (id, _) = find_account(snapshot, project, name).ok_or_else(|| no_such("service account", name))?;
+    Ok(id)
+}
 
 impl Aegis {
     /// Lists the service accounts of a project.
@@ -98,17 +108,15 @@ impl Aegis {
         project: &str,
         name: &str,
     ) -> Result<WithRevision<()>, ApiError> {
+        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.delete", project)?;
+        let id = find_account_id(&self.authorizer().snapshot(), project_ref.name.as_str(), name)?;
         // The secrets are listed outside the transaction. A secret that is created in between is left behind,
         // but it is useless without its account.
-        let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.delete", project)?;
-        let id =
-            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), name).map(|(id, _)| id);
-        let id = id.ok_or_else(|| no_such("service account", name))?;
         let secrets = self.store().list(&account_secrets_prefix(id)).await?;
         self.mutate(context, |snapshot| {
+            // Check again, because the policy may have changed, or the account may have been recreated.
             self.authorize_project(context, "iam.serviceaccount.delete", project)?;
-            let (current_id, _) =
-                find_account(snapshot, project, name).ok_or_else(|| no_such("service account", name))?;
+            let current_id = find_account_id(snapshot, project, name)?;
             if current_id != id {
                 return Err(no_such("service account", name));
             }
@@ -118,6 +126,7 @@ impl Aegis {
                 .change(snapshot.world(), &removal)
                 .delete_api_keys(snapshot, id, |_| true)
                 .delete(account_keys_key(id));
+            // Concurrent creations can exceed `MAX_SECRETS`. Deleting no more keeps the transaction bounded.
             for secret in secrets.iter().take(MAX_SECRETS) {
                 commit = commit.delete(&secret.key);
             }
@@ -133,20 +142,18 @@ impl Aegis {
         .await
     }
 
-    /// Creates a secret for a service account. Its holder can act as the account, so the caller must hold
-    /// every permission that the account holds.
+    /// Creates a secret for a service account. Whoever has the secret can act as the account, so the caller
+    /// must hold every permission that the account holds.
     pub async fn create_secret(
         &self,
         context: &OpContext,
         project: &str,
         account: &str,
     ) -> Result<WithRevision<NewSecret>, ApiError> {
-        let handle = Uuid::now_v7().to_string();
-        let secret = Secret::new(SecretKind::ServiceAccount, &handle, &random_bytes()?);
+        let secret_id = Uuid::now_v7().to_string();
+        let secret = Secret::new(SecretKind::ServiceAccount, &secret_id, &random_bytes()?);
         let (project_ref, _) = self.authorize_project(context, "iam.serviceaccount.update", project)?;
-        let id =
-            find_account(&self.authorizer().snapshot(), project_ref.name.as_str(), account).map(|(id, _)| id);
-        let id = id.ok_or_else(|| no_such("service account", account))?;
+        let id = find_account_id(&self.authorizer().snapshot(), project_ref.name.as_str(), account)?;
         if self.store().list(&account_secrets_prefix(id)).await?.len() >= MAX_SECRETS {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
@@ -157,8 +164,7 @@ impl Aegis {
 
         self.mutate(context, |snapshot| {
             self.authorize_project(context, "iam.serviceaccount.update", project)?;
-            let (id, _) = find_account(snapshot, project, account)
-                .ok_or_else(|| no_such("service account", account))?;
+            let id = find_account_id(snapshot, project, account)?;
             refuse_acting_as(context, snapshot, &Subject::ServiceAccount(id))?;
             let record = AccountSecretRecord {
                 v: VERSION,
@@ -167,14 +173,14 @@ impl Aegis {
             };
             Ok(Plan {
                 value: NewSecret {
-                    id: handle.clone(),
+                    id: secret_id.clone(),
                     client_id: id.to_string(),
                     client_secret: secret.reveal(),
                 },
-                commit: Commit::default().put(format!("{}{handle}", account_secrets_prefix(id)), &record),
+                commit: Commit::default().put(format!("{}{secret_id}", account_secrets_prefix(id)), &record),
                 action: "iam.serviceaccount.update",
                 target: format!("service-account/{id}"),
-                detail: format!("secret {handle} made"),
+                detail: format!("secret {secret_id} made"),
             })
         })
         .await

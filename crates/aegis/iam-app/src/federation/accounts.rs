@@ -1,5 +1,7 @@
-//! Maps a provider's identity to a local user, and keeps that user's profile and groups in sync with the
-//! provider's claims.
+//! Maps an identity at an external OpenID provider to a local user, and keeps that user's profile and groups
+//! in sync with the provider's claims.
+//!
+//! The identity is named by its `sub` claim. A *link* is the stored mapping from a `sub` to a user.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -26,6 +28,12 @@ fn unlinked_error(provider: &ProviderRecord, sub: &str, reason: &str) -> ApiErro
     ))
 }
 
+/// Returns the store key of the link from `sub` to a user, as opposed to a service account.
+fn user_link_key(provider: &ProviderRecord, sub: &str) -> String {
+    let service_account = None;
+    link_key(provider.id, sub, service_account)
+}
+
 /// Builds the commit that links `sub` to a user. The guard makes it fail if `sub` is already linked, for
 /// example by a concurrent sign-in.
 fn link_commit(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> Commit {
@@ -35,7 +43,7 @@ fn link_commit(provider: &ProviderRecord, sub: &str, principal: PrincipalId) -> 
         sub: sub.to_owned(),
         principal,
     };
-    let key = link_key(provider.id, sub, None);
+    let key = user_link_key(provider, sub);
     Commit::default().guard_absent(&key).put(&key, &record)
 }
 
@@ -85,12 +93,16 @@ fn user_sync_commit(
     claims: &Claims,
 ) -> Result<Commit, ApiError> {
     let mut commit = Commit::default();
+    // Only a provider that creates users also maintains their profiles.
     if provider.creates_users() {
         let mut user = claims.user(&provider.rules);
         let old = snapshot.profile(id).cloned().unwrap_or_default();
         user.display_name = user.display_name.or(old.display_name);
         user.given_name = user.given_name.or(old.given_name);
         user.family_name = user.family_name.or(old.family_name);
+
+        // Keep the stored address if the provider sends none. Also keep it if the provider sends the same
+        // address, so that a verified address does not become unverified.
         let is_already_verified = user.email == old.email && old.email_verified;
         if user.email.is_none() || is_already_verified {
             user.email = old.email;
@@ -113,11 +125,11 @@ impl Aegis {
         provider: &ProviderRecord,
         sub: &str,
     ) -> Result<Option<PrincipalId>, ApiError> {
-        let stored = self.store().get(&link_key(provider.id, sub, None)).await?;
-        Ok(stored
-            .map(|stored| stored.read::<LinkRecord>())
-            .transpose()?
-            .map(|link| link.principal))
+        let Some(stored) = self.store().get(&user_link_key(provider, sub)).await? else {
+            return Ok(None);
+        };
+        let link: LinkRecord = stored.read()?;
+        Ok(Some(link.principal))
     }
 
     /// Links an identity at its first sign-in, if the provider's settings allow it: to the user with a
@@ -133,12 +145,11 @@ impl Aegis {
         let snapshot = self.authorizer().snapshot();
         if let Some((id, matched_by)) = find_matching_user(&snapshot, provider, claims, &user) {
             // Email addresses get reassigned, so the identity that was linked first keeps the account.
-            if self
-                .links_of(id)
-                .await?
+            let links = self.links_of(id).await?;
+            let is_already_linked = links
                 .iter()
-                .any(|(_, link)| link.provider == provider.name.as_str())
-            {
+                .any(|(_, link)| link.provider == provider.name.as_str());
+            if is_already_linked {
                 return Err(unlinked_error(
                     provider,
                     sub,
@@ -162,23 +173,20 @@ impl Aegis {
         if !provider.creates_users() {
             return Err(unlinked_error(provider, sub, "you have no account here"));
         }
-        let name = claims
+        let valid_name = claims
             .usernames()
             .find(|name| names::validate(name, NameKind::User).is_ok());
-        let name = name.ok_or_else(|| {
-            unlinked_error(
-                provider,
-                sub,
-                "the provider sent nothing that is a valid username",
-            )
-        })?;
+        let Some(name) = valid_name else {
+            let reason = "the provider sent nothing that is a valid username";
+            return Err(unlinked_error(provider, sub, reason));
+        };
         let principal = PrincipalId::from_uuid(Uuid::now_v7());
         let user = ExternalUser {
             name: name.to_owned(),
             ..user
         };
         let actor = AuditActor::principal(&Subject::User(principal), name, caller);
-        let created = self.mutate_as(&actor, |snapshot| {
+        let creation = self.mutate_as(&actor, |snapshot| {
             let commit =
                 link_commit(provider, sub, principal).create_external_user(snapshot, principal, &user)?;
             Ok(Plan {
@@ -189,17 +197,14 @@ impl Aegis {
                 detail: format!("{name}, who is {sub} of {}", provider.name),
             })
         });
-        created
-            .await
-            .map(|created| created.value)
-            .map_err(|error| match error.kind {
-                ErrorKind::AlreadyExists | ErrorKind::InvalidArgument => unlinked_error(
-                    provider,
-                    sub,
-                    &format!("your account cannot be created: {}", error.message),
-                ),
-                _ => error,
-            })
+        match creation.await {
+            Ok(created) => Ok(created.value),
+            Err(error) if matches!(error.kind, ErrorKind::AlreadyExists | ErrorKind::InvalidArgument) => {
+                let reason = format!("your account cannot be created: {}", error.message);
+                Err(unlinked_error(provider, sub, &reason))
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// Brings the user's profile and mapped groups up to date.
@@ -211,6 +216,7 @@ impl Aegis {
         caller: &Caller,
     ) -> Result<(), ApiError> {
         let snapshot = self.authorizer().snapshot();
+        // Skip the transaction and its audit record if nothing has changed.
         if user_sync_commit(&snapshot, provider, id, claims)?.is_empty() {
             return Ok(());
         }
@@ -220,10 +226,9 @@ impl Aegis {
             caller,
         );
         let mutation = self.mutate_as(&actor, |snapshot| {
-            snapshot
-                .world()
-                .principal(id)
-                .ok_or_else(|| sign_in_error("this account was deleted"))?;
+            if snapshot.world().principal(id).is_none() {
+                return Err(sign_in_error("this account was deleted"));
+            }
             Ok(Plan {
                 value: (),
                 commit: user_sync_commit(snapshot, provider, id, claims)?,

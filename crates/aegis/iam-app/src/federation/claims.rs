@@ -9,8 +9,9 @@ use crate::policy::provision::ExternalUser;
 use crate::store::trust_records::ClaimRules;
 
 pub(super) const DEFAULT_GROUPS_CLAIM: &str = "groups";
-/// Values of `amr` (RFC 8176) by the kind of factor: knowledge, possession, inherence.
-const FACTORS: [&[&str]; 3] = [
+/// Values of the `amr` claim (authentication methods, RFC 8176), grouped by the kind of factor: knowledge,
+/// possession, inherence.
+const METHODS_BY_FACTOR: [&[&str]; 3] = [
     &["pwd", "pin", "kba"],
     &["otp", "sms", "tel", "hwk", "swk", "sc", "pop"],
     &["fpt", "face", "iris", "retina", "vbm"],
@@ -44,6 +45,7 @@ fn nested_claim<'a>(claims: &'a Map<String, Value>, path: &str) -> Option<&'a Va
 }
 
 impl Claims {
+    /// Returns a non-empty string claim. Userinfo takes precedence over the ID token.
     pub(super) fn text(&self, name: &str) -> Option<&str> {
         string_claim(&self.userinfo, name).or_else(|| string_claim(&self.id_token, name))
     }
@@ -58,53 +60,60 @@ impl Claims {
     /// Returns the user's profile, with an empty `name`.
     pub(super) fn user(&self, rules: &ClaimRules) -> ExternalUser {
         let owned = |name| self.text(name).map(str::to_owned);
-        // The address and `email_verified` must come from the same claim set. Amazon Cognito sends the flag
-        // as a string.
-        let contact = [&self.userinfo, &self.id_token]
-            .into_iter()
-            .find(|claims| string_claim(claims, "email").is_some());
-        let verified = contact.and_then(|claims| claims.get("email_verified"));
-        let is_true = |flag: &Value| flag == true || flag == "true" || flag == "1" || flag == 1;
-        let email_verified = match verified {
-            Some(flag) => is_true(flag),
-            // Entra ID never sends `email_verified`. Its `xms_edov` claim says whether the tenant owns the
-            // address's domain.
-            None => rules.trust_email && self.id_token.get("xms_edov").is_none_or(is_true),
-        };
         ExternalUser {
             name: String::new(),
             display_name: owned("name"),
             given_name: owned("given_name"),
             family_name: owned("family_name"),
             email: owned("email"),
-            email_verified,
+            email_verified: self.is_email_verified(rules),
         }
+    }
+
+    fn is_email_verified(&self, rules: &ClaimRules) -> bool {
+        // Some providers, such as Amazon Cognito, do not send flags as booleans.
+        let is_true = |flag: &Value| flag == true || flag == "true" || flag == "1" || flag == 1;
+
+        // The address and `email_verified` must come from the same claim set.
+        let claims_with_email = [&self.userinfo, &self.id_token]
+            .into_iter()
+            .find(|claims| string_claim(claims, "email").is_some());
+        if let Some(claims) = claims_with_email
+            && let Some(flag) = claims.get("email_verified")
+        {
+            return is_true(flag);
+        }
+
+        // Without the flag, the address counts only if the provider is configured as trusted. Entra ID never
+        // sends the flag, but its `xms_edov` claim can say that the tenant does not own the address's domain.
+        rules.trust_email && self.id_token.get("xms_edov").is_none_or(is_true)
     }
 
     /// Returns whether the user passed multi-factor authentication. Userinfo is ignored, because only the ID
     /// token describes this authentication.
     pub(super) fn is_mfa(&self, rules: &ClaimRules) -> bool {
         let methods = string_values(self.id_token.get("amr"));
-        let kinds = FACTORS
+        let factor_count = METHODS_BY_FACTOR
             .iter()
-            .filter(|kind| kind.iter().any(|method| methods.contains(method)));
+            .filter(|factor| factor.iter().any(|method| methods.contains(method)))
+            .count();
+        // `acr` names the level of the authentication. Its values are specific to the provider.
         let acr = string_claim(&self.id_token, "acr");
-        methods.contains(&"mfa")
-            || kinds.count() > 1
-            || rules
-                .mfa_acr_values
-                .iter()
-                .any(|value| Some(value.as_str()) == acr)
+        let has_mfa_level = acr.is_some_and(|acr| rules.mfa_acr_values.iter().any(|value| value == acr));
+        methods.contains(&"mfa") || factor_count > 1 || has_mfa_level
     }
 
-    /// For each mapped group, whether the user belongs in it. Providers omit the claim for a user without groups.
+    /// Returns, for each mapped local group, whether the user belongs in it. A missing claim means no groups,
+    /// because providers omit the claim for a user who has none.
     pub(super) fn memberships(&self, rules: &ClaimRules) -> BTreeMap<PrincipalId, bool> {
         let path = rules.groups_claim.as_deref().unwrap_or(DEFAULT_GROUPS_CLAIM);
-        let groups =
-            string_values(nested_claim(&self.userinfo, path).or_else(|| nested_claim(&self.id_token, path)));
+        let claim = nested_claim(&self.userinfo, path).or_else(|| nested_claim(&self.id_token, path));
+        let external_groups = string_values(claim);
         let mut memberships = BTreeMap::new();
-        for (external, group) in &rules.group_mappings {
-            *memberships.entry(*group).or_insert(false) |= groups.contains(&external.as_str());
+        for (external_group, local_group) in &rules.group_mappings {
+            // Several external groups can map to one local group. Membership in any of them suffices.
+            let is_member = memberships.entry(*local_group).or_insert(false);
+            *is_member |= external_groups.contains(&external_group.as_str());
         }
         memberships
     }
@@ -139,6 +148,7 @@ mod tests {
             (json!({"amr": ["otp"], "acr": "2"}), false),
             (json!({}), false),
         ] {
+            // Userinfo always claims MFA, and must be ignored.
             assert_eq!(
                 claims(&id_token, &json!({"amr": ["mfa"]})).is_mfa(&rules),
                 expected,

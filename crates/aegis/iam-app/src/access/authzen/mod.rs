@@ -8,8 +8,11 @@
 //! An unknown entity results in a denial, not an error, so a caller cannot distinguish a missing entity from
 //! a hidden one. A query about another subject requires permission to list the scope's bindings.
 //!
-//! `properties` and `context` are supplied by the caller. They are only inputs to conditions, and do not
-//! change any subject's permissions.
+//! A request's `properties` and `context` are supplied by the caller. They are only inputs to conditions, and
+//! do not change any subject's permissions.
+//!
+//! Three kinds of context occur here. `context: &OpContext` is the authenticated caller, `request.context` is
+//! AuthZEN's field, and `auth_context` is the [`Context`] in which conditions are evaluated.
 
 mod target;
 
@@ -76,11 +79,11 @@ fn require_ids(inputs: &[&Entity]) -> Result<(), ApiError> {
 
 /// Extracts the assumptions from a request's `context`: the time, source address and MFA age against which
 /// conditions are evaluated. Values of the wrong type are treated as unknown.
-fn parse_assumptions(context: &Map<String, Value>) -> AssumedAttributes {
-    let number = |key: &str| context.get(key).and_then(Value::as_u64);
+fn parse_assumptions(request_context: &Map<String, Value>) -> AssumedAttributes {
+    let number = |key: &str| request_context.get(key).and_then(Value::as_u64);
     AssumedAttributes {
         time_s: number("time_s"),
-        source: context
+        source: request_context
             .get("source")
             .and_then(Value::as_str)
             .and_then(|text| text.parse().ok()),
@@ -98,9 +101,12 @@ fn evaluation_context(context: &OpContext, subject: &Subject, assumptions: &Assu
     assumed_context(assumptions, default_authentication(subject))
 }
 
-/// Checks that the caller may query this subject: always for itself, and for others if it may list the
-/// scope's bindings. Returns false if the caller cannot see the scope.
-/// `subject` is `None` if it does not exist or is being searched for; both count as another subject.
+/// Checks that the caller may ask about `subject` on the scope `node`. Callers may always ask about
+/// themselves. Asking about another subject requires permission to list the scope's bindings. `subject` is
+/// `None` if it does not exist or is being searched for; both count as another subject.
+///
+/// Returns false if the caller cannot see the scope, which must look like an ordinary denial. Returns an
+/// error if the caller can see the scope but lacks the permission.
 fn may_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Result<bool, ApiError> {
     if subject == Some(context.actor().subject()) {
         return Ok(true);
@@ -112,6 +118,15 @@ fn may_query(context: &OpContext, subject: Option<&Subject>, node: Node) -> Resu
     }
 }
 
+/// Returns the decision for an invalid item of a batch: a denial whose context describes the error.
+fn invalid_item_denial(error: &ApiError) -> Decision {
+    let status = http_status(error.kind).as_u16();
+    Decision {
+        decision: false,
+        context: Some(json!({"error": {"status": status, "message": error.message}})),
+    }
+}
+
 impl Aegis {
     /// Evaluates one access request.
     ///
@@ -120,48 +135,48 @@ impl Aegis {
     /// scope's bindings.
     pub fn evaluate(&self, context: &OpContext, request: &AccessRequest) -> Result<Decision, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) =
+        let (Some(subject_entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "an evaluation requires a subject, an action and a resource",
             ));
         };
-        require_ids(&[entity, resource])?;
+        require_ids(&[subject_entity, resource])?;
         let denial = Decision {
             decision: false,
             context: None,
         };
-        let subject = find_subject(&snapshot, entity);
-        let target = Target::find(&snapshot, resource, &action.name);
-        let Some(mut target) = target else {
+        let subject = find_subject(&snapshot, subject_entity);
+        let Some(mut target) = Target::find(&snapshot, resource, &action.name) else {
             return Ok(denial);
         };
-        target.add_properties("subject", &entity.properties);
+        target.add_properties("subject", &subject_entity.properties);
         target.add_properties("action", &action.properties);
         let permission = target.permission(&action.name);
         if !may_query(context, subject.as_ref(), target.node)? {
             return Ok(denial);
         }
 
-        // This follows the permission check, so that a 403 does not reveal whether the subject exists.
+        // An unknown subject is denied only after `may_query`, so that a 403 does not reveal whether it
+        // exists.
         let Some(subject) = subject else { return Ok(denial) };
+        let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
         let authz_request = AuthzRequest {
             attributes: target.attributes(),
-            ..AuthzRequest::new(
-                &subject,
-                &permission,
-                &target.resource,
-                evaluation_context(context, &subject, &parse_assumptions(&request.context)),
-            )
+            ..AuthzRequest::new(&subject, &permission, &target.resource, auth_context)
         };
         self.authorizer().check_freshness(authz_request.action)?;
         let decision = decide(snapshot.world(), &authz_request);
-        let because: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
+        let deciding_policies: Vec<String> = decision.determining.iter().map(policy_ref_path).collect();
+        let explanation = if deciding_policies.is_empty() {
+            None
+        } else {
+            Some(json!({"because": deciding_policies, "revision": snapshot.revision()}))
+        };
         Ok(Decision {
             decision: decision.allowed,
-            context: (!because.is_empty())
-                .then(|| json!({"because": because, "revision": snapshot.revision()})),
+            context: explanation,
         })
     }
 
@@ -186,24 +201,19 @@ impl Aegis {
         for item in items {
             let mut fields = defaults.clone();
             fields.extend(item.into_iter().filter(|(_, value)| !value.is_null()));
-            let outcome = match AccessRequest::parse(fields)
-                .and_then(|request| self.evaluate(context, &request))
-            {
-                Err(error) if error.kind == ErrorKind::InvalidArgument => Decision {
-                    decision: false,
-                    context: Some(
-                        json!({"error": {"status": http_status(error.kind).as_u16(), "message": error.message}}),
-                    ),
-                },
-                other => other?,
+            let result = AccessRequest::parse(fields).and_then(|request| self.evaluate(context, &request));
+            let outcome = match result {
+                Ok(decision) => decision,
+                Err(error) if error.kind == ErrorKind::InvalidArgument => invalid_item_denial(&error),
+                Err(error) => return Err(error),
             };
-            let is_last = match semantic {
+            let should_stop = match semantic {
                 Semantic::ExecuteAll => false,
                 Semantic::DenyOnFirstDeny => !outcome.decision,
                 Semantic::PermitOnFirstPermit => outcome.decision,
             };
             decisions.push(outcome);
-            if is_last {
+            if should_stop {
                 break;
             }
         }
@@ -220,7 +230,7 @@ impl Aegis {
         request: &AccessRequest,
     ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) =
+        let (Some(subject_entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
@@ -248,7 +258,7 @@ impl Aegis {
             target.attributes(),
         );
         let paths = subjects.iter().map(|subject| subject_path(&snapshot, subject));
-        Ok(entities_of_type(paths, &entity.kind))
+        Ok(entities_of_type(paths, &subject_entity.kind))
     }
 
     /// Searches for the scopes, or an application's listed resources, of a type on which the subject may
@@ -262,19 +272,24 @@ impl Aegis {
         request: &AccessRequest,
     ) -> Result<SearchResponse<EntityRef>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(action), Some(resource)) =
+        let (Some(subject_entity), Some(action), Some(resource)) =
             (&request.subject, &request.action, &request.resource)
         else {
             return Err(invalid(
                 "a resource search requires a subject, an action and a resource type",
             ));
         };
-        require_ids(&[entity])?;
+        require_ids(&[subject_entity])?;
         // For an application's type, evaluate the request once for each resource that the application lists.
-        if let Some((application, kind)) = find_type(&snapshot, &resource.kind, &action.name) {
+        if let Some((application, application_kind)) = find_type(&snapshot, &resource.kind, &action.name) {
             let mut resource_request = request.clone();
             let mut allowed = SearchResponse::default();
-            for listed in application.resources.iter().filter(|listed| listed.kind == kind) {
+            for listed in application
+                .resources
+                .iter()
+                .filter(|listed| listed.kind == application_kind)
+            {
+                // Results use the type as the request spelled it, which may include the application's name.
                 let kind = resource.kind.clone();
                 let id = listed.id.clone();
                 resource_request.resource = Some(Entity {
@@ -289,7 +304,9 @@ impl Aegis {
             return Ok(allowed);
         }
 
-        let Some(subject) = find_subject(&snapshot, entity) else {
+        // Otherwise search the scopes. For another subject, omit those whose bindings the caller may not
+        // list.
+        let Some(subject) = find_subject(&snapshot, subject_entity) else {
             return Ok(SearchResponse::default());
         };
         let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
@@ -319,17 +336,16 @@ impl Aegis {
         request: &AccessRequest,
     ) -> Result<SearchResponse<ActionName>, ApiError> {
         let snapshot = self.authorizer().snapshot();
-        let (Some(entity), Some(resource)) = (&request.subject, &request.resource) else {
+        let (Some(subject_entity), Some(resource)) = (&request.subject, &request.resource) else {
             return Err(invalid("an action search requires a subject and a resource"));
         };
-        require_ids(&[entity, resource])?;
-        let subject = find_subject(&snapshot, entity);
+        require_ids(&[subject_entity, resource])?;
+        let subject = find_subject(&snapshot, subject_entity);
         let no_action = "";
-        let target = Target::find(&snapshot, resource, no_action);
-        let Some(mut target) = target else {
+        let Some(mut target) = Target::find(&snapshot, resource, no_action) else {
             return Ok(SearchResponse::default());
         };
-        target.add_properties("subject", &entity.properties);
+        target.add_properties("subject", &subject_entity.properties);
         if !may_query(context, subject.as_ref(), target.node)? {
             return Ok(SearchResponse::default());
         }
@@ -340,16 +356,14 @@ impl Aegis {
         let auth_context = evaluation_context(context, &subject, &parse_assumptions(&request.context));
         let is_allowed = |verb: &&str| {
             let permission = target.permission(verb);
-            let authz_request = AuthzRequest::new(&subject, &permission, &target.resource, auth_context);
-            decide(
-                snapshot.world(),
-                &AuthzRequest {
-                    attributes: target.attributes(),
-                    ..authz_request
-                },
-            )
-            .allowed
+            let authz_request = AuthzRequest {
+                attributes: target.attributes(),
+                ..AuthzRequest::new(&subject, &permission, &target.resource, auth_context)
+            };
+            decide(snapshot.world(), &authz_request).allowed
         };
+        // The candidates are the application's verbs for its own resources, and Hearth's permissions
+        // otherwise.
         let actions = match target.application {
             Some((application, kind)) => verbs(application, kind).filter(is_allowed).collect(),
             None => allowed_actions(
@@ -371,15 +385,17 @@ impl Aegis {
 
 /// Converts the `TYPE/ID` paths whose type is `kind` to sorted AuthZEN entities, up to [`MAX_RESULTS`].
 fn entities_of_type(paths: impl Iterator<Item = String>, kind: &str) -> SearchResponse<EntityRef> {
-    let mut results: Vec<EntityRef> = paths
-        .filter_map(|path| {
-            let (path_kind, id) = path.split_once('/')?;
-            (path_kind == kind).then(|| EntityRef {
-                kind: path_kind.to_owned(),
+    let mut results = Vec::new();
+    for path in paths {
+        if let Some((path_kind, id)) = path.split_once('/')
+            && path_kind == kind
+        {
+            results.push(EntityRef {
+                kind: kind.to_owned(),
                 id: id.to_owned(),
-            })
-        })
-        .collect();
+            });
+        }
+    }
     results.sort_by(|a, b| a.id.cmp(&b.id));
     results.truncate(MAX_RESULTS);
     SearchResponse { results }

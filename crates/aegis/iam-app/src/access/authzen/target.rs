@@ -1,4 +1,8 @@
 //! Translates the entities of an AuthZEN request into subjects, resources and permissions.
+//!
+//! A resource is a scope (the root, an organisation, a folder or a project), something inside a project, or a
+//! resource of an *application*. An application is a third-party program that has defined its own resource
+//! types and permissions (`APPLICATION.TYPE.VERB`), and may list its resources with their tags.
 
 use std::collections::BTreeMap;
 
@@ -32,8 +36,8 @@ pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subje
         return None;
     }
     let id = entity.id.as_deref()?;
-    // Applications identify users by `sub`. Try it first, so that a username cannot impersonate another
-    // user's ID.
+    // Applications identify users by the `sub` claim, which is the user's ID. Try the ID before the name, so
+    // that a username which looks like an ID cannot impersonate another user.
     if entity.kind == "user"
         && let Ok(user_id) = id.parse()
     {
@@ -45,8 +49,10 @@ pub(super) fn find_subject(snapshot: &Snapshot, entity: &Entity) -> Option<Subje
     parse_subject(snapshot, &format!("{}/{id}", entity.kind)).ok()
 }
 
-/// Finds the application that defines a resource type. If several do, the type or the action must start with
-/// the application's name. Also returns the type without that prefix.
+/// Finds the application that defines a resource type, and returns it with the type's bare name.
+///
+/// The request can name the application in the type (`wiki.page`) or in the action (`wiki.page.edit`). If it
+/// does neither, exactly one application must define the type.
 pub(super) fn find_type<'a>(
     snapshot: &'a Snapshot,
     kind: &'a str,
@@ -56,15 +62,19 @@ pub(super) fn find_type<'a>(
     if is_built_in {
         return None;
     }
-    let (application_name, kind) = match kind.split_once('.') {
-        Some((application, kind)) => (Some(application), kind),
-        None => (action.split_once('.').map(|(application, _)| application), kind),
+    let (application_name, kind) = if let Some((application, bare_kind)) = kind.split_once('.') {
+        (Some(application), bare_kind)
+    } else if let Some((application, _)) = action.split_once('.') {
+        (Some(application), kind)
+    } else {
+        (None, kind)
     };
-    let defines = |application: &&ApplicationRecord| verbs(application, kind).next().is_some();
+    let defines_type = |application: &&ApplicationRecord| verbs(application, kind).next().is_some();
     if let Some(name) = application_name {
-        return Some((find_application(snapshot, name).filter(defines)?, kind));
+        let application = find_application(snapshot, name).filter(defines_type)?;
+        return Some((application, kind));
     }
-    let mut candidates = snapshot.applications().filter(defines);
+    let mut candidates = snapshot.applications().filter(defines_type);
     match (candidates.next(), candidates.next()) {
         (Some(only), None) => Some((only, kind)),
         _ => None,
@@ -88,22 +98,19 @@ impl<'a> Target<'a> {
     /// Resolves a resource entity. `action` only helps to select the application that defines its type.
     pub(super) fn find(snapshot: &'a Snapshot, entity: &'a Entity, action: &str) -> Option<Self> {
         let id = entity.id.as_deref()?;
-        let text = |key: &str| entity.properties.get(key).and_then(Value::as_str);
+        let text_property = |key: &str| entity.properties.get(key).and_then(Value::as_str);
         let application = find_type(snapshot, &entity.kind, action);
-        let node = match entity.kind.as_str() {
-            "root" => Node::Root,
-            kind if is_scope(kind) => parse_scope(snapshot, &format!("{kind}/{id}")).ok()?,
-            // Any other resource is in the project that it names, or else in its application's scope.
-            _ => match text("project") {
-                Some(name) => {
-                    let (project, _) = snapshot.world().project_by_name(&name.parse().ok()?)?;
-                    Node::Project(project)
-                }
-                None => {
-                    let (owner, _) = application?;
-                    owner.node
-                }
-            },
+        let node = if entity.kind == "root" {
+            Node::Root
+        } else if is_scope(&entity.kind) {
+            parse_scope(snapshot, &format!("{}/{id}", entity.kind)).ok()?
+        } else if let Some(project_name) = text_property("project") {
+            let (project, _) = snapshot.world().project_by_name(&project_name.parse().ok()?)?;
+            Node::Project(project)
+        } else {
+            // A resource that names no project is in its application's scope.
+            let (owner, _) = application?;
+            owner.node
         };
         let resource = match node {
             Node::Project(project) if !is_scope(&entity.kind) => ResourceRef::Child {
@@ -114,21 +121,23 @@ impl<'a> Target<'a> {
             scope => scope.as_resource(),
         };
 
-        // Collect the name and tags that conditions can test. The request's values override the listed ones.
-        let mut name = text("name");
+        // Collect the name and tags that conditions can test.
+        let mut name = text_property("name");
         let request_tags = entity.properties.get("tags").cloned();
         let mut tags: Option<BTreeMap<String, String>> =
             request_tags.and_then(|tags| serde_json::from_value(tags).ok());
         if let Some((application, kind)) = application {
+            // An application's resource has three sources of tags. Later ones override earlier ones: the
+            // application's list of resources, the request's plain properties, and the request's `tags`.
             let listed = application
                 .resources
                 .iter()
                 .find(|entry| entry.kind == kind && entry.id == id);
             let mut merged_tags = listed.map(|entry| entry.tags.clone()).unwrap_or_default();
             merged_tags.extend(scalars(&entity.properties).map(|(key, value)| (key.clone(), value)));
-            merged_tags.extend(tags.into_iter().flatten());
-            // An application's users may control the names of a resource's properties, so drop any that would
-            // pose as subject or action properties.
+            merged_tags.extend(tags.unwrap_or_default());
+            // `add_properties` uses these two prefixes. An application's users may control the names of a
+            // resource's properties, so drop any that would pose as subject or action properties.
             merged_tags.retain(|key, _| !key.starts_with("subject.") && !key.starts_with("action."));
             name = name.or(Some(id));
             tags = Some(merged_tags);
@@ -142,10 +151,11 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Lets conditions on an application's resource test other properties, as tags named `PREFIX.KEY`.
+    /// Adds the subject's or the action's properties as tags named `PREFIX.KEY`, so that conditions can test
+    /// them. Does nothing unless the target is an application's resource.
     pub(super) fn add_properties(&mut self, prefix: &str, properties: &Map<String, Value>) {
-        if let Some(tags) = self.tags.as_mut()
-            && self.application.is_some()
+        if self.application.is_some()
+            && let Some(tags) = self.tags.as_mut()
         {
             tags.extend(scalars(properties).map(|(key, value)| (format!("{prefix}.{key}"), value)));
         }
