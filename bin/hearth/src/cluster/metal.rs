@@ -1,5 +1,8 @@
 //! Sets up network boot on this node: publishes the installer's files through Kindling, and configures
 //! dnsmasq for DHCP and PXE. Kindling is the service that admits new machines.
+//!
+//! A machine boots in three steps: its firmware loads iPXE from dnsmasq over TFTP, iPXE loads the boot script
+//! from Kindling over HTTP, and the script starts the installer.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -52,8 +55,8 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
     }
 
     let image = BootImage::find(source_dir)?;
-    // Do not append the default arguments to those of a NixOS image: the last `console=` wins, and the image
-    // already has the one from its inventory.
+    // A NixOS image brings its own kernel arguments, including `console=`. The kernel uses the last
+    // `console=`, so appending the default arguments would override the image's choice.
     let omit_default_args =
         kernel_args == crate::cli::metal::DEFAULT_KERNEL_ARGS && !image.kernel_args.is_empty();
     let mut all_args = image.kernel_args.clone();
@@ -72,7 +75,7 @@ pub(crate) async fn publish(data: &Path, source_dir: &Path, kernel_args: &str) -
             ("key", key.public()),
             ("kernel_args", all_args.join(" ")),
         ]
-        .map(|(key, value)| (key.to_owned(), value.into())),
+        .map(|(name, value)| (name.to_owned(), value.into())),
     );
     let has_changed = set_netboot(&mut layout, netboot)?;
     if has_changed {
@@ -100,8 +103,8 @@ fn copy_and_sign(image: &BootImage, dir: &Path, key: &ManifestKey) -> Result<()>
     for (name, file) in &image.files {
         artifacts.push(copy_artifact(file, dir, name)?);
     }
-    // Write the manifest after the files. A machine that downloads a file which does not match the manifest
-    // retries.
+    // Write the manifest after the files. Meanwhile, a booting machine may download a new file with the old
+    // manifest; it notices the mismatch and retries.
     let text = serde_json::to_vec_pretty(&Manifest::new(artifacts))?;
     write_private(&dir.join(MANIFEST), &text)?;
     write_private(
@@ -151,14 +154,14 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
     };
     layout.check_config_versions()?;
     let conf = layout.conf("dhcp").with_extension("conf");
+    // The supervisor manages dnsmasq, so dnsmasq stays in the foreground, writes no pid file, and logs to
+    // standard error.
     let service_settings = format!(
         "keep-in-foreground\npid-file=\nlog-facility=-\ndhcp-leasefile={}\n",
         layout.state_dir("dhcp.leases").display()
     );
-    write_private(
-        &conf,
-        (dnsmasq_config(data, options)? + &service_settings).as_bytes(),
-    )?;
+    let config = dnsmasq_config(data, options)? + &service_settings;
+    write_private(&conf, config.as_bytes())?;
 
     add_dnsmasq_to_process_list(&layout, &program, &conf)?;
     restart_dnsmasq(&layout).await?;
@@ -169,7 +172,8 @@ pub(crate) async fn serve_dhcp(data: &Path, options: &Dhcp) -> Result<()> {
 /// Adds dnsmasq to the supervisor's processes under the name `dhcp`, unless it is listed already.
 fn add_dnsmasq_to_process_list(layout: &Layout, program: &Path, conf: &Path) -> Result<()> {
     let process_list = layout.conf("processes");
-    // dnsmasq has no readiness endpoint. Use Kindling's, because booting machines depend on it too.
+    // The supervisor needs a readiness URL, and dnsmasq has none. Use Kindling's URL, because booting
+    // machines depend on Kindling too. Stage 5 is the last stage of a node's start.
     let entry = format!(
         "\n[[process]]\nname = \"dhcp\"\nprogram = {program:?}\nargs = [\"--conf-file={}\"]\nstage = 5\n\
          ready = \"https://127.0.0.1:{}/readyz\"\n",
@@ -229,9 +233,10 @@ fn copy_artifact(from: &Path, dir: &Path, name: &str) -> Result<Artifact> {
         let mut buffer = vec![0; COPY_BUFFER_BYTES];
         loop {
             let length = source.read(&mut buffer)?;
-            let Some(chunk) = buffer.get(..length).filter(|chunk| !chunk.is_empty()) else {
+            if length == 0 {
                 break;
-            };
+            }
+            let chunk = &buffer[..length];
             digest.update(chunk);
             target.write_all(chunk)?;
             size += chunk.len() as u64;
@@ -248,14 +253,18 @@ fn copy_artifact(from: &Path, dir: &Path, name: &str) -> Result<Artifact> {
     })
 }
 
-/// Stores `[kindling.netboot]` in the node spec, and returns whether Kindling's configuration has changed.
+/// Sets the table `[kindling.netboot]`, and returns whether Kindling's configuration has changed.
+///
+/// Kindling's configuration file is generated from the node spec (the file that describes this node). A
+/// setting written directly into the generated file is an "edit", and takes precedence over the spec.
 fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
     let kindling = layout
         .process("kindling")
         .context("this node does not run Kindling")?;
     let before = layout.config(&kindling)?;
-    if hearth_node::SpecFile::path(&layout.data).is_symlink() {
-        // The spec is read-only, as on NixOS, so append the table to Kindling's configuration file instead.
+    let is_spec_read_only = hearth_node::SpecFile::path(&layout.data).is_symlink();
+    if is_spec_read_only {
+        // The spec cannot be changed, as on NixOS. Store the table as an edit, in place of any earlier one.
         layout.drop_edits("kindling.netboot")?;
         let path = layout.conf(&kindling.name);
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
@@ -264,7 +273,7 @@ fn set_netboot(layout: &mut Layout, netboot: toml::Table) -> Result<bool> {
         let overrides = layout.spec.overrides.entry("kindling".to_owned()).or_default();
         overrides.insert("netboot".to_owned(), netboot.into());
         layout.save_spec()?;
-        // Release 0.1.0 wrote the table into conf/kindling.toml, where it would take precedence.
+        // Release 0.1.0 stored the table as an edit, which would hide the new value in the spec.
         layout.drop_edits("kindling.netboot")?;
     }
     layout.sync()?;
@@ -296,54 +305,69 @@ pub(crate) fn dnsmasq_config(data: &Path, options: &Dhcp) -> Result<String> {
 }
 
 fn render_dnsmasq_config(address: IpAddr, options: &Dhcp) -> String {
-    // An option without a value stops dnsmasq from offering its own address for it.
-    let option = |name: &str, value: Option<Ipv4Addr>| {
-        let value = value.map_or_else(String::new, |value| format!(",{value}"));
-        format!("dhcp-option=option:{name}{value}\n")
-    };
-    let script = format!("http://{}/boot.ipxe", SocketAddr::new(address, NETBOOT_PORT));
-    let installed = IPXE_DIRECTORIES
+    let script_url = format!("http://{}/boot.ipxe", SocketAddr::new(address, NETBOOT_PORT));
+    let installed_dir = IPXE_DIRECTORIES
         .into_iter()
         .find(|directory| Path::new(directory).is_dir());
-    let directory = options
+    let ipxe_dir = options
         .ipxe_dir
         .as_deref()
-        .or(installed)
+        .or(installed_dir)
         .unwrap_or(IPXE_DIRECTORIES[0]);
-    let uefi = IPXE_UEFI
+    let uefi_file = IPXE_UEFI
         .into_iter()
-        .find(|name| Path::new(directory).join(name).exists())
+        .find(|name| Path::new(ipxe_dir).join(name).exists())
         .unwrap_or(IPXE_UEFI[0]);
-    // Client architectures 7 and 9 are 64-bit UEFI. Only iPXE sends option 175.
-    let dhcp_settings = match options.first.zip(options.last) {
+
+    // The command line has either an address range or `--proxy`.
+    let address_range = options.first.zip(options.last);
+    let dhcp_settings = match address_range {
+        // Client architectures 7 and 9 are 64-bit UEFI. Other firmware gets the BIOS build, `undionly.kpxe`.
         Some((first, last)) => format!(
             "# Authoritative: this network must have no other DHCP server.\n\
              # Leases are permanent, because they become the nodes' addresses.\n\
              dhcp-range={first},{last},infinite\ndhcp-ignore-clid\ndhcp-authoritative\n{}{}\
              dhcp-match=set:uefi,option:client-arch,7\ndhcp-match=set:uefi,option:client-arch,9\n\
-             dhcp-boot=tag:ipxe,{script}\n\
-             dhcp-boot=tag:!ipxe,tag:uefi,{uefi}\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
-            option("router", options.router),
-            option("dns-server", options.dns),
+             dhcp-boot=tag:ipxe,{script_url}\n\
+             dhcp-boot=tag:!ipxe,tag:uefi,{uefi_file}\ndhcp-boot=tag:!ipxe,tag:!uefi,undionly.kpxe\n",
+            dhcp_option_line("router", options.router),
+            dhcp_option_line("dns-server", options.dns),
         ),
-        None => {
-            let kinds = [("x86PC", "undionly.kpxe"), ("BC_EFI", uefi), ("x86-64_EFI", uefi)];
-            let services = kinds.map(|(kind, ipxe)| {
-                format!("pxe-service=tag:!ipxe,{kind},Hearth,{ipxe}\npxe-service=tag:ipxe,{kind},Hearth,{script}\n")
-            });
-            format!(
-                "# Proxy DHCP: assigns no addresses.\ndhcp-range={address},proxy\n{}",
-                services.concat()
-            )
-        }
+        None => proxy_dhcp_settings(address, uefi_file, &script_url),
     };
+    // `port=0` turns dnsmasq's DNS server off. Only iPXE sends DHCP option 175, so that option sets the tag
+    // `ipxe`, which tells iPXE's requests from the firmware's.
     format!(
         "# PXE boot of Hearth's installer. Generated by `hearth metal dhcp`.\n\
          port=0\ninterface={}\nbind-interfaces\n\
          # Firmware gets iPXE (Debian's package `ipxe`), iPXE gets its script.\n\
-         enable-tftp\ntftp-root={directory}\ndhcp-match=set:ipxe,175\n{dhcp_settings}",
+         enable-tftp\ntftp-root={ipxe_dir}\ndhcp-match=set:ipxe,175\n{dhcp_settings}",
         options.interface,
     )
+}
+
+/// Renders a DHCP option that holds an address. If there is no address, the option is written without a
+/// value; if it were left out, dnsmasq would offer its own address.
+fn dhcp_option_line(name: &str, address: Option<Ipv4Addr>) -> String {
+    match address {
+        Some(address) => format!("dhcp-option=option:{name},{address}\n"),
+        None => format!("dhcp-option=option:{name}\n"),
+    }
+}
+
+/// Renders the settings with which dnsmasq offers only boot files, while another server assigns addresses.
+fn proxy_dhcp_settings(address: IpAddr, uefi_file: &str, script_url: &str) -> String {
+    let mut settings = format!("# Proxy DHCP: assigns no addresses.\ndhcp-range={address},proxy\n");
+    let boot_files = [
+        ("x86PC", "undionly.kpxe"),
+        ("BC_EFI", uefi_file),
+        ("x86-64_EFI", uefi_file),
+    ];
+    for (architecture, ipxe_file) in boot_files {
+        settings += &format!("pxe-service=tag:!ipxe,{architecture},Hearth,{ipxe_file}\n");
+        settings += &format!("pxe-service=tag:ipxe,{architecture},Hearth,{script_url}\n");
+    }
+    settings
 }
 
 #[cfg(test)]
@@ -364,6 +388,7 @@ mod tests {
         )
         .unwrap();
         let table = || "key = \"new\"".parse().unwrap();
+        // Only the first call changes the configuration.
         assert!(set_netboot(&mut layout, table()).unwrap());
         assert!(!set_netboot(&mut layout, table()).unwrap());
         let layout = Layout::load(dir.path()).unwrap();
@@ -382,9 +407,9 @@ mod tests {
         let stored = dir.path().join("stored");
         fs::rename(&link, &stored).unwrap();
         std::os::unix::fs::symlink(&stored, &link).unwrap();
-        for (key, changed) in [("one", true), ("two", true), ("two", false)] {
+        for (key, expect_change) in [("one", true), ("two", true), ("two", false)] {
             let table = format!("key = '{key}'").parse().unwrap();
-            assert_eq!(set_netboot(&mut layout, table).unwrap(), changed);
+            assert_eq!(set_netboot(&mut layout, table).unwrap(), expect_change);
             let config = Layout::load(dir.path())
                 .unwrap()
                 .config(&layout.process("kindling").unwrap());
@@ -409,6 +434,7 @@ mod tests {
 
     #[test]
     fn a_copied_image_file_survives_a_power_cut() {
+        // `begin` reruns this test under `strace` and checks the trace. Only the traced run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };

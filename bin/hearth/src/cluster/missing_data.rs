@@ -25,22 +25,29 @@ fn print_finding(layout: &Layout, missing: &MissingNodeData) {
     note(format!("  fix: {}", missing.fix));
 }
 
-/// Refuses to create a cluster in what looks like an empty mount point, if one of the user's contexts refers
-/// to a cluster in that directory.
-pub(super) fn check_data_directory(data: &Path, accepted: &[String], context: &Context) -> Result<()> {
-    check_mount_point(data, accepted, |ca| context.has_ca(ca))
+/// Refuses to create a cluster in what looks like an empty mount point, if a cluster used to be there. The
+/// evidence is a CLI context (a saved connection) that still refers to a CA file in that directory.
+///
+/// `accepted_losses` holds the values of `--accept-data-loss`.
+pub(super) fn check_data_directory(data: &Path, accepted_losses: &[String], context: &Context) -> Result<()> {
+    check_mount_point(data, accepted_losses, |ca| context.has_ca(ca))
 }
 
-fn check_mount_point(data: &Path, accepted: &[String], is_known_ca: impl Fn(&Path) -> bool) -> Result<()> {
+fn check_mount_point(
+    data: &Path,
+    accepted_losses: &[String],
+    is_known_ca: impl Fn(&Path) -> bool,
+) -> Result<()> {
     let data = std::path::absolute(data)?;
     let ca = data.join("pki/ca.crt");
     let has_vanished = !Layout::exists(&data) && !ca.exists() && is_known_ca(&ca);
-    let is_loss_accepted = accepted.iter().any(|name| name == WHOLE_NODE);
+    let is_loss_accepted = accepted_losses.iter().any(|name| name == WHOLE_NODE);
     if !has_vanished || is_loss_accepted {
         return Ok(());
     }
     let cause = format!("`{}` held a cluster, and is now missing or empty", data.display());
-    // An empty directory is probably a mount point. Among other files, the cluster was probably deleted.
+    // If the nearest directory that exists is empty, it is probably a mount point without its file system.
+    // If it holds other files, the cluster was probably deleted on purpose, so only warn.
     let nearest_existing = data.ancestors().find(|path| path.symlink_metadata().is_ok());
     if nearest_existing.is_some_and(is_empty) {
         return Err(fail(
@@ -70,29 +77,31 @@ pub(super) fn check_keys(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to create a node in a directory that holds a Chainfire member's data but has lost its spec or CA
-/// certificate.
+/// Refuses to create a node in a directory that holds the data of a member of Chainfire (the cluster's Raft
+/// store), but has lost the node's spec file or CA certificate.
 pub(super) fn check_unused(layout: &Layout) -> Result<()> {
     let mut entries = fs::read_dir(&layout.data).into_iter().flatten().flatten();
     // Skip directories with a dot in their names: a restore or a recovery has set them aside.
     let is_set_aside = |path: &Path| path.extension().is_some();
     let has_raft_log = |path: &Path| path.join("raft/DISK").exists();
     let member = entries.find(|entry| !is_set_aside(&entry.path()) && has_raft_log(&entry.path()));
-    let missing_file = [SpecFile::path(&layout.data), layout.pki("ca.crt")]
-        .into_iter()
-        .find(|file| !file.exists());
-    match member.zip(missing_file) {
-        None => Ok(()),
-        Some((member, missing_file)) => Err(fail(
-            ErrorKind::FailedPrecondition,
-            format!(
-                "`{}` holds a cluster's data, but `{}` is missing",
-                member.path().display(),
-                missing_file.display()
-            ),
-            "mount its file system or move it back; for a new cluster, use another --data-dir",
-        )),
+    let Some(member) = member else {
+        return Ok(());
+    };
+    for required_file in [SpecFile::path(&layout.data), layout.pki("ca.crt")] {
+        if !required_file.exists() {
+            return Err(fail(
+                ErrorKind::FailedPrecondition,
+                format!(
+                    "`{}` holds a cluster's data, but `{}` is missing",
+                    member.path().display(),
+                    required_file.display()
+                ),
+                "mount its file system or move it back; for a new cluster, use another --data-dir",
+            ));
+        }
     }
+    Ok(())
 }
 
 /// Handles `--accept-data-loss`: lets the named processes start without their data.
@@ -163,6 +172,7 @@ mod tests {
     fn a_members_data_needs_both_its_spec_and_its_ca() {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
+        // A member's directory that a restore has set aside does not count.
         write(&data.path().join("chainfire-1.before-restore/raft/DISK"));
         check_unused(&layout).unwrap();
 
@@ -183,11 +193,15 @@ mod tests {
         let data = tempfile::tempdir().unwrap();
         let layout = node(data.path());
         check_keys(&layout).unwrap();
+        // Once the node has been created, its keys are required. This test never generates them.
         layout.sync().unwrap();
         assert!(check_keys(&layout).is_err());
 
+        // As long as nothing is missing, there is no loss to refuse.
         let names = [layout.processes_of("chainfire").remove(0).name];
         accept_data_loss(&layout, &names).unwrap();
+
+        // State without a Raft log is a partial loss. The member would start a new cluster, so it is refused.
         let leftover_file = layout.state_dir(&names[0]).join("state/file");
         write(&leftover_file);
         assert!(accept_data_loss(&layout, &names).is_err());

@@ -51,28 +51,25 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
         list_node_orphans(layout, context),
         count_orphaned_databases(layout)
     );
-    let count = |kind| {
-        node_orphans
-            .iter()
-            .flat_map(|list| &list.items)
-            .filter(|item| item.kind == kind)
-            .count()
+    let count_of_kind = |kind| match &node_orphans {
+        Some(list) => list.items.iter().filter(|item| item.kind == kind).count(),
+        None => 0,
     };
     let counts = [
-        (count(OrphanKind::Vm), "VM"),
-        (count(OrphanKind::Volume), "volume"),
+        (count_of_kind(OrphanKind::Vm), "VM"),
+        (count_of_kind(OrphanKind::Volume), "volume"),
         (databases.unwrap_or(0), "database"),
     ];
-    let counts: Vec<String> = counts
+    let phrases: Vec<String> = counts
         .into_iter()
         .filter(|(count, _)| *count > 0)
         .map(|(count, kind)| format!("{count} {kind}{}", if count == 1 { "" } else { "s" }))
         .collect();
     let mut messages = vec![];
-    if !counts.is_empty() {
+    if !phrases.is_empty() {
         messages.push(format!(
             "orphans, newer than the restored backup and in no project: {}",
-            counts.join(", ")
+            phrases.join(", ")
         ));
     }
     if let Some(list) = node_orphans
@@ -86,11 +83,12 @@ pub(crate) async fn findings(layout: &Layout, context: &Context) -> Vec<String> 
 /// Waits up to [`REPORT_TIMEOUT`] for the nodes' reports, then prints the findings as warnings.
 pub(crate) async fn report(layout: &Layout, context: &Context) {
     let started = Instant::now();
-    while started.elapsed() < REPORT_TIMEOUT
-        && list_node_orphans(layout, context)
-            .await
-            .is_some_and(|list| !list.awaited_nodes.is_empty())
-    {
+    while started.elapsed() < REPORT_TIMEOUT {
+        let node_orphans = list_node_orphans(layout, context).await;
+        let is_awaiting_nodes = node_orphans.is_some_and(|list| !list.awaited_nodes.is_empty());
+        if !is_awaiting_nodes {
+            break;
+        }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     let findings = findings(layout, context).await;

@@ -1,7 +1,8 @@
-//! Keeps this node's Chainfire member running while other nodes shut down their HA guests.
+//! Keeps this node's Chainfire (Raft) member running while other nodes shut down their HA guests.
 //!
-//! A guard (fencing agent) cannot distinguish powered-off members from a network partition. If the quorum
-//! were lost too early, it would kill those guests in the middle of their shutdown.
+//! Each node's fencing agent kills its HA guests when it cannot reach a quorum, because it cannot distinguish
+//! powered-off members from a network partition. If this member stopped too early and the quorum were lost,
+//! other nodes' guests would be killed in the middle of their shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +33,8 @@ pub(super) async fn wait(
     deadline: Instant,
     progress: &mut Progress,
 ) -> Result<()> {
-    if layout.spec.address.is_none() || !has_running_member(layout) {
+    let is_single_machine = layout.spec.address.is_none();
+    if is_single_machine || !has_running_member(layout) {
         return Ok(());
     }
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
@@ -40,7 +42,8 @@ pub(super) async fn wait(
         .with_deadline(READ_TIMEOUT);
     // Each running agent publishes its state under a session key.
     let own_session_key = format!("{SESSIONS}{}", layout.spec.name);
-    // A failure of the first read ends the wait, unless the host is powering off.
+    // Failed reads are retried until `retry_until`, which each successful read extends. If the very first
+    // read fails, it is retried only while the host is powering off.
     let mut retry_until = Instant::now();
     if host_shutdown.is_some() {
         retry_until += OUTAGE_TIMEOUT;
@@ -71,8 +74,8 @@ pub(super) async fn wait(
     Ok(())
 }
 
-/// Returns whether other nodes may still begin to shut down. The longer period applies if no member can be
-/// spared, or if the members cannot be listed.
+/// Returns whether to keep waiting for other nodes to begin their shutdown. The longer period applies if the
+/// quorum depends on this member, or if the members cannot be listed.
 async fn is_within_grace_period(layout: &Layout, host_shutdown: Option<Instant>) -> Result<bool> {
     let Some(started) = host_shutdown else {
         return Ok(false);
@@ -84,11 +87,12 @@ async fn is_within_grace_period(layout: &Layout, host_shutdown: Option<Instant>)
     if waited >= LAST_MEMBER_GRACE_PERIOD {
         return Ok(false);
     }
-    let Some((up, total)) = Prober::new(layout)?.count_members(layout).await else {
+    let Some(members) = Prober::new(layout)?.count_members(layout).await else {
         return Ok(true);
     };
-    let quorum = total / 2 + 1;
-    Ok(up <= quorum)
+    let quorum = members.total / 2 + 1;
+    let is_member_needed = members.reachable <= quorum;
+    Ok(is_member_needed)
 }
 
 fn has_running_member(layout: &Layout) -> bool {

@@ -4,10 +4,10 @@
 //! that other machines may use, are kept.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::io::{self, IsTerminal};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::{fs, iter};
 
 use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
@@ -45,9 +45,10 @@ const IMMEDIATE_SHUTDOWN: Down = Down {
     host_shutdown: false,
 };
 
-pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()> {
+pub(crate) async fn run(data: &Path, is_confirmed: bool, context: &Context) -> Result<()> {
+    // A node whose spec file is unreadable can still be reset, from the record of how it was created.
     let layout = Layout::load(data).or_else(|_| Layout::as_created(data))?;
-    if !yes {
+    if !is_confirmed {
         confirm(&layout)?;
     }
     down::run(data, &IMMEDIATE_SHUTDOWN).await?;
@@ -55,10 +56,9 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     context.remove_with_ca(&layout.pki("ca.crt"))?;
 
     // Delete `conf/` last, so that an interrupted reset can be run again.
-    for name in entries_to_delete(&layout)
-        .into_iter()
-        .chain(iter::once("conf".to_owned()))
-    {
+    let mut names = Vec::from_iter(entries_to_delete(&layout));
+    names.push("conf".to_owned());
+    for name in names {
         let path = layout.data.join(name);
         remove(&path).with_context(|| format!("cannot delete `{}`", path.display()))?;
     }
@@ -68,7 +68,7 @@ pub(crate) async fn run(data: &Path, yes: bool, context: &Context) -> Result<()>
     let _ = fs::remove_dir(layout.shared_dir());
     let _ = fs::remove_dir(&layout.data);
     note(format!("deleted the node `{}`", layout.spec.name));
-    for entry in fs::read_dir(&layout.data).into_iter().flatten().flatten() {
+    for entry in readable_entries(&layout.data) {
         note(format!("kept {}", entry.path().display()));
     }
     if !layout.spec.peers.is_empty() {
@@ -109,31 +109,47 @@ fn confirm(layout: &Layout) -> Result<()> {
 /// Returns the names of the entries in the data directory that belong to this node. The directory may also
 /// hold other things, such as a backup target.
 fn entries_to_delete(layout: &Layout) -> BTreeSet<String> {
-    let current = layout.processes().into_iter().map(|process| process.name);
-    // Processes that are no longer in the spec are found by their log and configuration files. Empty names
-    // and names with a leading dot are excluded, because they could refer to the data directory or its
-    // parent.
-    let logs = fs::read_dir(layout.data.join("log"))
-        .into_iter()
-        .flatten()
-        .flatten();
-    let former = logs.filter_map(|log| Some(log.file_name().to_str()?.strip_suffix(".log")?.to_owned()));
-    let former =
-        former.filter(|name| !name.is_empty() && !name.starts_with('.') && layout.conf(name).exists());
-    // Keep `shared/` if its volumes may belong to other machines: in a drill (a trial restore beside the live
-    // cluster), on a node that has an address for peers, or if it is a separate mount.
-    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    let may_be_production =
-        hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
-    let is_local = !may_be_production
-        && layout.spec.address.is_none()
-        && device(&layout.shared_dir()) == device(&layout.data);
-    let fixed = FIXED_ENTRIES.iter().copied().map(str::to_owned);
-    let mut entries: BTreeSet<String> = fixed.chain(current).chain(former).collect();
-    if is_local {
+    let mut entries: BTreeSet<String> = FIXED_ENTRIES.iter().copied().map(str::to_owned).collect();
+    entries.extend(layout.processes().into_iter().map(|process| process.name));
+    entries.extend(processes_that_have_run(layout));
+    if !may_share_volumes(layout) {
         entries.insert("shared".to_owned());
     }
     entries
+}
+
+/// Returns the names that have both a log file and a configuration file. This also finds the processes that
+/// the node used to run.
+fn processes_that_have_run(layout: &Layout) -> Vec<String> {
+    let mut names = vec![];
+    for log in readable_entries(&layout.data.join("log")) {
+        let file_name = log.file_name();
+        let Some(name) = file_name.to_str().and_then(|name| name.strip_suffix(".log")) else {
+            continue;
+        };
+        // An empty name, `.` or `..` would refer to the data directory or its parent.
+        let is_safe_name = !name.is_empty() && !name.starts_with('.');
+        if is_safe_name && layout.conf(name).exists() {
+            names.push(name.to_owned());
+        }
+    }
+    names
+}
+
+/// Returns whether the volumes in `shared/` may belong to other machines.
+fn may_share_volumes(layout: &Layout) -> bool {
+    // A drill is a trial restore beside the live cluster, so any volumes that it sees may be the live ones.
+    let is_drill_with_volumes =
+        hearth_node::pki::is_drill(layout) && layout.shared_dir().join("volumes").exists();
+    let is_multi_machine = layout.spec.address.is_some();
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    let is_separate_mount = || device(&layout.shared_dir()) != device(&layout.data);
+    is_drill_with_volumes || is_multi_machine || is_separate_mount()
+}
+
+/// Lists a directory, ignoring all errors.
+fn readable_entries(dir: &Path) -> impl Iterator<Item = fs::DirEntry> {
+    fs::read_dir(dir).into_iter().flatten().flatten()
 }
 
 /// Deletes a file or a directory tree, except for any backup repositories in it.
@@ -143,6 +159,7 @@ fn remove(path: &Path) -> io::Result<()> {
             note(format!("kept the backups in {}", path.display()));
             return Ok(());
         }
+        // The repository is further down, so delete around it.
         return fs::read_dir(path)?.try_for_each(|entry| remove(&entry?.path()));
     }
     let result = if path.is_dir() {
@@ -166,9 +183,10 @@ fn remove(path: &Path) -> io::Result<()> {
 
 /// Returns whether there is a backup repository at or below `path`, without following links.
 fn holds_repository(path: &Path) -> bool {
-    let mut entries = fs::read_dir(path).into_iter().flatten().flatten();
-    !path.is_symlink()
-        && (path.join(REPOSITORY_FILE).exists() || entries.any(|entry| holds_repository(&entry.path())))
+    if path.is_symlink() {
+        return false;
+    }
+    path.join(REPOSITORY_FILE).exists() || readable_entries(path).any(|entry| holds_repository(&entry.path()))
 }
 
 #[cfg(test)]
@@ -220,6 +238,7 @@ mod tests {
             write(&layout.log(name), "");
             write(&layout.conf(name), "");
         }
+        // A log alone, or a configuration file alone, does not identify a process.
         write(&layout.log("photos"), "");
         write(&layout.conf("notes"), "");
         let entries = entries_to_delete(&layout);
@@ -245,6 +264,8 @@ mod tests {
         with_peers.spec.address = Some([192, 0, 2, 1].into());
         assert!(!deletes_shared(&with_peers));
 
+        // The incarnation names the restore that created the cluster. Its prefix tells a real restore from a
+        // drill.
         write(&layout.pki("incarnation"), "restore-0000000000000001");
         assert!(deletes_shared(&layout));
         write(&layout.pki("incarnation"), "drill-0000000000000001");

@@ -1,5 +1,5 @@
-//! Stops and restarts a node's services while its guests keep running, and renews lapsed certificates before
-//! a start.
+//! Stops and restarts a node's services while its guests keep running. Also renews lapsed certificates before
+//! a start: those that have expired, are not yet valid, or no longer match the node.
 
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,8 @@ pub(crate) async fn stop(layout: &Layout) -> Result<()> {
     Ok(())
 }
 
-/// Restarts these processes one at a time, so that HA guests keep their lease.
+/// Restarts these processes one at a time. HA guests are killed if their node cannot renew its lease, so the
+/// services must not all be down at once.
 pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process]) -> Result<()> {
     supervisor::start(layout)?;
     let has_units = super::systemd::runs_per_process_units(layout);
@@ -73,9 +74,10 @@ pub(super) async fn restart(layout: &Layout, processes: &[hearth_node::Process])
 /// that the process which owns the certificate requests a new one from the cluster.
 pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
     pki::renew_lapsed(layout)?;
-    let name = layout.operator();
-    let is_lapsed =
-        || Identity::load(&layout.tls(&name)).is_ok_and(|identity| pki::is_lapsed(layout, &identity));
+    let certificate_name = layout.operator();
+    let is_lapsed = || {
+        Identity::load(&layout.tls(&certificate_name)).is_ok_and(|identity| pki::is_lapsed(layout, &identity))
+    };
     if !is_lapsed() {
         return Ok(());
     }
@@ -89,7 +91,7 @@ pub(crate) async fn renew_lapsed_certificates(layout: &Layout) -> Result<()> {
                 "this node's certificates are not valid at its time or address, and the cluster has not replaced them",
                 format!(
                     "check the clock and start a majority of the control-plane nodes; the reason is in {}",
-                    layout.log(&name).display()
+                    layout.log(&certificate_name).display()
                 ),
             ));
         }

@@ -1,4 +1,5 @@
-//! Creates the first administrator and signs the CLI in, as part of `hearth up`.
+//! Creates the first administrator in Aegis (the identity service) and signs the CLI in, as part of
+//! `hearth up`.
 
 use std::fs;
 use std::path::PathBuf;
@@ -32,7 +33,8 @@ pub(crate) fn credentials_file(layout: &Layout) -> PathBuf {
 /// Creates the administrator if there is none, and signs the CLI in. Returns `false` if the user has to sign
 /// in manually, because the password has changed or the node was restored without it.
 pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
-    if layout.data.join(hearth_node::plan::RESTORED_FILE).exists() && !credentials_file(layout).exists() {
+    let is_restored = layout.data.join(hearth_node::plan::RESTORED_FILE).exists();
+    if is_restored && !credentials_file(layout).exists() {
         note(
             "this node does not know the administrator's password: sign in with `hearth login`, or replace a lost one with `hearth iam recover-admin`",
         );
@@ -54,20 +56,17 @@ pub(crate) async fn run(layout: &Layout, context: &Context) -> Result<bool> {
 
 /// Returns the context settings that point to this node's services.
 pub(crate) fn context_settings(layout: &Layout, session: Option<Session>) -> Settings {
-    // A witness (a node that only adds a vote) neither runs nor relays these services, so it uses its peers'
-    // endpoints.
+    // A witness is a node that only adds a vote to the quorum. It neither runs nor relays PlasmaVMC and the
+    // FlareDB gateway, so their settings list the peers' URLs, separated by commas.
     let is_witness = layout.spec.roles.contains(&hearth_node::RoleSet::Witness);
     let service_url = |port| {
-        let peers = layout
-            .endpoints(port)
-            .into_iter()
-            .skip(1)
-            .map(|peer| format!("https://{peer}"));
-        if is_witness {
-            Vec::from_iter(peers).join(",")
-        } else {
-            layout.url(port)
+        if !is_witness {
+            return layout.url(port);
         }
+        // The first endpoint is this host's own.
+        let peers = layout.endpoints(port).into_iter().skip(1);
+        let peer_urls: Vec<String> = peers.map(|peer| format!("https://{peer}")).collect();
+        peer_urls.join(",")
     };
     Settings {
         aegis: layout.url(roles::AEGIS),
@@ -86,9 +85,9 @@ fn load_or_create_password(layout: &Layout) -> Result<String> {
     let path = credentials_file(layout);
     if path.exists() {
         let text = fs::read_to_string(&path).with_context(|| format!("cannot read `{}`", path.display()))?;
-        let line = text.lines().find_map(|l| l.strip_prefix("password: "));
-        return line
-            .map(|l| l.trim().to_owned())
+        let password = text.lines().find_map(|line| line.strip_prefix("password: "));
+        return password
+            .map(|password| password.trim().to_owned())
             .with_context(|| format!("`{}` has no line `password: ...`", path.display()));
     }
     let password = Alphanumeric.sample_string(&mut rand::rng(), PASSWORD_LENGTH);
@@ -111,6 +110,7 @@ async fn sign_in_or_bootstrap(
     };
     match aegis.sign_in(&request).await {
         Ok(tokens) => return Ok(Some(Session::new(tokens, SystemTime::now()))),
+        // Either the administrator does not exist, or the password has changed. Bootstrapping tells which.
         Err(ClientError::Api {
             kind: ErrorKind::Unauthenticated,
             ..
@@ -154,14 +154,12 @@ async fn ensure_default_project(context: &Context) -> Result<()> {
         return Ok(());
     }
     let name = DEFAULT_PROJECT.parse().context("the project's name")?;
-    match aegis
-        .create_project(&NewProject {
-            name,
-            organisation: None,
-            folder: None,
-        })
-        .await
-    {
+    let project = NewProject {
+        name,
+        organisation: None,
+        folder: None,
+    };
+    match aegis.create_project(&project).await {
         Ok(_) => Ok(()),
         Err(ClientError::Api {
             kind: ErrorKind::AlreadyExists,

@@ -1,4 +1,7 @@
 //! `hearth status`: the live state of every process, and the findings (problems) of the health checks.
+//!
+//! Three kinds of process get extra detail: the members of Chainfire (the cluster's Raft store), the agents
+//! (which run the VMs), and the guards (which fence HA guests when the node loses its lease).
 
 use std::path::Path;
 use std::time::Duration;
@@ -67,10 +70,12 @@ impl Row for ProcessStatus {
             (false, None) => "down",
         };
         let ports: Vec<String> = self.ports.iter().map(u16::to_string).collect();
+        let name = match &self.node {
+            Some(node) => format!("{node}/{}", self.name),
+            None => self.name.clone(),
+        };
         vec![
-            self.node
-                .as_ref()
-                .map_or_else(|| self.name.clone(), |node| format!("{node}/{}", self.name)),
+            name,
             state.to_owned(),
             self.pid.map_or_else(|| "-".to_owned(), |p| p.to_string()),
             self.uptime_s
@@ -87,6 +92,12 @@ impl Row for ProcessStatus {
 fn format_memory(memory_bytes: u64) -> String {
     const MIB: u64 = 1 << 20;
     bytes(memory_bytes - memory_bytes % MIB)
+}
+
+/// How many of Chainfire's members respond.
+pub(super) struct MemberCount {
+    pub(super) reachable: usize,
+    pub(super) total: usize,
 }
 
 /// Queries this node's processes, using the operator certificate.
@@ -118,24 +129,27 @@ impl Prober {
         rows
     }
 
-    /// Returns the number of reachable Chainfire members and the total. Uses the live member list, because
-    /// nodes may have joined or left since this node's configuration was written. Returns `None` if this node
-    /// has no address or the list is unavailable.
-    pub(super) async fn count_members(&self, layout: &Layout) -> Option<(usize, usize)> {
-        layout.spec.address?;
+    /// Counts the members in Chainfire's live member list, because nodes may have joined or left since this
+    /// node's configuration was written. Returns `None` in a single-machine cluster, or if the list is
+    /// unavailable.
+    pub(super) async fn count_members(&self, layout: &Layout) -> Option<MemberCount> {
+        let is_single_machine = layout.spec.address.is_none();
+        if is_single_machine {
+            return None;
+        }
         let members = self
             .chainfire
             .with_deadline(REQUEST_TIMEOUT)
             .member_list()
             .await
             .ok()?;
-        let addresses = ClientConfig::new(members.iter().filter_map(Member::client_address));
-        let responses = Client::connect(&addresses, Some(self.identity.clone()))
-            .ok()?
-            .status()
-            .await;
-        let reachable = responses.iter().filter(|(_, response)| response.is_ok()).count();
-        Some((reachable, members.len()))
+        let config = ClientConfig::new(members.iter().filter_map(Member::client_address));
+        let client = Client::connect(&config, Some(self.identity.clone())).ok()?;
+        let responses = client.status().await;
+        Some(MemberCount {
+            reachable: responses.iter().filter(|(_, response)| response.is_ok()).count(),
+            total: members.len(),
+        })
     }
 
     /// Adds the Raft role, term and revision to the rows of the local Chainfire members.
@@ -144,21 +158,22 @@ impl Prober {
         if !layout.processes_of("chainfire").iter().any(is_ready) {
             return;
         }
-        let members = self.chainfire.status().await;
-        let responding = members.iter().filter(|(_, response)| response.is_ok()).count();
-        // Without the live member list, count the configured endpoints.
-        let (reachable, total) = self
-            .count_members(layout)
-            .await
-            .unwrap_or((responding, members.len()));
-        for (endpoint, response) in members {
+        let responses = self.chainfire.status().await;
+        let configured_count = MemberCount {
+            reachable: responses.iter().filter(|(_, response)| response.is_ok()).count(),
+            total: responses.len(),
+        };
+        let live_count = self.count_members(layout).await;
+        let MemberCount { reachable, total } = live_count.unwrap_or(configured_count);
+
+        for (endpoint, response) in responses {
             let Ok(status) = response else { continue };
             let role = match status.leader {
                 0 => "no leader",
                 leader if leader == status.id => "leader",
                 _ => "follower",
             };
-            // Only local members have a row. Remote members contribute just to the count.
+            // Only local members have a row. A member's row is the one whose first port is the endpoint's.
             let local_port = endpoint
                 .strip_prefix("127.0.0.1:")
                 .and_then(|port| port.parse::<u16>().ok());
@@ -176,24 +191,25 @@ impl Prober {
     }
 }
 
-/// Notes in an agent's row if it is not registered, because an agent reports ready even without the control
-/// plane. The script images/metal/hearth-os matches the words "not registered".
+/// Marks the row of each agent that has not registered its node with the control plane. The state column does
+/// not show this, because an agent reports ready either way.
+///
+/// The script images/metal/hearth-os matches the words "not registered".
 async fn add_agent_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     for agent in layout.processes_of("agent") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == agent.name) {
-            match monitor_probe::control::is_registered(&layout.control_socket(&agent.name), REQUEST_TIMEOUT)
-                .await
-            {
-                // An older agent does not report its registration.
+            let socket = layout.control_socket(&agent.name);
+            match monitor_probe::control::is_registered(&socket, REQUEST_TIMEOUT).await {
+                // `None` comes from an older agent, which does not report its registration.
                 Ok(None | Some(true)) => {}
-                Ok(Some(false)) => "not registered".clone_into(&mut row.detail),
+                Ok(Some(false)) => row.detail = "not registered".to_owned(),
                 Err(error) => row.detail = format!("not registered, or not responding: {error}"),
             }
         }
     }
 }
 
-/// Adds the state of its lease and HA guests to the row of each guard (fencing agent).
+/// Adds the state of the node's lease and HA guests to the row of each guard.
 async fn add_guard_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     for guard in layout.processes_of("guard") {
         if let Some(row) = rows.iter_mut().find(|row| row.ready && row.name == guard.name) {
@@ -205,29 +221,30 @@ async fn add_guard_details(layout: &Layout, rows: &mut [ProcessStatus]) {
     }
 }
 
-/// Prints the processes and the findings, and fails if a finding is critical. On a node, lists that node's
-/// processes; through the API, those of all nodes.
-pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output) -> Result<()> {
-    if local {
+/// Prints the processes and the findings, and fails if a finding is critical. When run on a node, lists that
+/// node's processes. Otherwise it asks the API, and lists the processes of all nodes.
+pub(crate) async fn run(data: &Path, local_only: bool, context: &Context, out: Output) -> Result<()> {
+    if local_only {
         return run_local(&Layout::load(data)?, out).await;
     }
     let probe = health::local_probe(data, context)?;
     let report = health::report(probe.as_ref(), context).await?;
-    let layout = probe.as_ref().map(Probe::layout);
+    let local_node = probe.as_ref().map(Probe::layout);
     let mut rows: Vec<ProcessStatus> = vec![];
     for node in &report.nodes {
-        let node_label = match layout {
-            // Through the API, the rows of all nodes are listed, so each names its node.
-            None => Some(&node.name),
-            Some(layout) if layout.spec.name.as_str() == node.name => None,
-            Some(_) => continue,
-        };
-        rows.extend(node.processes.iter().map(|process| ProcessStatus {
-            node: node_label.cloned(),
-            ..ProcessStatus::from(process.clone())
-        }));
+        let is_listed = local_node.is_none_or(|layout| layout.spec.name.as_str() == node.name);
+        if !is_listed {
+            continue;
+        }
+        for process in &node.processes {
+            let mut row = ProcessStatus::from(process.clone());
+            if local_node.is_none() {
+                row.node = Some(node.name.clone());
+            }
+            rows.push(row);
+        }
     }
-    if let Some(layout) = layout {
+    if let Some(layout) = local_node {
         add_agent_details(layout, &mut rows).await;
         add_guard_details(layout, &mut rows).await;
         // Without the operator certificate, the rows just lack the member details.
@@ -237,7 +254,7 @@ pub(crate) async fn run(data: &Path, local: bool, context: &Context, out: Output
     }
 
     out.list(&rows)?;
-    if let Some(layout) = layout {
+    if let Some(layout) = local_node {
         print_node_summary(layout);
     }
     health::show(&report, out)?;
@@ -249,21 +266,23 @@ fn print_node_summary(layout: &Layout) {
     let supervisor = ProcessHandle::from_file(&layout.pid_file("supervisor"));
     let units = super::systemd::Units::for_node(layout);
     let log_dir = layout.data.join("log").display().to_string();
-    let (manager, logs) = match (supervisor, units) {
-        (Some(process), Some(units)) if units.is_active() => (
-            format!("supervisor: pid {} in {}", process.pid, units.name),
-            log_dir,
-        ),
-        (Some(process), _) => (format!("supervisor: pid {}", process.pid), log_dir),
-        (None, Some(units)) if units.is_active() => {
-            (format!("run by {}", units.name), "in the journal".to_owned())
+    let (manager, logs) = if let Some(supervisor) = supervisor {
+        let manager = match units {
+            Some(units) if units.is_active() => {
+                format!("supervisor: pid {} in {}", supervisor.pid, units.name)
+            }
+            _ => format!("supervisor: pid {}", supervisor.pid),
+        };
+        (manager, log_dir)
+    } else if let Some(units) = units {
+        if !units.is_active() {
+            note(format!("{} is not active; `hearth up` starts it", units.name));
+            return;
         }
-        (None, Some(units)) => return note(format!("{} is not active; `hearth up` starts it", units.name)),
-        (None, None) => {
-            return note(
-                "the supervisor is not running, so it will not restart failed processes; `hearth up` starts it",
-            );
-        }
+        (format!("run by {}", units.name), "in the journal".to_owned())
+    } else {
+        note("the supervisor is not running, so it will not restart failed processes; `hearth up` starts it");
+        return;
     };
     let roles: Vec<_> = layout.spec.roles.iter().map(|set| set.as_str()).collect();
     note(format!(

@@ -1,4 +1,5 @@
-//! Shuts down this machine's guests through their agents, or with `hearthd stop-guests` if an agent is down.
+//! Shuts down this machine's guests through their agents (the processes that run the VMs), or with
+//! `hearthd stop-guests` if an agent is down.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -46,22 +47,25 @@ async fn try_stop_guests(
     guest_timeout_s: u64,
     deadline: Instant,
 ) -> Result<StopReport> {
+    // Rounded up, so that the timeout is never zero.
     let remaining_s = || deadline.saturating_duration_since(Instant::now()).as_secs() + 1;
     let socket = layout.control_socket(agent);
-    let unresponsive = async {
+    let until_unresponsive = async {
         while control::responds(&socket).await {
             tokio::time::sleep(PROBE_INTERVAL).await;
         }
     };
     tokio::select! {
         report = control::stop_guests(&socket, guest_timeout_s, remaining_s()) => {
-            // An agent that failed but still responds is not bypassed: the caller retries.
+            // If the request failed but the agent still responds, return the error, and the caller retries.
             if report.is_ok() || control::responds(&socket).await {
                 return report;
             }
         }
-        () = unresponsive => {}
+        () = until_unresponsive => {}
     }
+
+    // The agent is down or hung. Its guests are the processes that use its state directory.
     let has_guests = !processes_using_dir(&layout.state_dir(agent)).is_empty();
     if !has_guests {
         return Ok(StopReport::default());
@@ -127,6 +131,7 @@ fn report_lines(report: &StopReport) -> Vec<String> {
             "guest {vm} did not shut down in time and was powered off"
         ));
     }
+    // The agent could not announce the shutdown, so the control plane may not wait for these HA guests.
     for vm in &report.unannounced {
         lines.push(format!("warning: the control plane is unreachable; if it still runs, HA may restart guest {vm} from its image"));
     }

@@ -1,4 +1,5 @@
-//! Starts the node's supervisor, and waits for its processes.
+//! Starts the node's supervisor (the process that runs and restarts the services), and waits for the
+//! services to become ready.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -20,11 +21,13 @@ use crate::processes::{ProcessHandle, port_holder};
 
 /// How long all services may take to become ready.
 pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(180);
-/// How long a joined node waits for its FlareDB store if all other processes are ready.
+/// How long a node that has joined a cluster waits for its FlareDB store, if all other processes are ready.
 const FLAREDB_STORE_TIMEOUT: Duration = Duration::from_secs(30);
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(60);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// The pause between readiness polls, as a multiple of the time that the last poll took.
+const POLL_PAUSE_FACTOR: u32 = 4;
 /// How long a new supervisor may take to write its pid file.
 const SUPERVISOR_START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for a killed supervisor to exit.
@@ -40,7 +43,8 @@ const LOG_LINES: usize = 12;
 /// running reloads its list of processes instead.
 pub(crate) fn start(layout: &Layout) -> Result<()> {
     if let Some(running) = ProcessHandle::from_file(&layout.pid_file("supervisor")) {
-        if supervisor_follows_spec(&layout.data) {
+        let can_reload = supervisor_follows_spec(&layout.data);
+        if can_reload {
             return request_reload(layout, running);
         }
         // The supervisor of release 0.1.0 cannot reload, so replace it. Its processes keep running, and the
@@ -72,10 +76,11 @@ pub(crate) fn start(layout: &Layout) -> Result<()> {
 fn request_reload(layout: &Layout, supervisor: ProcessHandle) -> Result<()> {
     let request = layout.data.join(RELOAD_FILE);
     std::fs::write(&request, "").context("cannot ask the supervisor to reload")?;
-    // SIGCHLD wakes a supervisor of any release, whereas SIGHUP would terminate an older one.
+    // The file is the request, and the signal only wakes the supervisor. SIGCHLD is harmless to every
+    // release, whereas the usual SIGHUP would terminate an older supervisor.
     supervisor.signal(nix::sys::signal::Signal::SIGCHLD);
-    // The supervisor removes the file when the reload begins. Wait only briefly, because a supervisor that is
-    // still starting does this later.
+    // The supervisor removes the file when the reload begins. A supervisor that is still starting gets to
+    // the file only later, so a timeout is not an error.
     block_while(RELOAD_TIMEOUT, || request.exists());
     Ok(())
 }
@@ -131,9 +136,12 @@ pub(crate) async fn wait_registered(layout: &Layout) {
     let started = Instant::now();
     let mut progress = Progress::new();
     for agent in layout.processes_of("agent") {
-        while super::control::is_registered(&layout.control_socket(&agent.name)).await == Some(false) {
+        let socket = layout.control_socket(&agent.name);
+        // `None` means that the agent does not say, so there is nothing to wait for.
+        while super::control::is_registered(&socket).await == Some(false) {
             if started.elapsed() > REGISTRATION_TIMEOUT {
-                return progress.done("warning: this node has not registered yet; `hearth status` shows why");
+                progress.done("warning: this node has not registered yet; `hearth status` shows why");
+                return;
             }
             progress.show("waiting for this node to register");
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -147,52 +155,57 @@ pub(crate) async fn wait_for(layout: &Layout, processes: &[Process]) -> Result<(
     let started = Instant::now();
     let mut progress = Progress::new();
     let units = Units::for_node(layout);
-    let mut reported = vec![];
+    let mut reported_ready = vec![];
     loop {
         let poll_started = Instant::now();
         let statuses = prober.processes(layout, processes).await;
         for process in statuses.iter().filter(|p| p.ready) {
-            if !reported.contains(&process.name) {
+            if !reported_ready.contains(&process.name) {
                 progress.done(format!("  {:<15} ready", process.name));
-                reported.push(process.name.clone());
+                reported_ready.push(process.name.clone());
             }
         }
         let waiting: Vec<&ProcessStatus> = statuses.iter().filter(|p| !p.ready).collect();
         if waiting.is_empty() {
             return Ok(());
         }
-        // In a cluster that an earlier release created, FlareDB accepts the stores of other machines only
-        // once the first machine is set up for them. Do not fail a joined node if only its store is not
-        // ready.
+
+        // A joined node's database store may not become ready at all: if an earlier release created the
+        // cluster, FlareDB refuses other machines' stores until the first machine is set up for them. The
+        // rest of the node works, so this is not a failure.
         let only_store_is_waiting = waiting.iter().all(|process| process.name == "flaredb-1");
         if layout.spec.joined && only_store_is_waiting && started.elapsed() > FLAREDB_STORE_TIMEOUT {
             drop(progress);
             note("FlareDB has not accepted this node's store yet; check `hearth db status`");
             return Ok(());
         }
-        let supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some()
+
+        // If nothing supervises the processes, they will never start, so give up early.
+        let is_supervised = ProcessHandle::from_file(&layout.pid_file("supervisor")).is_some()
             || units.as_ref().is_some_and(Units::is_active);
-        let timeout = if supervised {
+        let timeout = if is_supervised {
             READY_TIMEOUT
         } else {
             SUPERVISOR_START_TIMEOUT
         };
         if started.elapsed() > timeout {
             drop(progress);
-            return Err(report_not_ready(layout, &waiting, supervised));
+            return Err(report_not_ready(layout, &waiting, is_supervised));
         }
+
         let names: Vec<&str> = waiting.iter().map(|p| p.name.as_str()).collect();
         progress.show(format!("waiting for {}", names.join(", ")));
         // Scale the interval with the time that a poll takes, so that on a slow machine polling does not
         // starve the services.
-        tokio::time::sleep((4 * poll_started.elapsed()).clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+        let pause = POLL_PAUSE_FACTOR * poll_started.elapsed();
+        tokio::time::sleep(pause.clamp(POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
     }
 }
 
 /// Prints the ends of the relevant logs, and returns the error for the processes that are not ready.
-fn report_not_ready(layout: &Layout, waiting: &[&ProcessStatus], supervised: bool) -> anyhow::Error {
+fn report_not_ready(layout: &Layout, waiting: &[&ProcessStatus], is_supervised: bool) -> anyhow::Error {
     let mut logs: Vec<String> = waiting.iter().take(MAX_LOGS).map(|p| p.name.clone()).collect();
-    if !supervised {
+    if !is_supervised {
         logs.insert(0, "supervisor".to_owned());
     }
     for name in &logs {

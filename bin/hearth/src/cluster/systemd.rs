@@ -21,8 +21,8 @@ pub(super) const SERVICE_UNIT: &str = "hearth.service";
 pub(super) const GUESTS_UNIT: &str = "hearth-guests.service";
 const TARGET_UNIT: &str = "hearth.target";
 const TARGET_STARTER_UNIT: &str = "hearth-units.service";
-/// If this variable is set, the units are ignored. The first-boot script sets it: the units are ordered after
-/// that script, so it must not wait for them.
+/// If this variable is set, the units are ignored. The first-boot script sets it, because systemd starts the
+/// units only after that script has ended. If the script waited for the units, it would deadlock.
 const BYPASS_VARIABLE: &str = "HEARTH_NO_SYSTEMD";
 /// The script that BusyBox's init runs on a bare-metal node.
 const METAL_START_SCRIPT: &str = "/etc/hearth/start";
@@ -61,7 +61,8 @@ fn is_active(unit: &str) -> bool {
     property(unit, "ActiveState") == "active"
 }
 
-/// Checks `WantedBy`, because `systemctl is-enabled` gives different results on NixOS.
+/// Returns whether the unit starts at boot. Checks `WantedBy`, because `systemctl is-enabled` gives different
+/// results on NixOS.
 fn is_enabled(unit: &str) -> bool {
     !property(unit, "WantedBy").is_empty()
 }
@@ -84,10 +85,11 @@ impl Units {
         {
             return None;
         }
-        let is_target = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
+        let is_per_process = !is_active(SERVICE_UNIT) && (is_active(TARGET_UNIT) || is_enabled(TARGET_UNIT));
 
-        // A target has no command, so read that of an arbitrary instance of its template unit.
-        let service = if is_target {
+        // Find the program and the data directory in the units' command line. A target has no command line,
+        // so read that of the per-process template unit; any instance name will do.
+        let service = if is_per_process {
             "hearth@any.service"
         } else {
             SERVICE_UNIT
@@ -104,7 +106,7 @@ impl Units {
             return None;
         }
         Some(Self {
-            name: if is_target { TARGET_UNIT } else { SERVICE_UNIT },
+            name: if is_per_process { TARGET_UNIT } else { SERVICE_UNIT },
             program,
         })
     }
@@ -147,6 +149,7 @@ impl Units {
 /// Restarts a process that has a unit of its own.
 pub(super) fn restart(process: &Process) -> Result<()> {
     let unit = match process.role.scale {
+        // A process of a `Scale::Nodes` role exists once per node, so its unit is named after role and node.
         Scale::Nodes => format!("hearth-{}@{}.service", process.role.name, process.node),
         _ => format!("hearth@{}.service", process.name),
     };
@@ -164,9 +167,11 @@ pub(super) fn has_unmanaged_supervisor(layout: &Layout) -> bool {
         .is_some_and(|supervisor| supervisor.pid.to_string() != property(SERVICE_UNIT, "MainPID"))
 }
 
-/// Returns the problem that a reboot would cause, if any, and its fix.
+/// Checks that a reboot would stop the node cleanly and start it again. If not, returns the problem and its
+/// fix.
 pub(super) fn reboot_problem(layout: &Layout) -> Option<(&'static str, String)> {
     const NO_INIT_INTEGRATION: &str = "nothing starts Hearth at boot or stops it cleanly at shutdown";
+    // The first-boot script and the bare-metal image start the node themselves.
     if std::env::var_os(BYPASS_VARIABLE).is_some() || Path::new(METAL_START_SCRIPT).exists() {
         return None;
     }

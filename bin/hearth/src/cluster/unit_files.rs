@@ -1,4 +1,5 @@
-//! Installs the package's systemd units for binaries that come from a Git clone, a tarball or Cargo.
+//! Installs systemd units when the binaries come from a Git clone, a tarball or Cargo. These "generated"
+//! units are adapted from the units of the Debian package.
 //!
 //! The units run copies of the binaries, because a build directory may be cleaned or may be writable by users
 //! other than root.
@@ -45,19 +46,21 @@ pub(crate) enum InstallUnits {
 
 impl InstallUnits {
     pub(crate) const fn from_flags(install: bool, no_prompts: bool) -> Self {
-        match (install, no_prompts) {
-            (true, _) => Self::Yes,
-            (false, false) => Self::Ask,
-            (false, true) => Self::No,
+        if install {
+            Self::Yes
+        } else if no_prompts {
+            Self::No
+        } else {
+            Self::Ask
         }
     }
 }
 
 /// If requested, installs or updates the units and moves running services into them. Guests keep running.
-pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool) -> Result<()> {
+pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new_node: bool) -> Result<()> {
     let should_install = match choice {
         InstallUnits::Yes => true,
-        InstallUnits::Ask => is_new && check_host(layout).is_ok() && confirm_install()?,
+        InstallUnits::Ask => is_new_node && check_host(layout).is_ok() && confirm_install()?,
         InstallUnits::No => false,
     };
     if should_install {
@@ -67,8 +70,9 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
     let Some(units) = Units::for_node(layout) else {
         return Ok(());
     };
-    let is_this_build = build_stamp(&units.program).ok() == build_stamp(&supervisor::hearthd_path()?).ok();
-    if !is_this_build {
+    let units_run_this_build =
+        build_stamp(&units.program).ok() == build_stamp(&supervisor::hearthd_path()?).ok();
+    if !units_run_this_build {
         let fix = if has_generated_units() {
             "; --install-units replaces it"
         } else {
@@ -80,9 +84,11 @@ pub(super) async fn prepare(layout: &Layout, choice: InstallUnits, is_new: bool)
             units.program.display()
         ));
     }
+
+    // Units that exist may still be disabled, or the services may have been started outside them.
     if should_install && systemd::reboot_problem(layout).is_some() {
         systemctl(&["enable", units.name, GUESTS_UNIT])?;
-        if is_this_build && systemd::has_unmanaged_supervisor(layout) {
+        if units_run_this_build && systemd::has_unmanaged_supervisor(layout) {
             move_services_into_units(layout, &units).await?;
         }
     }
@@ -105,7 +111,8 @@ fn install_or_update(layout: &Layout) -> Result<()> {
     let is_packaged_node = supervisor::hearthd_path()?.starts_with(PACKAGED_PROGRAM_DIR)
         && layout.data == Path::new(PACKAGED_DATA_DIR);
     if is_packaged_node {
-        // The generated units would shadow the package's units and their upgrades.
+        // The package has its own units for this node. Generated units take precedence over them, and would
+        // hide the package's upgrades.
         uninstall()
     } else {
         install(layout)
@@ -116,7 +123,8 @@ fn install_or_update(layout: &Layout) -> Result<()> {
 async fn move_services_into_units(layout: &Layout, units: &Units) -> Result<()> {
     note(format!("moving the services into {}", units.name));
     if units.is_per_process() {
-        // The units start the processes again when the node is started.
+        // Per-process units cannot adopt running processes. Stop the processes; the units start them when
+        // the caller starts the node.
         return services::stop(layout).await;
     }
     // The processes of a killed supervisor keep running, and the unit's supervisor adopts them.
@@ -140,11 +148,9 @@ pub(super) fn remove(layout: &Layout) -> Result<()> {
 
 fn uninstall() -> Result<()> {
     systemctl(&["disable", SERVICE_UNIT, GUESTS_UNIT])?;
-    let units = UNITS.map(|(name, _)| Path::new(UNIT_DIRECTORY).join(name));
-    for file in units
-        .into_iter()
-        .chain(["hearth", "hearthd"].map(|name| Path::new(PROGRAM_DIR).join(name)))
-    {
+    let unit_files = UNITS.map(|(name, _)| Path::new(UNIT_DIRECTORY).join(name));
+    let programs = ["hearth", "hearthd"].map(|name| Path::new(PROGRAM_DIR).join(name));
+    for file in unit_files.into_iter().chain(programs) {
         fs::remove_file(&file).with_context(|| format!("cannot remove `{}`", file.display()))?;
     }
     systemctl(&["daemon-reload"]).map(drop)
@@ -223,9 +229,9 @@ fn install(layout: &Layout) -> Result<()> {
 
 /// Rewrites a unit of the package for the copied binaries and this node's data directory.
 fn adapt_packaged_unit(packaged: &str, layout: &Layout) -> String {
-    // Drop two of the package's settings. `rescue-backups` is needed only after the package's earlier
-    // units, which had private directories. `ProtectHome` would hide backups or shared volumes that this
-    // node may already keep in a home directory.
+    // Drop two of the package's settings:
+    // - The script `rescue-backups` cleans up after older units of the package, which this node never had.
+    // - `ProtectHome` would hide backups or shared volumes that this node may keep in a home directory.
     let lines: Vec<_> = packaged
         .lines()
         .filter(|line| !line.contains("rescue-backups") && !line.starts_with("ProtectHome="))

@@ -1,4 +1,7 @@
 //! `hearth up`: creates the node if needed, starts it, and signs the CLI in.
+//!
+//! A node runs some of these roles: `chainfire` (the Raft store), `aegis` (identity), `plasmavmc` (the VM
+//! API), `agent` (runs the VMs), `flashdns` (DNS), `flaredb-*` (databases) and `kindling` (admits machines).
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -28,7 +31,9 @@ pub(crate) struct Options {
     pub(crate) units: InstallUnits,
     /// Whether to boot an example VM, unless an earlier run has done so.
     pub(crate) first_vm: bool,
+    /// The values of `--accept-data-loss`: what may start empty although its data has disappeared.
     pub(crate) accept_data_loss: Vec<String>,
+    /// The file to use as the tiny example image, instead of the installed one.
     pub(crate) image: Option<PathBuf>,
 }
 
@@ -39,8 +44,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     check_restore_finished(data)?;
     missing_data::check_data_directory(data, &options.accept_data_loss, context)?;
     if let Some(address) = options.cluster.address {
-        // Giving a node its first address renames its Chainfire member and the member's directory. A missing
-        // directory would not be renamed, so check for missing data first.
+        // A single-machine node has no address. Giving it one renames its Chainfire member and the member's
+        // directory. A missing directory would not be renamed, so check for missing data first.
         if let Ok(old_layout) = Layout::load(data)
             && old_layout.spec.address.is_none()
         {
@@ -57,6 +62,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     missing_data::accept_data_loss(&layout, &options.accept_data_loss)?;
     unit_files::prepare(&layout, options.units, is_new).await?;
     missing_data::report(&layout)?;
+
+    // A node that has joined another machine's cluster has its own start procedure.
     if layout.spec.joined {
         return join::start(&layout, options.image.as_deref(), context).await;
     }
@@ -71,8 +78,8 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
     start_services(&layout, started).await?;
 
     // Sign in and, on a node that runs guests, boot the example VM.
-    let signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
-    if !(signed_in && runs_guests) {
+    let is_signed_in = layout.spec.runs("aegis") && sign_in::run(&layout, context).await?;
+    if !is_signed_in || !runs_guests {
         super::orphans::report(&layout, context).await;
         return print_summary(&layout, None);
     }
@@ -85,12 +92,12 @@ pub(crate) async fn run(data: &Path, options: &Options, context: &Context) -> Re
         first_vm::mark_done(&layout)?;
     }
 
-    let mut vm = None;
+    let mut example_vm = None;
     if has_image && !first_vm::is_done(&layout) {
         let project: Name = DEFAULT_PROJECT.parse().context("the project's name")?;
-        vm = Some(first_vm::run(&layout, &client, &project).await?);
+        example_vm = Some(first_vm::run(&layout, &client, &project).await?);
     }
-    print_summary(&layout, vm.as_ref())
+    print_summary(&layout, example_vm.as_ref())
 }
 
 /// Starts the services, and waits until they are ready. The reported time is counted from `started`.
@@ -126,11 +133,11 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
     let mut progress = Progress::new();
     loop {
         let nodes = client.list_nodes().await.context("cannot list the nodes")?.items;
-        let ready = nodes.iter().filter(|n| n.state == NodeState::Ready).count();
-        if u32::try_from(ready).unwrap_or(u32::MAX) >= layout.spec.local_nodes {
+        let ready_nodes = nodes.iter().filter(|n| n.state == NodeState::Ready).count();
+        if u32::try_from(ready_nodes).unwrap_or(u32::MAX) >= layout.spec.local_nodes {
             if let Some(node) = nodes.first() {
                 progress.done(format!(
-                    "nodes: {ready}; guests run with {} ({}), network: {}",
+                    "nodes: {ready_nodes}; guests run with {} ({}), network: {}",
                     node.accelerator, node.accelerator_reason, node.network_mode
                 ));
             }
@@ -139,28 +146,30 @@ async fn wait_nodes(layout: &Layout, client: &PlasmaClient) -> Result<()> {
         if started.elapsed() > READY_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
-                format!("{ready} of {} nodes have registered", layout.spec.local_nodes),
+                format!(
+                    "{ready_nodes} of {} nodes have registered",
+                    layout.spec.local_nodes
+                ),
                 format!("the agents' logs are in {}", layout.data.join("log").display()),
             ));
         }
         progress.show(format!(
-            "waiting for nodes: {ready} of {}",
+            "waiting for nodes: {ready_nodes} of {}",
             layout.spec.local_nodes
         ));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Registers the tiny image unless it exists. Returns `false` if it does not exist and there is no file to
-/// upload.
-async fn register_image(client: &PlasmaClient, tiny: Option<PathBuf>) -> Result<bool> {
+/// Registers the example image `tiny` unless it exists. Returns whether the cluster now has the image.
+async fn register_image(client: &PlasmaClient, image_file: Option<PathBuf>) -> Result<bool> {
     let name: Name = "tiny".parse().context("the image's name")?;
     match client.get_image(&name).await {
         Ok(_) => return Ok(true),
         Err(error) if error.is_not_found() => {}
         Err(error) => return Err(error).context("cannot look up the image `tiny`"),
     }
-    let Some(path) = tiny else {
+    let Some(path) = image_file else {
         note(
             "no first VM was created, because the tiny image is missing; add an image with `hearth image import`",
         );
@@ -192,15 +201,13 @@ pub(super) fn reboot_summary(layout: &Layout) -> String {
 
 fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
     let spec = &layout.spec;
-    let pd = layout.port(roles::FLAREDB_PD);
-    let dns = layout.port(roles::DNS);
+    let pd_port = layout.port(roles::FLAREDB_PD);
+    let dns_port = layout.port(roles::DNS);
     let host = spec.address.unwrap_or(std::net::Ipv4Addr::LOCALHOST.into());
-    let api = layout.public_url().unwrap_or_else(|| {
-        format!(
-            "https://{}",
-            std::net::SocketAddr::new(host, layout.port(roles::API))
-        )
-    });
+    let api_address = std::net::SocketAddr::new(host, layout.port(roles::API));
+    let api = layout
+        .public_url()
+        .unwrap_or_else(|| format!("https://{api_address}"));
 
     // Each row has a role, a label and a value, and is printed only if this node runs the role.
     let services = [
@@ -216,9 +223,16 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         (
             "flaredb-pd",
             "database",
-            format!("127.0.0.1:{pd} (TiKV), {}", layout.url(roles::FLAREDB_GATEWAY)),
+            format!(
+                "127.0.0.1:{pd_port} (TiKV), {}",
+                layout.url(roles::FLAREDB_GATEWAY)
+            ),
         ),
-        ("flashdns", "DNS", format!("127.0.0.1:{dns} for {}", spec.domain)),
+        (
+            "flashdns",
+            "DNS",
+            format!("127.0.0.1:{dns_port} for {}", spec.domain),
+        ),
         (
             "aegis",
             "administrator",
@@ -237,7 +251,10 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
             "serial console",
             format!("hearth vm console {} (exit with Ctrl-])", vm.name),
         ));
-        rows.push(("DNS lookup", format!("dig @127.0.0.1 -p {dns} {}", vm.dns_name)));
+        rows.push((
+            "DNS lookup",
+            format!("dig @127.0.0.1 -p {dns_port} {}", vm.dns_name),
+        ));
     }
     if spec.runs("kindling") {
         rows.push((
@@ -246,6 +263,7 @@ fn print_summary(layout: &Layout, vm: Option<&Vm>) -> Result<()> {
         ));
     }
 
+    // Suggest the first command whose role this node runs.
     let examples = [
         ("agent", "hearth vm create web --image tiny --wait"),
         ("flashdns", "hearth dns zones"),

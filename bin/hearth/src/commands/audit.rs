@@ -1,6 +1,9 @@
 //! `hearth audit`: lists, exports and verifies the audit log. Verification runs in the client, so that it
 //! does not have to trust the server.
 //!
+//! The log is a Merkle tree of records. A checkpoint is its size and root hash, signed with the log's key.
+//! Old records expire; the server keeps only their part of the tree, as `AuditState::start`.
+//!
 //! The log's key and the last verified checkpoint are saved next to the CLI's configuration. This detects a
 //! rollback: a log that was restored to an earlier state is consistent in itself, but does not extend the
 //! saved checkpoint.
@@ -46,12 +49,13 @@ impl Row for AuditEntry {
         let record = &self.record;
         let seconds = i64::try_from(record.time_ms / 1000).unwrap_or_default();
         let time = OffsetDateTime::from_unix_timestamp(seconds).ok();
-        let name = if record.actor_name.is_empty() {
+        let actor = if record.actor_name.is_empty() {
             &record.actor
         } else {
             &record.actor_name
         };
-        let detail = if record.adopted_ms.is_some() {
+        let predates_tree = record.adopted_ms.is_some();
+        let detail = if predates_tree {
             format!(
                 "(unverified: predates the audit log's hash tree) {}",
                 record.detail
@@ -65,7 +69,7 @@ impl Row for AuditEntry {
             record.id.to_string(),
             time.and_then(|time| time.format(&Rfc3339).ok())
                 .unwrap_or_default(),
-            name.clone(),
+            actor.clone(),
             record.address.clone(),
             record.action.clone(),
             record.target.clone(),
@@ -83,8 +87,9 @@ struct SavedCheckpoint {
 }
 
 impl SavedCheckpoint {
-    /// Reads the file, if it exists. The key is on the first line, followed by the checkpoint. From format
-    /// version 2 on, a `version N` line comes first.
+    /// Reads the file, if it exists. The key is on the first line, followed by the checkpoint.
+    ///
+    /// This build writes no version. A later format will begin with a line `version N`, and is refused.
     fn read(path: &Path) -> Result<Option<Self>> {
         let text = match fs::read_to_string(path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -127,13 +132,11 @@ pub(super) async fn list(env: &Env, list: AuditList) -> Result<()> {
     filter.since_s = list.since;
     filter.until_s = list.until;
     filter.result = serde_json::from_value(list.result.into())?;
-    filter.limit = Some(
-        u32::try_from(list.limit)
-            .unwrap_or(u32::MAX)
-            .clamp(1, MAX_PAGE_ENTRIES),
-    );
+    let page_size = u32::try_from(list.limit).unwrap_or(u32::MAX);
+    filter.limit = Some(page_size.clamp(1, MAX_PAGE_ENTRIES));
 
-    // Only `--project` filters the records: HEARTH_PROJECT must not silently hide any.
+    // Filter by project only if the command line says so. The variable HEARTH_PROJECT is ignored, because it
+    // would silently hide records.
     let project_flag = env.global.project_flag();
     filter.project = list
         .project_id
@@ -175,17 +178,14 @@ pub(super) async fn run(env: &Env, command: Audit) -> Result<()> {
             }
         }
         Audit::Export { file } => export(env, &file).await,
-        Audit::Checkpoint => print(
-            env.context
-                .aegis()
-                .await?
-                .audit_state()
-                .await?
-                .checkpoint
-                .trim_end(),
-        ),
-        Audit::Key => print(&env.context.aegis().await?.audit_state().await?.key),
+        Audit::Checkpoint => print(fetch_state(env).await?.checkpoint.trim_end()),
+        Audit::Key => print(&fetch_state(env).await?.key),
     }
+}
+
+async fn fetch_state(env: &Env) -> Result<AuditState> {
+    let aegis = env.context.aegis().await?;
+    Ok(aegis.audit_state().await?)
 }
 
 fn verification_failure(error: AuditLogError) -> anyhow::Error {
@@ -201,11 +201,11 @@ fn verification_failure(error: AuditLogError) -> anyhow::Error {
     )
 }
 
-/// Verifies the signature of each signed checkpoint note and parses it.
-fn verify_checkpoints(key: &LogKey, notes: &[String]) -> Result<Vec<Checkpoint>> {
-    let checkpoints = notes
+/// Verifies the signature of each checkpoint's text, and parses it.
+fn verify_checkpoints(key: &LogKey, texts: &[String]) -> Result<Vec<Checkpoint>> {
+    let checkpoints = texts
         .iter()
-        .map(|note| key.verify_checkpoint(note).map_err(AuditLogError::from));
+        .map(|text| key.verify_checkpoint(text).map_err(AuditLogError::from));
     checkpoints
         .collect::<Result<_, _>>()
         .map_err(verification_failure)
@@ -243,16 +243,18 @@ fn verify_file(env: &Env, path: &Path, key: Option<LogKey>, earlier_checkpoints:
     };
     let file = File::open(path).with_context(|| format!("cannot open `{}`", path.display()))?;
     let earlier_checkpoints = verify_checkpoints(&key, earlier_checkpoints)?;
-    print_verification(
-        env,
-        &verify_export(BufReader::new(file), &key, earlier_checkpoints).map_err(verification_failure)?,
-    )
+    let outcome = verify_export(BufReader::new(file), &key, earlier_checkpoints);
+    let verified = outcome.map_err(verification_failure)?;
+    print_verification(env, &verified)
 }
 
+/// Verifies the server's log and, if it passes, saves its checkpoint for the next verification.
 async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<String>) -> Result<()> {
     let path: PathBuf = env.context.audit_checkpoint_file()?;
     let saved = SavedCheckpoint::read(&path)?;
-    let mut state = env.context.aegis().await?.audit_state().await?;
+    let mut state = fetch_state(env).await?;
+
+    // Trust the key from `--key`, or else the saved key. Only a first verification trusts the server's key.
     let server_key: LogKey = state.key.parse()?;
     let expected_key = key.or_else(|| saved.as_ref().map(|saved| saved.key.clone()));
     if expected_key.is_none() {
@@ -269,14 +271,16 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
             format!("if the cluster was recreated, delete `{}`", path.display()),
         ));
     }
-    earlier_checkpoints.extend(saved.map(|saved| saved.checkpoint));
+    if let Some(saved) = saved {
+        earlier_checkpoints.push(saved.checkpoint);
+    }
     let earlier_checkpoints = verify_checkpoints(&key, &earlier_checkpoints)?;
 
     // Verify the records, and start again if retention deleted some of them meanwhile.
     let mut attempts = 1;
     let verified = loop {
         let outcome = verify_records(env, &key, &state, earlier_checkpoints.clone()).await?;
-        let latest_state = env.context.aegis().await?.audit_state().await?;
+        let latest_state = fetch_state(env).await?;
         let records_were_deleted = latest_state.start != state.start;
         if outcome.is_ok() || !records_were_deleted || attempts >= MAX_VERIFY_ATTEMPTS {
             break outcome.map_err(verification_failure)?;
@@ -284,26 +288,28 @@ async fn verify(env: &Env, key: Option<LogKey>, mut earlier_checkpoints: Vec<Str
         state = latest_state;
         attempts += 1;
     };
-    SavedCheckpoint {
+
+    let verified_checkpoint = SavedCheckpoint {
         key,
         checkpoint: state.checkpoint,
-    }
-    .write(&path)?;
+    };
+    verified_checkpoint.write(&path)?;
     print_verification(env, &verified)
 }
 
-/// Fetches the retained records up to the checkpoint's `size` and passes each to `visit`. `start` is the hash
-/// tree of the records before them. Stops early if the server has no more. The outer error is a failed
-/// request; the inner one comes from `visit`.
+/// Passes each retained record to `visit`, until the log's first `size` records are covered or the server
+/// has no more. `expired` is the tree of the records that are no longer retained.
+///
+/// The outer error is a failed request; the inner one comes from `visit`.
 async fn for_each_record(
     env: &Env,
-    start: &Tree,
+    expired: &Tree,
     size: u64,
     mut visit: impl FnMut(&str) -> Result<(), AuditLogError>,
 ) -> Result<Result<(), AuditLogError>> {
     let mut aegis = env.context.aegis().await?;
     let mut token_checked_at = Instant::now();
-    let mut next = start.size();
+    let mut next = expired.size();
     while next < size {
         if token_checked_at.elapsed() >= TOKEN_CHECK_INTERVAL {
             aegis = env.context.aegis().await?;
@@ -313,10 +319,9 @@ async fn for_each_record(
         if records.is_empty() {
             break;
         }
-        for record in records
-            .iter()
-            .take(usize::try_from(size - next).unwrap_or(usize::MAX))
-        {
+        // The log may have grown since the checkpoint. Ignore the newer records.
+        let remaining = usize::try_from(size - next).unwrap_or(usize::MAX);
+        for record in records.iter().take(remaining) {
             if let Err(error) = visit(record) {
                 return Ok(Err(error));
             }
@@ -342,11 +347,13 @@ async fn verify_records(
     let download = for_each_record(env, &state.start, checkpoint.size, |record| {
         verifier.push(record.as_bytes())
     });
-    Ok(download.await?.and_then(|()| verifier.finish(&checkpoint)))
+    let download_outcome = download.await?;
+    Ok(download_outcome.and_then(|()| verifier.finish(&checkpoint)))
 }
 
+/// Writes a JSON header, one line per retained record, an empty line, and the signed checkpoint.
 async fn export(env: &Env, path: &Path) -> Result<()> {
-    let state = env.context.aegis().await?.audit_state().await?;
+    let state = fetch_state(env).await?;
     let key: LogKey = state.key.parse()?;
     let checkpoint = key.verify_checkpoint(&state.checkpoint)?;
 

@@ -27,15 +27,13 @@ impl Row for Summary {
 
     fn cells(&self) -> Vec<String> {
         let current = if self.current { "yes" } else { "no" };
-        [
-            &self.name,
-            current,
-            &self.url,
-            &self.project,
-            self.credential.unwrap_or("-"),
+        vec![
+            self.name.clone(),
+            current.to_owned(),
+            self.url.clone(),
+            self.project.clone(),
+            self.credential.unwrap_or("-").to_owned(),
         ]
-        .map(str::to_owned)
-        .into()
     }
 }
 
@@ -46,6 +44,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         name,
         url: settings.aegis,
         project: settings.project,
+        // An API key is saved as a session that has no refresh token.
         credential: settings.session.map(|session| {
             if session.refresh_token.is_some() {
                 "session"
@@ -56,12 +55,14 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         ca_file: settings.ca,
     };
     match command {
-        Command::List => env
-            .out
-            .list(&Vec::from_iter(env.context.list()?.into_iter().map(summarize)))?,
+        Command::List => {
+            let summaries: Vec<Summary> = env.context.list()?.into_iter().map(summarize).collect();
+            env.out.list(&summaries)?;
+        }
         Command::Show { name } => {
             let name = name.unwrap_or_else(|| selected.clone());
             let context_summary = summarize((name.clone(), env.context.get(&name)?));
+            // Show the list's columns as fields, and add the CA file.
             let mut fields = Vec::from_iter(Summary::HEADER.iter().copied().zip(context_summary.cells()));
             fields.push(("ca file", context_summary.ca_file.display().to_string()));
             env.out.show(&context_summary, &fields)?;

@@ -1,4 +1,5 @@
-//! `hearth backup download` and `hearth backup files`.
+//! `hearth backup download` and `hearth backup files`. A whole disk comes straight from the API. Single files
+//! and directories are read with guestfish, whose commands are separated by `:`.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom, Write};
@@ -21,6 +22,13 @@ pub(super) struct BackupSource<'a> {
     project: &'a Name,
     from_vm: Option<String>,
     pub(super) backup: Backup,
+}
+
+/// A range of a disk.
+#[derive(Clone, Copy)]
+pub(super) struct ByteRange {
+    pub(super) offset: u64,
+    pub(super) length: u64,
 }
 
 #[derive(Serialize)]
@@ -61,18 +69,19 @@ impl<'a> BackupSource<'a> {
         })
     }
 
-    /// Reads `volume`, or by default the root disk, and returns the number of bytes read. `range` is an
-    /// offset and a length.
+    /// Passes the contents of `volume`, or by default of the root disk, to `write`. Without a `range`, reads
+    /// the whole disk. Returns the number of bytes read.
     pub(super) async fn read(
         &self,
         volume: Option<&str>,
-        range: Option<(u64, u64)>,
+        range: Option<ByteRange>,
         write: &mut (dyn FnMut(&[u8]) -> std::io::Result<()> + Send),
     ) -> Result<u64> {
         let mut query = BackupDownload::default();
         query.target = Some(self.backup.target.clone());
         query.from_vm = self.from_vm.clone();
-        (query.offset, query.length) = range.unzip();
+        query.offset = range.map(|range| range.offset);
+        query.length = range.map(|range| range.length);
         query.volume = volume.map(str::to_owned);
         // Create a new client for each read, so that the access token is still valid.
         let client = self.env.plasmavmc().await?;
@@ -83,51 +92,57 @@ impl<'a> BackupSource<'a> {
 
     /// Lists the directory `path` in the guest or, without a path, the backup's file systems.
     pub(super) async fn list(&self, path: Option<&str>, filesystem: Option<&str>) -> Result<()> {
+        let Some(path) = path else {
+            return self.list_filesystems().await;
+        };
         let out = self.env.out;
-        match path {
-            None => {
-                let text = self.guestfish(&["--", "run", ":", "list-filesystems"]).await?;
-                let rows = text.lines().filter_map(|line| line.rsplit_once(": "));
-                out.list(&Vec::from_iter(
-                    rows.map(|(device, r#type)| FileSystem { device, r#type }),
-                ))
-            }
-            Some(path) if matches!(out.format, Format::Table) => print(
-                self.guestfish(&mount_and_run_args(filesystem, &["ll", path]))
-                    .await?
-                    .trim_end(),
-            ),
-            Some(path) => {
-                let names = self
-                    .guestfish(&mount_and_run_args(filesystem, &["ls0", path, "-"]))
-                    .await?;
-                out.show(
-                    &Vec::from_iter(names.split_terminator('\0').map(|name| json!({ "name": name }))),
-                    &[],
-                )
-            }
+        if matches!(out.format, Format::Table) {
+            // `ll` prints a listing like that of `ls -la`.
+            let args = mount_and_run_args(filesystem, &["ll", path]);
+            let listing = self.guestfish(&args).await?;
+            return print(listing.trim_end());
         }
+
+        // `ls0` writes only the names, each followed by a NUL, to `-` (standard output).
+        let args = mount_and_run_args(filesystem, &["ls0", path, "-"]);
+        let names = self.guestfish(&args).await?;
+        let entries = Vec::from_iter(names.split_terminator('\0').map(|name| json!({ "name": name })));
+        // The format is not a table, so no table rows are needed.
+        out.show(&entries, &[])
     }
 
+    async fn list_filesystems(&self) -> Result<()> {
+        // Each line of the output reads `DEVICE: TYPE`.
+        let text = self.guestfish(&["--", "run", ":", "list-filesystems"]).await?;
+        let rows: Vec<FileSystem<'_>> = text
+            .lines()
+            .filter_map(|line| line.rsplit_once(": "))
+            .map(|(device, r#type)| FileSystem { device, r#type })
+            .collect();
+        self.env.out.list(&rows)
+    }
+
+    /// Downloads the file or directory `args.path` or, without a path, a whole disk. The data goes to a
+    /// temporary file, which gets its final name only when it is complete.
     pub(super) async fn download(&self, args: &Download) -> Result<()> {
         let partial = PartialDownload::create(&args.file, args.force)?;
         if let Some(path) = &args.path {
-            let out = std::path::absolute(&partial.path)?;
-            let out = out
+            let destination = std::path::absolute(&partial.path)?;
+            let destination = destination
                 .to_str()
                 .context("the directory's name is not UTF-8; download into another")?;
             let command: &[&str] = if args.tar {
                 &[
                     "tar-out",
                     path,
-                    out,
+                    destination,
                     "numericowner:true",
                     "xattrs:true",
                     "acls:true",
                     "selinux:true",
                 ]
             } else {
-                &["download", path, out]
+                &["download", path, destination]
             };
             self.guestfish(&mount_and_run_args(args.filesystem.as_deref(), command))
                 .await?;
@@ -150,6 +165,7 @@ impl<'a> BackupSource<'a> {
         let mut offset = 0;
         let mut progress = Progress::new();
         let mut write = |data: &[u8]| {
+            // Compare slices, which is faster than testing each byte.
             let is_all_zeros = data.chunks(ZEROS.len()).all(|page| ZEROS.starts_with(page));
             if !is_all_zeros {
                 file.seek(SeekFrom::Start(offset))?;
@@ -163,6 +179,7 @@ impl<'a> BackupSource<'a> {
             Ok(())
         };
         let size_bytes = self.read(volume, None, &mut write).await?;
+        // If the disk ends in zeros, nothing was written there, so extend the file.
         Ok(file.set_len(size_bytes)?)
     }
 

@@ -1,5 +1,5 @@
 //! Runs guestfish on the disks of a backup. libguestfs mounts them in its own VM, so this host's kernel never
-//! parses the guest's file systems.
+//! parses the guest's file systems. This process serves each disk to that VM over an NBD socket.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -28,7 +28,8 @@ impl Drop for SocketDir {
     }
 }
 
-fn hint(error: &str) -> &'static str {
+/// Chooses advice for an error message of guestfish.
+fn hint_for(error: &str) -> &'static str {
     if error.contains("operating system") {
         "list the file systems with `hearth backup files BACKUP-ID`, and choose one with --filesystem"
     } else if error.contains("s a directory") {
@@ -78,6 +79,7 @@ impl BackupSource<'_> {
         command.args(arguments).stdin(Stdio::null()).kill_on_drop(true);
         let mut progress = Progress::new();
         progress.show("reading the backup's file systems");
+        // The NBD servers run until guestfish exits. They never finish by themselves, except with an error.
         let output = tokio::select! {
             output = command.output() => output,
             Err(error) = try_join_all(servers) => return Err(error),
@@ -94,11 +96,11 @@ impl BackupSource<'_> {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
 
-        let errors = String::from_utf8_lossy(&output.stderr);
-        let error = errors
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let error = stderr
             .lines()
             .find(|line| line.contains("error:"))
-            .or_else(|| errors.lines().next())
+            .or_else(|| stderr.lines().next())
             .unwrap_or("guestfish was killed");
         Err(fail(
             ErrorKind::FailedPrecondition,
@@ -106,7 +108,7 @@ impl BackupSource<'_> {
                 "cannot read from the backup: {}",
                 error.trim_start_matches("libguestfs: error: ")
             ),
-            hint(error),
+            hint_for(error),
         ))
     }
 }

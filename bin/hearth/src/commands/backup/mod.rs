@@ -34,12 +34,15 @@ impl Row for Backup {
     ];
 
     fn cells(&self) -> Vec<String> {
+        // A backup holds either a VM or a database.
+        let subject = match &self.database {
+            Some(database) => format!("database/{database}"),
+            None => self.vm.clone(),
+        };
         vec![
             self.id.clone(),
             project_of(self),
-            self.database
-                .as_ref()
-                .map_or_else(|| self.vm.clone(), |name| format!("database/{name}")),
+            subject,
             self.target.clone(),
             self.created_at.clone(),
             bytes(self.disks.iter().map(|disk| disk.size_bytes).sum()),
@@ -52,20 +55,21 @@ impl Row for Backup {
     }
 }
 
+/// Formats the backup's project. A project is "foreign" if it was deleted or is in another cluster.
 fn project_of(backup: &Backup) -> String {
-    format!(
-        "{}{}",
-        backup.project,
-        if backup.foreign { " (foreign)" } else { "" }
-    )
+    let suffix = if backup.foreign { " (foreign)" } else { "" };
+    format!("{}{suffix}", backup.project)
 }
 
 const fn verification_label(verification: &BackupVerification) -> &'static str {
-    match (verification.intact, verification.booted) {
-        (false, _) => "corrupt",
-        (true, None) => "ok",
-        (true, Some(true)) => "ok, booted",
-        (true, Some(false)) => "did not boot",
+    if !verification.intact {
+        return "corrupt";
+    }
+    match verification.booted {
+        // No boot test was run.
+        None => "ok",
+        Some(true) => "ok, booted",
+        Some(false) => "did not boot",
     }
 }
 
@@ -153,6 +157,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             let job = client
                 .verify_backup(project, &backup.id, &locator_for(&backup), &options)
                 .await?;
+            // Unlike the other commands, `verify` waits by default.
             if no_wait && !wait {
                 return show_started_job(env, &job);
             }
@@ -176,12 +181,15 @@ pub(super) async fn restore(env: &Env, client: &PlasmaClient, project: &Name, ar
     options.name = args.name;
     options.overwrite = args.overwrite;
     options.new_identity = args.new_identity;
+    // With neither flag, the server decides whether the VM starts.
     if args.start || args.no_start {
         options.start = Some(args.start);
     }
     options.network = args.network;
     options.shared_network = args.shared_network;
-    options.security_groups = Some(args.security_group).filter(|groups| !groups.is_empty());
+    if !args.security_group.is_empty() {
+        options.security_groups = Some(args.security_group);
+    }
     options.pool = args.pool;
     options.volume_class = args.volume_class;
     options.any_node = args.any_node;
@@ -203,7 +211,7 @@ fn show_started_job(env: &Env, job: &BackupJob) -> Result<()> {
     show_job(env, job)
 }
 
-/// Returns where to look for the backup that `job` works on.
+/// Returns where to look for the backup that `job` works on. `job.id` is that backup's id.
 fn locator_for_job(job: &BackupJob) -> BackupLocator {
     let mut locator = BackupLocator::default();
     locator.target = Some(job.target.clone());

@@ -12,7 +12,7 @@ use plasmavmc_client::backups::BackupDisk;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 
-use super::download::BackupSource;
+use super::download::{BackupSource, ByteRange};
 
 /// The two magic strings of the handshake, followed by `NBD_FLAG_FIXED_NEWSTYLE`.
 const GREETING: &[u8] = b"NBDMAGICIHAVEOPT\0\x01";
@@ -44,13 +44,13 @@ pub(super) async fn serve(
     let connections = stream::poll_fn(|context| listener.poll_accept(context).map(Some));
     connections
         .map(|accepted| Ok(accepted?))
-        .try_for_each_concurrent(MAX_CONNECTIONS, |(stream, _)| {
-            Connection {
+        .try_for_each_concurrent(MAX_CONNECTIONS, |(stream, _peer)| {
+            let connection = Connection {
                 source,
                 disk,
                 cache: VecDeque::new(),
-            }
-            .run(stream)
+            };
+            connection.run(stream)
         })
         .await
 }
@@ -63,6 +63,7 @@ async fn negotiate(stream: &mut UnixStream, size_bytes: u64) -> io::Result<()> {
         let _magic = stream.read_u64().await?;
         let option = stream.read_u32().await?;
         let length = stream.read_u32().await?;
+        // Discard the option's data. There is only one export, so even its name does not matter.
         tokio::io::copy(&mut stream.take(length.into()), &mut tokio::io::sink()).await?;
         if option == OPT_EXPORT_NAME {
             let export = [
@@ -130,27 +131,34 @@ struct Connection<'a> {
 }
 
 impl Connection<'_> {
-    /// Serves read requests until the client disconnects. Socket errors are ignored, because guestfish
-    /// reports its own failures.
+    /// Serves read requests until the client disconnects. A failed download is an error. A socket error just
+    /// ends the connection, because guestfish reports its own failures.
     async fn run(mut self, mut stream: UnixStream) -> Result<()> {
-        let mut io_result = negotiate(&mut stream, self.disk.size_bytes).await;
-        while io_result.is_ok()
-            && let Ok(Some(request)) = next_read(&mut stream).await
-        {
-            let mut offset = request.offset;
-            let end = offset.saturating_add(request.length);
+        if negotiate(&mut stream, self.disk.size_bytes).await.is_err() {
+            return Ok(());
+        }
+        while let Ok(Some(request)) = next_read(&mut stream).await {
             let header = [
                 &REPLY_MAGIC.to_be_bytes()[..],
                 &NO_ERROR.to_be_bytes(),
                 &request.cookie.to_be_bytes(),
             ]
             .concat();
-            io_result = stream.write_all(&header).await;
-            while io_result.is_ok() && offset < end {
-                let data = self.bytes_at(offset).await?;
-                let data = data.get(..usize::try_from(end - offset)?).unwrap_or(data);
+            if stream.write_all(&header).await.is_err() {
+                return Ok(());
+            }
+
+            // The requested range may span several extents.
+            let mut offset = request.offset;
+            let end = offset.saturating_add(request.length);
+            while offset < end {
+                let available = self.bytes_at(offset).await?;
+                let remaining = usize::try_from(end - offset)?;
+                let data = &available[..remaining.min(available.len())];
                 offset += data.len() as u64;
-                io_result = stream.write_all(data).await;
+                if stream.write_all(data).await.is_err() {
+                    return Ok(());
+                }
             }
         }
         Ok(())
@@ -158,37 +166,50 @@ impl Connection<'_> {
 
     /// Returns at least one byte starting at `offset`, from the cache or from a new download.
     async fn bytes_at(&mut self, offset: u64) -> Result<&[u8]> {
-        let cached = self
+        // Take the extent out of the cache, evict the least recently used others, and put it back first.
+        let cached_index = self
             .cache
             .iter()
             .position(|extent| (extent.start..extent.end()).contains(&offset));
-        let entry = match cached.and_then(|index| self.cache.remove(index)) {
-            Some(entry) => entry,
+        let extent = match cached_index.and_then(|index| self.cache.remove(index)) {
+            Some(extent) => extent,
             None => self.download(offset).await?,
         };
-        while self.cache.iter().map(|extent| extent.data.len()).sum::<usize>() > CACHE_BYTES {
+        while self.cached_bytes() > CACHE_BYTES {
             self.cache.pop_back();
         }
-        let skipped = usize::try_from(offset - entry.start)?;
-        self.cache.push_front(entry);
+        let offset_in_extent = usize::try_from(offset - extent.start)?;
+        self.cache.push_front(extent);
+
         self.cache
             .front()
-            .and_then(|extent| extent.data.get(skipped..))
+            .and_then(|extent| extent.data.get(offset_in_extent..))
             .context("a download was lost")
     }
 
+    fn cached_bytes(&self) -> usize {
+        self.cache.iter().map(|extent| extent.data.len()).sum()
+    }
+
+    /// Downloads an extent that starts with the chunk which contains `offset`.
     async fn download(&self, offset: u64) -> Result<Extent> {
         let start = offset - offset % CHUNK_BYTES;
         let mut data = Vec::new();
+        // If a cached extent ends here, the client is reading sequentially, so read further ahead.
         let previous = self.cache.iter().find(|extent| extent.end() == start);
         let length = match previous {
             Some(previous) => MAX_DOWNLOAD_BYTES.min(2 * previous.data.len() as u64),
             None => CHUNK_BYTES,
         };
+        // The root disk is requested without a volume name.
         let volume = (self.disk.kind == "volume").then_some(self.disk.name.as_str());
+        let range = ByteRange {
+            offset: start,
+            length,
+        };
         let received = self
             .source
-            .read(volume, Some((start, length)), &mut |bytes| {
+            .read(volume, Some(range), &mut |bytes| {
                 io::Write::write_all(&mut data, bytes)
             })
             .await?;

@@ -28,26 +28,25 @@ impl Row for BackupSchedule {
         let last = self.last_run.as_ref();
         vec![
             self.name.clone(),
-            target(self),
+            format_target(self),
             self.schedule.clone(),
             format_selection(&self.selection),
             last.map_or("-", |run| &run.started_at).to_owned(),
             last.map_or("-", |run| &run.state).to_owned(),
-            next_run(self),
+            format_next_run(self),
         ]
     }
 }
 
-fn target(schedule: &BackupSchedule) -> String {
+fn format_target(schedule: &BackupSchedule) -> String {
     if schedule.snapshot {
-        "(snapshots)"
+        "(snapshots)".to_owned()
     } else {
-        &schedule.target
+        schedule.target.clone()
     }
-    .to_owned()
 }
 
-fn next_run(schedule: &BackupSchedule) -> String {
+fn format_next_run(schedule: &BackupSchedule) -> String {
     schedule
         .next_run_at
         .clone()
@@ -102,6 +101,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.retention = retention(&options.keep);
             update.target = options.target;
             update.schedule = options.schedule;
+            // `--all-volumes` sends an empty list, which clears the exclusions.
             if all_volumes || !options.exclude_volume.is_empty() {
                 update.exclude_volumes = Some(options.exclude_volume);
             }
@@ -121,6 +121,7 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
     show(env, &schedule)
 }
 
+/// Returns the VMs and databases that the options select, or `None` if no option selects any.
 fn parse_selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>> {
     let labels = Labels::try_from(BTreeMap::from_iter(options.label.iter().cloned()));
     let mut selection = BackupSelection::default();
@@ -128,7 +129,10 @@ fn parse_selection(options: &ScheduleOptions) -> Result<Option<BackupSelection>>
     selection.vms = options.vm.clone();
     selection.databases.clone_from(&options.database);
     selection.labels = labels.map_err(|error| fail(ErrorKind::InvalidArgument, error.to_string(), ""))?;
-    Ok((selection != BackupSelection::default()).then_some(selection))
+    if selection == BackupSelection::default() {
+        return Ok(None);
+    }
+    Ok(Some(selection))
 }
 
 pub(crate) fn retention(options: &RetentionOptions) -> BackupRetention {
@@ -142,12 +146,15 @@ pub(crate) fn retention(options: &RetentionOptions) -> BackupRetention {
     keep
 }
 
+/// Starts a run of the schedule and, with `--wait`, polls until the run ends.
 async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait) -> Result<BackupSchedule> {
     let start = Instant::now();
     let mut schedule = client.run_backup_schedule(project, name).await?;
+    if !wait.wait {
+        return Ok(schedule);
+    }
     let show_command = format!("hearth backup schedule show {name}");
-    while wait.wait
-        && let Some(run) = &schedule.last_run
+    while let Some(run) = &schedule.last_run
         && run.state != "succeeded"
     {
         if run.state != "running" {
@@ -164,8 +171,9 @@ async fn run_now(client: &PlasmaClient, project: &Name, name: &Name, wait: &Wait
     Ok(schedule)
 }
 
-/// Formats a retention policy. `all_before` is the time of a restore, before which all backups are retained.
-pub(crate) fn format_retention(keep: BackupRetention, all_before: Option<&str>) -> String {
+/// Formats a retention policy. After a cluster restore, the backups from before `restored_at` are exempt from
+/// the policy until it is set again.
+pub(crate) fn format_retention(keep: BackupRetention, restored_at: Option<&str>) -> String {
     let options = [
         ("last", keep.keep_last),
         ("hourly", keep.keep_hourly),
@@ -174,14 +182,15 @@ pub(crate) fn format_retention(keep: BackupRetention, all_before: Option<&str>) 
         ("monthly", keep.keep_monthly),
         ("yearly", keep.keep_yearly),
     ];
-    let rules = Vec::from_iter(
-        options
-            .iter()
-            .filter_map(|(name, count)| Some(format!("{name} {}", (*count)?))),
-    );
+    let mut rules = vec![];
+    for (name, count) in options {
+        if let Some(count) = count {
+            rules.push(format!("{name} {count}"));
+        }
+    }
     if rules.is_empty() {
         "all".to_owned()
-    } else if let Some(time) = all_before {
+    } else if let Some(time) = restored_at {
         format!(
             "{}; all before the restore at {time}, until a --keep option is set again",
             rules.join(", ")
@@ -205,7 +214,7 @@ fn format_result(run: &BackupScheduleRun) -> String {
 fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
     let mut rows = vec![
         ("name", schedule.name.clone()),
-        ("target", target(schedule)),
+        ("target", format_target(schedule)),
         ("schedule", format!("{} (UTC)", schedule.schedule)),
         ("vms", format_selection(&schedule.selection)),
         ("excluded volumes", schedule.exclude_volumes.join(",")),
@@ -214,7 +223,7 @@ fn show(env: &Env, schedule: &BackupSchedule) -> Result<()> {
             format_retention(schedule.retention, schedule.keep_all_before.as_deref()),
         ),
         ("verify", if schedule.verify { "yes" } else { "no" }.to_owned()),
-        ("next run", next_run(schedule)),
+        ("next run", format_next_run(schedule)),
     ];
     if let Some(run) = &schedule.last_run {
         rows.extend([

@@ -27,15 +27,22 @@ impl Row for BackupTarget {
 
     fn cells(&self) -> Vec<String> {
         let location = self.location.clone().unwrap_or_else(|| "-".to_owned());
-        vec![self.name.clone(), self.kind.clone(), location, projects(self)]
+        vec![
+            self.name.clone(),
+            self.kind.clone(),
+            location,
+            format_projects(self),
+        ]
     }
 }
 
-fn projects(target: &BackupTarget) -> String {
-    match (target.all_projects, &target.projects[..]) {
-        (true, _) => "(all)".to_owned(),
-        (false, []) => "(none)".to_owned(),
-        (false, projects) => projects.join(", "),
+fn format_projects(target: &BackupTarget) -> String {
+    if target.all_projects {
+        "(all)".to_owned()
+    } else if target.projects.is_empty() {
+        "(none)".to_owned()
+    } else {
+        target.projects.join(", ")
     }
 }
 
@@ -69,13 +76,16 @@ pub(super) async fn run(env: &Env, client: &PlasmaClient, project: &Name, comman
             update.upload_limit = args.bandwidth.upload_limit;
             update.download_limit = args.bandwidth.download_limit;
             update.directory = args.directory;
-            update.all_projects = args.all_projects.then_some(true);
-            update.projects = Some(args.allow_project).filter(|projects| !projects.is_empty());
+            if args.all_projects {
+                update.all_projects = Some(true);
+            }
+            if !args.allow_project.is_empty() {
+                update.projects = Some(args.allow_project);
+            }
             update.s3_credentials = read_s3_credentials(args.credentials)?;
-            update.passphrase = args
-                .passphrase_file
-                .map(|file| secret_file::load(PASSPHRASE_FILE, &file))
-                .transpose()?;
+            if let Some(file) = args.passphrase_file {
+                update.passphrase = Some(secret_file::load(PASSPHRASE_FILE, &file)?);
+            }
             show(env, &client.update_backup_target(&args.name, &update).await?)
         }
         Command::Check { name } => {
@@ -164,18 +174,21 @@ fn read_s3_credentials(args: S3Credentials) -> Result<Option<BackupS3Credentials
 async fn collect_garbage(client: &PlasmaClient, name: &Name, wait: &Wait) -> Result<BackupTarget> {
     let start = Instant::now();
     let mut target = client.collect_backup_garbage(name).await?;
-    while wait.wait && target.gc_pending {
+    if !wait.wait {
+        return Ok(target);
+    }
+    while target.gc_pending {
         sleep_or_time_out(start, wait.timeout, &format!("hearth backup target show {name}")).await?;
         target = client.get_backup_target(name).await?;
     }
-    match target.last_gc.as_ref().and_then(|gc| gc.error.as_ref()) {
-        Some(error) if wait.wait => Err(fail(
+    if let Some(error) = target.last_gc.as_ref().and_then(|gc| gc.error.as_ref()) {
+        return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("garbage collection failed: {error}"),
             format!("check the target with `hearth backup target check {name}`"),
-        )),
-        _ => Ok(target),
+        ));
     }
+    Ok(target)
 }
 
 fn show(env: &Env, target: &BackupTarget) -> Result<()> {
@@ -192,7 +205,7 @@ fn show(env: &Env, target: &BackupTarget) -> Result<()> {
         ("name", target.name.clone()),
         ("kind", target.kind.clone()),
         ("location", target.location.clone().unwrap_or_default()),
-        ("projects", projects(target)),
+        ("projects", format_projects(target)),
         ("upload limit", rate(target.upload_limit)),
         ("download limit", rate(target.download_limit)),
         ("gc", if target.gc_pending { "pending" } else { "" }.to_owned()),

@@ -1,5 +1,5 @@
-//! Connections to Chainfire members: as the operator of a Hearth cluster, or with credentials from the
-//! command line, which may be none.
+//! Connections to members of Chainfire, the etcd-compatible store. Chainfire runs either as part of a Hearth
+//! cluster or standalone, and the two are accessed with different credentials.
 
 use std::path::Path;
 use std::time::Duration;
@@ -22,7 +22,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const FULL_SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 enum Credentials {
+    /// For a Hearth cluster: the operator certificate from the node's data directory.
     Operator(Identity),
+    /// For a standalone Chainfire: whatever the command line gives, which may be nothing.
     Standalone {
         tls: Option<ExternalTls>,
         /// The user name and password.
@@ -65,18 +67,7 @@ impl ClusterAccess {
     fn standalone(connection: &Connection) -> Result<ClusterAccess> {
         let mut endpoints = Vec::new();
         for endpoint in &connection.endpoint {
-            let address = match (endpoint.split_once("://"), &connection.cacert) {
-                (None, _) => endpoint.as_str(),
-                (Some(("https", address)), Some(_)) | (Some(("http", address)), None) => address,
-                (Some(("https", _)), None) => {
-                    let hint = "add --cacert FILE; for a member of this Hearth cluster, give HOST:PORT";
-                    return Err(invalid(&format!("`{endpoint}` needs a CA certificate"), hint));
-                }
-                (Some(_), _) => {
-                    let hint = "use https://HOST:PORT with --cacert, or http://HOST:PORT without it";
-                    return Err(invalid(&format!("cannot use the endpoint `{endpoint}`"), hint));
-                }
-            };
+            let address = strip_scheme(endpoint, connection.cacert.is_some())?;
             endpoints.push(address.trim_end_matches('/').to_owned());
         }
         if endpoints.is_empty() {
@@ -151,6 +142,24 @@ impl ClusterAccess {
         let request = http.build().ok()?.get(format!("{scheme}://{endpoint}/metrics"));
         request.send().await.ok()?.text().await.ok()
     }
+}
+
+/// Returns the endpoint without its scheme, if it has one. TLS is used exactly if there is a CA certificate,
+/// so the scheme must agree with that.
+fn strip_scheme(endpoint: &str, has_ca: bool) -> Result<&str> {
+    let Some((scheme, address)) = endpoint.split_once("://") else {
+        return Ok(endpoint);
+    };
+    let expected_scheme = if has_ca { "https" } else { "http" };
+    if scheme == expected_scheme {
+        return Ok(address);
+    }
+    if scheme == "https" {
+        let hint = "add --cacert FILE; for a member of this Hearth cluster, give HOST:PORT";
+        return Err(invalid(&format!("`{endpoint}` needs a CA certificate"), hint));
+    }
+    let hint = "use https://HOST:PORT with --cacert, or http://HOST:PORT without it";
+    Err(invalid(&format!("cannot use the endpoint `{endpoint}`"), hint))
 }
 
 fn read_password(path: &Path) -> Result<String> {

@@ -1,5 +1,8 @@
-//! Chainfire backups, and the commands that work on the data of stopped members. The file operations run in a
-//! child process, `hearthd chainfire-tool`.
+//! Backups of Chainfire (the etcd-compatible store), and the commands that work on the data of stopped
+//! members. The file operations run in a child process, `hearthd chainfire-tool`, which replies in JSON.
+//!
+//! `restore` builds a new cluster from a backup. `recover` builds one from the data of a surviving member,
+//! after the quorum is lost. Either gives the new cluster an incarnation, which tells it from the old one.
 
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
@@ -26,6 +29,7 @@ struct BackupInfo {
     cluster_id: u64,
     member: String,
     revision: i64,
+    /// The revision up to which the history is compacted.
     compacted: i64,
     raft_index: u64,
     raft_term: u64,
@@ -45,9 +49,11 @@ struct RestoreReport {
     incarnation: String,
     cluster_id: u64,
     revision: i64,
+    /// The members whose data directories this run created.
     members: Vec<String>,
     #[serde(rename = "already")]
     already_restored: Vec<String>,
+    /// The members that still need a data directory.
     missing: Vec<String>,
 }
 
@@ -56,6 +62,7 @@ struct RestoreReport {
 struct Inspection {
     member: String,
     data_dir: PathBuf,
+    /// `sound`, `empty`, `damaged` or `running`.
     condition: String,
     problem: Option<String>,
     cluster: String,
@@ -66,6 +73,7 @@ struct Inspection {
     revision: i64,
     compacted: i64,
     members: Vec<String>,
+    /// Whether an interrupted `recover` or `restore` has left a staging directory.
     interrupted: bool,
 }
 
@@ -105,14 +113,17 @@ fn number_or_dash(number: u64) -> String {
 
 #[derive(Debug, Serialize, Deserialize)]
 struct RecoveryReport {
+    /// The member whose data was used. `None` if this run only completed an interrupted one.
     survivor: Option<String>,
     #[serde(rename = "found")]
     inspections: Vec<Inspection>,
     members: Vec<String>,
+    /// The configured members that are not in the new cluster.
     missing: Vec<String>,
     incarnation: String,
     cluster_id: u64,
     revision: i64,
+    /// The number of entries that the survivor had logged but not yet applied.
     replayed: u64,
     #[serde(rename = "kept")]
     old_data_dirs: Vec<PathBuf>,
@@ -210,25 +221,15 @@ pub(super) async fn backup(
     member: Option<&str>,
     out: Output,
 ) -> Result<()> {
-    let endpoint = match member {
-        None => None,
-        Some(name_or_id) => Some(endpoint_of(access, name_or_id).await?),
-    };
-    let client = match &endpoint {
+    let client = match member {
         None => access.any_member()?,
-        Some(endpoint) => access.single_member(endpoint)?,
+        Some(name_or_id) => {
+            let endpoint = endpoint_of(access, name_or_id).await?;
+            access.single_member(&endpoint)?
+        }
     };
     let part_path = file.with_added_extension("part");
-    let download_result = download(&client, &part_path).await;
-    let verified = match download_result {
-        Ok(()) => verify_backup(&part_path).await,
-        Err(error) => Err(error),
-    };
-    let committed = verified.and_then(|info| {
-        durable::rename(&part_path, file)?;
-        Ok(info)
-    });
-    let info = match committed {
+    let info = match download_and_commit(&client, &part_path, file).await {
         Ok(info) => info,
         Err(error) => {
             // Do not leave an incomplete backup behind.
@@ -239,17 +240,29 @@ pub(super) async fn backup(
     show(&info, file, out)
 }
 
+async fn download_and_commit(
+    client: &chainfire_client::Client,
+    part_path: &Path,
+    file: &Path,
+) -> Result<BackupInfo> {
+    download(client, part_path).await?;
+    let info = verify_backup(part_path).await?;
+    durable::rename(part_path, file)?;
+    Ok(info)
+}
+
 /// Takes a backup and converts it to a snapshot that etcd can restore.
 pub(super) async fn export(access: &ClusterAccess, file: &Path, out: Output) -> Result<()> {
-    let backup = file.with_added_extension("part");
-    let result = match download(&access.any_member()?, &backup).await {
-        Ok(()) => convert(&backup, file, out).await,
+    let temp_backup = file.with_added_extension("part");
+    let result = match download(&access.any_member()?, &temp_backup).await {
+        Ok(()) => convert(&temp_backup, file, out).await,
         Err(error) => Err(error),
     };
-    let _ = std::fs::remove_file(&backup);
+    let _ = std::fs::remove_file(&temp_backup);
     result
 }
 
+/// Converts an existing backup to a snapshot that etcd can restore.
 pub(super) async fn convert(backup: &Path, file: &Path, out: Output) -> Result<()> {
     let info: BackupInfo = run_tool(vec!["export".into(), backup.into(), file.into()]).await?;
     show(&info, file, out)
@@ -258,27 +271,28 @@ pub(super) async fn convert(backup: &Path, file: &Path, out: Output) -> Result<(
 async fn download(client: &chainfire_client::Client, part_path: &Path) -> Result<()> {
     let write_error = || format!("cannot write `{}`", part_path.display());
     let mut chunks = client.snapshot().await?;
-    let mut options = std::fs::File::options();
     // Only the owner may read the file: it contains password hashes and every secret that is stored in
     // Chainfire.
-    let file = options
+    let mut file = std::fs::File::options()
         .write(true)
         .create(true)
         .truncate(true)
         .mode(0o600)
-        .open(part_path);
-    let mut file = file.with_context(write_error)?;
+        .open(part_path)
+        .with_context(write_error)?;
     let mut progress = Progress::new();
     let mut received_bytes = 0_u64;
-    while let Some((chunk, remaining)) = chunks.next().await? {
+    while let Some((chunk, remaining_bytes)) = chunks.next().await? {
         file.write_all(&chunk).with_context(write_error)?;
+        let previous_bytes = received_bytes;
         received_bytes += chunk.len() as u64;
-        let passed_an_interval = received_bytes % PROGRESS_INTERVAL_BYTES < chunk.len() as u64;
+        let passed_an_interval =
+            received_bytes / PROGRESS_INTERVAL_BYTES > previous_bytes / PROGRESS_INTERVAL_BYTES;
         if passed_an_interval {
             progress.show(format!(
                 "{} of {} MiB",
                 received_bytes >> 20,
-                (received_bytes + remaining) >> 20
+                (received_bytes + remaining_bytes) >> 20
             ));
         }
     }
@@ -301,16 +315,16 @@ async fn endpoint_of(access: &ClusterAccess, name_or_id: &str) -> Result<String>
     ))
 }
 
-pub(super) async fn restore(restore: &Restore, configs: &[PathBuf], out: Output) -> Result<()> {
+pub(super) async fn restore(options: &Restore, configs: &[PathBuf], out: Output) -> Result<()> {
     let mut arguments = tool_arguments("restore", configs);
-    arguments.push((&restore.file).into());
-    if let Some(bump) = restore.bump_revision {
+    arguments.push((&options.file).into());
+    if let Some(bump) = options.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
     }
-    if restore.skip_hash_check {
+    if options.skip_hash_check {
         arguments.push("--skip-hash-check".into());
     }
-    if let Some(token) = &restore.token {
+    if let Some(token) = &options.token {
         arguments.extend(["--token".into(), token.into()]);
     }
 
@@ -368,9 +382,9 @@ fn print_findings(inspections: &[Inspection]) {
     }
 }
 
-pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output) -> Result<()> {
+pub(super) async fn recover(options: &Recover, configs: &[PathBuf], out: Output) -> Result<()> {
     let inspections: Vec<Inspection> = run_tool(tool_arguments("inspect", configs)).await?;
-    if recover.dry_run {
+    if options.dry_run {
         out.list(&inspections)?;
         print_findings(&inspections);
         return Ok(());
@@ -386,6 +400,7 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
         return Err(fail(ErrorKind::FailedPrecondition, problem, ""));
     }
 
+    // Show what the new cluster will be made from, and ask for confirmation.
     print_findings(&inspections);
     for inspection in &inspections {
         note(format!(
@@ -398,18 +413,18 @@ pub(super) async fn recover(recover: &Recover, configs: &[PathBuf], out: Output)
             number_or_dash(u64::try_from(inspection.revision).unwrap_or(0)),
         ));
     }
-    if !recover.yes && !confirm_recovery()? {
+    if !options.yes && !confirm_recovery()? {
         return Err(fail(ErrorKind::FailedPrecondition, "nothing was changed", ""));
     }
 
     let mut arguments = tool_arguments("recover", configs);
-    if let Some(bump) = recover.bump_revision {
+    if let Some(bump) = options.bump_revision {
         arguments.extend(["--bump-revision".into(), bump.to_string().into()]);
     }
-    if let Some(survivor) = &recover.survivor {
+    if let Some(survivor) = &options.survivor {
         arguments.extend(["--survivor".into(), survivor.into()]);
     }
-    if recover.force {
+    if options.force {
         arguments.push("--force".into());
     }
     let recovered: RecoveryReport = run_tool(arguments).await?;

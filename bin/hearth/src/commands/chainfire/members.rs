@@ -38,7 +38,7 @@ impl Row for MemberRow {
     }
 }
 
-fn rows(members: Vec<Member>) -> Vec<MemberRow> {
+fn member_rows(members: Vec<Member>) -> Vec<MemberRow> {
     let row = |member: Member| MemberRow {
         id: format!("{:x}", member.id),
         name: member.name,
@@ -50,7 +50,8 @@ fn rows(members: Vec<Member>) -> Vec<MemberRow> {
 }
 
 pub(super) async fn list(access: &ClusterAccess, out: Output) -> Result<()> {
-    out.list(&rows(with_hint(access.any_member()?.member_list().await)?))
+    let members = with_hint(access.any_member()?.member_list().await)?;
+    out.list(&member_rows(members))
 }
 
 /// Finds a member by its name or by its hexadecimal id.
@@ -95,7 +96,7 @@ fn with_hint<T>(result: chainfire_client::Result<T>) -> Result<T> {
 
 pub(super) async fn add(access: &ClusterAccess, out: Output, peer_url: String, learner: bool) -> Result<()> {
     let (added, members) = with_hint(access.any_member()?.member_add(&[peer_url], learner).await)?;
-    out.list(&rows(members))?;
+    out.list(&member_rows(members))?;
     if let Some(added) = added {
         note(format!("added {:x}; start its process now", added.id));
         if learner {
@@ -127,11 +128,8 @@ pub(super) async fn promote(access: &ClusterAccess, member: &str) -> Result<()> 
 pub(super) async fn update(access: &ClusterAccess, member: &str, peer_url: String) -> Result<()> {
     let client = access.any_member()?;
     let target = find(&client, member).await?;
-    with_hint(
-        client
-            .member_update(target.id, std::slice::from_ref(&peer_url))
-            .await,
-    )?;
+    let peer_urls = std::slice::from_ref(&peer_url);
+    with_hint(client.member_update(target.id, peer_urls).await)?;
     note(format!("set the peer URL of {:x} to {peer_url}", target.id));
     Ok(())
 }
@@ -202,7 +200,7 @@ pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Re
     let client = access.any_member()?;
     let revision = match revision {
         Some(revision) => revision,
-        // The key does not matter: every response includes the current revision.
+        // Compact up to the current revision. Every response includes it, so read an arbitrary key.
         None => with_hint(client.get_at("compact", LATEST_REVISION).await)?.revision,
     };
     with_hint(client.compact(revision).await)?;
@@ -212,12 +210,8 @@ pub(super) async fn compact(access: &ClusterAccess, revision: Option<i64>) -> Re
 
 pub(super) async fn defragment(access: &ClusterAccess) -> Result<()> {
     for endpoint in &access.endpoints {
-        with_hint(
-            access
-                .single_member_with_long_timeout(endpoint)?
-                .defragment()
-                .await,
-        )?;
+        let member = access.single_member_with_long_timeout(endpoint)?;
+        with_hint(member.defragment().await)?;
         note(format!("defragmented {endpoint}"));
     }
     Ok(())
@@ -254,32 +248,39 @@ pub(super) fn revision_or_none(compacted: i64) -> String {
     }
 }
 
-/// Returns every member's state hash at the newest revision that all of them have reached.
+/// Returns each member's endpoint and state hash, at the newest revision that all members have reached.
 async fn fetch_hashes(access: &ClusterAccess) -> Result<Vec<(String, StateHash)>> {
-    let mut revision = i64::MAX;
+    let mut common_revision = i64::MAX;
     for endpoint in &access.endpoints {
         let member = access.single_member_with_long_timeout(endpoint)?;
         let hash = with_hint(member.state_hash(LATEST_REVISION).await)?;
-        revision = revision.min(hash.hash_revision);
+        common_revision = common_revision.min(hash.hash_revision);
     }
     let mut member_hashes = Vec::new();
     for endpoint in &access.endpoints {
         let member = access.single_member_with_long_timeout(endpoint)?;
-        let hash = with_hint(member.state_hash(revision).await)?;
+        let hash = with_hint(member.state_hash(common_revision).await)?;
         member_hashes.push((endpoint.clone(), hash));
     }
     Ok(member_hashes)
 }
 
+/// Returns whether `field` has the same value in all members' hashes.
+fn all_agree<T: PartialEq>(member_hashes: &[(String, StateHash)], field: impl Fn(&StateHash) -> T) -> bool {
+    let Some((_, first)) = member_hashes.first() else {
+        return true;
+    };
+    member_hashes.iter().all(|(_, hash)| field(hash) == field(first))
+}
+
+/// Prints each member's state hash, and fails if the hashes differ.
 pub(super) async fn hash(access: &ClusterAccess, out: Output) -> Result<()> {
+    // A hash covers the history since the last compaction, so all members must be compacted equally.
     let mut member_hashes = Vec::new();
     let mut comparable = false;
     for _ in 0..MAX_HASH_ATTEMPTS {
         member_hashes = fetch_hashes(access).await?;
-        let compacted = member_hashes.first().map(|(_, hash)| hash.compact_revision);
-        comparable = member_hashes
-            .iter()
-            .all(|(_, hash)| Some(hash.compact_revision) == compacted);
+        comparable = all_agree(&member_hashes, |hash| hash.compact_revision);
         if comparable {
             break;
         }
@@ -301,8 +302,7 @@ pub(super) async fn hash(access: &ClusterAccess, out: Output) -> Result<()> {
         ));
     }
 
-    let first = member_hashes.first().map(|(_, hash)| hash.hash);
-    if member_hashes.iter().all(|(_, hash)| Some(hash.hash) == first) {
+    if all_agree(&member_hashes, |hash| hash.hash) {
         note("all members have the same state");
         return Ok(());
     }

@@ -16,6 +16,10 @@ const FSYNC_GAUGE_PREFIX: &str = "chainfire_fsync_";
 const FSYNC_BUCKET_PREFIX: &str = "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"";
 /// Width of the histogram's longest bar, in characters.
 const MAX_BAR_WIDTH: u64 = 40;
+/// The leader id that a member reports if it knows no leader.
+const NO_LEADER_ID: u64 = 0;
+/// The role that is shown for such a member.
+const NO_LEADER_ROLE: &str = "no leader";
 
 #[derive(Debug, Serialize)]
 struct MemberRow {
@@ -74,7 +78,7 @@ impl Row for MemberRow {
         let ms = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |ms| format!("{ms:.1}"));
         let quota = match self.quota_bytes {
             0 => "-".to_owned(),
-            bytes => mib(bytes),
+            bytes => format_mib(bytes),
         };
         let problems: Vec<&str> = self
             .alarms
@@ -91,8 +95,8 @@ impl Row for MemberRow {
             self.revision.to_string(),
             self.raft_index.to_string(),
             self.apply_lag.to_string(),
-            mib(self.db_bytes),
-            mib(self.db_in_use_bytes),
+            format_mib(self.db_bytes),
+            format_mib(self.db_in_use_bytes),
             quota,
             format!(
                 "{}/{}/{}",
@@ -107,7 +111,7 @@ impl Row for MemberRow {
 }
 
 /// Formats a size, rounded to the nearest MiB.
-fn mib(bytes: i64) -> String {
+fn format_mib(bytes: i64) -> String {
     const MIB: i64 = 1 << 20;
     format!("{} MiB", (bytes + MIB / 2).div_euclid(MIB))
 }
@@ -118,6 +122,7 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
     let client = access.any_member()?;
     let responses = client.status().await;
     let (members, alarms) = tokio::join!(client.member_list(), client.alarms());
+    // If these requests fail, the rows just lack names and alarms.
     let members = members.unwrap_or_default();
     let alarms = alarms.unwrap_or_default();
     let metrics = join_all(responses.iter().map(|(endpoint, _)| access.metrics(endpoint))).await;
@@ -127,14 +132,14 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
         match response {
             Ok(status) => {
                 let member = members.iter().find(|member| member.id == status.id);
-                let id = status.id;
-                let member_alarms = alarms.iter().filter(|alarm| alarm.member_id == id);
-                rows.push(row(
-                    member.map_or(String::new(), |member| member.name.clone()),
-                    status,
-                    parse_fsync_latency(&metrics.unwrap_or_default()),
-                    member_alarms.map(|alarm| alarm.kind.clone()).collect(),
-                ));
+                let name = member.map_or(String::new(), |member| member.name.clone());
+                let fsync = parse_fsync_latency(&metrics.unwrap_or_default());
+                let member_alarms = alarms
+                    .iter()
+                    .filter(|alarm| alarm.member_id == status.id)
+                    .map(|alarm| alarm.kind.clone())
+                    .collect();
+                rows.push(member_row(name, status, fsync, member_alarms));
             }
             Err(error) => unresponsive.push((endpoint, error.to_string())),
         }
@@ -147,7 +152,7 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
     for (endpoint, error) in &unresponsive {
         note(format!("{endpoint} is not responding: {error}"));
     }
-    let leaderless = rows.iter().filter(|row| row.role == "no leader").count();
+    let leaderless = rows.iter().filter(|row| row.role == NO_LEADER_ROLE).count();
     if unresponsive.is_empty() && leaderless == 0 {
         return Ok(());
     }
@@ -162,9 +167,9 @@ pub(super) async fn run(access: &ClusterAccess, out: Output) -> Result<()> {
     ))
 }
 
-fn row(name: String, status: MemberStatus, fsync: FsyncLatency, alarms: Vec<String>) -> MemberRow {
+fn member_row(name: String, status: MemberStatus, fsync: FsyncLatency, alarms: Vec<String>) -> MemberRow {
     let role = match status.leader {
-        0 => "no leader",
+        NO_LEADER_ID => NO_LEADER_ROLE,
         leader if leader == status.id => "leader",
         _ if status.is_learner => "learner",
         _ => "follower",
@@ -198,44 +203,55 @@ fn print_histogram(row: &MemberRow) {
     note(format!("log fsync latency of {} since it started:", row.name));
     for (upper_bound, count) in buckets.iter().filter(|(_, count)| *count > 0) {
         let upper_bound = upper_bound.map_or_else(|| "     more".to_owned(), |ms| format!("{ms:>8.3} ms"));
-        let bar = usize::try_from((count * MAX_BAR_WIDTH).div_ceil(max_count)).unwrap_or(0);
-        note(format!("  up to {upper_bound}  {:<40}  {count}", "#".repeat(bar)));
+        let bar_width = usize::try_from((count * MAX_BAR_WIDTH).div_ceil(max_count)).unwrap_or(0);
+        note(format!(
+            "  up to {upper_bound}  {:<40}  {count}",
+            "#".repeat(bar_width)
+        ));
     }
 }
 
 /// Extracts the fsync latency from metrics in the Prometheus text format.
 fn parse_fsync_latency(text: &str) -> FsyncLatency {
-    let gauge = |name: &str| {
-        let line = text
-            .lines()
-            .filter_map(|line| line.strip_prefix(FSYNC_GAUGE_PREFIX))
-            .find_map(|line| line.strip_prefix(name))?;
-        Some(line.trim().parse::<f64>().ok()? / 1000.0)
-    };
     FsyncLatency {
-        p50_ms: gauge("p50_us "),
-        p99_ms: gauge("p99_us "),
-        worst_ms: gauge("worst_us "),
+        p50_ms: parse_gauge_ms(text, "p50_us"),
+        p99_ms: parse_gauge_ms(text, "p99_us"),
+        worst_ms: parse_gauge_ms(text, "worst_us"),
         buckets: parse_buckets(text),
     }
 }
 
+/// Reads an fsync gauge, which is in microseconds, and returns its value in milliseconds.
+fn parse_gauge_ms(text: &str, name: &str) -> Option<f64> {
+    let line_start = format!("{FSYNC_GAUGE_PREFIX}{name} ");
+    let value = text
+        .lines()
+        .find_map(|line| line.strip_prefix(line_start.as_str()))?;
+    let microseconds: f64 = value.trim().parse().ok()?;
+    Some(microseconds / 1000.0)
+}
+
 /// Parses the histogram's buckets, converting Prometheus's cumulative counts into counts per bucket.
 fn parse_buckets(text: &str) -> Vec<(Option<f64>, u64)> {
+    let mut buckets = Vec::new();
     let mut previous_count = 0;
-    text.lines()
-        .filter_map(|line| line.strip_prefix(FSYNC_BUCKET_PREFIX)?.split_once("\"}"))
-        .map(|(upper_bound, count)| {
-            let count = count.trim().parse::<u64>().unwrap_or(previous_count);
-            let upper_bound = upper_bound
-                .parse::<f64>()
-                .ok()
-                .filter(|upper_bound| upper_bound.is_finite());
-            let bucket_count = count.saturating_sub(previous_count);
-            previous_count = count;
-            (upper_bound.map(|seconds| seconds * 1000.0), bucket_count)
-        })
-        .collect()
+    for line in text
+        .lines()
+        .filter_map(|line| line.strip_prefix(FSYNC_BUCKET_PREFIX))
+    {
+        // The rest of the line reads `SECONDS"} COUNT`. The last bucket's bound is `+Inf`.
+        let Some((bound, count)) = line.split_once("\"}") else {
+            continue;
+        };
+        let upper_bound_ms = match bound.parse::<f64>() {
+            Ok(seconds) if seconds.is_finite() => Some(seconds * 1000.0),
+            _ => None,
+        };
+        let count = count.trim().parse::<u64>().unwrap_or(previous_count);
+        buckets.push((upper_bound_ms, count.saturating_sub(previous_count)));
+        previous_count = count;
+    }
+    buckets
 }
 
 #[cfg(test)]

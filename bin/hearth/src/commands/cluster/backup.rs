@@ -1,4 +1,5 @@
-//! `hearth cluster backup` and `hearth cluster restore-status`.
+//! `hearth cluster backup` and `hearth cluster restore-status`. The server takes or verifies a backup in a
+//! *run*, which these commands start and poll.
 
 use anyhow::{Context, Result};
 use hearth_types::ErrorKind;
@@ -23,6 +24,11 @@ impl Row for ClusterBackup {
         &["id", "target", "created", "size", "disks", "state", "description"];
 
     fn cells(&self) -> Vec<String> {
+        let description = if self.scheduled {
+            "(scheduled)"
+        } else {
+            &self.description
+        };
         vec![
             self.id.clone(),
             self.target.clone(),
@@ -30,12 +36,7 @@ impl Row for ClusterBackup {
             bytes(self.stored_bytes),
             yes_or_no(self.disks),
             self.state.clone(),
-            if self.scheduled {
-                "(scheduled)"
-            } else {
-                &self.description
-            }
-            .to_owned(),
+            description.to_owned(),
         ]
     }
 }
@@ -111,18 +112,18 @@ pub(crate) async fn run(env: &Env, command: Command) -> Result<()> {
 /// Waits until a run has ended, and prints its backup.
 async fn follow_run(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun) -> Result<()> {
     let mut progress = Progress::new();
-    let mut failures = 0;
+    let mut failed_polls = 0;
     let finished_run = loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let runs = match client.cluster_backup_status().await.map_err(anyhow::Error::from) {
-            Err(error)
-                if failure::kind(&error) == Some(ErrorKind::Unavailable) && failures < MAX_FAILED_POLLS =>
-            {
-                failures += 1;
-                continue;
-            }
-            status => status?.runs,
-        };
+        let polled = client.cluster_backup_status().await.map_err(anyhow::Error::from);
+        if let Err(error) = &polled
+            && failure::kind(error) == Some(ErrorKind::Unavailable)
+            && failed_polls < MAX_FAILED_POLLS
+        {
+            failed_polls += 1;
+            continue;
+        }
+        let runs = polled?.runs;
         let run = runs
             .into_iter()
             .find(|run| run.id == started.id)
@@ -130,10 +131,12 @@ async fn follow_run(env: &Env, client: &PlasmaClient, started: &ClusterBackupRun
         if run.state != "running" {
             break run;
         }
-        failures = 0;
+        failed_polls = 0;
         progress.show(run.step);
     };
     drop(progress);
+
+    // A `partial` run has both a backup and an error, which says what the backup omits.
     if finished_run.state != "failed" {
         show(env, &client.get_cluster_backup(&finished_run.backup).await?)?;
     }
@@ -177,13 +180,8 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
             ("overdue", yes_or_no(status.overdue)),
         ],
     };
-    rows.push((
-        "last backup",
-        status
-            .last_success_at
-            .clone()
-            .unwrap_or_else(|| "never".to_owned()),
-    ));
+    let last_backup = status.last_success_at.as_deref().unwrap_or("never");
+    rows.push(("last backup", last_backup.to_owned()));
     for run in &status.runs {
         let detail = match &run.error {
             Some(error) => format!(": {error}"),
@@ -197,10 +195,12 @@ fn show_status(env: &Env, status: &ClusterBackupStatus) -> Result<()> {
 }
 
 pub(crate) fn show_restore(out: Output, restore: &ClusterRestore) -> Result<()> {
-    let state = match (restore.pending.is_empty(), restore.data_missing) {
-        (true, false) => "complete",
-        (true, true) => "finished, but some data is missing",
-        (false, _) => "incomplete",
+    let state = if !restore.pending.is_empty() {
+        "incomplete"
+    } else if restore.data_missing {
+        "finished, but some data is missing"
+    } else {
+        "complete"
     };
     let mut rows = vec![("backup", restore.backup.clone()), ("state", state.to_owned())];
     for pending in &restore.pending {

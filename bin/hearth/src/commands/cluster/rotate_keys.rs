@@ -1,4 +1,5 @@
-//! `hearth cluster rotate-keys`: starts a key rotation, which Aegis carries out, and shows its progress.
+//! `hearth cluster rotate-keys`: starts a key rotation and shows its progress. Aegis, the identity service,
+//! does the work: it replaces the CA, the token signing key, and the seal keys, which encrypt stored secrets.
 
 use std::time::{Duration, Instant};
 
@@ -31,13 +32,12 @@ fn describe(status: &RotationStatus) -> String {
         RotationPhase::Resealing => "encrypting records with the new seal key",
         _ => "replacing the CA",
     };
-    match status.waiting_for.as_slice() {
-        [] => step.to_owned(),
-        waiting_for => format!(
-            "{step}; waiting for {}",
-            hearth_text::format::list(waiting_for, 1)
-        ),
+    if status.waiting_for.is_empty() {
+        return step.to_owned();
     }
+    let max_listed = 1;
+    let awaited = hearth_text::format::list(status.waiting_for.as_slice(), max_listed);
+    format!("{step}; waiting for {awaited}")
 }
 
 /// Fetches the rotation's status. The new signing key invalidates this command's own access token, so an
@@ -55,10 +55,12 @@ async fn poll(env: &Env) -> Result<RotationStatus> {
     }
 }
 
-pub(crate) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
+/// Starts a rotation unless one is in progress, and waits for it to end. `force` locks out the processes that
+/// do not respond, and is also sent to a rotation that is in progress.
+pub(crate) async fn run(env: &Env, force: bool, is_confirmed: bool) -> Result<()> {
     let mut status = poll(env).await?;
     let is_idle = status.phase == RotationPhase::Idle;
-    if is_idle && !yes && !confirm(CONFIRMATION_PROMPT)? {
+    if is_idle && !is_confirmed && !confirm(CONFIRMATION_PROMPT)? {
         return Err(fail(
             ErrorKind::InvalidArgument,
             "cancelled",
@@ -75,6 +77,7 @@ pub(crate) async fn run(env: &Env, force: bool, yes: bool) -> Result<()> {
     let mut last_progress_at = Instant::now();
     while status.phase != RotationPhase::Idle {
         tokio::time::sleep(POLL_INTERVAL).await;
+        // A failed poll is not an error yet. The advice is shown only if the rotation stalls.
         let (state, advice) = match poll(env).await {
             Ok(latest) => {
                 if latest != status {

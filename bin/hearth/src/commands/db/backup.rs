@@ -1,5 +1,7 @@
 //! `hearth db backup`, `backup-status` and `restore`: database backups in local files. Backup and restore use
 //! the operator certificate of this node.
+//!
+//! As in TiKV, a database is a keyspace with raw and transactional keys, and `pd` is the placement driver.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, BufReader, BufWriter};
@@ -32,6 +34,7 @@ struct BackupSummary {
     database: String,
     /// Time of the snapshot of the transactional keys, in seconds since the Unix epoch.
     taken_s: u64,
+    /// The same snapshot as a FlareDB timestamp.
     timestamp: u64,
     raw_pairs: u64,
     transactional_pairs: u64,
@@ -102,43 +105,51 @@ fn progress_reporter() -> impl FnMut(Totals) {
 /// name, and the next backup truncates it.
 struct PartialFile {
     path: PathBuf,
-    out: File,
+    file: File,
     committed: bool,
 }
 
 impl PartialFile {
     fn create(path: PathBuf) -> Result<PartialFile> {
         let write_error = || format!("cannot write `{}`", path.display());
-        let mut options = OpenOptions::new();
-        let out = options.write(true).create(true).truncate(false).mode(0o600);
-        let out = out.open(&path).with_context(write_error)?;
+        // Truncate only after locking, because another backup may be writing to the file.
+        let file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(&path)
+            .with_context(write_error)?;
+        let is_locked_elsewhere = matches!(file.try_lock(), Err(TryLockError::WouldBlock));
         // The previous lock holder may have renamed the file between our `open` and `try_lock`. The open file
         // is then a finished backup and must not be truncated, so check that `path` still refers to it.
-        let is_still_at_path =
-            || Ok::<_, io::Error>(out.metadata()?.ino() == std::fs::metadata(&path)?.ino());
-        let is_locked_elsewhere = matches!(out.try_lock(), Err(TryLockError::WouldBlock));
-        if is_locked_elsewhere || !is_still_at_path().unwrap_or(false) {
+        if is_locked_elsewhere || !is_file_at(&file, &path).unwrap_or(false) {
             return Err(fail(
                 ErrorKind::FailedPrecondition,
                 format!("another backup is being written to `{}`", path.display()),
                 "wait for it to finish, or choose another file",
             ));
         }
-        out.set_len(0).with_context(write_error)?;
+        file.set_len(0).with_context(write_error)?;
         Ok(PartialFile {
             path,
-            out,
+            file,
             committed: false,
         })
     }
 
-    /// Durably renames the finished backup to `file`.
-    fn commit(mut self, file: &Path) -> Result<()> {
-        let write_error = || format!("cannot write `{}`", file.display());
-        durable::commit(&self.out, &self.path, file).with_context(write_error)?;
+    /// Durably renames the finished backup to `destination`.
+    fn commit(mut self, destination: &Path) -> Result<()> {
+        let write_error = || format!("cannot write `{}`", destination.display());
+        durable::commit(&self.file, &self.path, destination).with_context(write_error)?;
         self.committed = true;
         Ok(())
     }
+}
+
+/// Returns whether `path` refers to the open `file`.
+fn is_file_at(file: &File, path: &Path) -> io::Result<bool> {
+    Ok(file.metadata()?.ino() == std::fs::metadata(path)?.ino())
 }
 
 impl Drop for PartialFile {
@@ -160,13 +171,13 @@ pub(super) async fn backup(env: &Env, pd: &Pd, identity: Identity, name: &str, f
         ..Database::default()
     });
     let partial_file = PartialFile::create(file.with_added_extension("part"))?;
-    let subject = KeyspaceHandle {
+    let handle = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,
     };
-    let buffered = BufWriter::with_capacity(BUFFER_BYTES, &partial_file.out);
-    let result = save(&subject, &database, buffered, progress_reporter()).await;
+    let buffered = BufWriter::with_capacity(BUFFER_BYTES, &partial_file.file);
+    let result = save(&handle, &database, buffered, progress_reporter()).await;
     let (header, totals) = result
         .map_err(backup_failure)
         .with_context(|| format!("no backup was written to `{}`", file.display()))?;
@@ -189,6 +200,7 @@ pub(super) async fn status(env: &Env, file: &Path) -> Result<()> {
     BackupSummary::new(backup.header(), backup.totals()).show(env.out)
 }
 
+/// Loads a backup into the database `name`, which is created if it does not exist.
 pub(super) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, file: &Path) -> Result<()> {
     let mut backup = open(file).await?;
     let keyspace = match pd.keyspace(name).await {
@@ -208,13 +220,13 @@ pub(super) async fn restore(env: &Env, pd: &Pd, identity: Identity, name: &str, 
         }
         result => result.map_err(flaredb_failure)?,
     };
-    let subject = KeyspaceHandle {
+    let handle = KeyspaceHandle {
         pd: pd.clone(),
         identity: Some(identity),
         keyspace,
     };
     let existing_keys = backup
-        .restore(&subject, progress_reporter())
+        .restore(&handle, progress_reporter())
         .await
         .map_err(backup_failure)?;
     if existing_keys > 0 {
@@ -229,11 +241,12 @@ mod tests {
 
     #[test]
     fn a_committed_backup_survives_a_power_cut() {
+        // `begin` reruns this test under `strace` and checks the trace. Only the traced run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
         let mut partial_file = PartialFile::create(scenario.dir().join("backup.part")).unwrap();
-        io::Write::write_all(&mut partial_file.out, b"backup").unwrap();
+        io::Write::write_all(&mut partial_file.file, b"backup").unwrap();
         partial_file.commit(&scenario.dir().join("backup")).unwrap();
         scenario.acknowledge("keep");
     }

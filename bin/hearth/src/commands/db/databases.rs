@@ -1,7 +1,8 @@
 //! The `hearth db` commands that manage tenant databases.
 //!
-//! This node's operator creates, changes and deletes databases through the placement driver. Members of a
-//! database's project view it and get credentials through the gateway.
+//! This node's operator creates, changes and deletes databases through FlareDB's placement driver (`pd`).
+//! Members of a database's project have no access to the placement driver. They view the database through
+//! FlareDB's REST gateway, and get client certificates from Aegis, the identity service.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -94,10 +95,8 @@ pub(crate) async fn resolve_project(env: &Env, name: Option<Name>) -> Result<Opt
 /// Checks the project's database quota, which the placement driver does not enforce. If the quota request
 /// fails, the check passes, so that it does not block the operator.
 async fn check_quota(env: &Env, project: &Project) -> Result<()> {
-    let quotas = env
-        .context
-        .aegis()
-        .await?
+    let aegis = env.context.aegis().await?;
+    let quotas = aegis
         .quotas(Some(&project.name.parse()?))
         .await
         .unwrap_or_default();
@@ -105,14 +104,18 @@ async fn check_quota(env: &Env, project: &Project) -> Result<()> {
         .resources
         .iter()
         .find(|resource| resource.kind == ResourceKind::Databases.info().name);
-    match quota.and_then(|resource| resource.used.zip(resource.limit)) {
-        Some((used, limit)) if used >= limit => Err(fail(
+    if let Some(quota) = quota
+        && let Some(used) = quota.used
+        && let Some(limit) = quota.limit
+        && used >= limit
+    {
+        return Err(fail(
             ErrorKind::ResourceExhausted,
             format!("the project has {used} databases, and its quota is {limit}"),
             "raise it with `hearth quota set --databases`",
-        )),
-        _ => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 pub(super) async fn create(env: &Env, pd: &Pd, request: CreateRequest) -> Result<()> {
@@ -135,8 +138,8 @@ pub(super) async fn change(env: &Env, pd: &Pd, request: ChangeRequest) -> Result
 
 /// Prints the database after a change. Fails if the requested GC life time was not applied, because older
 /// placement drivers silently ignore it.
-fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> Result<()> {
-    if gc_life_time_s.is_some_and(|requested| requested != database.gc_life_time_s) {
+fn show_changed(env: &Env, database: Database, requested_gc_life_time_s: Option<u64>) -> Result<()> {
+    if requested_gc_life_time_s.is_some_and(|requested| requested != database.gc_life_time_s) {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             "the placement driver's release has no GC life time per database; the other settings were applied",
@@ -148,22 +151,19 @@ fn show_changed(env: &Env, database: Database, gc_life_time_s: Option<u64>) -> R
 
 /// Lists the databases through the placement driver if `pd` is given, and otherwise through the gateway.
 async fn fetch_databases(env: &Env, pd: Option<Pd>) -> Result<Vec<DatabaseView>> {
-    Ok(match pd {
-        Some(pd) => pd
-            .databases()
-            .await
-            .map_err(flaredb_failure)?
-            .into_iter()
-            .map(Into::into)
-            .collect(),
-        None => env.context.flaredb().await?.databases().await?.items,
-    })
+    let Some(pd) = pd else {
+        let gateway = env.context.flaredb().await?;
+        return Ok(gateway.databases().await?.items);
+    };
+    let databases = pd.databases().await.map_err(flaredb_failure)?;
+    Ok(databases.into_iter().map(Into::into).collect())
 }
 
 pub(super) async fn list(env: &Env, pd: Option<Pd>) -> Result<()> {
     env.out.list(&fetch_databases(env, pd).await?)
 }
 
+/// Shows a database through the placement driver if `pd` is given, and otherwise through the gateway.
 pub(super) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<()> {
     let Some(pd) = pd else {
         let description = env.context.flaredb().await?.describe(name.as_str()).await?;
@@ -179,8 +179,11 @@ pub(super) async fn show_one(env: &Env, pd: Option<Pd>, name: &Name) -> Result<(
 }
 
 pub(crate) fn show(env: &Env, database: Database) -> Result<()> {
-    // Zero selects the cluster's setting.
-    let gc_life_time_s = Some(database.gc_life_time_s).filter(|seconds| *seconds > 0);
+    let gc_life_time_s = match database.gc_life_time_s {
+        // The database uses the cluster's setting.
+        0 => None,
+        seconds => Some(seconds),
+    };
     show_view(env, &database.into(), gc_life_time_s)
 }
 
@@ -208,9 +211,9 @@ fn show_view(env: &Env, database: &DatabaseView, gc_life_time_s: Option<u64>) ->
     if !database.identities.is_empty() {
         fields.push(("identities", database.identities.join(", ")));
     }
-    let life_time = gc_life_time_s.map(|seconds| humantime::format_duration(Duration::from_secs(seconds)));
-    if let Some(time) = life_time {
-        fields.push(("GC life time", time.to_string()));
+    if let Some(seconds) = gc_life_time_s {
+        let life_time = humantime::format_duration(Duration::from_secs(seconds));
+        fields.push(("GC life time", life_time.to_string()));
     }
     env.out.show(
         &DatabaseWithSettings {
@@ -229,9 +232,9 @@ pub(super) async fn delete(pd: &Pd, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Has Aegis issue a client certificate and writes it to `out`. The private key is generated locally and is
-/// never sent.
-pub(super) async fn issue_credentials(env: &Env, name: &Name, days: u32, out: &Path) -> Result<()> {
+/// Has Aegis issue a client certificate, and writes it to `out_dir` with its key and the CA certificate. The
+/// private key is generated locally and is never sent.
+pub(super) async fn issue_credentials(env: &Env, name: &Name, days: u32, out_dir: &Path) -> Result<()> {
     let DatabaseDescription {
         database,
         pd,
@@ -251,8 +254,10 @@ pub(super) async fn issue_credentials(env: &Env, name: &Name, days: u32, out: &P
         .await?
         .create_database_certificate(&request)
         .await?;
-    durable::create_dir_all(out, durable::DEFAULT_DIR_MODE)
-        .with_context(|| format!("cannot create the directory `{}`", out.display()))?;
+    durable::create_dir_all(out_dir, durable::DEFAULT_DIR_MODE)
+        .with_context(|| format!("cannot create the directory `{}`", out_dir.display()))?;
+    // Clients of TiKV's API V2 use `address` and `keyspace`. API V1 has no keyspaces, so transactional and
+    // raw V1 clients each have their own addresses.
     let mut fields = vec![
         ("address", pd.join(",")),
         ("keyspace", database.name),
@@ -264,7 +269,7 @@ pub(super) async fn issue_credentials(env: &Env, name: &Name, days: u32, out: &P
         ("cert", format!("{name}.crt"), issued.certificate),
         ("key", format!("{name}.key"), key),
     ] {
-        let path = out.join(file);
+        let path = out_dir.join(file);
         write_private(&path, text.as_bytes())?;
         fields.push((field, path.display().to_string()));
     }

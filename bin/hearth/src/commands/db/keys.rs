@@ -1,5 +1,6 @@
-//! `hearth db get`, `put`, `delete-key` and `scan`. The operator connects directly to the stores. Other users
-//! go through the gateway, with their own permissions.
+//! `hearth db get`, `put`, `delete-key` and `scan`. The operator connects directly to FlareDB's stores.
+//! Other users go through the REST gateway, with their own permissions. As in TiKV, a database has separate
+//! raw and transactional keys, and `--mode` selects between them.
 
 use std::ffi::{OsStr, OsString};
 use std::fmt::Write as _;
@@ -99,8 +100,8 @@ impl KeyClient {
     }
 
     /// Decodes the key argument of a command.
-    fn key(&self, key: &DbKey) -> Result<Vec<u8>> {
-        let bytes = decode_argument(&key.key, key.keys.hex)?;
+    fn decode_key(&self, target: &DbKey) -> Result<Vec<u8>> {
+        let bytes = decode_argument(&target.key, target.keys.hex)?;
         if bytes.is_empty() && matches!(self, KeyClient::Gateway(_)) {
             let message = "the REST API cannot address the empty key";
             return Err(fail(
@@ -114,7 +115,7 @@ impl KeyClient {
 
     /// Writes a key, or deletes it if `value` is `None`.
     async fn set(&self, target: &DbKey, value: Option<&[u8]>, ttl_s: u64) -> Result<()> {
-        let key = self.key(target)?;
+        let key = self.decode_key(target)?;
         match self {
             KeyClient::Direct(kv) => {
                 check_writable(&target.keys.name, kv.keyspace())?;
@@ -136,8 +137,9 @@ impl KeyClient {
         match self {
             KeyClient::Direct(kv) => {
                 // Appending a zero byte gives the smallest key after `after`.
-                let next = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
-                let start = prefix.max(&next);
+                let first_after = after.map(|after| [after, &[0]].concat()).unwrap_or_default();
+                // Keys sort bytewise, so start at the later of the two lower bounds.
+                let start = prefix.max(&first_after);
                 let mut scan = kv.scan(start, &prefix_end(prefix)).await?;
                 while let Some(item) = scan.next().await? {
                     if pairs.len() == limit {
@@ -159,6 +161,7 @@ impl KeyClient {
                 })
             }
             KeyClient::Gateway(gateway) => loop {
+                // The gateway returns pages. Each page continues after the last key so far.
                 let after = pairs.last().map(|last| &*last.key).or(after);
                 let (page, has_more) = gateway
                     .list(prefix, after, limit - pairs.len(), with_values)
@@ -188,6 +191,7 @@ struct PairView {
 
 impl PairView {
     fn new(key: &[u8], value: Option<&[u8]>, is_hex: bool) -> PairView {
+        // Returns the plain field and the `_hex` field. Exactly one of them is set.
         let text_or_hex = |bytes: &[u8]| match std::str::from_utf8(bytes) {
             Ok(text) if !is_hex => (Some(text.to_owned()), None),
             _ => (None, Some(hex::encode(bytes))),
@@ -230,8 +234,8 @@ fn other_mode_hint(mode: KeyMode) -> &'static str {
 }
 
 pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
-    let keys = KeyClient::open(env, &target.keys).await?;
-    let key = keys.key(&target)?;
+    let client = KeyClient::open(env, &target.keys).await?;
+    let key = client.decode_key(&target)?;
     let is_hex = target.keys.hex;
     let missing = || {
         fail(
@@ -240,7 +244,7 @@ pub(super) async fn get(env: &Env, target: DbKey) -> Result<()> {
             other_mode_hint(target.keys.mode),
         )
     };
-    let value = match keys {
+    let value = match client {
         KeyClient::Direct(kv) => kv.get(&key).await?.ok_or_else(missing)?,
         KeyClient::Gateway(gateway) => gateway.get(&key).await?,
     };
@@ -290,32 +294,31 @@ pub(super) async fn put(env: &Env, target: DbKey, value: Option<OsString>, ttl_s
         Some(value) => decode_argument(&value, target.keys.hex)?,
         None => decode(&read_input()?, target.keys.hex)?,
     };
-    let keys = KeyClient::open(env, &target.keys).await?;
-    keys.set(&target, Some(&value), ttl_s.unwrap_or(NO_TTL)).await
+    let client = KeyClient::open(env, &target.keys).await?;
+    client.set(&target, Some(&value), ttl_s.unwrap_or(NO_TTL)).await
 }
 
 pub(super) async fn delete(env: &Env, target: DbKey) -> Result<()> {
-    KeyClient::open(env, &target.keys)
-        .await?
-        .set(&target, None, NO_TTL)
-        .await
+    let client = KeyClient::open(env, &target.keys).await?;
+    client.set(&target, None, NO_TTL).await
 }
 
 pub(super) async fn scan(env: &Env, scan: DbScan) -> Result<()> {
     let is_hex = scan.keys.hex;
     let with_values = !scan.keys_only;
-    let optional = |text: &Option<OsString>| {
+    let decode_optional = |text: &Option<OsString>| {
         text.as_deref()
             .map(|text| decode_argument(text, is_hex))
             .transpose()
     };
-    let prefix = optional(&scan.prefix)?.unwrap_or_default();
-    let after = optional(&scan.after)?;
-    let keys = KeyClient::open(env, &scan.keys).await?;
-    let Listing { pairs, has_more } = keys
+    let prefix = decode_optional(&scan.prefix)?.unwrap_or_default();
+    let after = decode_optional(&scan.after)?;
+    let client = KeyClient::open(env, &scan.keys).await?;
+    let Listing { pairs, has_more } = client
         .list(&prefix, after.as_deref(), scan.limit as usize, with_values)
         .await?;
     if env.out.format == Format::Table {
+        // `table` ignores the cells that have no header.
         let header: &[&str] = if with_values { &["key", "value"] } else { &["key"] };
         let row = |pair: &Pair| vec![format_bytes(&pair.key, is_hex), format_bytes(&pair.value, is_hex)];
         print(&table(header, pairs.iter().map(row)))?;

@@ -27,7 +27,8 @@ const CLUSTER_GC_LIFE_TIME: u64 = 0;
 
 pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
     let pd = || connect_as_operator(env).map(|(pd, _)| pd);
-    // A user without the cluster's keys goes through the gateway instead, and sees only what Aegis permits.
+    // The operator is whoever runs the command on a node, with the certificate in its data directory. Other
+    // users go through the REST gateway instead, and see only what their permissions allow.
     let pd_if_operator = || {
         if is_operator(env) {
             pd().map(Some)
@@ -37,6 +38,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
     };
     match command {
         Db::Status { regions } => status::run(env, &pd()?, regions).await,
+        // Cancel the region's planned operations, and pause its scheduling.
         Db::LeaveAlone { region, seconds } => Ok(pd()?.cancel(region, seconds).await?),
         #[cfg(not(target_os = "linux"))]
         Db::Recover { .. } => crate::failure::needs_linux(),
@@ -75,6 +77,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
             revoke_credentials,
             identity,
         } => {
+            // An absent option leaves the quota unchanged, whereas `Limit(None)` removes the quota.
             let limit = |Limit(requested)| requested.unwrap_or(UNLIMITED);
             let request = ChangeRequest {
                 name: name.to_string(),
@@ -92,6 +95,7 @@ pub(super) async fn run(env: &Env, command: Db) -> Result<()> {
         Db::Put { key, value, ttl } => keys::put(env, key, value, ttl).await,
         Db::Scan(scan) => keys::scan(env, scan).await,
         Db::DeleteKey(key) => keys::delete(env, key).await,
+        // `delete NAME` deletes the database, and `delete NAME KEY` only that key.
         Db::Delete { name, key: None, .. } => databases::delete(&pd()?, &name).await,
         Db::Delete {
             name,

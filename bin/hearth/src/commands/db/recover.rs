@@ -1,4 +1,5 @@
-//! `hearth db recover`: permanently abandons lost stores, so that their regions become available again.
+//! `hearth db recover`: permanently abandons lost FlareDB stores, so that their regions (replicated key
+//! ranges) become available again. Without `--yes`, it only shows what would happen.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,11 +40,12 @@ impl Row for DatabaseOutcome {
     }
 }
 
-fn outcomes(reply: &RecoverRegionsReply) -> Vec<DatabaseOutcome> {
+fn outcomes_by_database(reply: &RecoverRegionsReply) -> Vec<DatabaseOutcome> {
     let mut by_database: BTreeMap<&str, DatabaseOutcome> = BTreeMap::new();
     for region in reply.regions.iter().filter(|region| !region.database.is_empty()) {
         let outcome = by_database.entry(&region.database).or_default();
         outcome.database.clone_from(&region.database);
+        // `survivor` is the id of the store whose replica is kept.
         let has_no_replica_left = region.survivor == 0;
         if has_no_replica_left {
             outcome.emptied += 1;
@@ -63,6 +65,7 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
         return Ok(());
     }
     let old_stores = pd.status().await?.stores;
+    // `cluster_name` is the name by which the cluster knows the process.
     missing.retain(|process| {
         let is_selected_by_id = old_stores
             .iter()
@@ -71,6 +74,7 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
         let is_selected_by_name = selected.contains(&process.cluster_name);
         selected.is_empty() || is_selected_by_name || is_selected_by_id
     });
+    // The supervisor starts each process, with an empty store, once its loss is accepted.
     for process in &missing {
         layout.accept_loss(process)?;
     }
@@ -93,25 +97,25 @@ async fn replace_missing_stores(layout: &Layout, pd: &Pd, selected: &[String]) -
         .context("the new store sends no heartbeats; see its log")?
 }
 
-pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, yes: bool) -> Result<()> {
+/// `stores` names the lost stores. If it is empty, all stores that do not respond count as lost.
+pub(super) async fn run(layout: &Layout, out: Output, stores: Vec<String>, is_confirmed: bool) -> Result<()> {
     let pd: Pd = database::placement_driver_with_long_timeout(layout)?;
-    if yes {
+    if is_confirmed {
         replace_missing_stores(layout, &pd, &stores).await?;
     }
-    let reply = pd
-        .recover_regions(&RecoverRegionsRequest {
-            stores,
-            dry_run: !yes,
-        })
-        .await?;
-    let outcomes = outcomes(&reply);
+    let request = RecoverRegionsRequest {
+        stores,
+        dry_run: !is_confirmed,
+    };
+    let reply = pd.recover_regions(&request).await?;
+    let outcomes = outcomes_by_database(&reply);
     let lost = Vec::from_iter(reply.stores.iter().map(u64::to_string)).join(", ");
     out.list(&outcomes)?;
     if reply.stores.is_empty() {
         note("all stores are responding; there is nothing to recover");
         return Ok(());
     }
-    if !yes {
+    if !is_confirmed {
         return Err(fail(
             ErrorKind::FailedPrecondition,
             format!(

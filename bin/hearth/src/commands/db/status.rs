@@ -3,28 +3,34 @@
 use std::collections::BTreeMap;
 
 use anyhow::Result;
-use flaredb_client::wire::own::StatusReply;
+use flaredb_client::wire::own::{KeyspaceStatus, Planned, StatusReply, StoreStatus};
 use flaredb_client::{Pd, physical_ms, summary};
 use serde::Serialize;
 
 use crate::commands::env::Env;
 use crate::output::{Format, bytes, print, table};
 
-pub(super) async fn run(env: &Env, pd: &Pd, regions: bool) -> Result<()> {
+pub(super) async fn run(env: &Env, pd: &Pd, with_regions: bool) -> Result<()> {
     let status = Status::from_reply(&pd.status().await?);
     if env.out.format != Format::Table {
         return env.out.show(&status, &[]);
     }
-    status.show(regions)
+    status.show(with_regions)
 }
 
 /// Formats how long ago the Unix time `at_s` was. Zero is shown as "the beginning".
 pub(super) fn format_age(at_s: u64, now_s: u64) -> String {
-    match (at_s, now_s.saturating_sub(at_s)) {
-        (0, _) => "the beginning".to_owned(),
-        (_, s) if s < 120 => format!("{s} s ago"),
-        (_, s) if s < 7_200 => format!("{} min ago", s / 60),
-        (_, s) => format!("{} h ago", s / 3_600),
+    if at_s == 0 {
+        return "the beginning".to_owned();
+    }
+    // Switch to a larger unit once there are two of it.
+    let age_s = now_s.saturating_sub(at_s);
+    if age_s < 120 {
+        format!("{age_s} s ago")
+    } else if age_s < 7_200 {
+        format!("{} min ago", age_s / 60)
+    } else {
+        format!("{} h ago", age_s / 3_600)
     }
 }
 
@@ -34,6 +40,7 @@ struct Status {
     cluster: String,
     #[serde(rename = "laid_out")]
     bootstrapped: bool,
+    /// The placement driver that leads.
     leader: String,
     stores: Vec<Store>,
     keyspaces: Vec<Keyspace>,
@@ -90,6 +97,7 @@ struct Region {
     keyspace: Option<u32>,
     start: String,
     end: String,
+    /// The id of the leader's store, or 0 if it is unknown.
     leader: u64,
     stores: Vec<u64>,
     keys: u64,
@@ -100,6 +108,57 @@ struct Region {
 struct KeyspaceSize {
     regions: usize,
     bytes: u64,
+}
+
+impl Store {
+    fn new(store: &StoreStatus) -> Store {
+        Store {
+            store: store.store,
+            name: store.name.clone(),
+            address: store.address.clone(),
+            zone: store.zone.clone(),
+            draining: store.draining,
+            last_seen_ago_s: store.silent_s,
+            leaders: store.leaders,
+            load: store.load,
+            replicas: store.replicas,
+            used_bytes: store.used_bytes,
+        }
+    }
+}
+
+impl Keyspace {
+    fn new(keyspace: &KeyspaceStatus, size: KeyspaceSize) -> Keyspace {
+        let held_by = if keyspace.held_by.is_empty() {
+            None
+        } else {
+            Some(keyspace.held_by.clone())
+        };
+        Keyspace {
+            id: keyspace.id,
+            name: keyspace.name.clone(),
+            regions: size.regions,
+            bytes: size.bytes,
+            safe_point_s: physical_ms(keyspace.safe_point) / 1_000,
+            settled_s: physical_ms(keyspace.settled) / 1_000,
+            held_by,
+        }
+    }
+}
+
+impl PlannedOperation {
+    fn new(planned: &Planned) -> PlannedOperation {
+        // An operator can pause the scheduling of a region. `held_s` is the time that remains of the pause.
+        let description = if planned.held_s > 0 {
+            format!("nothing for {} s more", planned.held_s)
+        } else {
+            planned.what.clone()
+        };
+        PlannedOperation {
+            region: planned.region,
+            description,
+        }
+    }
 }
 
 impl Status {
@@ -118,37 +177,13 @@ impl Status {
             cluster: format!("{:x}", reply.cluster),
             bootstrapped: reply.bootstrapped,
             leader: reply.leader.clone(),
-            stores: reply
-                .stores
-                .iter()
-                .map(|store| Store {
-                    store: store.store,
-                    name: store.name.clone(),
-                    address: store.address.clone(),
-                    zone: store.zone.clone(),
-                    draining: store.draining,
-                    last_seen_ago_s: store.silent_s,
-                    leaders: store.leaders,
-                    load: store.load,
-                    replicas: store.replicas,
-                    used_bytes: store.used_bytes,
-                })
-                .collect(),
+            stores: reply.stores.iter().map(Store::new).collect(),
             keyspaces: reply
                 .keyspaces
                 .iter()
                 .map(|keyspace| {
-                    let KeyspaceSize { regions, bytes } =
-                        sizes.get(&keyspace.id).copied().unwrap_or_default();
-                    Keyspace {
-                        id: keyspace.id,
-                        name: keyspace.name.clone(),
-                        regions,
-                        bytes,
-                        safe_point_s: physical_ms(keyspace.safe_point) / 1_000,
-                        settled_s: physical_ms(keyspace.settled) / 1_000,
-                        held_by: (!keyspace.held_by.is_empty()).then(|| keyspace.held_by.clone()),
-                    }
+                    let size = sizes.get(&keyspace.id).copied().unwrap_or_default();
+                    Keyspace::new(keyspace, size)
                 })
                 .collect(),
             regions: regions
@@ -164,18 +199,7 @@ impl Status {
                     bytes: region.bytes,
                 })
                 .collect(),
-            planned: reply
-                .planned
-                .iter()
-                .map(|planned| PlannedOperation {
-                    region: planned.region,
-                    description: match planned.held_s {
-                        0 => planned.what.clone(),
-                        // An operator has paused the scheduling of this region.
-                        s => format!("nothing for {s} s more"),
-                    },
-                })
-                .collect(),
+            planned: reply.planned.iter().map(PlannedOperation::new).collect(),
             covered,
         }
     }
@@ -274,16 +298,18 @@ impl Status {
             print(table(&["REGION", "PLANNED"], rows).trim_end())?;
         }
         let with_leader = self.regions.iter().filter(|region| region.leader != 0).count();
-        let state = match (self.bootstrapped, self.covered) {
-            (false, _) => "waiting for stores".to_owned(),
-            (true, true) => format!(
-                "{} regions, {with_leader} with a leader; all keys covered",
+        let state = if self.bootstrapped {
+            let coverage = if self.covered {
+                "all keys covered"
+            } else {
+                "some key ranges currently have no region"
+            };
+            format!(
+                "{} regions, {with_leader} with a leader; {coverage}",
                 self.regions.len()
-            ),
-            (true, false) => format!(
-                "{} regions, {with_leader} with a leader; some key ranges currently have no region",
-                self.regions.len()
-            ),
+            )
+        } else {
+            "waiting for stores".to_owned()
         };
         print(&format!("{state}; placement driver {}", self.leader))
     }

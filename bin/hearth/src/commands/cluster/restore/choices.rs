@@ -12,12 +12,16 @@ use serde::{Deserialize, Serialize};
 pub(super) struct RestoreChoices {
     /// A random id that distinguishes this cluster from any other that is restored from the same backup.
     pub(super) id: String,
+    /// The id of the backup.
     pub(super) backup: String,
+    /// Whether this machine takes over the VMs and volumes of all nodes.
     pub(super) single_node: bool,
+    /// Whether the restore is a rehearsal beside the live cluster.
     #[serde(default)]
     pub(super) drill: bool,
     pub(super) keep_shared_volumes: bool,
     pub(super) revoke_credentials: bool,
+    /// Descriptions, for the operator, of what could not be restored.
     pub(super) not_restored: Vec<String>,
 }
 

@@ -1,7 +1,8 @@
 //! Restores the FlareDB databases before the other services start.
 //!
-//! The restored placement driver records refer to stores that no longer exist, so those stores' regions are
-//! replaced first.
+//! The placement driver's records come from the backup, so they place the regions (key ranges) on the stores
+//! of the lost cluster. Those stores are abandoned first, which recreates the regions empty on this machine's
+//! stores. Then each database's keys are loaded from the backup.
 
 use std::io::BufReader;
 use std::time::{Duration, Instant};
@@ -32,10 +33,12 @@ pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<V
     processes.retain(|process| RESTORE_ROLES.contains(&process.role.name));
     supervisor::start(layout)?;
     supervisor::wait_for(layout, &processes).await?;
+
     let pd = database::placement_driver_with_long_timeout(layout)?;
     let started = Instant::now();
     let mut progress = Progress::new();
-    while let Err(error) = replace_stores(&pd, layout.processes_of("flaredb-server").len()).await {
+    let local_stores = layout.processes_of("flaredb-server").len();
+    while let Err(error) = abandon_lost_stores(&pd, local_stores).await {
         if started.elapsed() > STORES_TIMEOUT {
             return Err(fail(
                 ErrorKind::Unavailable,
@@ -48,37 +51,28 @@ pub(super) async fn restore(layout: &Layout, source: &RestoreSource) -> Result<V
     }
 
     let identity = Identity::load(&layout.tls(layout.database_operator()))?;
-    let mut lost = Vec::new();
-    for keyspace in pd
-        .status()
-        .await?
-        .keyspaces
-        .into_iter()
-        .filter(|keyspace| keyspace.id != METRICS.0)
-    {
+    let mut lost_data = Vec::new();
+    let keyspaces = pd.status().await?.keyspaces;
+    for keyspace in keyspaces.into_iter().filter(|keyspace| keyspace.id != METRICS.0) {
         progress.show(format!("restoring database {}", keyspace.name));
-        let subject = KeyspaceHandle {
+        let handle = KeyspaceHandle {
             pd: pd.clone(),
             identity: Some(identity.clone()),
             keyspace: KeyspaceId(keyspace.id),
         };
-        let problem = restore_database(layout, source, &subject).await?;
-        if let Some(reason) = problem {
-            lost.push(format!("the keys of database {}: {reason}", keyspace.name));
+        if let Outcome::Lost { reason } = restore_database(layout, source, &handle).await? {
+            lost_data.push(format!("the keys of database {}: {reason}", keyspace.name));
         }
     }
-    Ok(lost)
+    Ok(lost_data)
 }
 
-/// Abandons the stores of the lost cluster, recognised by never having sent a heartbeat. Fails until `expected_stores`
-/// stores have sent one, so that none of this machine's stores is abandoned by mistake.
-async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
-    let (live, lost): (Vec<_>, Vec<_>) = pd
-        .status()
-        .await?
-        .stores
-        .into_iter()
-        .partition(|store| store.silent_s.is_some());
+/// Abandons the stores of the lost cluster, which are those that have never sent a heartbeat. A store of this
+/// machine looks the same until its first heartbeat, so this fails until `expected_stores` have sent one.
+async fn abandon_lost_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
+    let all_stores = pd.status().await?.stores;
+    // `silent_s` is the time since a store's last heartbeat.
+    let (live, lost): (Vec<_>, Vec<_>) = all_stores.into_iter().partition(|store| store.silent_s.is_some());
     anyhow::ensure!(
         live.len() >= expected_stores,
         "{} of {expected_stores} stores have reported",
@@ -95,26 +89,43 @@ async fn replace_stores(pd: &Pd, expected_stores: usize) -> Result<()> {
     Ok(())
 }
 
-/// Restores the keys of one database. A permanent failure is returned as `Ok(Some(reason))`, so that the
-/// restore continues with the other databases.
+enum Outcome {
+    Restored,
+    /// The database's keys cannot be restored. The restore continues with the other databases.
+    Lost {
+        reason: String,
+    },
+}
+
+/// Restores the keys of one database. An error aborts the whole restore, which can then be run again.
 async fn restore_database(
     layout: &Layout,
     source: &RestoreSource,
-    subject: &KeyspaceHandle,
-) -> Result<Option<String>> {
-    let name = database_file(subject.keyspace.0);
+    handle: &KeyspaceHandle,
+) -> Result<Outcome> {
+    let name = database_file(handle.keyspace.0);
     if source.manifest.file(&name).is_none() {
-        return Ok(Some("they are not in the backup".to_owned()));
+        let reason = "they are not in the backup".to_owned();
+        return Ok(Outcome::Lost { reason });
     }
     let mut file = scratch_file(&layout.data).map_err(repository_failure)?;
     match source.extract(&name, &mut file).await {
-        Err(error @ hearth_backup::BackupError::Damaged { .. }) => return Ok(Some(error.to_string())),
+        Err(error @ hearth_backup::BackupError::Damaged { .. }) => {
+            let reason = error.to_string();
+            return Ok(Outcome::Lost { reason });
+        }
         result => result.map_err(repository_failure)?,
     }
-    let restored = async { Backup::open(BufReader::new(file))?.restore(subject, |_| {}).await };
-    match restored.await {
-        Ok(_) => Ok(None),
+
+    let load_keys = async {
+        let mut backup = Backup::open(BufReader::new(file))?;
+        backup.restore(handle, |_progress| {}).await
+    };
+    match load_keys.await {
+        Ok(_) => Ok(Outcome::Restored),
         Err(BackupError::Database(error @ flaredb_client::Error::Unavailable(_))) => Err(error.into()),
-        Err(error) => Ok(Some(chain(&error))),
+        Err(error) => Ok(Outcome::Lost {
+            reason: chain(&error),
+        }),
     }
 }

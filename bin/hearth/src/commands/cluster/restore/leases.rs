@@ -1,5 +1,6 @@
-//! Revokes the leases of the original cluster's processes. The keys attached to them would direct the
-//! restored processes to the original cluster's addresses.
+//! Revokes the leases of the original cluster's processes in the restored Chainfire (the etcd-compatible
+//! store). The keys attached to those leases would direct the restored processes to the original cluster's
+//! addresses.
 
 use std::collections::BTreeSet;
 
@@ -15,10 +16,14 @@ use crate::cluster::{services, supervisor};
 
 /// Leases up to this TTL belong to processes. Longer leases expire stored records, and are not revoked.
 const MAX_PROCESS_LEASE_S: i64 = 120;
+/// The lease id of a key that has no lease.
+const NO_LEASE: i64 = 0;
 
 /// Starts Chainfire alone, revokes the leases, and stops it again. Only keys under the services' prefixes are
-/// considered, so the leases of users' keys are not affected. The marker file is removed last, so an
-/// interrupted run is repeated.
+/// considered, so the leases of users' keys are not affected.
+///
+/// A marker file says that this is still to be done; while it exists, the supervisor runs only Chainfire. The
+/// marker is removed last, so an interrupted run is repeated.
 pub(super) async fn revoke(layout: &Layout) -> Result<()> {
     let marker = layout.data.join(STALE_LEASES_FILE);
     if !marker.exists() {
@@ -28,6 +33,8 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
     supervisor::wait_for(layout, &layout.processes_of("chainfire")).await?;
     let identity = Identity::load(&layout.tls(&layout.operator()))?;
     let client = Client::connect(&ClientConfig::new(layout.chainfire_endpoints()), Some(identity))?;
+
+    // Collect the leases of all keys that the services may write.
     let mut leases = BTreeSet::new();
     for role in ROLES {
         let StoreAccess::Prefixes { write, .. } = role.store else {
@@ -40,8 +47,8 @@ pub(super) async fn revoke(layout: &Layout) -> Result<()> {
         }
     }
 
-    let no_lease = 0;
-    for lease in leases.into_iter().filter(|lease| *lease != no_lease) {
+    leases.remove(&NO_LEASE);
+    for lease in leases {
         if client.lease_time_to_live(lease).await?.granted_ttl <= MAX_PROCESS_LEASE_S {
             match client.lease_revoke(lease).await {
                 // The lease has expired meanwhile.

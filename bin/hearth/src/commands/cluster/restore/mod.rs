@@ -1,13 +1,14 @@
 //! `hearth cluster restore`: rebuilds a lost cluster from a cluster backup, with an empty machine as its
 //! first node.
 //!
-//! ```text
-//!   keys, spec ─> Chainfire ─> Chainfire and FlareDB run: databases ─> everything runs: PlasmaVMC restores images and disks
-//!   └───────────────────────── DATA/restoring ──────────────────────┘└─────────────────── DATA/restored ─────────────────────
-//! ```
+//! 1. Create the node from the backup's keys and spec, and write the marker `DATA/restoring`. While this
+//!    marker exists, only Chainfire (the cluster's store) and FlareDB (its databases) run.
+//! 2. Restore Chainfire, and then the databases.
+//! 3. Hand over to the services: write their instructions, and rename the marker to `DATA/restored`.
+//! 4. Start everything, and wait while PlasmaVMC (the VM service) restores the images and disks.
 //!
-//! The command can be interrupted at any point and run again. The marker files in the diagram record how far
-//! it got. The other machines join afterwards, under their old names.
+//! The command can be interrupted at any point and run again, because the marker records how far it got. The
+//! other machines join afterwards, under their old names.
 //!
 //! A drill (`--drill`) is a rehearsal: a restore beside the live cluster that must not disturb it.
 
@@ -52,15 +53,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Fails unless the data directory is unused, or holds an earlier run of the same restore.
 fn check_data_directory(data: &Path, options: &Options, resumed: Option<&RestoreChoices>) -> Result<()> {
-    let is_other_backup = |choices: &RestoreChoices| {
-        options
-            .backup
-            .as_ref()
-            .is_some_and(|backup| *backup != choices.backup)
-    };
+    // Until the node is fully created, its CA certificate may exist alone. If the marker is there too, the
+    // certificate is a leftover of an interrupted restore, and may be replaced.
     let is_data_dir_in_use =
         Layout::exists(data) || (data.join("pki/ca.crt").exists() && !data.join(RESTORING_FILE).exists());
-    let is_same_restore = resumed.is_some_and(|choices| !is_other_backup(choices));
+    let is_same_restore = resumed.is_some_and(|choices| match &options.backup {
+        Some(requested) => *requested == choices.backup,
+        None => true,
+    });
     if is_data_dir_in_use && !is_same_restore {
         return Err(fail(
             ErrorKind::AlreadyExists,
@@ -86,8 +86,9 @@ fn check_data_directory(data: &Path, options: &Options, resumed: Option<&Restore
 }
 
 fn describe_backup(source: &RestoreSource) {
-    let unused_size = 0;
-    let summary = source.metadata.summary(&source.manifest.id, unused_size);
+    // Only the summary's id and time are printed, so its size does not matter.
+    let stored_bytes = 0;
+    let summary = source.metadata.summary(&source.manifest.id, stored_bytes);
     note(format!(
         "restoring the backup {} of {}",
         summary.id, summary.created_at
@@ -107,7 +108,7 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         return env.out.list(&source::list(&repository).await?);
     }
 
-    // An earlier run has saved its choices, such as the backup, and this run continues with them.
+    // If an earlier run has created the node, continue with that run's choices, such as the backup.
     let resumed = if Layout::exists(data) {
         RestoreChoices::read(data)
     } else {
@@ -125,7 +126,8 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
         Some(choices) => (Layout::load(data)?, choices),
         None => node::create(data, &options, &source).await?,
     };
-    if layout.data.join(RESTORING_FILE).exists() {
+    let needs_databases = layout.data.join(RESTORING_FILE).exists();
+    if needs_databases {
         node::restore_chainfire(&layout, &source, &choices.id).await?;
         leases::revoke(&layout).await?;
         let lost_data = databases::restore(&layout, &source).await?;
@@ -148,9 +150,9 @@ pub(crate) async fn run(data: &Path, options: Options, env: &Env) -> Result<()> 
     Ok(())
 }
 
-/// Writes the files that tell PlasmaVMC, Kindling and Aegis about the restore, then renames `restoring` to
-/// `restored`, which lets those services start. The rename comes last, so after a crash the next run writes
-/// the files again.
+/// Writes the files that tell PlasmaVMC, Kindling (which admits machines) and Aegis (the identity service)
+/// about the restore. Then renames `restoring` to `restored`, which lets those services start. The rename
+/// comes last, so after a crash the next run writes the files again.
 fn hand_over(
     layout: &Layout,
     source: &RestoreSource,
@@ -158,6 +160,8 @@ fn hand_over(
     mut target: BackupTargetCreate,
     lost_data: Vec<String>,
 ) -> Result<()> {
+    // PlasmaVMC reads the images and disks from the repository, so it gets the repository's location and
+    // secrets, encrypted with the cluster's seal key.
     target.name.clone_from(&source.metadata.target);
     let sealer = Sealer::new(Keyring::load(&layout.pki("seal.key"))?);
     let mut handover = Handover::default();
@@ -172,22 +176,29 @@ fn hand_over(
         .map(|file| (file.name.clone(), file.size_bytes))
         .collect();
     handover.target = sealer.seal(HANDOVER_FILE, &serde_json::to_vec(&target)?)?;
-    handover.move_to = choices.single_node.then(|| layout.spec.name.to_string());
-    handover.drill_node = choices.drill.then(|| layout.spec.name.to_string());
+    if choices.single_node {
+        handover.move_to = Some(layout.spec.name.to_string());
+    }
+    if choices.drill {
+        handover.drill_node = Some(layout.spec.name.to_string());
+    }
     handover.keep_shared_volumes = choices.keep_shared_volumes;
     handover.data_missing = Some(!lost_data.is_empty());
     handover.not_restored = [choices.not_restored.clone(), lost_data].concat();
 
-    // This marker tells Kindling that the recorded machines are lost. It is named after the incarnation
-    // (this restore's identity), so that no other cluster acts on it.
-    let lost_machines_marker = pki::incarnation(layout)
-        .map_or_else(|| RESTORED_FILE.to_owned(), |incarnation| incarnation.to_string());
+    // This empty file tells Kindling that the machines in its restored records are lost. The file is named
+    // after the incarnation (the id of this restore), so that no other cluster acts on it.
+    let lost_machines_marker = match pki::incarnation(layout) {
+        Some(incarnation) => incarnation.to_string(),
+        None => RESTORED_FILE.to_owned(),
+    };
     let mut files = vec![
         ("plasmavmc", HANDOVER_FILE, serde_json::to_vec(&handover)?),
         ("kindling", lost_machines_marker.as_str(), Vec::new()),
     ];
 
-    // Without this file, and without a revocation snapshot, Aegis revokes every key and secret.
+    // Aegis cannot know which credentials were revoked after the backup, so by default it revokes every key
+    // and secret. This empty file tells it to keep them.
     if !choices.revoke_credentials {
         files.push(("aegis", "keep-credentials", Vec::new()));
     }
@@ -214,9 +225,13 @@ async fn start(layout: &Layout, options: &Options, env: &Env) -> Result<()> {
     supervisor::wait_ready(layout).await?;
     database::wait_ready(layout).await?;
     supervisor::wait_registered(layout).await;
+
+    // Save the cluster's URLs first, so that `hearth login` works if the automatic sign-in does not.
+    let session = None;
     env.context
-        .save_cluster(&sign_in::context_settings(layout, None))?;
-    sign_in::run(layout, &env.context).await.map(drop)
+        .save_cluster(&sign_in::context_settings(layout, session))?;
+    sign_in::run(layout, &env.context).await?;
+    Ok(())
 }
 
 struct WaitOutcome {
@@ -227,13 +242,15 @@ struct WaitOutcome {
 
 /// Waits until all data that needs no other machine is restored.
 async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
-    let tls = rustls::ClientConfig::clone(&Identity::load(&layout.tls("root"))?.client_config());
+    // Authenticate with the operator certificate, because the CLI may not be signed in.
+    let identity = Identity::load(&layout.tls("root"))?;
+    let tls = rustls::ClientConfig::clone(&identity.client_config());
     let server = Server {
         name: "PlasmaVMC",
         hint: "`hearth status` shows whether it is running",
     };
     let rest = RestClient::new(server, &layout.url(roles::PLASMAVMC), tls, None, REQUEST_TIMEOUT)?;
-    let nodes = layout.spec.node_names();
+    let local_nodes = layout.spec.node_names();
     let mut progress = Progress::new();
     let mut last_progress_at = Instant::now();
     loop {
@@ -243,14 +260,16 @@ async fn wait_for_data(layout: &Layout) -> Result<WaitOutcome> {
             Err(_) if last_progress_at.elapsed() < STUCK_TIMEOUT => continue,
             restore => restore?,
         };
-        let local_pending = || {
-            restore
-                .pending
-                .iter()
-                .filter(|item| item.node.as_ref().is_none_or(|node| nodes.contains(node)))
-        };
-        let remaining = local_pending().count();
-        if let Some(item) = local_pending().find(|item| item.error.is_none()) {
+
+        // An item without a node can be restored on any node. The server retries items that have an error,
+        // but only an item without an error counts as progress.
+        let local_pending: Vec<_> = restore
+            .pending
+            .iter()
+            .filter(|item| item.node.as_ref().is_none_or(|node| local_nodes.contains(node)))
+            .collect();
+        let remaining = local_pending.len();
+        if let Some(item) = local_pending.iter().find(|item| item.error.is_none()) {
             last_progress_at = Instant::now();
             progress.show(format!("restoring {} ({remaining} left)", item.name));
         }
@@ -274,6 +293,7 @@ fn print_next_steps(layout: &Layout, source: &RestoreSource, choices: &RestoreCh
     if choices.single_node {
         return;
     }
+    // A node without an address is a single-machine cluster, which no other machine can join.
     let Some(address) = layout.spec.address else {
         return;
     };

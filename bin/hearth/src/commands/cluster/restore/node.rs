@@ -1,6 +1,10 @@
-//! Creates the restored node: its keys, its spec and its Chainfire member.
+//! Creates the restored node: its keys, its spec, and its member of Chainfire (the cluster's Raft store).
 //!
-//! In a drill (a rehearsal beside the live cluster), the node must not use that cluster's addresses or storage.
+//! A spec is a node's configuration; its overrides are extra settings for single processes. A spec has an
+//! address only in a cluster of several machines.
+//!
+//! In a drill (a rehearsal beside the live cluster), the node must not use the live cluster's addresses or
+//! storage.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -44,8 +48,9 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
     let candidates = specs
         .iter()
         .filter(|spec| options.node.as_ref().is_none_or(|node| spec.name == *node));
-    // Only the first node has `joined == false`, which sorts first.
-    candidates.min_by_key(|spec| spec.joined).cloned().ok_or_else(|| {
+    // Prefer the cluster's first node. It is the only one that has not joined, and `false` sorts first.
+    let chosen = candidates.min_by_key(|spec| spec.joined);
+    chosen.cloned().ok_or_else(|| {
         let names = Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())).join(", ");
         fail(
             ErrorKind::NotFound,
@@ -60,6 +65,7 @@ fn choose_spec(specs: &[NodeSpec], options: &Options) -> Result<NodeSpec> {
 fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Result<Vec<String>> {
     let mut dropped = Vec::new();
     let old_address = spec.address;
+    // A drill never keeps the old address, even if no new one was given.
     if options.drill || options.address.is_some() {
         spec.address = options.address;
     }
@@ -69,6 +75,7 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
     }
     if let Some(address) = spec.address {
         init::check_own_address(address).context("pass this machine's address with --address")?;
+        // A machine with an address runs one Chainfire member, on the standard ports.
         spec.local_members = 1;
         spec.base_port = None;
     }
@@ -79,9 +86,12 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
         }
     }
 
+    // This node founds the cluster, even if the node that it replaces had joined.
     spec.joined = false;
     spec.issuer = None;
     spec.peers = Vec::new();
+
+    // Without a public name or URL, tokens name the node's address as their issuer.
     let is_issuer_the_address = spec.public.name.is_none() && spec.public.url.is_none();
     if !options.drill && spec.address != old_address && is_issuer_the_address {
         dropped.push(
@@ -97,25 +107,26 @@ fn adapt_spec(spec: &mut NodeSpec, options: &Options, single_node: bool) -> Resu
 /// Removes the configuration overrides that cannot apply on this machine, and returns their descriptions.
 fn adapt_overrides(spec: &mut NodeSpec, options: &Options) -> Vec<String> {
     let mut dropped = Vec::new();
-    for (target, mut settings) in std::mem::take(&mut spec.overrides) {
-        // The network boot files are not in the backup, and Kindling does not start if the configured address
-        // is missing.
+    for (process, mut settings) in std::mem::take(&mut spec.overrides) {
+        // Kindling (which admits machines) serves the network boot files. They are not in the backup, and
+        // Kindling does not start if the address in these settings is missing.
         if settings.remove("netboot").is_some() {
             dropped.push("network boot: publish it again with `hearth metal publish`".to_owned());
         }
         for key in overrides::remove(&mut settings, options.drill) {
             dropped.push(format!(
-                "the setting {target}.{key}: it refers to the original cluster"
+                "the setting {process}.{key}: it refers to the original cluster"
             ));
         }
         if settings.is_empty() {
             continue;
         }
-        spec.overrides.insert(target.clone(), settings);
+        // Put the overrides back one by one. If the spec is then invalid, this node lacks that process.
+        spec.overrides.insert(process.clone(), settings);
         if spec.validate().is_err() {
-            spec.overrides.remove(&target);
+            spec.overrides.remove(&process);
             dropped.push(format!(
-                "the settings of process {target}: this node has no such process"
+                "the settings of process {process}: this node has no such process"
             ));
         }
     }
@@ -182,22 +193,21 @@ pub(super) async fn create(
         }
     }
 
-    // Use the original layout, so that the shared directory is marked as shared if the original cluster ran
-    // on a single machine.
+    // `create_directories` marks the directory for shared volumes as usable only in a single-machine cluster.
+    // Pass the original layout, so that a cluster which ran on one machine keeps that mark.
     init::create_directories(&original)?;
     write_private(&layout.data.join(RESTORING_FILE), &serde_json::to_vec(&choices)?)?;
+    // This marker tells the supervisor that Chainfire will hold the original cluster's leases.
     write_private(&layout.data.join(STALE_LEASES_FILE), &[])?;
     write_files(&mut layout, source).await?;
     // The incarnation tells this restored cluster apart from the original one.
     pki::record_incarnation(&layout, &Incarnation::new(id, options.drill))?;
     download_chainfire(&layout, source).await?;
     if layout.spec.address.is_some() {
-        // Use a new machine name, because the old machine's name is revoked. The node's name is cut so that
-        // the result has at most 63 characters.
-        pki::name_machine(
-            &layout,
-            &format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>()),
-        )?;
+        // The old machine's name is revoked, so append a random suffix. The node's name is cut to 54
+        // characters, so that the result fits in a DNS label (63).
+        let machine_name = format!("{:.54}-{:08x}", layout.spec.name.as_str(), rand::random::<u32>());
+        pki::name_machine(&layout, &machine_name)?;
     }
     layout.save_spec()?;
     init::complete_setup(&layout)?;
@@ -230,6 +240,7 @@ async fn write_files(layout: &mut Layout, source: &RestoreSource) -> Result<()> 
         let Some(path) = file.name.strip_prefix(NODE_FILE_PREFIX).map(Path::new) else {
             continue;
         };
+        // Refuse `..` and absolute paths, which would lead out of the data directory.
         anyhow::ensure!(
             path.components().all(|part| matches!(part, Component::Normal(_))),
             "the backup has an invalid file name"
@@ -259,8 +270,13 @@ fn use_restored_public_certificate(layout: &mut Layout) {
     let [certificate, key] = PUBLIC_CERTIFICATE_FILES.map(|file| layout.data.join(file));
     let has_public_certificate =
         layout.spec.public.certificate.is_some() && certificate.exists() && key.exists();
-    layout.spec.public.certificate = has_public_certificate.then_some(certificate);
-    layout.spec.public.key = has_public_certificate.then_some(key);
+    if has_public_certificate {
+        layout.spec.public.certificate = Some(certificate);
+        layout.spec.public.key = Some(key);
+    } else {
+        layout.spec.public.certificate = None;
+        layout.spec.public.key = None;
+    }
 }
 
 fn chainfire_file(layout: &Layout) -> std::path::PathBuf {
@@ -284,16 +300,20 @@ async fn download_chainfire(layout: &Layout, source: &RestoreSource) -> Result<(
     durable::sync_new_file(&file, &path).with_context(write_error)
 }
 
-/// Restores the Chainfire members' data directories. Members that an earlier attempt has restored are left
-/// unchanged.
-pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, token: &str) -> Result<()> {
+/// Restores the Chainfire members' data directories. Members that an earlier attempt with the same
+/// `restore_id` has restored are left unchanged.
+pub(super) async fn restore_chainfire(
+    layout: &Layout,
+    source: &RestoreSource,
+    restore_id: &str,
+) -> Result<()> {
     let file = chainfire_file(layout);
     if !file.exists() {
         download_chainfire(layout, source).await?;
     }
     let mut command = tokio::process::Command::new(supervisor::hearthd_path()?);
     command
-        .args(["chainfire-tool", "restore", "--token", token])
+        .args(["chainfire-tool", "restore", "--token", restore_id])
         .arg(&file);
     for member in layout.processes_of("chainfire") {
         command.arg("--config").arg(layout.conf(&member.name));
@@ -304,16 +324,17 @@ pub(super) async fn restore_chainfire(layout: &Layout, source: &RestoreSource, t
         .output()
         .await
         .context("cannot run `hearthd`");
+    // Delete the downloaded backup even if the tool could not be started.
     let _ = fs::remove_file(&file);
     let output = output?;
     if output.status.success() {
         return Ok(());
     }
 
+    // The tool reports an error as JSON on standard output. If there is none, use its standard error.
     let reply: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    let reason = reply["error"]
-        .as_str()
-        .map_or_else(|| String::from_utf8_lossy(&output.stderr), Into::into);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let reason = reply["error"].as_str().unwrap_or(&stderr);
     Err(fail(
         ErrorKind::FailedPrecondition,
         format!("cannot restore Chainfire: {}", reason.trim()),

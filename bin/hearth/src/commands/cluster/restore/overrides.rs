@@ -22,6 +22,7 @@ const ADDRESS_KEYS: &[&str] = &[
 /// Configuration keys for storage that the original cluster is still using during a drill (a rehearsal).
 const STORAGE_KEYS: &[&str] = &["backup_dir", "ceph", "pools", "service.data_dir", "shared_dir"];
 
+/// Removes a key that may be nested, such as `lan.address`, and returns its value.
 fn remove_key(settings: &mut Table, key: &str) -> Option<toml::Value> {
     match key.split_once('.') {
         Some((table, rest)) => remove_key(settings.get_mut(table)?.as_table_mut()?, rest),
@@ -39,6 +40,7 @@ pub(super) fn remove(settings: &mut Table, is_drill: bool) -> Vec<&'static str> 
             removed.push(key);
         }
     }
+    // Drop the tables that are now empty.
     settings.retain(|_, value| value.as_table().is_none_or(|table| !table.is_empty()));
     removed
 }

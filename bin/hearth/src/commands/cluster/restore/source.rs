@@ -1,4 +1,7 @@
 //! Finds a cluster backup in a repository, without a running cluster.
+//!
+//! A repository may hold the backups of several clusters, each in its own namespace. A backup has a manifest,
+//! which lists its files, and metadata, which describes the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,6 +17,8 @@ use crate::output::note;
 
 /// A backup that is dated further ahead than this may not really be the newest.
 const MAX_CLOCK_SKEW_MS: u64 = 3_600_000;
+/// The name under which this command holds locks in the repository.
+const LOCK_HOLDER: &str = "hearth cluster restore";
 const LIST_HINT: &str = "the same command with --list shows the backups";
 
 /// The cluster backup that is being restored.
@@ -61,7 +66,7 @@ pub(super) async fn open(target: &mut BackupTargetCreate) -> Result<Repository> 
         target.directory = Some(directory.display().to_string());
         Location::Directory(directory)
     };
-    Repository::open(&location, target.passphrase.expose(), "hearth cluster restore")
+    Repository::open(&location, target.passphrase.expose(), LOCK_HOLDER)
         .await
         .map_err(repository_failure)
 }
@@ -92,51 +97,77 @@ async fn load_backups(repository: &Repository) -> Result<(Vec<(Manifest, Metadat
 
 pub(super) async fn list(repository: &Repository) -> Result<Vec<ClusterBackup>> {
     let summary = |(manifest, metadata): &(Manifest, Metadata)| {
-        metadata.summary(
-            &manifest.id,
-            manifest.files.iter().map(|file| file.stored_bytes).sum(),
-        )
+        let stored_bytes = manifest.files.iter().map(|file| file.stored_bytes).sum();
+        metadata.summary(&manifest.id, stored_bytes)
     };
     let (backups, _) = load_backups(repository).await?;
     Ok(backups.iter().map(summary).collect())
 }
 
-/// Fails, so that the user has to choose a backup, if the newest one is partial or lacks disks that an
-/// `older` one has.
+/// Fails if the newest backup omits something, or if it has no disks while an older backup does. The user
+/// must then name the backup to restore.
 fn check_complete(id: &str, newest: &Metadata, older: &[(Manifest, Metadata)]) -> Result<()> {
     // Backups rank first by whether they have disks, and then by whether they omit nothing.
     let completeness = |metadata: &Metadata| (metadata.disks, metadata.omitted.is_empty());
-    let better = older
+    let better_backup = older
         .iter()
-        .filter(|(_, other)| !other.is_corrupt() && completeness(other) > completeness(newest));
-    let best = better.max_by_key(|(_, other)| completeness(other));
-    let message = match (newest.omitted.as_slice(), best) {
-        ([], None) => return Ok(()),
-        ([], Some(_)) => "the newest backup holds no disks".to_owned(),
-        (omitted, _) => format!("the newest backup is partial: it omits {}", omitted.join("; ")),
-    };
-    let unused_size = 0;
-    let alternative = best.map(|(backup, other)| {
+        .filter(|(_, other)| !other.is_corrupt() && completeness(other) > completeness(newest))
+        .max_by_key(|(_, other)| completeness(other));
+
+    let message = if !newest.omitted.is_empty() {
         format!(
-            ", or {} of {}, which holds more",
-            backup.id,
-            other.summary(&backup.id, unused_size).created_at
+            "the newest backup is partial: it omits {}",
+            newest.omitted.join("; ")
         )
-    });
-    let hint = format!(
-        "name the backup to restore: {id} for the newest{}",
-        alternative.unwrap_or_default()
-    );
+    } else if better_backup.is_some() {
+        // The newest backup omits nothing, so another can only rank higher by having disks.
+        "the newest backup holds no disks".to_owned()
+    } else {
+        return Ok(());
+    };
+
+    let mut hint = format!("name the backup to restore: {id} for the newest");
+    if let Some((manifest, metadata)) = better_backup {
+        // Only the summary's time is printed, so its size does not matter.
+        let stored_bytes = 0;
+        let created_at = metadata.summary(&manifest.id, stored_bytes).created_at;
+        hint += &format!(", or {} of {created_at}, which holds more", manifest.id);
+    }
     Err(fail(ErrorKind::FailedPrecondition, message, hint))
+}
+
+/// Returns a reason why the backup with the latest date may not be the one that the user wants.
+fn doubt_about_newest(
+    newest: &Metadata,
+    cluster_count: usize,
+    unreadable_count: usize,
+) -> Option<&'static str> {
+    let is_dated_in_future = u64::try_from(newest.created_at_ms)
+        .is_ok_and(|created_at_ms| created_at_ms > hearth_service::clock::now_ms() + MAX_CLOCK_SKEW_MS);
+    if cluster_count > 1 {
+        Some("the repository has backups of several clusters")
+    } else if unreadable_count > 0 {
+        Some("the repository has unreadable backups, which may be newer")
+    } else if newest.is_corrupt() {
+        Some("the newest backup is corrupt")
+    } else if is_dated_in_future {
+        Some("the newest backup is dated ahead of this machine's clock")
+    } else {
+        None
+    }
 }
 
 impl RestoreSource {
     /// Selects the backup with the given id. Without an id, selects the newest backup, but fails if there is
     /// any reason to doubt that it is the right one.
     pub(super) async fn choose(repository: Repository, backup_id: Option<&str>) -> Result<Self> {
-        let (mut backups, unreadable) = load_backups(&repository).await?;
-        backups.retain(|(manifest, _)| backup_id.is_none_or(|backup_id| manifest.id == backup_id));
-        let clusters = BTreeSet::from_iter(backups.iter().map(|(manifest, _)| &manifest.namespace)).len();
+        let (mut backups, unreadable_count) = load_backups(&repository).await?;
+        if let Some(backup_id) = backup_id {
+            backups.retain(|(manifest, _)| manifest.id == backup_id);
+        }
+        let cluster_count =
+            BTreeSet::from_iter(backups.iter().map(|(manifest, _)| &manifest.namespace)).len();
+        // The newest backup is the last.
         let Some((manifest, metadata)) = backups.pop() else {
             let message = match backup_id {
                 Some(backup_id) => format!("the repository has no readable cluster backup `{backup_id}`"),
@@ -144,30 +175,14 @@ impl RestoreSource {
             };
             return Err(fail(ErrorKind::NotFound, message, LIST_HINT));
         };
-        let is_dated_in_future = u64::try_from(metadata.created_at_ms)
-            .is_ok_and(|created_at_ms| created_at_ms > hearth_service::clock::now_ms() + MAX_CLOCK_SKEW_MS);
-        let doubts = [
-            (clusters > 1, "the repository has backups of several clusters"),
-            (
-                unreadable > 0,
-                "the repository has unreadable backups, which may be newer",
-            ),
-            (metadata.is_corrupt(), "the newest backup is corrupt"),
-            (
-                is_dated_in_future,
-                "the newest backup is dated ahead of this machine's clock",
-            ),
-        ];
-        if backup_id.is_none()
-            && let Some((_, doubt)) = doubts.iter().find(|(applies, _)| *applies)
-        {
-            return Err(fail(
-                ErrorKind::FailedPrecondition,
-                *doubt,
-                format!("name the backup to restore; {LIST_HINT}"),
-            ));
-        }
         if backup_id.is_none() {
+            if let Some(doubt) = doubt_about_newest(&metadata, cluster_count, unreadable_count) {
+                return Err(fail(
+                    ErrorKind::FailedPrecondition,
+                    doubt,
+                    format!("name the backup to restore; {LIST_HINT}"),
+                ));
+            }
             check_complete(&manifest.id, &metadata, &backups)?;
         }
         Ok(Self {
@@ -188,6 +203,7 @@ impl RestoreSource {
     /// Returns the roles of each node of the lost cluster, in the syntax of `hearth node token create
     /// --roles`.
     pub(super) fn nodes(&self) -> BTreeMap<String, &'static str> {
+        // The backup has a spec for each control-plane node.
         let control = &self.metadata.specs;
         let compute = &self.metadata.compute_nodes;
         let roles = |node: &String| match (control.contains_key(node), compute.contains(node)) {

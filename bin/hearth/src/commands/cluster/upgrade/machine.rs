@@ -1,4 +1,7 @@
 //! The machines of a rolling upgrade: their order, their clients, and the health check between two restarts.
+//!
+//! Upgrades go through Kindling, the service that manages machines. It runs on control-plane nodes, and
+//! forwards the requests for compute-only nodes.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,29 +27,30 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    /// Lists the machines that have an address, in upgrade order: control-plane nodes first, so that no agent
-    /// is newer than its servers.
+    /// Lists the machines that have joined, in upgrade order: control-plane nodes first, so that no agent is
+    /// newer than its servers.
     pub(crate) async fn list_in_upgrade_order(env: &Env) -> Result<Vec<Machine>> {
         let mut machines = env.context.kindling().await?.machine_details().await?;
         machines.sort_by_key(|machine| machine.compute_only);
-        let first_address = machines.iter().find_map(|machine| machine.address);
-        let joined = machines.into_iter().filter_map(|machine| {
-            let own_address = machine.address?;
-            let host = if machine.compute_only {
-                first_address?
-            } else {
-                own_address
+        let first_control_plane = machines.iter().find_map(|machine| machine.address);
+        let mut joined = Vec::new();
+        for machine in machines {
+            // A machine has no address until it has used its join token.
+            let Some(own_address) = machine.address else {
+                continue;
             };
-            Some(Machine {
+            let host = match first_control_plane {
+                Some(address) if machine.compute_only => address,
+                _ => own_address,
+            };
+            let kindling = SocketAddr::new(host, hearth_node::roles::KINDLING.standard);
+            joined.push(Machine {
                 node: machine.node,
-                url: format!(
-                    "https://{}",
-                    SocketAddr::new(host, hearth_node::roles::KINDLING.standard)
-                ),
+                url: format!("https://{kindling}"),
                 compute_only: machine.compute_only,
-            })
-        });
-        Ok(joined.collect())
+            });
+        }
+        Ok(joined)
     }
 
     pub(crate) async fn kindling(&self, env: &Env) -> Result<KindlingClient> {
@@ -64,17 +68,18 @@ impl Machine {
     }
 }
 
-/// Waits until every process on all other control-plane nodes is ready, including their Chainfire members, so
-/// that the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
+/// Waits until every process on all other control-plane nodes is ready, including their Raft members, so that
+/// the cluster keeps its quorum while `next` restarts. `next` itself only has to respond.
 pub(crate) async fn wait_until_healthy(env: &Env, machines: &[Machine], next: &Machine) -> Result<()> {
-    let are_healthy = async || {
-        for machine in machines
-            .iter()
-            .filter(|machine| !machine.compute_only || machine.node == next.node)
-        {
+    let check_health = async || {
+        for machine in machines {
+            let is_next = machine.node == next.node;
+            if machine.compute_only && !is_next {
+                continue;
+            }
             let unready = machine.releases(env).await?.unready;
             ensure!(
-                unready.is_empty() || machine.node == next.node,
+                unready.is_empty() || is_next,
                 "on {} these are not ready: {}",
                 machine.node,
                 unready.join(", ")
@@ -82,7 +87,7 @@ pub(crate) async fn wait_until_healthy(env: &Env, machines: &[Machine], next: &M
         }
         Ok(())
     };
-    retry_for(HEALTH_TIMEOUT, are_healthy).await.map_err(|error| {
+    retry_for(HEALTH_TIMEOUT, check_health).await.map_err(|error| {
         fail(
             ErrorKind::FailedPrecondition,
             format!(

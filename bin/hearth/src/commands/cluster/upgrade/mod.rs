@@ -1,4 +1,4 @@
-//! Rolling upgrades and rollbacks of `hearthd`.
+//! Rolling upgrades and rollbacks of `hearthd`. A release is one binary, identified by its SHA-256 hash.
 //!
 //! Each machine tries the new release on its own, and rolls itself back if the release does not work. The
 //! command can therefore be interrupted at any point and run again. *Finalizing* an upgrade gives up the
@@ -37,44 +37,51 @@ impl Row for ReleaseStatus {
     const HEADER: &'static [&'static str] = &["node", "running", "previous", "not ready", "error"];
 
     fn cells(&self) -> Vec<String> {
-        let releases = self.releases.as_ref();
-        let error = match releases {
-            Some(releases) => &releases.failure,
-            None => &self.error,
+        let node = self.node.to_string();
+        let Some(releases) = &self.releases else {
+            let error = self.error.clone().unwrap_or_default();
+            return vec![node, String::new(), String::new(), String::new(), error];
         };
-        let cells = [
-            Some(self.node.to_string()),
-            releases.map(|releases| releases.running.to_string()),
+        vec![
+            node,
+            releases.running.to_string(),
             releases
-                .and_then(|releases| releases.previous.as_ref())
-                .map(ToString::to_string),
-            releases.map(|releases| releases.unready.join(", ")),
-            error.clone(),
-        ];
-        cells.map(Option::unwrap_or_default).into()
+                .previous
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
+            releases.unready.join(", "),
+            releases.failure.clone().unwrap_or_default(),
+        ]
     }
 }
 
 pub(crate) async fn list(env: &Env) -> Result<()> {
     let mut rows = Vec::new();
     for machine in Machine::list_in_upgrade_order(env).await? {
-        let releases = machine.releases(env).await;
+        let (releases, error) = match machine.releases(env).await {
+            Ok(releases) => (Some(releases), None),
+            Err(error) => (None, Some(error.root_cause().to_string())),
+        };
         rows.push(ReleaseStatus {
             node: machine.node,
-            error: releases
-                .as_ref()
-                .err()
-                .map(|error| error.root_cause().to_string()),
-            releases: releases.ok(),
+            releases,
+            error,
         });
     }
     env.out.list(&rows)
 }
 
-pub(crate) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, force: bool) -> Result<()> {
+/// Rolls out `binary`, and finalizes the upgrade if asked to. Without a binary, only finalizes.
+pub(crate) async fn upgrade(
+    env: &Env,
+    binary: Option<&Path>,
+    should_finalize: bool,
+    force: bool,
+) -> Result<()> {
     if let Some(path) = binary {
         roll_out(env, path).await?;
-        if !finalize {
+        if !should_finalize {
             note("once you need no rollback, run `hearth cluster upgrade --finalize`");
             return Ok(());
         }
@@ -86,21 +93,19 @@ pub(crate) async fn upgrade(env: &Env, binary: Option<&Path>, finalize: bool, fo
 async fn roll_out(env: &Env, path: &Path) -> Result<()> {
     let binary = std::fs::read(path).with_context(|| format!("cannot read `{}`", path.display()))?;
     let release = Release::from_sha256(Sha256::digest(&binary).into());
-    switch_machines(
-        env,
-        &Machine::list_in_upgrade_order(env).await?,
-        release,
-        Some(&binary),
-    )
-    .await
+    let machines = Machine::list_in_upgrade_order(env).await?;
+    switch_machines(env, &machines, release, Some(&binary)).await
 }
 
+/// Switches all machines to the release `to`, or by default to the first machine's previous release.
 pub(crate) async fn rollback(env: &Env, to: Option<Release>, dry_run: bool, force: bool) -> Result<()> {
     let mut machines = Machine::list_in_upgrade_order(env).await?;
-    let release = match (to, machines.first()) {
-        (None, Some(first)) => first.releases(env).await?.previous,
-        (to, _) => to,
-    };
+    let mut release = to;
+    if release.is_none()
+        && let Some(first) = machines.first()
+    {
+        release = first.releases(env).await?.previous;
+    }
     let release = release.ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
@@ -129,6 +134,7 @@ impl Row for UnreadableRecords {
         vec![
             self.format.clone(),
             if self.blocks { "yes" } else { "no" }.to_owned(),
+            // Zero means that the records were not counted.
             if self.count == 0 {
                 String::new()
             } else {
@@ -139,8 +145,8 @@ impl Row for UnreadableRecords {
     }
 }
 
-/// Checks that `release` can read the cluster's stored records. Queries a control-plane node that has not
-/// been rolled back yet, because only the newer build knows its own formats.
+/// Checks that `release`, the target of a rollback, can read the cluster's stored records. Only the newer
+/// build knows which formats it has introduced, so this asks a control-plane node that still runs that build.
 async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Result<()> {
     for machine in machines.iter().filter(|machine| !machine.compute_only) {
         let releases = retry_for(HEALTH_TIMEOUT, async || machine.releases(env).await).await?;
@@ -148,6 +154,7 @@ async fn check_records(env: &Env, machines: &[Machine], release: &Release) -> Re
             continue;
         }
         let unreadable = match machine.kindling(env).await?.compatibility(release).await {
+            // This build is too old to have the endpoint.
             Err(error) if error.kind() == Some(ErrorKind::NotFound) => {
                 note(format!(
                     "warning: the build on {} cannot check the cluster's records",
@@ -232,6 +239,7 @@ async fn try_release_on(env: &Env, machine: &Machine, release: &Release) -> Resu
         release: release.clone(),
     };
     machine.kindling(env).await?.start_upgrade(&trial).await?;
+    // A machine returns no status while it is trying a release, so the first status is the result.
     let status = retry_for(UPGRADE_TIMEOUT, async || machine.releases(env).await).await?;
     if status.running == *release {
         return Ok(());
