@@ -56,30 +56,32 @@ impl Row for DeviceMapping {
 
 pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
     let client = env.plasmavmc().await?;
-    let project = || env.project();
     match command {
         Command::Scan { node } => env.out.list(&client.get_node_host(&node).await?.devices),
         Command::List => {
-            let list = match client.list_device_mappings(env.global.project.as_ref()).await {
-                // A user who may not see all mappings may still see those of the current project.
+            let mappings = match client.list_device_mappings(env.global.project.as_ref()).await {
+                // Without `--project`, the request is for all mappings. A user who may not see them all may
+                // still see those of the current project.
                 Err(error) if error.kind() == Some(ErrorKind::PermissionDenied) => {
-                    client.list_device_mappings(Some(&project()?)).await?
+                    client.list_device_mappings(Some(&env.project()?)).await?
                 }
-                list => list?,
+                result => result?,
             };
-            env.out.list(&list.items)
+            env.out.list(&mappings.items)
         }
         Command::Show { name } => show(env, &client.get_device_mapping(&name).await?),
         Command::Create(settings) => {
             let mut config = DeviceMappingConfig::default();
             // The current project is the default, which the options may replace.
-            config.projects.push(project()?.to_string());
+            config.projects.push(env.project()?.to_string());
             apply_settings(&settings, &mut config);
-            show(env, &client.create_device_mapping(&settings.name, config).await?)
+            let mapping = client.create_device_mapping(&settings.name, config).await?;
+            show(env, &mapping)
         }
         Command::Update { settings, remove } => {
             let mut config = client.get_device_mapping(&settings.name).await?.config;
             for removal in remove {
+                // A device may have several addresses. Any subset of them selects the whole device.
                 let index = config.devices.iter().position(|device| {
                     device.node == removal.node
                         && removal
@@ -102,7 +104,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 config.devices.remove(index);
             }
             apply_settings(&settings, &mut config);
-            show(env, &client.update_device_mapping(&settings.name, &config).await?)
+            let mapping = client.update_device_mapping(&settings.name, &config).await?;
+            show(env, &mapping)
         }
         Command::Delete { name } => {
             client.delete_device_mapping(&name).await?;
@@ -114,12 +117,14 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
 
 fn apply_settings(settings: &DeviceSettings, config: &mut DeviceMappingConfig) {
     config.devices.extend_from_slice(&settings.add);
-    if settings.all_projects || !settings.allow_project.is_empty() {
+    let replaces_projects = settings.all_projects || !settings.allow_project.is_empty();
+    if replaces_projects {
         config.all_projects = settings.all_projects;
         config.projects = settings.allow_project.clone();
     }
 }
 
+/// Shows the mapping's table columns, followed by one line for each device with its node and state.
 fn show(env: &Env, mapping: &DeviceMapping) -> Result<()> {
     let mut fields: Vec<_> = DeviceMapping::HEADER
         .iter()

@@ -13,11 +13,13 @@ use time::macros::format_description;
 use super::env::Env;
 use crate::output::{Format, escape, note};
 
-/// Prints events until the command is interrupted or standard output is closed.
+/// Prints events until the command is interrupted or standard output is closed. `after` is the ID of an
+/// earlier event, after which to resume.
 pub(super) async fn run(env: &Env, after: Option<String>) -> Result<()> {
     let project = env.project()?;
     let mut events = env.plasmavmc().await?.events(&project, after);
-    let mut names = BTreeMap::new();
+    // The event for a deleted VM has only its ID, so remember the names from earlier events.
+    let mut vm_names = BTreeMap::new();
     loop {
         let event = match events.next().await {
             Ok(event) => event,
@@ -28,20 +30,27 @@ pub(super) async fn run(env: &Env, after: Option<String>) -> Result<()> {
             Err(error) => return Err(error.into()),
         };
         if let Event::Vm(vm) = &event {
-            names.insert(vm.id, vm.name.clone());
+            vm_names.insert(vm.id, vm.name.clone());
         }
         let line = match env.out.format {
             Format::Table => {
                 let now =
                     OffsetDateTime::now_utc().format(format_description!("[hour]:[minute]:[second]Z"))?;
-                let name = |id: &VmId| names.get(id).map_or_else(|| id.to_string(), ToString::to_string);
+                let name = |id: &VmId| {
+                    vm_names
+                        .get(id)
+                        .map_or_else(|| id.to_string(), ToString::to_string)
+                };
                 format!("{now}  {}", escape(&format_event(&event, name)))
             }
-            _ => json!({"id": events.position(), "event": crate::output::unknown::as_sent(&event)?})
-                .to_string(),
+            _ => {
+                let event_json = crate::output::unknown::as_sent(&event)?;
+                json!({"id": events.position(), "event": event_json}).to_string()
+            }
         };
         let mut out = std::io::stdout().lock();
-        if writeln!(out, "{line}").and_then(|()| out.flush()).is_err() {
+        let is_closed = writeln!(out, "{line}").and_then(|()| out.flush()).is_err();
+        if is_closed {
             return Ok(());
         }
     }

@@ -11,9 +11,12 @@ use hearth_types::ErrorKind;
 use crate::failure::fail;
 use crate::output::Progress;
 
-/// Shows progress in steps of 10 %.
-pub(super) fn show_progress(progress: &mut Progress, label: &str, done_bytes: u64, total: u64) {
-    let tenths = done_bytes.saturating_mul(10).checked_div(total).unwrap_or(10);
+/// Shows progress in steps of 10 %. An empty transfer counts as complete.
+pub(super) fn show_progress(progress: &mut Progress, label: &str, done_bytes: u64, total_bytes: u64) {
+    let tenths = done_bytes
+        .saturating_mul(10)
+        .checked_div(total_bytes)
+        .unwrap_or(10);
     progress.show(format!("{label}: {} %", tenths * 10));
 }
 
@@ -32,17 +35,16 @@ impl PartialDownload {
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(&path);
-        Ok(Self {
-            path,
-            file: file.with_context(|| format!("cannot write `{}`", target.display()))?,
-        })
+            .open(&path)
+            .with_context(|| format!("cannot write `{}`", target.display()))?;
+        Ok(Self { path, file })
     }
 
     /// Syncs the file and renames it to `target`.
     pub(super) fn commit(self, target: &Path, force: bool) -> Result<()> {
         let write_error = || format!("cannot write `{}`", target.display());
-        // Do the slow sync first, to keep the window between the check and the rename short.
+        // Another program may have created `target` during the download, so check again. Do the slow sync
+        // first, to keep the window between the check and the rename short.
         durable::sync_file(&self.file).with_context(write_error)?;
         check_target(target, force)?;
         durable::commit(&self.file, &self.path, target).with_context(write_error)
@@ -56,14 +58,17 @@ impl Drop for PartialDownload {
     }
 }
 
+/// Fails if a download must not be written to `path`. `force` allows it to replace a regular file.
 fn check_target(path: &Path, force: bool) -> Result<()> {
     let refuse = |kind, problem: &str, hint| Err(fail(kind, format!("`{}` {problem}", path.display()), hint));
-    match fs::symlink_metadata(path) {
-        _ if path == Path::new("-") => refuse(
+    if path == Path::new("-") {
+        return refuse(
             ErrorKind::InvalidArgument,
             "(standard output) is not supported",
             "name a file",
-        ),
+        );
+    }
+    match fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.is_file() => {
             refuse(ErrorKind::InvalidArgument, "is not a regular file", "name a file")
         }
@@ -82,13 +87,16 @@ mod tests {
 
     #[test]
     fn a_download_survives_a_power_cut() {
+        // `begin` runs this test again under `strace`, and checks that the traced writes were durable when
+        // they were acknowledged. Only that second run gets a scenario.
         let Some(scenario) = test_env::power_cut::begin() else {
             return;
         };
         let target = scenario.dir().join("volume.raw");
-        let partial = PartialDownload::create(&target, false).unwrap();
+        let force = false;
+        let partial = PartialDownload::create(&target, force).unwrap();
         partial.file.set_len(512).unwrap();
-        partial.commit(&target, false).unwrap();
+        partial.commit(&target, force).unwrap();
         scenario.acknowledge("keep");
     }
 }

@@ -18,24 +18,26 @@ use crate::output::{Format, Output};
 pub(super) async fn run(env: &Env, args: Inventory) -> Result<()> {
     let client = env.plasmavmc().await?;
     let project_vms = listing::collect(env, args.projects, async |project| {
-        client.all_vm_details(project, usize::MAX).await
+        let no_limit = usize::MAX;
+        client.all_vm_details(project, no_limit).await
     })
     .await?;
     let mut vms = Vec::from_iter(project_vms.into_iter().map(|(_, vm)| vm));
     vms.retain(|vm| vm.state != VmState::Deleting);
     let document = match args.host {
         Some(host) if !args.list => {
-            let vm = vms.iter().find(|vm| vm.dns_name == host);
-            host_variables(vm.ok_or_else(|| {
+            let vm = vms.iter().find(|vm| vm.dns_name == host).ok_or_else(|| {
                 fail(
                     ErrorKind::NotFound,
                     format!("the inventory has no host `{host}`"),
                     "hosts are named VM.PROJECT.DOMAIN; `hearth inventory --list` shows them",
                 )
-            })?)
+            })?;
+            host_variables(vm)
         }
         _ => inventory(&vms),
     };
+    // The document has no table form, so JSON is the default.
     let format = match env.out.format {
         Format::Table => Format::Json,
         chosen => chosen,
@@ -108,12 +110,14 @@ fn host_variables(vm: &VmDetails) -> Value {
     })
 }
 
-/// Ansible evaluates variables as Jinja templates, which can run commands on the control node, unless they are marked unsafe.
+/// Returns `text` as a value that Ansible takes literally. Ansible evaluates variables as Jinja templates,
+/// which can run commands on its control node. Any text that is not plainly harmless is therefore marked
+/// "unsafe", which turns the evaluation off.
 fn literal(text: &str) -> Value {
-    if text
+    let is_harmless = text
         .chars()
-        .all(|c| c.is_alphanumeric() || " -_./:@,=".contains(c))
-    {
+        .all(|c| c.is_alphanumeric() || " -_./:@,=".contains(c));
+    if is_harmless {
         text.into()
     } else {
         json!({ "__ansible_unsafe": text })

@@ -1,4 +1,7 @@
 //! `hearth logs` and `hearth support-bundle`.
+//!
+//! On a cluster node, both use a [`Probe`], which collects the data itself with the node's certificates.
+//! Elsewhere there is no probe, and they ask the API of the monitor service.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -25,8 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// order.
 const OVERLAP_MS: u64 = 10_000;
 
-pub(super) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
-    let probe = local_probe(data, &env.context)?;
+pub(super) async fn run(env: &Env, data_dir: &Path, args: Logs) -> Result<()> {
+    let probe = local_probe(data_dir, &env.context)?;
     let mut query = LogQuery::default();
     query.node = args.node;
     query.process = args.process;
@@ -34,24 +37,26 @@ pub(super) async fn run(env: &Env, data: &Path, args: Logs) -> Result<()> {
     query.lines = Some(args.lines);
     query.since_ms = args
         .since
-        .map(|seconds| seconds.saturating_mul(1000).min(MAX_SINCE_MS));
-    let last_page = fetch(env, probe.as_ref(), &query).await?;
-    for error in &last_page.errors {
+        .map(|since_s| since_s.saturating_mul(1000).min(MAX_SINCE_MS));
+    let first_page = fetch(env, probe.as_ref(), &query).await?;
+    for error in &first_page.errors {
         note(format!("warning: {error}"));
     }
     if !args.follow && env.out.format != Format::Table {
-        return env.out.show(&last_page.entries, &[]);
+        return env.out.show(&first_page.entries, &[]);
     }
-    show(env, &last_page.entries)?;
+    show(env, &first_page.entries)?;
     if !args.follow {
         return Ok(());
     }
-    follow(env, probe.as_ref(), query, last_page).await
+    follow(env, probe.as_ref(), query, first_page).await
 }
 
 /// Polls for entries that come after `last_page` and prints them, until the command is interrupted.
 async fn follow(env: &Env, probe: Option<&Probe>, mut query: LogQuery, mut last_page: LogPage) -> Result<()> {
-    let start = last_page
+    // Polls ask for more lines than the first query did, so they can return entries from before the first
+    // printed one. Those are not shown.
+    let first_printed_time = last_page
         .entries
         .first()
         .map(|entry| entry.time.clone())
@@ -59,8 +64,9 @@ async fn follow(env: &Env, probe: Option<&Probe>, mut query: LogQuery, mut last_
     query.lines = Some(MAX_LINES);
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
-        let newest = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
-        let overlap_start_ms = newest.map(|ms| ms.saturating_sub(OVERLAP_MS));
+        let newest_ms = last_page.entries.last().and_then(|entry| time_ms(&entry.time));
+        let overlap_start_ms = newest_ms.map(|ms| ms.saturating_sub(OVERLAP_MS));
+        // The start of the query only moves forward. `None` is less than any time.
         query.since_ms = query.since_ms.max(overlap_start_ms);
         let page = fetch(env, probe, &query).await?;
         let new_errors = page
@@ -70,7 +76,8 @@ async fn follow(env: &Env, probe: Option<&Probe>, mut query: LogQuery, mut last_
         for error in new_errors {
             note(format!("warning: {error}"));
         }
-        show(env, &unseen_entries(&last_page.entries, &page.entries, &start))?;
+        let new_entries = unseen_entries(&last_page.entries, &page.entries, &first_printed_time);
+        show(env, &new_entries)?;
         last_page = page;
     }
 }
@@ -80,8 +87,8 @@ fn time_ms(time: &str) -> Option<u64> {
     u64::try_from(seconds).ok()?.checked_mul(1000)
 }
 
-/// Returns the entries of `page` that are not in `seen` and not older than `start`. Duplicates are counted,
-/// so a line that was logged twice is returned twice.
+/// Returns the entries of `page` that are not in `seen` and not older than `start`, an RFC 3339 time. Each
+/// entry of `seen` cancels only one equal entry, so a line that was logged twice is printed twice.
 fn unseen_entries(seen: &[LogEntry], page: &[LogEntry], start: &str) -> Vec<LogEntry> {
     let mut seen_counts: BTreeMap<&LogEntry, usize> = BTreeMap::new();
     for entry in seen {
@@ -109,25 +116,30 @@ async fn fetch(env: &Env, probe: Option<&Probe>, query: &LogQuery) -> Result<Log
                 .as_deref()
                 .is_some_and(|node| node != probe.layout().spec.name.as_str())
     };
-    match probe.filter(|probe| !needs_monitor(probe)) {
-        Some(probe) => probe
+    if let Some(probe) = probe
+        && !needs_monitor(probe)
+    {
+        return probe
             .logs(query)
             .await
-            .map_err(|error| fail(ErrorKind::NotFound, error.to_string(), "omit it to read all logs")),
-        None => Ok(env.context.monitor().await?.logs(query).await?),
+            .map_err(|error| fail(ErrorKind::NotFound, error.to_string(), "omit it to read all logs"));
     }
+    Ok(env.context.monitor().await?.logs(query).await?)
 }
 
 /// Prints one line per entry: text for the table format, and JSON otherwise.
 fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
-    let line = |entry: &LogEntry| match env.out.format {
-        Format::Table => Ok(escape(&format!(
-            "{} {}/{} {}",
-            entry.time, entry.node, entry.process, entry.message
-        ))),
-        _ => crate::output::unknown::as_sent(entry).map(|entry| entry.to_string()),
-    };
-    let lines = entries.iter().map(line).collect::<Result<Vec<_>, _>>()?;
+    let mut lines = Vec::new();
+    for entry in entries {
+        let line = match env.out.format {
+            Format::Table => escape(&format!(
+                "{} {}/{} {}",
+                entry.time, entry.node, entry.process, entry.message
+            )),
+            _ => crate::output::unknown::as_sent(entry)?.to_string(),
+        };
+        lines.push(line);
+    }
     if lines.is_empty() {
         Ok(())
     } else {
@@ -135,7 +147,7 @@ fn show(env: &Env, entries: &[LogEntry]) -> Result<()> {
     }
 }
 
-pub(super) async fn support_bundle(env: &Env, data: &Path, file: Option<PathBuf>) -> Result<()> {
+pub(super) async fn support_bundle(env: &Env, data_dir: &Path, file: Option<PathBuf>) -> Result<()> {
     let file = file.unwrap_or_else(|| {
         let now = clock::rfc3339(Duration::from_secs(clock::now_s())).unwrap_or_default();
         format!("hearth-support-{}.tar.gz", now.replace([':', '-'], "")).into()
@@ -145,7 +157,7 @@ pub(super) async fn support_bundle(env: &Env, data: &Path, file: Option<PathBuf>
         return Err(fail(ErrorKind::AlreadyExists, message, "name a new file"));
     }
     let file = std::path::absolute(&file).context("invalid file name")?;
-    let archive = match local_probe(data, &env.context)? {
+    let archive = match local_probe(data_dir, &env.context)? {
         Some(probe) => probe
             .support_bundle()
             .await

@@ -75,7 +75,30 @@ fn format_throughput(bytes_per_s: f64) -> String {
     fractional_size(bytes_per_s) + "/s"
 }
 
-pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<()> {
+/// Returns the table row of `series`, or `None` if the series has no samples.
+fn series_row(series: &Series, history: &MetricHistory, since_ms: u64, now_ms: u64) -> Option<Vec<String>> {
+    let mut samples = Vec::new();
+    for point in &history.points {
+        if let Some(value) = (series.value)(point) {
+            let time_ms = point.time_s.saturating_mul(1000);
+            samples.push((time_ms, value));
+        }
+    }
+    let values: Vec<f64> = samples.iter().map(|(_, value)| *value).collect();
+    let last = *values.last()?;
+    let average = values.iter().sum::<f64>() / values.len() as f64;
+    let max = values.iter().copied().reduce(f64::max)?;
+    Some(vec![
+        series.name.to_owned(),
+        (series.format)(last),
+        (series.format)(average),
+        (series.format)(max),
+        sparkline(&samples, since_ms, now_ms),
+    ])
+}
+
+/// Prints a summary of each metric. `history` covers the last `period_s` seconds.
+pub(super) fn show(env: &Env, history: &MetricHistory, period_s: u64) -> Result<()> {
     if env.out.format != Format::Table {
         return env.out.show(history, &[]);
     }
@@ -84,24 +107,9 @@ pub(super) fn show(env: &Env, history: &MetricHistory, since_s: u64) -> Result<(
         return Ok(());
     }
     let now_ms = hearth_service::clock::now_ms();
-    let since_ms = now_ms.saturating_sub(since_s.saturating_mul(1000));
-    // A series without samples gets no row.
-    let rows = SERIES.into_iter().filter_map(|Series { name, value, format }| {
-        let points = history.points.iter();
-        let samples = Vec::from_iter(
-            points.filter_map(|point| Some((point.time_s.saturating_mul(1000), value(point)?))),
-        );
-        let values = || samples.iter().map(|(_, value)| *value);
-        let last = values().next_back()?;
-        let average = values().sum::<f64>() / samples.len() as f64;
-        let max = values().reduce(f64::max)?;
-        Some(vec![
-            name.to_owned(),
-            format(last),
-            format(average),
-            format(max),
-            sparkline(&samples, since_ms, now_ms),
-        ])
-    });
+    let since_ms = now_ms.saturating_sub(period_s.saturating_mul(1000));
+    let rows = SERIES
+        .into_iter()
+        .filter_map(|series| series_row(&series, history, since_ms, now_ms));
     print(&table(&["metric", "last", "average", "max", "trend"], rows))
 }

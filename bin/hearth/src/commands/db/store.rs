@@ -36,6 +36,7 @@ async fn drain(pd: &Pd, store: &str, wait: bool) -> Result<()> {
     let mut fewest_remaining = u32::MAX;
     let mut last_progress_at = Instant::now();
     while last_progress_at.elapsed() < DRAIN_STALL_TIMEOUT {
+        // Repeating the request is harmless, and its reply is the number of replicas left on the store.
         let remaining = pd.change_store(store, StoreChange::Drain).await?;
         if remaining == 0 {
             note(format!(

@@ -24,6 +24,7 @@ impl Row for ZoneChange {
         if omitted > 0 {
             lines.push(format!("and {omitted} more"));
         }
+        // The server stores no records for a change that is too large, so that change cannot be undone.
         if !self.can_undo {
             lines.push(format!("{} names (too many to record)", self.names));
         }

@@ -16,25 +16,30 @@ impl Row for KeyDetails {
 
     fn cells(&self) -> Vec<String> {
         let project = Vec::from_iter(self.project.iter().map(ToString::to_string));
-        let limits = [
+        let mut limits = Vec::new();
+        for (label, values) in [
             ("project", &project),
             ("zones", &self.zones),
             ("names", &self.names),
             ("types", &self.types),
-        ];
-        let limits = limits.iter().filter(|(_, values)| !values.is_empty());
+        ] {
+            if !values.is_empty() {
+                limits.push(format!("{label} {}", values.join(",")));
+            }
+        }
         vec![
             self.name.clone(),
             self.algorithm.clone(),
             self.owner.clone(),
             if self.transfer { "yes" } else { "no" }.to_owned(),
-            Vec::from_iter(limits.map(|(label, values)| format!("{label} {}", values.join(",")))).join("; "),
+            limits.join("; "),
             if self.revoked { "revoked" } else { "active" }.to_owned(),
         ]
     }
 }
 
-/// Creates a key. If the server rejects the ordinary token, retries with a token that may create credentials.
+/// Creates a key. A server may refuse the ordinary access token for this, because a key outlives the token.
+/// The request is then repeated with a token for creating DNS keys, which needs a recent sign-in.
 pub(super) async fn create(
     env: &Env,
     client: &DnsClient,
@@ -43,12 +48,8 @@ pub(super) async fn create(
     match client.create_key_with(key).await {
         Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
             let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
-            Ok(env
-                .context
-                .flashdns_with_token(&token)
-                .await?
-                .create_key_with(key)
-                .await?)
+            let client = env.context.flashdns_with_token(&token).await?;
+            Ok(client.create_key_with(key).await?)
         }
         result => Ok(result?),
     }

@@ -20,31 +20,32 @@ fn read_key_file(path: &Path) -> Result<String> {
 /// the path of any of them selects the key.
 pub(super) fn read(paths: &[PathBuf], role: Option<KeyRole>) -> Result<Vec<ImportedKey>> {
     let mut keys = Vec::new();
-    let mut seen = BTreeSet::new();
+    let mut seen_private_paths = BTreeSet::new();
     for path in paths {
         let has_bind_extension = path
             .extension()
             .is_some_and(|extension| extension == "private" || extension == "key" || extension == "state");
-        let private = path.with_extension("private");
-        let public = path.with_extension("key");
+        let private_path = path.with_extension("private");
+        let public_path = path.with_extension("key");
         let mut key = ImportedKey::default();
         key.role = role;
         let content = read_key_file(path)?;
         let is_private = content.contains("PRIVATE KEY") || content.contains("Private-key-format");
-        // A private key in a file such as `NAME.key` is another server's export, not one of BIND's files.
-        let is_foreign_export = is_private && *path != private;
+        // BIND stores a private key only in `.private`. A private key in a file such as `NAME.key` is
+        // therefore another server's export, which is imported on its own.
+        let is_foreign_export = is_private && *path != private_path;
         if has_bind_extension && !is_foreign_export {
-            let is_new_key = seen.insert(private.clone());
+            let is_new_key = seen_private_paths.insert(private_path.clone());
             if !is_new_key {
                 continue;
             }
-            // An unreadable private key must be an error. Otherwise the key would silently be imported as
-            // publish-only.
-            if private.try_exists()? {
-                key.private_key = Some(read_key_file(&private)?);
+            // A key without a private file is only published and never signs. A private file that exists but
+            // is unreadable must be an error, or the key would silently be imported in that way.
+            if private_path.try_exists()? {
+                key.private_key = Some(read_key_file(&private_path)?);
             }
-            if public.try_exists()? {
-                key.dnskey = Some(read_key_file(&public)?);
+            if public_path.try_exists()? {
+                key.dnskey = Some(read_key_file(&public_path)?);
             }
         } else {
             key.private_key = Some(content);
@@ -66,10 +67,11 @@ mod tests {
             dir.path().join(name)
         };
         let paths = [
-            // The text `k` in UTF-16.
+            // Three files of one key. The first holds the text `k` in UTF-16.
             write("Kz.+013+00001.key", b"\xff\xfek\0"),
             write("Kz.+013+00001.private", b"Private-key-format"),
             write("Kz.+013+00001.state", b"s"),
+            // A key without a private file, and another server's export.
             write("Kz.+013+00002.key", b"old"),
             write("exported.key", b"BEGIN PRIVATE KEY"),
         ];

@@ -44,6 +44,7 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             salt,
             chain,
         } => {
+            // Without a mode, the command only shows how the zone proves that a name does not exist.
             let status = match mode {
                 None => client.dnssec_status(&zone).await?,
                 Some(mode) => {
@@ -66,7 +67,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
             ksk,
             zsk,
         } => {
-            let mut keys = key_files::read(&key_file, None)?;
+            let unspecified_role = None;
+            let mut keys = key_files::read(&key_file, unspecified_role)?;
             keys.extend(key_files::read(&ksk, Some(KeyRole::Ksk))?);
             keys.extend(key_files::read(&zsk, Some(KeyRole::Zsk))?);
             if !keys.is_empty() {
@@ -76,6 +78,8 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
                 ));
                 return env.out.list(&status.keys);
             }
+
+            // No key files were given, so the server generates the keys.
             let signed_zone = client.sign_zone(&zone).await?;
             note(format!(
                 "signed `{zone}`; once its KSK is ready, `hearth dns ds {zone}` prints the DS record for the parent zone"
@@ -88,7 +92,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         }
         Command::Keys { zone } => env.out.list(&client.signed_zone(&zone).await?.keys),
         Command::Ds { zone, seen, gone } => {
-            let signed_zone = if seen.is_some() || gone {
+            // `--seen TAG` and `--gone` report the DS record in the parent zone. With `--gone`, `seen` is
+            // `None`, which tells the server that there is no DS.
+            let reports_parent_ds = seen.is_some() || gone;
+            let signed_zone = if reports_parent_ds {
                 client.ds_seen(&zone, seen).await?
             } else {
                 client.signed_zone(&zone).await?

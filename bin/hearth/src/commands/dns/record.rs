@@ -1,6 +1,8 @@
 //! `hearth dns record`: lists, adds, replaces and deletes the records of a zone.
+//!
+//! Instead of having fixed data, a name can *follow* a VM or floating IP. The server then keeps its A and
+//! AAAA records equal to that resource's addresses.
 
-use std::fmt::Write as _;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use anyhow::Result;
@@ -20,11 +22,14 @@ impl Row for Record {
     const HEADER: &'static [&'static str] = &["name", "ttl", "type", "data", "source"];
 
     fn cells(&self) -> Vec<String> {
-        let source = match (&self.vm, &self.floating_ip, self.source) {
-            (Some(vm), ..) => format!("follows {vm}"),
-            (_, Some(ip), _) => format!("follows floating IP {ip}"),
-            (.., Source::Vm) => "vm".to_owned(),
-            _ => "stored".to_owned(),
+        let source = if let Some(vm) = &self.vm {
+            format!("follows {vm}")
+        } else if let Some(ip) = &self.floating_ip {
+            format!("follows floating IP {ip}")
+        } else if matches!(self.source, Source::Vm) {
+            "vm".to_owned()
+        } else {
+            "stored".to_owned()
         };
         vec![
             user_input::unescape_classless(&self.name),
@@ -37,6 +42,9 @@ impl Row for Record {
 }
 
 /// Returns the fully qualified form of a name that the user typed. `zone` may end in `@PROJECT`.
+///
+/// `@` is the zone's apex. Any other name is relative to the zone, unless it ends in a dot or already ends in
+/// the zone's name. Invalid names are left for the server to reject.
 fn qualify(name: &str, zone: &str) -> String {
     let zone_name = zone.rsplit_once('@').map_or(zone, |(zone_name, _)| zone_name);
     let parsed_zone = user_input::parse_zone(zone_name).ok();
@@ -44,18 +52,25 @@ fn qualify(name: &str, zone: &str) -> String {
         Some(parsed) => user_input::unescape_classless(&parsed.to_string()),
         None => format!("{}.", zone_name.trim_end_matches('.')),
     };
+    if name == "@" {
+        return apex;
+    }
+
+    // An IP address stands for its name in a reverse zone, and is passed on unchanged.
     let is_ipv4_in_reverse_zone = apex.ends_with(".in-addr.arpa.") && name.parse::<Ipv4Addr>().is_ok();
     let is_address = is_ipv4_in_reverse_zone || name.parse::<Ipv6Addr>().is_ok();
-    let parsed_name = user_input::parse_name(name).ok().or_else(|| name.parse().ok());
-    let is_in_zone = parsed_zone
-        .zip(parsed_name)
-        .is_some_and(|(zone, name)| name.is_within(&zone));
-    match name {
-        "@" => apex,
-        _ if name.ends_with('.') || is_address => name.to_owned(),
-        _ if is_in_zone => format!("{name}."),
-        _ => format!("{name}.{apex}"),
+    if name.ends_with('.') || is_address {
+        return name.to_owned();
     }
+
+    let parsed_name = user_input::parse_name(name).ok().or_else(|| name.parse().ok());
+    if let Some(parsed_name) = parsed_name
+        && let Some(parsed_zone) = parsed_zone
+        && parsed_name.is_within(&parsed_zone)
+    {
+        return format!("{name}.");
+    }
+    format!("{name}.{apex}")
 }
 
 /// Quotes and escapes `text` as TXT data, split into strings of at most `MAX_TXT_STRING_BYTES` bytes.
@@ -65,9 +80,11 @@ fn quote_txt(text: &str) -> String {
         if index > 0 && index % MAX_TXT_STRING_BYTES == 0 {
             quoted.push_str("\" \"");
         }
-        match byte {
-            b' '..=b'~' if !matches!(byte, b'"' | b'\\') => quoted.push(byte.into()),
-            _ => drop(write!(quoted, "\\{byte:03}")),
+        let is_printable = matches!(byte, b' '..=b'~');
+        if is_printable && byte != b'"' && byte != b'\\' {
+            quoted.push(byte.into());
+        } else {
+            quoted.push_str(&format!("\\{byte:03}"));
         }
     }
     quoted + "\""
@@ -85,10 +102,12 @@ fn to_presentation_format(rtype: &str, data: &str, zone: &str) -> String {
     match rtype.to_ascii_uppercase().as_str() {
         "TXT" | "SPF" if !data.starts_with('"') => quote_txt(data),
         "CNAME" | "DNAME" | "ALIAS" | "NS" | "PTR" | "MX" | "SRV" => {
+            // The target name is the last word. In MX and SRV records, numbers precede it.
             let data = data.trim();
             let last_word_start = data.rfind([' ', '\t']).map_or(0, |index| index + 1);
             let (numbers, target) = data.split_at(last_word_start);
-            let is_relative = !target.contains('.') && !target.bytes().all(|byte| byte.is_ascii_digit());
+            let is_number = target.bytes().all(|byte| byte.is_ascii_digit());
+            let is_relative = !target.contains('.') && !is_number;
             if is_relative {
                 format!("{numbers}{}", qualify(target, zone))
             } else {
@@ -103,23 +122,14 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
     match command {
         DnsRecord::List { zone, name, rtype } => {
             let name = name.map(|name| qualify(&name, &zone));
-            env.out.list(
-                &client
-                    .list_records(&zone, name.as_deref(), rtype.as_deref())
-                    .await?,
-            )
+            let records = client
+                .list_records(&zone, name.as_deref(), rtype.as_deref())
+                .await?;
+            env.out.list(&records)
         }
         DnsRecord::Add { set, data, ttl } => {
-            apply_change(
-                env,
-                client,
-                RecordAction::Add,
-                set,
-                data,
-                ttl,
-                FollowedResource::default(),
-            )
-            .await
+            let followed = FollowedResource::default();
+            apply_change(env, client, RecordAction::Add, set, data, ttl, followed).await
         }
         DnsRecord::Set {
             set,
@@ -132,16 +142,9 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsRecord) -> Re
             apply_change(env, client, RecordAction::Set, set, data, ttl, followed).await
         }
         DnsRecord::Delete { set, data } => {
-            apply_change(
-                env,
-                client,
-                RecordAction::Delete,
-                set,
-                data,
-                None,
-                FollowedResource::default(),
-            )
-            .await
+            let ttl = None;
+            let followed = FollowedResource::default();
+            apply_change(env, client, RecordAction::Delete, set, data, ttl, followed).await
         }
     }
 }
@@ -153,6 +156,7 @@ struct FollowedResource {
     floating_ip: Option<Name>,
 }
 
+/// Sends one change of a record set. Unless the change is a deletion, lists the resulting records.
 async fn apply_change(
     env: &Env,
     client: &DnsClient,
@@ -169,13 +173,16 @@ async fn apply_change(
         .iter()
         .map(|data| to_presentation_format(&rtype, data, &zone))
         .collect();
-    change.data = Some(data).filter(|data| !data.is_empty());
+    if !data.is_empty() {
+        change.data = Some(data);
+    }
     change.ttl_s = ttl_s;
     change.vm = vm.clone();
-    change.floating_ip.clone_from(&floating_ip);
-    let follows_resource = vm.is_some() || floating_ip.is_some();
-    let change_id = client.change_records(&zone, vec![change]).await?.id;
-    if change_id.is_none() {
+    change.floating_ip = floating_ip.clone();
+
+    let applied = client.change_records(&zone, vec![change]).await?;
+    let changed_nothing = applied.id.is_none();
+    if changed_nothing {
         note("nothing changed");
     } else if action == RecordAction::Delete {
         note(format!(
@@ -188,6 +195,7 @@ async fn apply_change(
     }
 
     // Show the result. A name that follows a resource may have both A and AAAA records.
+    let follows_resource = vm.is_some() || floating_ip.is_some();
     let type_filter = if follows_resource {
         None
     } else {
@@ -198,16 +206,16 @@ async fn apply_change(
         records.retain(|record| record.vm.is_some() || record.floating_ip.is_some());
     }
 
-    let is_empty = records.iter().all(|record| record.data.is_empty());
+    let has_no_address = records.iter().all(|record| record.data.is_empty());
     if let Some(ip) = floating_ip
-        && is_empty
+        && has_no_address
     {
         note(format!(
             "`{name}` has no address until the floating IP `{ip}` exists"
         ));
     }
     if let Some(vm) = vm
-        && is_empty
+        && has_no_address
     {
         note(format!(
             "`{name}` has no address until the VM `{vm}` runs; in a public zone, it must be on the routed network"
@@ -251,6 +259,7 @@ mod tests {
         ] {
             assert_eq!(to_presentation_format(rtype, data, "z"), expected);
         }
+        // A text that is one byte too long for a single string.
         assert_eq!(
             quote_txt(&"x".repeat(256)),
             format!("\"{}\" \"x\"", "x".repeat(255))

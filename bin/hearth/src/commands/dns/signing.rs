@@ -15,8 +15,8 @@ use crate::commands::env::Env;
 use crate::commands::session::credentials_token;
 use crate::output::{Row, note, print};
 
-/// Shows the zone's signing algorithm and any rollover in progress, after requesting a change to `requested` if
-/// that is set.
+/// Shows the zone's signing algorithm and any rollover in progress. If `requested` is set, first starts the
+/// change to that algorithm.
 pub(super) async fn algorithm(
     env: &Env,
     client: &DnsClient,
@@ -35,10 +35,8 @@ pub(super) async fn algorithm(
         .and_then(|key| key.dnskey.split(' ').nth(2))
         .unwrap_or_default();
     let known_algorithm = algorithm_number.parse().ok().and_then(Algorithm::from_number);
-    let mut fields = vec![(
-        "algorithm",
-        known_algorithm.map_or_else(|| algorithm_number.to_owned(), Algorithm::name),
-    )];
+    let algorithm_name = known_algorithm.map_or_else(|| algorithm_number.to_owned(), Algorithm::name);
+    let mut fields = vec![("algorithm", algorithm_name)];
     if let Some(rollover) = &status.algorithm_rollover {
         let stage = match rollover.stage {
             RolloverStage::NewSignatures => "both algorithms sign; only the old keys are published",
@@ -46,14 +44,15 @@ pub(super) async fn algorithm(
             RolloverStage::OldSignatures => "both algorithms sign; only the new keys are published",
             _ => "unknown",
         };
-        let ds_instruction = || format!("replace the DS in the parent zone; see `hearth dns ds {zone}`");
+        let next_step = match rollover.ready_s {
+            Some(ready_s) => timestamp(ready_s),
+            // The rollover has no due time while it waits for the user to confirm the new DS record.
+            None => format!("replace the DS in the parent zone; see `hearth dns ds {zone}`"),
+        };
         fields.extend([
             ("changing to", rollover.algorithm.name()),
             ("stage", stage.to_owned()),
-            (
-                "next step",
-                rollover.ready_s.map_or_else(ds_instruction, timestamp),
-            ),
+            ("next step", next_step),
         ]);
     }
     env.out.show(&status, &fields)
@@ -83,6 +82,7 @@ fn file_stem(zone: &str) -> String {
             stem.push(char::from(*first));
             rest = tail;
         } else {
+            // Percent-encode the byte that an escape stands for, or else this byte itself.
             let (byte, after) = split_escape(rest).unwrap_or((*first, tail));
             stem += &format!("%{byte:02X}");
             rest = after;
@@ -101,16 +101,14 @@ fn split_escape(text: &[u8]) -> Option<(u8, &[u8])> {
 /// Writes the zone's DNSSEC keys to `directory` as BIND's `.key` and `.private` files.
 pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, directory: &Path) -> Result<()> {
     let exported = match client.export_keys(zone).await {
-        // The server refused the ordinary token, so retry with one that is meant for credentials.
+        // A server may refuse the ordinary access token, because the keys outlive it. Retry with a token
+        // for DNS keys, which needs a recent sign-in.
         Err(error) if error.kind() == Some(ErrorKind::Unauthenticated) => {
             let token = credentials_token(env, iam_client::DNS_KEYS_AUDIENCE).await?;
-            env.context
-                .flashdns_with_token(&token)
-                .await?
-                .export_keys(zone)
-                .await?
+            let client = env.context.flashdns_with_token(&token).await?;
+            client.export_keys(zone).await?
         }
-        exported => exported?,
+        result => result?,
     };
     durable::create_dir_all(directory, durable::DEFAULT_DIR_MODE)
         .with_context(|| format!("cannot create `{}`", directory.display()))?;
@@ -121,6 +119,7 @@ pub(super) async fn export_keys(env: &Env, client: &DnsClient, zone: &str, direc
             ("key", Some(&key.dnskey), 0o644),
             ("private", key.private_key.as_ref(), 0o600),
         ] {
+            // A key that is only published has no private part.
             let Some(text) = text else { continue };
             let path = directory.join(format!("K{stem}+{:03}+{:05}.{extension}", key.algorithm, key.tag));
             let file = path.display().to_string();
@@ -148,16 +147,20 @@ pub(super) fn show_denial(env: &Env, denial: &Denial) -> Result<()> {
 
 /// Prints the zone's DS records in zone file format, or a note that explains why there are none.
 pub(super) fn show_ds(signed_zone: &SignedZone) -> Result<()> {
-    if signed_zone.leaving {
+    let is_being_unsigned = signed_zone.leaving;
+    if is_being_unsigned {
         note("DNSSEC is being disabled: the parent zone should have no DS record for this zone");
     } else if signed_zone.ds.is_empty() {
         let earliest_ready_s = signed_zone.keys.iter().filter_map(|key| key.ready_s).min();
-        let when =
-            earliest_ready_s.map_or_else(String::new, |ready_s| format!(" before {}", timestamp(ready_s)));
+        let when = match earliest_ready_s {
+            Some(ready_s) => format!(" before {}", timestamp(ready_s)),
+            None => String::new(),
+        };
         note(format!(
             "no KSK is ready: the parent zone should have no DS record{when}"
         ));
     } else {
+        // A key stays in the phase `Ready` until the user confirms that the parent zone has its DS record.
         let ready_key = signed_zone.keys.iter().find(|key| key.phase == KeyPhase::Ready);
         print(&signed_zone.ds.join("\n"))?;
         if let Some(key) = ready_key {

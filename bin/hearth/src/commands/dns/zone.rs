@@ -1,4 +1,8 @@
 //! `hearth dns zone`: creates, shows, updates, promotes and deletes zones.
+//!
+//! In [`ZoneDetails`], `primary` is set for a primary zone that a project has created. A secondary zone has
+//! `copy`, with its primaries and transfer status, and `secondary`, with its other options. The zones that
+//! the cluster generates have none of these.
 
 use anyhow::Result;
 use flashdns_client::DnsClient;
@@ -13,8 +17,11 @@ use crate::failure::fail;
 use crate::output::{Row, note};
 
 fn kind_label(zone: &ZoneDetails) -> &'static str {
+    // The API gives a project's primary zones the same kind as the project's generated zone.
+    if zone.primary.is_some() {
+        return "primary";
+    }
     match zone.kind {
-        _ if zone.primary.is_some() => "primary",
         ZoneKind::Domain => "domain",
         ZoneKind::Project => "project",
         ZoneKind::Reverse => "reverse",
@@ -29,6 +36,8 @@ fn visibility_label(zone: &ZoneDetails) -> &'static str {
     match primary.visibility {
         Visibility::Private => "private",
         Visibility::Shared => "shared",
+        // Clients that use FlashDNS as their resolver see a public zone only once an administrator has
+        // approved it.
         _ if primary.approved => "public",
         _ => "public (not approved)",
     }
@@ -38,7 +47,6 @@ impl Row for ZoneDetails {
     const HEADER: &'static [&'static str] = &["name", "kind", "project", "serial", "visibility", "primaries"];
 
     fn cells(&self) -> Vec<String> {
-        // Only a secondary zone has `copy`, which says where it is transferred from.
         let primaries = self.copy.as_ref().map(|copy| {
             let primaries = copy.primaries.join(", ");
             match &copy.problem {
@@ -57,6 +65,7 @@ impl Row for ZoneDetails {
     }
 }
 
+/// Shows the zone's details, leaving out the fields that are empty.
 fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
     let yes_or_empty = |is_set: bool| if is_set { "yes" } else { "" }.to_owned();
     let mut fields: Vec<(&str, String)> = ZoneDetails::HEADER.iter().copied().zip(zone.cells()).collect();
@@ -65,6 +74,17 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
         fields.push(("key", copy.key.clone().unwrap_or_default()));
     }
     if let Some(primary) = &zone.primary {
+        // `producer` is set for a catalog zone (RFC 9432), and says which zones the catalog lists.
+        let catalog_of = match primary.producer {
+            None => "",
+            Some(CatalogScope::Project) => "the project's zones",
+            Some(_) => "assigned zones",
+        };
+        // Show the catalog that the zone was assigned to, or else all catalogs that list the zone.
+        let member_of = match &primary.member_of {
+            Some(catalog) => catalog.clone(),
+            None => primary.catalogs.join(", "),
+        };
         fields.extend([
             ("names", primary.names.to_string()),
             ("update keys", primary.update_keys.join(", ")),
@@ -74,22 +94,8 @@ fn show(env: &Env, zone: &ZoneDetails) -> Result<()> {
             ("notify", primary.notify.join(", ")),
             ("notify key", primary.notify_key.clone().unwrap_or_default()),
             ("notify name servers", yes_or_empty(primary.notify_nameservers)),
-            (
-                "catalog of",
-                match primary.producer {
-                    None => "",
-                    Some(CatalogScope::Project) => "the project's zones",
-                    Some(_) => "assigned zones",
-                }
-                .to_owned(),
-            ),
-            (
-                "member of",
-                primary
-                    .member_of
-                    .clone()
-                    .unwrap_or_else(|| primary.catalogs.join(", ")),
-            ),
+            ("catalog of", catalog_of.to_owned()),
+            ("member of", member_of),
         ]);
     }
     if let Some(secondary) = &zone.secondary {
@@ -117,7 +123,8 @@ fn clean_list(items: Option<Vec<String>>) -> Option<Vec<String>> {
 fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
     let mut update = ZoneUpdate::default();
     update.visibility = match options.visibility {
-        None => options.private.then_some(Visibility::Private),
+        None if options.private => Some(Visibility::Private),
+        None => None,
         Some(ZoneVisibility::Private) => Some(Visibility::Private),
         Some(ZoneVisibility::Public) => Some(Visibility::Public),
         Some(ZoneVisibility::Shared) => Some(Visibility::Shared),
@@ -128,6 +135,7 @@ fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
     update.notify = clean_list(options.notify);
     update.notify_key = options.notify_key;
     update.notify_nameservers = options.notify_nameservers;
+    // The argument parser accepts only `project` and `assigned`.
     update.producer = options.producer.map(|scope| {
         if scope == "project" {
             CatalogScope::Project
@@ -143,7 +151,9 @@ fn to_zone_update(options: ZoneOptions) -> ZoneUpdate {
 }
 
 async fn create(env: &Env, client: &DnsClient, mut zone: CreateZone) -> Result<()> {
-    if zone.primaries.is_none() {
+    // A zone with primaries is a secondary zone, which belongs to no project.
+    let is_primary = zone.primaries.is_none();
+    if is_primary {
         zone.project = Some(env.project()?);
     }
     let created = client.create_zone_with(&zone).await?;
@@ -175,12 +185,14 @@ async fn has_user_records_at_apex(client: &DnsClient, zone: &str, apex: &str) ->
 }
 
 async fn delete(client: &DnsClient, name: &str, force: bool) -> Result<()> {
-    // If the zone cannot be read, skip the check below and let the delete request report the error.
+    // Deleting a primary zone that has records or keys needs `--force`. If the zone cannot be read, skip
+    // this check and let the delete request report any error.
     let zone = client.get_zone(name).await.ok();
     if !force
         && let Some(zone) = &zone
         && let Some(primary) = &zone.primary
     {
+        // The count of names includes the apex.
         let has_names_below_apex = primary.names > 1;
         let has_records = has_names_below_apex || has_user_records_at_apex(client, name, &zone.name).await?;
         if has_records || zone.signed {
@@ -219,8 +231,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
             secondary,
             catalog,
         } => {
+            // `CreateZone::primary` only supplies the defaults. With `primaries`, the zone is a secondary.
             let mut zone = CreateZone::primary(name, None);
-            zone.options = Some(to_zone_update(options)).filter(|options| *options != ZoneUpdate::default());
+            let options = to_zone_update(options);
+            if options != ZoneUpdate::default() {
+                zone.options = Some(options);
+            }
             zone.nameservers = nameservers;
             zone.catalog = catalog;
             zone.primaries = secondary.primaries;
@@ -252,10 +268,12 @@ pub(super) async fn run(env: &Env, client: &DnsClient, command: DnsZone) -> Resu
         } => {
             let mut promote = PromoteZone::default();
             promote.project = Some(env.project()?);
-            promote.keys = key_files::read(&key_file, None)?;
+            let unspecified_role = None;
+            promote.keys = key_files::read(&key_file, unspecified_role)?;
             promote.unsigned = unsigned;
             promote.options = Some(to_zone_update(options));
             let zone = client.promote_zone(&name, &promote).await?;
+            // Promoting a catalog zone promotes its members, while the catalog itself stays a secondary.
             note(if zone.primary.is_some() {
                 format!(
                     "`{}` is now a primary zone; changes on the old primary no longer reach it",

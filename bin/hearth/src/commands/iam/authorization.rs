@@ -1,5 +1,8 @@
 //! The `hearth iam` commands for authorization: organisations, folders, deny policies, permission boundaries
 //! and permission queries.
+//!
+//! In the types of the API, `on` is the path of a scope, such as `project/shop`. `given` holds the request
+//! attributes that a query assumes.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -94,50 +97,60 @@ fn parse_time_of_day(text: &str) -> Option<u16> {
     let (hour, minute) = text.split_once(':')?;
     let hour: u16 = hour.parse().ok()?;
     let minute: u16 = minute.parse().ok()?;
-    (hour <= 24 && minute < 60).then_some(hour * 60 + minute)
+    if hour > 24 || minute >= 60 {
+        return None;
+    }
+    Some(hour * 60 + minute)
+}
+
+/// Parses a time range of the form `HH:MM-HH:MM`.
+fn parse_hours(text: &str) -> Result<Hours> {
+    if let Some((from, until)) = text.split_once('-')
+        && let Some(from) = parse_time_of_day(from)
+        && let Some(until) = parse_time_of_day(until)
+    {
+        return Ok(Hours { from, until });
+    }
+    Err(invalid_argument(
+        format!("`{text}` is not a time range"),
+        "use the form 08:00-18:00, in UTC",
+    ))
 }
 
 fn parse_tags(pairs: &[String]) -> Result<BTreeMap<String, String>> {
-    let pair = |text: &String| {
+    let mut tags = BTreeMap::new();
+    for text in pairs {
         let (key, value) = text
             .split_once('=')
             .ok_or_else(|| invalid_argument(format!("`{text}` is not a tag"), "use KEY=VALUE"))?;
-        Ok((key.to_owned(), value.to_owned()))
-    };
-    pairs.iter().map(pair).collect()
+        tags.insert(key.to_owned(), value.to_owned());
+    }
+    Ok(tags)
 }
 
 /// Builds a condition from the command-line options. Returns `None` if none was given.
 pub(super) fn parse_condition(args: ConditionArgs) -> Result<Option<Condition>> {
-    let hours = match args.hours.as_deref() {
-        None => None,
-        Some(text) => {
-            let span = text
-                .split_once('-')
-                .and_then(|(from, until)| Some((parse_time_of_day(from)?, parse_time_of_day(until)?)));
-            let (from, until) = span.ok_or_else(|| {
-                invalid_argument(
-                    format!("`{text}` is not a time range"),
-                    "use the form 08:00-18:00, in UTC",
-                )
-            })?;
-            Some(Hours { from, until })
-        }
-    };
-    let networks = args.network.iter().map(|text| text.parse());
-    let networks: Result<Vec<_>, iam_client::ConditionError> = networks.collect();
+    let hours = args.hours.as_deref().map(parse_hours).transpose()?;
+    let networks = args
+        .network
+        .iter()
+        .map(|text| text.parse())
+        .collect::<Result<Vec<_>, iam_client::ConditionError>>()
+        .map_err(|error| invalid_argument(error.to_string(), "see `hearth iam binding create --help`"))?;
     let condition = Condition {
         not_before_s: args.not_before,
         not_after_s: args.not_after,
         hours,
-        networks: networks
-            .map_err(|error| invalid_argument(error.to_string(), "see `hearth iam binding create --help`"))?,
+        networks,
         mfa_within_s: args.mfa_within,
         name_prefix: args.name_prefix,
         tags: parse_tags(&args.tag)?,
         not_tags: parse_tags(&args.not_tag)?,
     };
-    Ok((!condition.is_empty()).then_some(condition))
+    if condition.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(condition))
 }
 
 /// Returns the scope from the command line, defaulting to the current project.
@@ -177,8 +190,15 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
             scope,
             attributes,
         } => {
+            // Without a subject, the question is about the caller. The server then uses the attributes of
+            // this very request instead of assumed ones.
+            let given = if subject.is_some() {
+                Some(request_attributes(&attributes))
+            } else {
+                None
+            };
             let request = CheckRequest {
-                given: subject.is_some().then(|| request_attributes(&attributes)),
+                given,
                 subject,
                 action,
                 on: scope_or_current_project(env, scope)?,
@@ -193,6 +213,7 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
             let fields = [
                 ("decision", decision.to_owned()),
                 ("reason", reason),
+                // The role bindings that would allow the action if no deny policy applied.
                 ("overridden", response.overruled.join(" ")),
             ];
             env.out.show(&response, &fields)
@@ -204,12 +225,8 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         } => {
             let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
-            print_query_results(
-                env,
-                aegis
-                    .search_subjects(&SubjectSearch { action, on, given })
-                    .await?,
-            )
+            let request = SubjectSearch { action, on, given };
+            print_query_results(env, aegis.search_subjects(&request).await?)
         }
         Iam::WhatCan {
             subject,
@@ -218,12 +235,8 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
         } => {
             let on = scope_or_current_project(env, scope)?;
             let given = request_attributes(&attributes);
-            print_query_results(
-                env,
-                aegis
-                    .search_permissions(&PermissionSearch { subject, on, given })
-                    .await?,
-            )
+            let request = PermissionSearch { subject, on, given };
+            print_query_results(env, aegis.search_permissions(&request).await?)
         }
         Iam::OnWhich {
             action,
@@ -251,6 +264,7 @@ pub(super) async fn run(env: &Env, command: Iam) -> Result<()> {
             ];
             env.out.show(&token, &fields)
         }
+        // The dispatcher in the parent module handles these itself, and never passes them on.
         Iam::User(_)
         | Iam::Profile(_)
         | Iam::SshKey(_)
@@ -319,8 +333,8 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
             parent,
         } => {
             let request = NewFolder { name, parent };
-            env.out
-                .list(&[aegis.create_folder(organisation.as_ref(), &request).await?])
+            let created = aegis.create_folder(organisation.as_ref(), &request).await?;
+            env.out.list(&[created])
         }
         Folder::Move {
             name,
@@ -344,9 +358,10 @@ async fn folder(env: &Env, command: Folder) -> Result<()> {
 async fn deny(env: &Env, command: Deny) -> Result<()> {
     let aegis = env.context.aegis().await?;
     match command {
-        Deny::List { scope } => env
-            .out
-            .list(&aegis.denies(&scope_or_current_project(env, scope)?).await?),
+        Deny::List { scope } => {
+            let on = scope_or_current_project(env, scope)?;
+            env.out.list(&aegis.denies(&on).await?)
+        }
         Deny::Create {
             actions,
             scope,
@@ -371,6 +386,7 @@ async fn deny(env: &Env, command: Deny) -> Result<()> {
     }
 }
 
+/// Sets or clears a subject's permission boundary, the upper limit of what its roles can grant.
 async fn boundary(env: &Env, command: Boundary) -> Result<()> {
     let (subject, limit) = match command {
         Boundary::Set { subject, role, scope } => {

@@ -1,4 +1,7 @@
-//! `hearth iam client`: manages OAuth clients. Some API calls name them *programs*.
+//! `hearth iam client`: manages OAuth clients.
+//!
+//! A client's `name` in the API is a DNS label. If its client ID is not one, as with `My_App`, the name is
+//! derived from the ID.
 
 use anyhow::Result;
 use hearth_types::ErrorKind;
@@ -45,20 +48,26 @@ pub(super) fn list_change<T>(values: Vec<T>, clear: bool) -> Result<Option<Vec<T
             hint,
         ));
     }
-    let is_changed = clear || !values.is_empty();
-    Ok(is_changed.then_some(values))
+    if values.is_empty() && !clear {
+        return Ok(None);
+    }
+    Ok(Some(values))
 }
 
-/// Like [`list_change`], for a single text. The API clears such a setting if it is empty.
+/// Like [`list_change`], for a single text. Returns an empty text for `clear`, which makes the API clear the
+/// setting.
 pub(super) fn text_change(value: Option<String>, clear: bool) -> Result<Option<String>> {
-    let change = list_change(Vec::from_iter(value), clear)?;
-    Ok(change.map(|mut values| values.pop().unwrap_or_default()))
+    let Some(mut values) = list_change(Vec::from_iter(value), clear)? else {
+        return Ok(None);
+    };
+    Ok(Some(values.pop().unwrap_or_default()))
 }
 
 pub(super) fn display_or_empty<T: ToString>(value: Option<&T>) -> String {
     value.map(T::to_string).unwrap_or_default()
 }
 
+/// Converts the options to a change of settings. `clear` lists the settings that were named with `--clear`.
 fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSettings> {
     let mut settings = ClientSettings::default();
     settings.id_token_algorithm = args.id_token_algorithm;
@@ -67,34 +76,35 @@ fn to_client_settings(args: ClientArgs, clear: &[ClientList]) -> Result<ClientSe
     settings.first_party = args.first_party;
     settings.device_flow = args.device_flow;
     settings.allow_http = args.allow_http;
-    let change = |values, list| list_change(values, clear.contains(&list));
-    settings.allowed_groups = change(args.allowed_group, ClientList::AllowedGroups)?;
-    settings.allowed_origins = change(args.allowed_origin, ClientList::AllowedOrigins)?;
-    settings.default_scopes = change(args.default_scope, ClientList::DefaultScopes)?;
+    settings.client_credentials = args.client_credentials;
+
+    let clears = |setting: ClientList| clear.contains(&setting);
+    settings.allowed_groups = list_change(args.allowed_group, clears(ClientList::AllowedGroups))?;
+    settings.allowed_origins = list_change(args.allowed_origin, clears(ClientList::AllowedOrigins))?;
+    settings.default_scopes = list_change(args.default_scope, clears(ClientList::DefaultScopes))?;
     settings.backchannel_logout_uri = text_change(
         args.backchannel_logout_uri,
-        clear.contains(&ClientList::BackchannelLogoutUri),
+        clears(ClientList::BackchannelLogoutUri),
     )?;
-    settings.client_credentials = args.client_credentials;
-    settings.audiences = change(args.audience, ClientList::Audiences)?;
-    settings.service_groups = change(args.service_group, ClientList::ServiceGroups)?;
-    settings.forward_auth_url = text_change(args.forward_auth, clear.contains(&ClientList::ForwardAuth))?;
+    settings.audiences = list_change(args.audience, clears(ClientList::Audiences))?;
+    settings.service_groups = list_change(args.service_group, clears(ClientList::ServiceGroups))?;
+    settings.forward_auth_url = text_change(args.forward_auth, clears(ClientList::ForwardAuth))?;
     let roles = args
         .role
         .into_iter()
         .map(|(role, group)| RoleMapping::new(role, group));
-    settings.roles = list_change(roles.collect(), clear.contains(&ClientList::Roles))?;
+    settings.roles = list_change(roles.collect(), clears(ClientList::Roles))?;
     let claims = args
         .claim
         .into_iter()
         .map(|(name, source)| ClaimMapping::new(name, source));
-    settings.claims = list_change(claims.collect(), clear.contains(&ClientList::Claims))?;
+    settings.claims = list_change(claims.collect(), clears(ClientList::Claims))?;
     Ok(settings)
 }
 
 /// Returns whether the options change the contents of the client's tokens.
 fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
-    let lists = [
+    let token_settings = [
         ClientList::Audiences,
         ClientList::Roles,
         ClientList::Claims,
@@ -105,7 +115,7 @@ fn changes_token_contents(args: &ClientArgs, clear: &[ClientList]) -> bool {
         || !args.claim.is_empty()
         || !args.service_group.is_empty()
         || args.client_credentials.is_some()
-        || lists.iter().any(|list| clear.contains(list))
+        || token_settings.iter().any(|list| clear.contains(list))
 }
 
 fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
@@ -121,6 +131,7 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         .iter()
         .flatten()
         .map(|mapping| format!("{}={}", mapping.name, mapping.source));
+    // The JSON form is the algorithm's name, such as `RS256`, or null if none is set.
     let algorithm = serde_json::json!(settings.id_token_algorithm);
     vec![
         ("client id", client_id(client)),
@@ -148,7 +159,7 @@ fn details(client: &OAuthClient) -> Vec<(&'static str, String)> {
         ),
         (
             "id token algorithm",
-            display_or_empty(algorithm.as_str().as_ref()),
+            algorithm.as_str().unwrap_or_default().to_owned(),
         ),
         ("require pkce", display_or_empty(settings.require_pkce.as_ref())),
         ("require mfa", display_or_empty(settings.require_mfa.as_ref())),
@@ -172,7 +183,9 @@ fn credential_fields(id: String, secret: Option<&String>, issuer: &str) -> [(&'s
 
 pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
     let mut aegis = env.context.aegis().await?;
-    // Changing what a client's tokens grant, or its means to get tokens, counts as creating a credential.
+    // Aegis requires a special token, which needs a recent sign-in, for requests that create a credential.
+    // Changing what a client's tokens grant counts as that. So does a new secret or key for a client that can
+    // get tokens of its own with the client credentials grant.
     let needs_credentials_token = match &command {
         Client::Create { settings, .. } => changes_token_contents(settings, &[]),
         Client::Update { settings, clear, .. } => changes_token_contents(settings, clear),
@@ -200,23 +213,20 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
             public,
             settings: args,
         } => {
-            let label =
+            // The argument is the client ID. It is sent separately only if it is not a valid name itself.
+            let derived_name =
                 parse_client_name(&name).map_err(|reason| fail(ErrorKind::InvalidArgument, reason, ""))?;
-            let mut request = OAuthClientCreate::new(label, redirect_uri);
-            let id_differs_from_name = name != request.name.as_str();
-            request.client_id = id_differs_from_name.then_some(name);
+            let mut request = OAuthClientCreate::new(derived_name, redirect_uri);
+            if name != request.name.as_str() {
+                request.client_id = Some(name);
+            }
             request.public = public;
             request.logout_uris = logout_uri;
             request.settings = to_client_settings(*args, &[])?;
             let created = aegis.create_oauth_client(&request).await?;
-            env.out.show(
-                &created,
-                &credential_fields(
-                    client_id(&created.client),
-                    created.client_secret.as_ref(),
-                    &created.issuer,
-                ),
-            )
+            let id = client_id(&created.client);
+            let fields = credential_fields(id, created.client_secret.as_ref(), &created.issuer);
+            env.out.show(&created, &fields)
         }
         Client::Update {
             name,
@@ -241,17 +251,15 @@ pub(super) async fn run(env: &Env, command: Client) -> Result<()> {
         Client::Secret { name, keep_old } => {
             // Rotating a secret does not require permission to read the client, so fall back to its name if
             // the read fails.
-            let id = aegis
-                .oauth_client(&name)
-                .await
-                .map_or_else(|_| name.to_string(), |client| client_id(&client));
+            let id = match aegis.oauth_client(&name).await {
+                Ok(client) => client_id(&client),
+                Err(_) => name.to_string(),
+            };
             let created = aegis
                 .create_oauth_client_secret(name.as_ref(), &ClientSecretRequest { keep_old })
                 .await?;
-            env.out.show(
-                &created,
-                &credential_fields(id, created.client_secret.as_ref(), &created.issuer),
-            )
+            let fields = credential_fields(id, created.client_secret.as_ref(), &created.issuer);
+            env.out.show(&created, &fields)
         }
         Client::Keys { name, files } => {
             let keys = public_keys(&files)?;

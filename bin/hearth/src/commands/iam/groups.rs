@@ -42,6 +42,7 @@ fn to_subjects(members: Vec<String>) -> Vec<String> {
         .collect()
 }
 
+/// Replaces the group's members. Asks for confirmation if that would empty a group that has members.
 async fn set_members(env: &Env, name: &str, members: Vec<String>) -> Result<wire::Group> {
     let aegis = env.context.aegis().await?;
     if members.is_empty()
@@ -60,20 +61,16 @@ async fn set_members(env: &Env, name: &str, members: Vec<String>) -> Result<wire
             ));
         }
     }
-    Ok(aegis
-        .set_group(
-            name,
-            &GroupMembers {
-                members: to_subjects(members),
-            },
-        )
-        .await?)
+    let request = GroupMembers {
+        members: to_subjects(members),
+    };
+    Ok(aegis.set_group(name, &request).await?)
 }
 
 pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
     let mut aegis = env.context.aegis().await?;
     let mut update = GroupUpdate::default();
-    // The commands that do not return early fill in `update`.
+    // `add`, `remove` and `update` fill in `update`, which is sent at the end. Other commands return early.
     let group_name = match command {
         Group::List => return env.out.list(&aegis.list_groups().await?),
         Group::Show { name: group_name } => {
@@ -104,6 +101,7 @@ pub(super) async fn run(env: &Env, command: Group) -> Result<()> {
         Group::Update { name, rename, mfa } => {
             update.display_name = rename;
             update.require_mfa = mfa.require_mfa;
+            // Lifting the MFA requirement needs the token for credential changes, and so a recent sign-in.
             if update.require_mfa == Some(false) {
                 aegis = aegis_for_credentials(env).await?;
             }

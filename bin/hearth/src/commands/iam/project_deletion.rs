@@ -22,8 +22,8 @@ impl Row for DeletedProject {
     }
 }
 
-/// Fails if the server is so old that it would silently ignore `feature`. Such a server is recognized by its
-/// missing quota endpoint.
+/// Fails if the server is so old that it would silently ignore a request to `feature`. Such a server has no
+/// quota endpoint either, so a request for the default quota reveals it.
 async fn require_support(aegis: &AegisClient, feature: &str, hint: &'static str) -> Result<()> {
     match aegis.quotas(None).await {
         Err(

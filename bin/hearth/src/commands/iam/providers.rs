@@ -26,6 +26,7 @@ impl Row for ProviderView {
     }
 }
 
+/// Converts the options to a change of settings. `clear` lists the settings that were named with `--clear`.
 fn to_provider_settings(args: ProviderArgs, clear: &[ProviderList]) -> Result<ProviderSettings> {
     let mut settings = ProviderSettings::default();
     settings.trust_mfa = args.trust_mfa;
@@ -64,9 +65,9 @@ fn details(provider: &IdentityProvider) -> Vec<(&'static str, String)> {
         ("extra scopes", list(&settings.extra_scopes)),
         ("groups claim", display_or_empty(settings.groups_claim.as_ref())),
     ];
-    let mappings = settings.group_mappings.iter().flatten();
-    details
-        .extend(mappings.map(|mapping| ("group mapping", format!("{}={}", mapping.external, mapping.group))));
+    for mapping in settings.group_mappings.iter().flatten() {
+        details.push(("group mapping", format!("{}={}", mapping.external, mapping.group)));
+    }
     details
 }
 
@@ -85,6 +86,7 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
             create_users,
             settings: args,
         } => {
+            // Both inputs are read before an error in either is reported.
             let ca = ca.map(|path| text_file::read("CA file", &path));
             let client = client_id.map(|id| {
                 secret_from_stdin().map(|secret| ProviderClient {
@@ -99,10 +101,8 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                 client: client.transpose()?,
             };
             let spec = IdentityProviderSpec::new(new_provider, to_provider_settings(*args, &[])?);
-            let provider = aegis_for_credentials(env)
-                .await?
-                .set_identity_provider(&name, &spec)
-                .await?;
+            let aegis = aegis_for_credentials(env).await?;
+            let provider = aegis.set_identity_provider(&name, &spec).await?;
             // JSON output is a one-element list, for compatibility with the first release.
             env.out.show(std::slice::from_ref(&provider), &details(&provider))
         }
@@ -116,10 +116,8 @@ pub(super) async fn run(env: &Env, command: Provider) -> Result<()> {
                 let hint = "`hearth iam provider update --help` lists the settings";
                 return Err(fail(ErrorKind::InvalidArgument, "nothing to change", hint));
             }
-            let provider = aegis_for_credentials(env)
-                .await?
-                .update_identity_provider(&name, &settings)
-                .await?;
+            let aegis = aegis_for_credentials(env).await?;
+            let provider = aegis.update_identity_provider(&name, &settings).await?;
             env.out.show(&provider, &details(&provider))
         }
         Provider::Delete { name } => Ok(env.context.aegis().await?.delete_provider(&name).await?),

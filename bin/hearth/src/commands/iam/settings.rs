@@ -1,4 +1,7 @@
 //! `hearth iam settings`, `smtp` and `directory`: the sign-in settings, the mail server and LDAP directories.
+//!
+//! Changes that affect how users sign in use [`aegis_for_credentials`], which needs a recent sign-in. A
+//! command that sends a second change uses [`client_for_step`], so that it has its own idempotency key.
 
 use anyhow::Result;
 use hearth_service::clock::now_ms;
@@ -35,6 +38,7 @@ fn json_text(value: &impl Serialize) -> String {
     }
 }
 
+/// Shows the sign-in settings, after changing them if the command is `update`.
 pub(super) async fn run(env: &Env, command: Settings) -> Result<()> {
     if let Settings::Update {
         organisation_name,
@@ -118,7 +122,7 @@ pub(super) async fn smtp(env: &Env, command: Smtp) -> Result<()> {
     env.out.show(&settings, &fields)
 }
 
-fn summary(sync: &DirectorySync) -> String {
+fn sync_summary(sync: &DirectorySync) -> String {
     match &sync.error {
         Some(error) => format!("failed: {error}"),
         None => format!(
@@ -131,24 +135,22 @@ fn summary(sync: &DirectorySync) -> String {
     }
 }
 
-fn last_sync(directory: &wire::Directory) -> String {
-    let describe = |sync: &DirectorySync| {
-        format!(
-            "{} ago: {}",
-            format_duration(now_ms().saturating_sub(sync.time_ms)),
-            summary(sync)
-        )
+fn describe_last_sync(directory: &wire::Directory) -> String {
+    let Some(sync) = &directory.last_sync else {
+        return "never".to_owned();
     };
-    directory
-        .last_sync
-        .as_ref()
-        .map_or_else(|| "never".to_owned(), describe)
+    let age = format_duration(now_ms().saturating_sub(sync.time_ms));
+    format!("{age} ago: {}", sync_summary(sync))
 }
 
 impl Row for wire::Directory {
     const HEADER: &'static [&'static str] = &["name", "url", "last sync"];
     fn cells(&self) -> Vec<String> {
-        vec![self.name.clone(), self.settings.url.clone(), last_sync(self)]
+        vec![
+            self.name.clone(),
+            self.settings.url.clone(),
+            describe_last_sync(self),
+        ]
     }
 }
 
@@ -174,13 +176,14 @@ fn show_directory(env: &Env, directory: &wire::Directory) -> Result<()> {
             "sync interval",
             format_duration(settings.sync_interval_s.unwrap_or_default() * 1000),
         ),
-        ("last sync", last_sync(directory)),
+        ("last sync", describe_last_sync(directory)),
     ];
     let skipped = directory.last_sync.iter().flat_map(|sync| &sync.skipped);
     fields.extend(skipped.map(|entry| ("skipped", entry.clone())));
     env.out.show(directory, &fields)
 }
 
+/// Creates or replaces a directory, and synchronizes its users at once.
 async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     let mut settings = DirectorySettings::default();
     settings.url = args.url;
@@ -205,8 +208,9 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     });
     let aegis = aegis_for_credentials(env).await?;
 
-    // Enable `primary_groups` by default for a new directory. The API's own default is false, because clients
-    // built from commit 2da93797 cannot read a directory that has this setting.
+    // `primary_groups` makes users members of their primary LDAP groups. Enable it by default for a new
+    // directory. The API itself defaults to false, because older clients (release 2da93797) cannot read a
+    // directory that has this setting.
     if settings.primary_groups.is_none() {
         let existing = env.context.aegis().await?.directories().await?;
         let is_new = existing.iter().all(|other| other.name != args.name.as_str());
@@ -216,11 +220,8 @@ async fn set_directory(env: &Env, args: DirectorySet) -> Result<()> {
     }
 
     let mut directory = aegis.set_directory(args.name.as_str(), &settings).await?;
-    directory.last_sync = Some(
-        client_for_step(env, &aegis, "sync")
-            .sync_directory(args.name.as_str())
-            .await?,
-    );
+    let sync_client = client_for_step(env, &aegis, "sync");
+    directory.last_sync = Some(sync_client.sync_directory(args.name.as_str()).await?);
     show_directory(env, &directory)
 }
 
@@ -232,7 +233,7 @@ pub(super) async fn directory(env: &Env, command: Directory) -> Result<()> {
         Directory::Set(args) => set_directory(env, *args).await,
         Directory::Sync { name } => {
             let sync = aegis.sync_directory(name.as_str()).await?;
-            let mut fields = vec![("result", summary(&sync))];
+            let mut fields = vec![("result", sync_summary(&sync))];
             fields.extend(sync.skipped.iter().map(|entry| ("skipped", entry.clone())));
             env.out.show(&sync, &fields)
         }

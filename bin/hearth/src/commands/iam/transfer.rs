@@ -1,6 +1,7 @@
 //! `hearth iam user import` and `export`.
 
-use std::path::Path;
+use std::io::IsTerminal as _;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use hearth_types::ErrorKind;
@@ -33,7 +34,13 @@ impl Row for ImportedUser {
             ImportOutcome::Unchanged => "unchanged",
             _ => "updated",
         };
-        let sent = self.invitation_sent_to.as_ref().map(|_| "sent".to_owned());
+        let invitation = if let Some(url) = &self.invitation_url {
+            url.as_str()
+        } else if self.invitation_sent_to.is_some() {
+            "sent"
+        } else {
+            ""
+        };
         vec![
             self.line.to_string(),
             self.username.clone(),
@@ -41,9 +48,17 @@ impl Row for ImportedUser {
             self.display_name.clone().unwrap_or_default(),
             self.email.clone().unwrap_or_default(),
             self.groups.join(", "),
-            self.invitation_url.clone().or(sent).unwrap_or_default(),
+            invitation.to_owned(),
         ]
     }
+}
+
+fn list_directory(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    let mut paths = Vec::new();
+    for entry in directory.read_dir()? {
+        paths.push(entry?.path());
+    }
+    Ok(paths)
 }
 
 /// Reads the file at `path`. If `path` is a directory written by Keycloak's `kc.sh export --dir`,
@@ -52,11 +67,7 @@ fn read_import_data(path: &Path) -> Result<Vec<u8>> {
     if !path.is_dir() {
         return text_file::read_bytes("file", path, MAX_IMPORT_BYTES as u64);
     }
-    let entries = path
-        .read_dir()
-        .and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let mut files: Vec<std::path::PathBuf> =
-        entries.with_context(|| format!("cannot read `{}`", path.display()))?;
+    let mut files = list_directory(path).with_context(|| format!("cannot read `{}`", path.display()))?;
     files.retain(|file| {
         file.extension().is_some_and(|extension| extension == "json") && !file.ends_with("version.json")
     });
@@ -71,18 +82,16 @@ fn read_import_data(path: &Path) -> Result<Vec<u8>> {
 
     let mut contents = Vec::new();
     for file in files {
-        contents.extend(text_file::read_bytes(
-            "file",
-            &file,
-            (MAX_IMPORT_BYTES - contents.len()) as u64,
-        )?);
+        let remaining_bytes = (MAX_IMPORT_BYTES - contents.len()) as u64;
+        contents.extend(text_file::read_bytes("file", &file, remaining_bytes)?);
     }
     Ok(contents)
 }
 
 pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> Result<()> {
     let bytes = read_import_data(path)?;
-    if options.dry_run != Some(true) && bytes.len() > SLOW_IMPORT_BYTES {
+    let is_dry_run = options.dry_run == Some(true);
+    if !is_dry_run && bytes.len() > SLOW_IMPORT_BYTES {
         note("this can take minutes; if it is interrupted, repeat it to import the rest");
     }
     let report = aegis_for_credentials(env)
@@ -90,6 +99,8 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
         .import_users(bytes, options)
         .await?;
     env.out.list(&report.users)?;
+
+    // Users get a table. The other imported objects get one line for each outcome.
     for (kind, items) in [("groups and roles", &report.groups), ("clients", &report.clients)] {
         for (outcome, label) in [
             (ImportOutcome::Created, "created"),
@@ -110,13 +121,14 @@ pub(super) async fn import(env: &Env, path: &Path, options: &ImportOptions) -> R
     for warning in report.warnings.iter().chain(&report.skipped) {
         note(format!("warning: {warning}"));
     }
-    if options.dry_run == Some(true) {
+    if is_dry_run {
         note("dry run: nothing was changed");
     }
     Ok(())
 }
 
-pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<()> {
+/// Writes all users to a new file, or to standard output if `file` is `-`.
+pub(super) async fn export(env: &Env, file: &Path, with_credentials: bool) -> Result<()> {
     if file.symlink_metadata().is_ok() {
         return Err(fail(
             ErrorKind::AlreadyExists,
@@ -125,13 +137,14 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
         ));
     }
     let mut options = UserExportOptions::default();
-    options.credentials = credentials;
+    options.credentials = with_credentials;
     let export = aegis_for_credentials(env).await?.export_users(&options).await?;
     for warning in &export.warnings {
         note(format!("warning: {warning}"));
     }
     if file == Path::new("-") {
-        return if std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+        // Control characters are escaped for a terminal, but a pipe gets the exact document.
+        return if std::io::stdout().is_terminal() {
             crate::output::print(&export.document)
         } else {
             crate::output::print_exact(&export.document)
@@ -142,7 +155,7 @@ pub(super) async fn export(env: &Env, file: &Path, credentials: bool) -> Result<
     note(format!(
         "wrote `{}` {} credentials",
         file.display(),
-        if credentials { "with" } else { "without" }
+        if with_credentials { "with" } else { "without" }
     ));
     Ok(())
 }

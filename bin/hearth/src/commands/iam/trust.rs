@@ -20,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 impl Row for wire::IssuerView {
     const HEADER: &'static [&'static str] = &["url", "current", "expires"];
     fn cells(&self) -> Vec<String> {
+        // An issuer URL has no expiry while it is the current one.
         let expires = hearth_service::clock::rfc3339(Duration::from_secs(self.expires_s));
         vec![
             self.url.clone(),
@@ -58,7 +59,8 @@ impl From<FederatedIdentityArgs> for wire::Link {
 
 pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
     let aegis = env.context.aegis().await?;
-    // A rotation has three steps: all processes trust the new CA, then it signs, then the old one is dropped.
+    // A rotation has three steps. `prepare` makes all processes trust the new CA, `activate` makes it sign,
+    // and `retire` drops the old CA.
     let (step, force, success_message) = match command {
         Authority::Show => return show(env, &aegis).await,
         Authority::Export => return print(aegis.authorities().await?.bundle.certificates.trim_end()),
@@ -78,14 +80,13 @@ pub(super) async fn authority(env: &Env, command: Authority) -> Result<()> {
             "retired the old CA; the cluster stops trusting it within 30 seconds",
         ),
     };
-    if step == AuthorityStep::Activate && !force && aegis.authorities().await?.bundle.next.is_some() {
-        // Aegis learns that a process would be locked out only from that process's first report, so give
-        // newly started processes time to send one.
-        let mut progress = Progress::new();
-        progress.show("waiting for processes that have just started");
-        tokio::time::sleep(FIRST_REPORT_TIMEOUT).await;
-    }
-    if step != AuthorityStep::Prepare && !force {
+
+    // The last two steps lock out any process that has not yet applied the step before.
+    let may_lock_out_processes = step != AuthorityStep::Prepare;
+    if may_lock_out_processes && !force {
+        if step == AuthorityStep::Activate {
+            wait_for_first_reports(&aegis).await?;
+        }
         wait_for_processes(env).await?;
     }
 
@@ -112,16 +113,30 @@ async fn show(env: &Env, aegis: &AegisClient) -> Result<()> {
     env.out.show(&authorities, &fields)
 }
 
+/// Gives newly started processes time to report their certificates. Until a process has done so, Aegis does
+/// not know that activating the new CA would lock it out.
+async fn wait_for_first_reports(aegis: &AegisClient) -> Result<()> {
+    let has_prepared_ca = aegis.authorities().await?.bundle.next.is_some();
+    if has_prepared_ca {
+        let mut progress = Progress::new();
+        progress.show("waiting for processes that have just started");
+        tokio::time::sleep(FIRST_REPORT_TIMEOUT).await;
+    }
+    Ok(())
+}
+
 /// Waits until every process has caught up with the previous step. A timeout is not an error here: Aegis then
 /// rejects the step and names the processes.
 async fn wait_for_processes(env: &Env) -> Result<()> {
     let started = Instant::now();
     let mut progress = Progress::new();
     while started.elapsed() < CATCH_UP_TIMEOUT {
-        match env.context.aegis().await?.authorities().await?.behind.len() {
-            0 => break,
-            behind => progress.show(format!("waiting for {behind} processes")),
+        let authorities = env.context.aegis().await?.authorities().await?;
+        let behind = authorities.behind.len();
+        if behind == 0 {
+            break;
         }
+        progress.show(format!("waiting for {behind} processes"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())

@@ -1,4 +1,7 @@
 //! `hearth iam user`, `profile`, `ssh-key` and `recover-admin`.
+//!
+//! Changes that could give lasting access to an account use [`aegis_for_credentials`], which needs a recent
+//! sign-in. A password link lets its holder choose the user's password, and also serves as an invitation.
 
 use std::time::Duration;
 
@@ -29,7 +32,8 @@ use crate::failure::{fail, kind};
 use crate::output::{Row, note};
 
 const PASSWORD_LENGTH: usize = 20;
-/// Timeout for reading the profile's SSH keys. It is short because a VM can be created while Aegis is down.
+/// Timeout for reading the profile's SSH keys for a new VM. It is short so that an outage of Aegis, the
+/// identity service, does not hold up the VM's creation.
 const PROFILE_KEYS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the username, or the name if the server is too old to send a username.
@@ -88,11 +92,11 @@ fn show(env: &Env, user: &wire::User) -> Result<()> {
 }
 
 fn show_link(env: &Env, link: &PasswordLink) -> Result<()> {
-    let destination = match (&link.url, &link.sent_to) {
-        (Some(url), _) => ("link", url.clone()),
-        (None, to) => ("sent to", to.clone().unwrap_or_default()),
+    let destination = match &link.url {
+        Some(url) => ("link", url.clone()),
+        None => ("sent to", link.sent_to.clone().unwrap_or_default()),
     };
-    // Add 30 seconds to round up, so that 7 days are not displayed as 6.
+    // Durations are displayed rounded down. Add 30 seconds, so that a new link for 7 days does not show 6.
     let remaining_ms = (link.expires_s * 1000 + 30_000).saturating_sub(now_ms());
     env.out.show(
         link,
@@ -113,8 +117,14 @@ async fn update(env: &Env, name: &str, update: &UserUpdate) -> Result<()> {
     env.out.list(&[aegis.update_user(name, update).await?])
 }
 
-/// Generates a password that does not contain the username. The server would reject one that does, which is
-/// likely by chance if the name is short.
+async fn set_disabled(env: &Env, name: &str, disabled: bool) -> Result<()> {
+    let mut change = UserUpdate::default();
+    change.disabled = Some(disabled);
+    update(env, name, &change).await
+}
+
+/// Generates a password that does not contain the username, because the server would reject such a password.
+/// A random password can easily contain a short name by chance.
 fn generate_password(username: &str) -> String {
     let username = username.to_lowercase();
     loop {
@@ -125,10 +135,12 @@ fn generate_password(username: &str) -> String {
     }
 }
 
+/// Creates a user. With `generates_password`, gives the user a random password and prints it. With an
+/// `invitation`, also creates a password link.
 async fn create(
     env: &Env,
     mut request: UserCreate,
-    needs_password: bool,
+    generates_password: bool,
     invitation: Option<NewPasswordLink>,
 ) -> Result<()> {
     let aegis = aegis_for_credentials(env).await?;
@@ -143,10 +155,12 @@ async fn create(
         return Err(error);
     }
 
-    let generated = needs_password.then(|| generate_password(&request.name));
-    request.password = request.password.or_else(|| generated.clone());
+    let generated_password = generates_password.then(|| generate_password(&request.name));
+    if let Some(password) = &generated_password {
+        request.password = Some(password.clone());
+    }
     let user = aegis.add_user(&request).await?;
-    if let Some(password) = generated {
+    if let Some(password) = generated_password {
         note(format!(
             "password of `{}` (shown only once): {password}",
             username(&user)
@@ -160,15 +174,18 @@ async fn create(
         "created the user `{}`; `hearth iam user invite NAME` replaces the link",
         username(&user)
     ));
+    // This is the command's second change, so it needs an idempotency key of its own.
     let created = client_for_step(env, &aegis, "link")
         .create_password_link(user.name.as_str(), &invitation)
         .await?;
     show_link(env, &created)
 }
 
+/// Shows a user's attributes, after applying `set` and `unset`. An attribute can have several values.
 async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[String]) -> Result<()> {
     let has_changes = !set.is_empty() || !unset.is_empty();
-    // Read and write with the same client, so that unknown fields are sent back.
+    // A client remembers the response fields that this CLI does not know, and sends them back in a write.
+    // The read and the write must therefore use the same client.
     let aegis = if has_changes {
         aegis_for_credentials(env).await?
     } else {
@@ -194,8 +211,6 @@ async fn attributes(env: &Env, name: &str, set: Vec<(String, String)>, unset: &[
 }
 
 pub(super) async fn run(env: &Env, command: User) -> Result<()> {
-    let mut change = UserUpdate::default();
-    let mut link = NewPasswordLink::default();
     match command {
         User::List => env.out.list(&env.context.aegis().await?.list_users().await?),
         User::Show { name } => show(env, &env.context.aegis().await?.get_user(&name).await?),
@@ -210,16 +225,25 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
         } => {
             let mut request = UserCreate::default();
             request.name = name;
-            request.require_mfa = require_mfa.then_some(true);
+            if require_mfa {
+                request.require_mfa = Some(true);
+            }
             request.display_name = profile.display_name;
             request.given_name = profile.given_name;
             request.family_name = profile.family_name;
             request.email = profile.email;
-            request.password = password_stdin.then(secret_from_stdin).transpose()?;
-            link.send_email = send_email;
-            let invitation = (invite || send_email).then_some(link);
-            let needs_password = !password_stdin && !no_password && invitation.is_none();
-            create(env, request, needs_password, invitation).await
+            if password_stdin {
+                request.password = Some(secret_from_stdin()?);
+            }
+            let invitation = if invite || send_email {
+                let mut link = NewPasswordLink::default();
+                link.send_email = send_email;
+                Some(link)
+            } else {
+                None
+            };
+            let generates_password = !password_stdin && !no_password && invitation.is_none();
+            create(env, request, generates_password, invitation).await
         }
         User::Update {
             name,
@@ -227,6 +251,7 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             profile,
             mfa,
         } => {
+            let mut change = UserUpdate::default();
             change.display_name = profile.display_name;
             change.given_name = profile.given_name;
             change.family_name = profile.family_name;
@@ -235,10 +260,8 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             change.require_mfa = mfa.require_mfa;
             update(env, &name, &change).await
         }
-        User::Disable { ref name } | User::Enable { ref name } => {
-            change.disabled = Some(matches!(command, User::Disable { .. }));
-            update(env, name, &change).await
-        }
+        User::Disable { name } => set_disabled(env, &name, true).await,
+        User::Enable { name } => set_disabled(env, &name, false).await,
         User::Delete { name } => {
             env.context.aegis().await?.delete_user(&name).await?;
             note(format!("deleted the user `{name}`"));
@@ -249,6 +272,7 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             password_stdin: true,
             ..
         } => {
+            let mut change = UserUpdate::default();
             change.password = Some(secret_from_stdin()?);
             update(env, &name, &change).await
         }
@@ -256,8 +280,10 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             name,
             send_email,
             expires_in,
+            password_stdin: false,
             ..
         } => {
+            let mut link = NewPasswordLink::default();
             link.send_email = send_email;
             link.expires_in_s = expires_in;
             let created = aegis_for_credentials(env)
@@ -286,13 +312,15 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
             options.send_email = Some(send_email);
             options.encoding = encoding;
             options.realm = realm;
-            // A comma would split the list. It can be replaced, because the server ignores punctuation when
-            // it compares headers.
+            // The column headers are sent as one comma-separated list, so a comma within a header is replaced
+            // by a space. The header still matches, because the server ignores punctuation in headers.
             let headers: Vec<_> = ignore_column
                 .iter()
                 .map(|header| header.replace(',', " "))
                 .collect();
-            options.ignore_columns = (!headers.is_empty()).then(|| headers.join(","));
+            if !headers.is_empty() {
+                options.ignore_columns = Some(headers.join(","));
+            }
             transfer::import(env, &file, &options).await
         }
         User::Export { file, credentials } => transfer::export(env, &file, credentials).await,
@@ -303,7 +331,9 @@ pub(super) async fn run(env: &Env, command: User) -> Result<()> {
 fn read_password_change(from_stdin: bool) -> Result<PasswordChange> {
     let invalid_argument = |message, hint| Err(fail(ErrorKind::InvalidArgument, message, hint));
     if from_stdin {
-        return match secret_from_stdin()?.lines().collect::<Vec<_>>()[..] {
+        let input = secret_from_stdin()?;
+        let lines: Vec<&str> = input.lines().collect();
+        return match lines[..] {
             [old, new] => Ok(PasswordChange {
                 old_password: old.to_owned(),
                 new_password: new.to_owned(),
@@ -364,9 +394,10 @@ pub(super) async fn profile(env: &Env, command: Profile) -> Result<()> {
 
 pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
     match command {
-        SshKey::List(owner) => env
-            .out
-            .list(&env.context.aegis().await?.ssh_keys(owner.user.as_deref()).await?),
+        SshKey::List(owner) => {
+            let aegis = env.context.aegis().await?;
+            env.out.list(&aegis.ssh_keys(owner.user.as_deref()).await?)
+        }
         SshKey::Add { file, owner } => {
             let lines = guest_data::ssh_keys(&[file])?;
             let mut added = Vec::new();
@@ -374,11 +405,9 @@ pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
             for (index, line) in lines.into_iter().enumerate() {
                 let mut request = NewSshKey::default();
                 request.public_key = line;
-                added.push(
-                    client_for_step(env, &aegis, &index.to_string())
-                        .add_ssh_key(owner.user.as_deref(), &request)
-                        .await?,
-                );
+                // Each request needs an idempotency key of its own.
+                let client = client_for_step(env, &aegis, &index.to_string());
+                added.push(client.add_ssh_key(owner.user.as_deref(), &request).await?);
             }
             env.out.list(&added)
         }
@@ -394,9 +423,14 @@ pub(super) async fn ssh_key(env: &Env, command: SshKey) -> Result<()> {
     }
 }
 
-/// Returns the SSH keys in the caller's profile, to install in a new VM.
+/// Returns the SSH keys in the caller's profile, to install in a new VM. Returns no keys if they cannot be
+/// read.
 pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
-    let fetch = async { anyhow::Ok(env.context.aegis().await?.ssh_keys(None).await?) };
+    let fetch = async {
+        let aegis = env.context.aegis().await?;
+        let other_user = None;
+        anyhow::Ok(aegis.ssh_keys(other_user).await?)
+    };
     match tokio::time::timeout(PROFILE_KEYS_TIMEOUT, fetch).await {
         Ok(Ok(keys)) => {
             if !keys.is_empty() {
@@ -417,6 +451,7 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
         {
             Vec::new()
         }
+        // Any other error, or the timeout.
         _ => {
             note("warning: cannot read the SSH keys of your profile; the VM gets none");
             Vec::new()
@@ -429,14 +464,18 @@ pub(crate) async fn profile_ssh_keys(env: &Env) -> Vec<String> {
 pub(super) async fn recover_administrator(env: &Env, name: &str, password_stdin: bool) -> Result<()> {
     let layout = Layout::load(&data_dir(&env.global))?;
     let mut change = UserUpdate::default();
-    change.password = password_stdin.then(secret_from_stdin).transpose()?;
+    if password_stdin {
+        change.password = Some(secret_from_stdin()?);
+    }
+    // The operator certificate, which is named `root`, authenticates the request.
     let files = layout.tls("root");
 
     // Only the first node stores an operator certificate, and that node may be lost. On a joined node that
     // has the CA key, issue a temporary certificate.
     let _temporary_credentials = if layout.spec.joined && pki::has_ca_key(&layout) {
+        // `name_machine` issues the operator certificate and writes it to `files`. The guards delete the
+        // certificate and its key when this function returns.
         pki::name_machine(&layout, &pki::machine_name(&layout))?;
-        // That call has written the certificate and its key. These guards delete them when dropped.
         Some([
             TempPath::try_from_path(&files.key)?,
             TempPath::try_from_path(&files.cert)?,

@@ -17,7 +17,7 @@ const CHECKSUM_FORMAT_HINT: &str =
     "give a SHA-256 or SHA-512: the digest, a line of a checksum file, or that file's path or URL";
 
 /// Resolves a checksum option to the checksum of `file_name`. The value is a digest, a line of a checksum
-/// file, or the path or URL of such a file.
+/// file, or the path or URL of such a file. If `algorithm` is set, the checksum must use it.
 pub(crate) async fn resolve(value: &str, algorithm: Option<Algorithm>, file_name: &str) -> Result<Checksum> {
     let value = value.trim();
     let is_url = value.starts_with("https://") || value.starts_with("http://");
@@ -29,6 +29,7 @@ pub(crate) async fn resolve(value: &str, algorithm: Option<Algorithm>, file_name
     } else if !has_digest(value) && Path::new(value).exists() {
         read_checksum_file(Path::new(value))?
     } else {
+        // The value is itself a digest or a line of a checksum file.
         return select(value, algorithm, file_name)
             .map_err(|error| invalid_checksum(format!("the checksum `{}` {error}", value.escape_debug())));
     };

@@ -1,4 +1,9 @@
 //! `hearth image`: imports, lists, publishes and deletes disk images.
+//!
+//! An image belongs to one project or is public, and the API has two sets of routes. A project's routes
+//! (`*_project_image`) serve its own images and the public ones, and its own image hides a public one of the
+//! same name. The older routes serve only public images. They address an image by its *label*, which is its
+//! name with hyphens instead of dots.
 
 pub(super) mod checksum;
 mod source;
@@ -67,7 +72,10 @@ pub(super) async fn run(env: &Env, command: Command) -> Result<()> {
         })
     };
     match command {
-        Command::Catalog => env.out.list(&image_catalog::images(None)),
+        Command::Catalog => {
+            let mirror = None;
+            env.out.list(&image_catalog::images(mirror))
+        }
         Command::List => env.out.list(&connect().await?.list().await?),
         Command::Show { name, public } => show(env, &connect().await?.get(&name, public).await?),
         Command::Import(args) => show(env, &connect().await?.import(args).await?),
@@ -178,25 +186,31 @@ impl ImageCommands {
         }
     }
 
-    /// Returns the project's image of that name, or else the public one.
+    /// Returns the project's image of that name, or else the public one. With `public_only`, the project's
+    /// own image is ignored.
     async fn get(&self, name: &ImageName, public_only: bool) -> Result<ProjectImage> {
         match self.client.get_project_image(&self.project, name).await {
-            Ok(image) if image.public || !public_only => Ok(image),
-            Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
-            // The project's own image hides the public one, or the project's route is unavailable.
-            Ok(_) | Err(_) => {
-                let public_image = self.client.get_image(name.label()).await?;
-                Ok(self.with_details(public_image.into()).await)
-            }
+            Ok(image) if image.public || !public_only => return Ok(image),
+            // The project's own image hides the public one.
+            Ok(_) => {}
+            Err(error) if is_missing_or_forbidden(&error) => {}
+            Err(error) => return Err(error.into()),
         }
+        let public_image = self.client.get_image(name.label()).await?;
+        Ok(self.with_details(public_image.into()).await)
     }
 
-    /// Replaces a public image with its entry in the project's listing, if there is one. The routes for
-    /// public images return neither warnings nor the dots in a name.
+    /// Replaces a public image with its entry in the project's listing, if there is one. That entry has more
+    /// details: the image's warnings, and its name instead of its label.
     async fn with_details(&self, image: ProjectImage) -> ProjectImage {
-        let listing = self.client.list_project_images(&self.project).await;
-        let mut listing = listing.into_iter().flat_map(|list| list.items);
-        listing.find(|other| other.id == image.id).unwrap_or(image)
+        let Ok(listing) = self.client.list_project_images(&self.project).await else {
+            return image;
+        };
+        listing
+            .items
+            .into_iter()
+            .find(|listed| listed.id == image.id)
+            .unwrap_or(image)
     }
 
     async fn import(&self, args: ImageImportArgs) -> Result<ProjectImage> {
@@ -206,14 +220,15 @@ impl ImageCommands {
         }
         let (mut import, download) = source::prepare_import(args).await?;
 
-        // Flatten only local files: a downloaded descriptor must not be able to refer to other files in its
-        // directory.
+        // Convert a disk that is split across files, or very large and sparse, into one small file. Do so
+        // only for local files: a downloaded VMDK descriptor must not be able to refer to other files on this
+        // machine.
         let compact = true;
         let flattened = match download {
             None => local_disk::flatten_if_needed(&import.path, compact).await?,
             Some(_) => None,
         };
-        if let Some((path, _)) = &flattened {
+        if let Some((path, _temporary_directory)) = &flattened {
             // The format and the digest described the original file.
             import.path = path.clone();
             import.format = None;
@@ -224,8 +239,9 @@ impl ImageCommands {
         let progress = Mutex::new(Progress::new());
         let report_progress = move |sent_bytes: u64, total: u64| {
             let percent = sent_bytes.saturating_mul(100).checked_div(total).unwrap_or(100);
+            let rounded_percent = percent / 10 * 10;
             if let Ok(mut progress) = progress.lock() {
-                progress.show(format!("importing `{name}`: {} %", percent / 10 * 10));
+                progress.show(format!("importing `{name}`: {rounded_percent} %"));
                 if sent_bytes == total {
                     progress
                         .done("the server is verifying the image, and will unpack and convert it if needed");
@@ -248,8 +264,8 @@ impl ImageCommands {
         Ok(image)
     }
 
-    /// Fails before a long download if the project cannot have images. An import never falls back to creating
-    /// a public image.
+    /// Fails before a long download if the project does not exist, or if the server has no project images.
+    /// Other errors are left for the import itself to report.
     async fn check_project(&self) -> Result<()> {
         match self.client.list_project_images(&self.project).await {
             Err(ClientError::Api { detail, .. }) if detail.kind == ErrorKind::NotFound => Err(fail(
@@ -266,36 +282,44 @@ impl ImageCommands {
 
     /// Deletes the project's own image, or else the public image of that name.
     ///
-    /// The project's image is deleted first, without a prior lookup, so that a retry with the same
-    /// idempotency key cannot go on to delete a public image of the same name.
+    /// The project's image is deleted without looking it up first. On a retry with the same idempotency key,
+    /// a lookup would no longer find that image, and the command would delete the public one instead.
+    ///
+    /// `project_is_explicit` means that the user selected the project, instead of using the default one.
     async fn delete(&self, name: &ImageName, project_is_explicit: bool) -> Result<()> {
         let project_error = match self.client.delete_project_image(&self.project, name).await {
+            Ok(()) => return Ok(()),
             Err(error) if is_missing_or_forbidden(&error) => error,
-            result => return Ok(result?),
+            Err(error) => return Err(error.into()),
         };
-        match self.client.list_project_images(&self.project).await {
-            Ok(list) => {
-                let matching = list.items.iter().find(|image| image.name.label() == name.label());
-                match matching {
-                    Some(image) if !image.public => Err(project_error.into()),
-                    Some(_) => Ok(self.client.delete_image(name.label()).await?),
-                    // The public image may be unlisted because an earlier deletion was interrupted, or
-                    // already deleted under the same idempotency key.
-                    None => match self.client.delete_image(name.label()).await {
-                        Err(error) if is_missing_or_forbidden(&error) => Err(project_error.into()),
-                        result => Ok(result?),
-                    },
+
+        // Nothing was deleted in the project. Its listing tells whether the name means a public image.
+        let images = match self.client.list_project_images(&self.project).await {
+            Ok(listing) => listing.items,
+            Err(error) if is_missing_or_forbidden(&error) => {
+                // A mistyped project name must not cause the public image to be deleted.
+                if project_is_explicit {
+                    return Err(fail(
+                        error.kind().unwrap_or(ErrorKind::NotFound),
+                        format!("cannot look up `{name}` in project `{}`: {error}", self.project),
+                        "to delete the public image of that name, add --public",
+                    ));
                 }
+                // The default project is not available, so only a public image can be meant.
+                return Ok(self.client.delete_image(name.label()).await?);
             }
-            // A mistyped project name must not cause the public image to be deleted.
-            Err(error) if project_is_explicit && is_missing_or_forbidden(&error) => Err(fail(
-                error.kind().unwrap_or(ErrorKind::NotFound),
-                format!("cannot look up `{name}` in project `{}`: {error}", self.project),
-                "to delete the public image of that name, add --public",
-            )),
-            Err(error) if !is_missing_or_forbidden(&error) => Err(error.into()),
-            // The default project is not available, so only a public image can be meant.
-            Err(_) => Ok(self.client.delete_image(name.label()).await?),
+            Err(error) => return Err(error.into()),
+        };
+        match images.iter().find(|image| image.name.label() == name.label()) {
+            Some(image) if image.public => Ok(self.client.delete_image(name.label()).await?),
+            // The project has such an image, but the caller could not delete it.
+            Some(_) => Err(project_error.into()),
+            // Try the public image anyway. It may be unlisted because an earlier deletion was interrupted, or
+            // already deleted under the same idempotency key.
+            None => match self.client.delete_image(name.label()).await {
+                Err(error) if is_missing_or_forbidden(&error) => Err(project_error.into()),
+                result => Ok(result?),
+            },
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Resolves the arguments of `hearth image import` to a verified local file and an image name.
+//!
+//! The source is a file, a URL, or a name from the catalog, the built-in list of well-known images.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use hearth_types::{ErrorKind, MAX_NAME_LENGTH};
@@ -46,7 +48,10 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         None if is_url => Some(&args.source),
         None => None,
     };
-    let file_name = url.map_or_else(|| last_segment(&args.source).to_owned(), |url| url_file_name(url));
+    let file_name = match url {
+        Some(url) => url_file_name(url),
+        None => last_segment(&args.source).to_owned(),
+    };
     let name = match (args.name, &catalog_image) {
         (Some(name), _) => name,
         (None, Some(image)) => image.name.parse()?,
@@ -72,38 +77,41 @@ pub(super) async fn prepare_import(args: ImageImportArgs) -> Result<(ImageImport
         }
     }
 
-    let fetched = match url {
-        Some(url) => Some(fetch(url, !checksums.is_empty()).await?),
+    let has_checksum = !checksums.is_empty();
+    let download = match url {
+        Some(url) => Some(fetch(url, has_checksum).await?),
         None => None,
     };
-    let path = fetched
-        .as_ref()
-        .map_or(args.source.as_ref(), DownloadedFile::path)
-        .to_owned();
+    let path = match &download {
+        Some(download) => download.path().to_owned(),
+        None => PathBuf::from(&args.source),
+    };
     for expected in &checksums {
         checksum::verify(expected, &path).await?;
     }
 
+    // A known SHA-256 saves computing it again for the upload.
     let sha256 = checksums
         .into_iter()
-        .find(|checksum| checksum.algorithm == Algorithm::Sha256);
-    let sha256 = sha256.map(|checksum| checksum.digest);
-    Ok((
-        ImageImport {
-            name,
-            format,
-            path,
-            sha256,
-        },
-        fetched,
-    ))
+        .find(|checksum| checksum.algorithm == Algorithm::Sha256)
+        .map(|checksum| checksum.digest);
+    let import = ImageImport {
+        name,
+        format,
+        path,
+        sha256,
+    };
+    Ok((import, download))
 }
 
 /// Validates a source that is not the name of a catalog image.
-fn check_non_catalog_source(args: &ImageImportArgs, exists: bool) -> Result<()> {
+fn check_non_catalog_source(args: &ImageImportArgs, is_url_or_file: bool) -> Result<()> {
     let source = &args.source;
-    if !exists && !source.contains('/') && !Path::new(source).exists() {
-        let names: Vec<_> = catalog::images(None)
+    // A source that looks like a path, or is a directory, fails later, when it is read.
+    let may_be_mistyped_name = !is_url_or_file && !source.contains('/') && !Path::new(source).exists();
+    if may_be_mistyped_name {
+        let mirror = None;
+        let names: Vec<_> = catalog::images(mirror)
             .into_iter()
             .map(|image| image.name)
             .collect();
@@ -139,21 +147,22 @@ fn last_segment(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+/// Derives an image name from a file name: strips the known extensions, and joins the words with hyphens.
 fn default_name(file_name: &str) -> Result<ImageName> {
     let lower = file_name.to_ascii_lowercase();
     let mut stem = lower.as_str();
-    while let Some((rest, _)) = stem
-        .rsplit_once('.')
-        .filter(|(_, extension)| EXTENSIONS.contains(extension))
+    while let Some((rest, extension)) = stem.rsplit_once('.')
+        && EXTENSIONS.contains(&extension)
     {
         stem = rest;
     }
-    let words = stem.split(|c: char| !c.is_ascii_alphanumeric() && c != '.');
-    let words: Vec<_> = words
+    let words: Vec<_> = stem
+        .split(|c: char| !c.is_ascii_alphanumeric() && c != '.')
         .map(|word| word.trim_matches('.'))
         .filter(|word| !word.is_empty())
         .collect();
     let mut name = words.join("-");
+    // A name must start with a letter.
     if name.starts_with(|c: char| c.is_ascii_digit()) {
         name.insert_str(0, "image-");
     }
@@ -183,6 +192,7 @@ mod tests {
             ("Rocky-9.latest.x86_64.QCOW2", "rocky-9.latest.x86-64"),
             ("My Disk (1).vmdk.tar.gz", "my-disk-1"),
             ("2025-10-01-raspios.img", "image-2025-10-01-raspios"),
+            // The name is cut to 63 characters, and then loses the hyphen at its end.
             (&format!("{}-b.raw", "a".repeat(62)), &"a".repeat(62)),
         ] {
             assert_eq!(default_name(file).unwrap().as_str(), name);

@@ -43,8 +43,8 @@ impl Drop for DownloadedFile {
 /// Plain HTTP is allowed only if `has_checksum` is set, which means that the caller verifies the file's
 /// digest afterwards.
 pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFile> {
-    let is_authenticated = url.starts_with("https://") || (has_checksum && url.starts_with("http://"));
-    if !is_authenticated {
+    let is_tamper_proof = url.starts_with("https://") || (has_checksum && url.starts_with("http://"));
+    if !is_tamper_proof {
         let hint = "use an https:// URL, or http:// together with --checksum, --sha256 or --sha512";
         let message = format!("`{url}` cannot be downloaded securely");
         return Err(fail(ErrorKind::InvalidArgument, message, hint));
@@ -64,12 +64,16 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
         .mode(0o600)
         .open(&path)
         .with_context(write_error)?;
+    // From here on, an error drops `download`, which deletes the file.
     let download = DownloadedFile(path.clone());
+
     let mut progress = Progress::new();
     let mut etag = None;
-    let mut attempts = 0;
+    let mut attempts_without_progress = 0;
     let mut downloaded_bytes = 0;
     loop {
+        // Resume where the last attempt stopped. With `If-Range`, the server sends the whole file instead if
+        // it has changed since.
         let mut request = client.get(url);
         if let Some(etag) = etag.as_ref()
             && downloaded_bytes > 0
@@ -100,11 +104,12 @@ pub(crate) async fn fetch(url: &str, has_checksum: bool) -> Result<DownloadedFil
             }
             Err(error) => error,
         };
+
         if downloaded_bytes > bytes_before_attempt {
-            attempts = 0;
+            attempts_without_progress = 0;
         }
-        attempts += 1;
-        if attempts >= MAX_ATTEMPTS {
+        attempts_without_progress += 1;
+        if attempts_without_progress >= MAX_ATTEMPTS {
             return Err(transfer_error).with_context(|| format!("cannot download `{url}`"));
         }
         tokio::time::sleep(RETRY_DELAY).await;
@@ -196,12 +201,12 @@ async fn write_body(
         };
         file.write_all(&chunk)?;
         *downloaded_bytes += chunk.len() as u64;
-        // The percentage advances in steps of ten.
         progress.show(match total_bytes {
-            Some(total_bytes) => format!(
-                "downloading: {} %",
-                downloaded_bytes.saturating_mul(10) / total_bytes.max(1) * 10
-            ),
+            Some(total_bytes) => {
+                // The percentage advances in steps of ten.
+                let tenths = downloaded_bytes.saturating_mul(10) / total_bytes.max(1);
+                format!("downloading: {} %", tenths * 10)
+            }
             None => format!("downloading: {} MiB", *downloaded_bytes >> 20),
         });
     }
@@ -240,21 +245,24 @@ mod tests {
 
     #[tokio::test]
     async fn an_interrupted_download_is_resumed() {
-        let head = "Content-Length: 10\r\nETag: \"one\"\r\nConnection: close\r\n\r\n";
+        // The first response ends after 4 of its 10 bytes, the second fails, and the third has the rest.
+        let headers = "Content-Length: 10\r\nETag: \"one\"\r\nConnection: close\r\n\r\n";
         let (url, heads) = server(vec![
-            format!("HTTP/1.1 200 OK\r\n{head}{}", &CONTENT[..4]),
+            format!("HTTP/1.1 200 OK\r\n{headers}{}", &CONTENT[..4]),
             "HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\nConnection: close\r\n\r\n".to_owned(),
             format!(
                 "HTTP/1.1 206 Partial Content\r\nContent-Length: 6\r\nConnection: close\r\n\r\n{}",
                 &CONTENT[4..]
             ),
         ]);
-        let download = fetch(&url, true).await.unwrap();
+        let has_checksum = true;
+        let download = fetch(&url, has_checksum).await.unwrap();
         assert_eq!(std::fs::read_to_string(download.path()).unwrap(), CONTENT);
         let heads = heads.join().unwrap();
         assert!(!heads[0].contains("range"), "{}", heads[0]);
         assert!(heads[2].contains("range: bytes=4-"), "{}", heads[2]);
         assert!(heads[2].contains("if-range: \"one\""), "{}", heads[2]);
+
         let path = download.path().to_owned();
         drop(download);
         assert!(!path.exists());
@@ -262,11 +270,14 @@ mod tests {
 
     #[tokio::test]
     async fn insecure_urls_and_missing_files_fail_without_retry() {
-        assert!(fetch("http://192.0.2.1/image", false).await.is_err());
+        let has_checksum = false;
+        assert!(fetch("http://192.0.2.1/image", has_checksum).await.is_err());
+
         let (url, _) = server(vec![
             "HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n".to_owned(),
         ]);
-        let error = fetch(&url, true).await.unwrap_err();
+        let has_checksum = true;
+        let error = fetch(&url, has_checksum).await.unwrap_err();
         assert!(error.to_string().contains("404"), "{error}");
     }
 }

@@ -53,8 +53,8 @@ pub(crate) fn ssh_keys(files: &[PathBuf]) -> Result<Vec<String>> {
 pub(crate) fn user_data(file: &Path) -> Result<String> {
     const FILE_KIND: &str = "user data file";
     let bytes = read_small_file(FILE_KIND, file)?;
-    // Only the server knows its size limit. Try increasing limits, so that compressed data is decompressed no
-    // further than necessary.
+    // Only the server knows its size limit. Data that exceeds a limit stays compressed, so the lowest limit
+    // that fits yields the form that a server is most likely to accept. Try the limits in increasing order.
     let data = UserData::from_bytes(&bytes, SMALLEST_USER_DATA_LIMIT)
         .or_else(|_| UserData::from_bytes(&bytes, Limits::default().max_user_data_bytes))
         .or_else(|_| UserData::from_bytes(&bytes, plasmavmc_core::MAX_USER_DATA_LIMIT))

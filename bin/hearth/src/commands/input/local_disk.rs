@@ -9,8 +9,8 @@ use tempfile::TempDir;
 
 use crate::failure::fail;
 
-/// Creates a private temporary directory for disk-sized files. Prefers `/var/tmp`, because `/tmp` is often in
-/// memory.
+/// Creates a private temporary directory for disk-sized files. Without a `parent` or `TMPDIR`, prefers
+/// `/var/tmp`, because `/tmp` is often in memory.
 pub(crate) fn work_dir(parent: Option<&Path>) -> Result<TempDir> {
     let var_tmp = Path::new("/var/tmp");
     let parent = match parent {
@@ -44,7 +44,8 @@ pub(crate) fn import_failure(file: &Path, error: &ImportError) -> anyhow::Error 
 }
 
 /// Converts a disk into a single temporary qcow2 file if it is split across files or, with `compact`, very
-/// large and mostly sparse. Returns `None` if the disk can be uploaded as it is.
+/// large and mostly sparse. Returns that file and its directory, which is deleted on drop. Returns `None` if
+/// the disk can be uploaded as it is.
 pub(crate) async fn flatten_if_needed(file: &Path, compact: bool) -> Result<Option<(PathBuf, TempDir)>> {
     if !plasmavmc_image::needs_flattening(file, compact) {
         return Ok(None);
@@ -58,24 +59,39 @@ pub(crate) async fn flatten_if_needed(file: &Path, compact: bool) -> Result<Opti
     Ok(Some((flattened, directory)))
 }
 
-/// Treats SIGTERM and a closed terminal like Ctrl-C, so that `work` removes its temporary files.
+/// Returns the mask of the signals that this process ignores, or `None` if it cannot be read.
+#[cfg(target_os = "linux")]
+fn ignored_signals() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
+    u64::from_str_radix(mask.trim(), 16).ok()
+}
+
+/// Runs `work`, and drops it on SIGTERM or when the terminal is closed, so that its temporary files are
+/// removed. Both are then reported like Ctrl-C.
 #[cfg(target_os = "linux")]
 pub(crate) async fn until_terminated(work: impl Future<Output = Result<()>>) -> Result<()> {
     use tokio::signal::unix::{SignalKind, signal};
-    // Under `nohup`, SIGHUP (the lowest bit of the mask) is ignored. Installing a handler would undo that.
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let ignored_mask = status
-        .lines()
-        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    let mut hangup = match ignored_mask {
-        Some(mask) if mask & 1 == 0 => Some(signal(SignalKind::hangup())?),
-        _ => None,
+    const SIGHUP_BIT: u64 = 1;
+
+    // Under `nohup`, SIGHUP is ignored. Installing a handler would undo that.
+    let handles_hangup = ignored_signals().is_some_and(|mask| mask & SIGHUP_BIT == 0);
+    let mut hangup = if handles_hangup {
+        Some(signal(SignalKind::hangup())?)
+    } else {
+        None
+    };
+    let hangup_received = async {
+        match &mut hangup {
+            Some(hangup) => hangup.recv().await,
+            None => std::future::pending().await,
+        }
     };
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {
         outcome = work => outcome,
         _ = terminate.recv() => Err(crate::failure::interrupted()),
-        Some(()) = async { hangup.as_mut()?.recv().await } => Err(crate::failure::interrupted()),
+        Some(()) = hangup_received => Err(crate::failure::interrupted()),
     }
 }
 

@@ -17,23 +17,23 @@ pub(crate) fn load_text(file_kind: &str, file: &Path) -> Result<String> {
 }
 
 /// Returns the file's only line. The encoding and line ending are not part of the secret, so that the same
-/// passphrase saved by another editor opens the same repository.
+/// passphrase saved by another editor opens the same backup repository.
 fn parse(bytes: &[u8]) -> Result<String, Explanation> {
     let text = decode_text(bytes).map_err(|error| error.explain())?;
     let mut lines = text
         .split(['\r', '\n'])
         .map(str::trim)
         .filter(|line| !line.is_empty());
-    match (lines.next(), lines.next()) {
-        (None, _) => Err(Explanation::new("it is empty").hint("write the secret on one line")),
-        (Some(_), Some(_)) => {
-            Err(Explanation::new("it has several lines").hint("write only the secret, on one line"))
-        }
-        (Some(line), None) if line.contains(|c: char| c.is_control() && c != '\t') => {
-            Err(Explanation::new("it contains control characters").hint("write the secret as text"))
-        }
-        (Some(line), None) => Ok(line.to_owned()),
+    let Some(line) = lines.next() else {
+        return Err(Explanation::new("it is empty").hint("write the secret on one line"));
+    };
+    if lines.next().is_some() {
+        return Err(Explanation::new("it has several lines").hint("write only the secret, on one line"));
     }
+    if line.contains(|c: char| c.is_control() && c != '\t') {
+        return Err(Explanation::new("it contains control characters").hint("write the secret as text"));
+    }
+    Ok(line.to_owned())
 }
 
 #[cfg(test)]

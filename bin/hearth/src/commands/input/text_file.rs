@@ -17,10 +17,12 @@ const DEFAULT_MAX_BYTES: u64 = 2 << 20;
 /// Reads `file`, or standard input if it is `-`. `file_kind` describes the file in error messages.
 pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
+    // Reading one byte more than the limit reveals a file that is too large.
     let mut read = |source: &mut dyn Read| source.take(max_bytes + 1).read_to_end(&mut bytes);
     let result = if file == Path::new("-") {
         static STDIN_CONSUMED: AtomicBool = AtomicBool::new(false);
-        if STDIN_CONSUMED.swap(true, Ordering::Relaxed) {
+        let was_consumed = STDIN_CONSUMED.swap(true, Ordering::Relaxed);
+        if was_consumed {
             return Err(invalid_file_error(
                 file_kind,
                 file,
@@ -47,11 +49,13 @@ pub(crate) fn read_bytes(file_kind: &str, file: &Path, max_bytes: u64) -> Result
     Ok(bytes)
 }
 
+/// Reads UTF-8 or UTF-16 text of at most `max_bytes`.
 pub(crate) fn read_up_to(file_kind: &str, file: &Path, max_bytes: u64) -> Result<String> {
     decode_text(&read_bytes(file_kind, file, max_bytes)?)
         .map_err(|error| invalid_file_error(file_kind, file, error))
 }
 
+/// Like `read_up_to`, with the default size limit.
 pub(crate) fn read(file_kind: &str, file: &Path) -> Result<String> {
     read_up_to(file_kind, file, DEFAULT_MAX_BYTES)
 }
@@ -83,12 +87,10 @@ pub(crate) fn invalid_file_error(file_kind: &str, file: &Path, reason: impl Expl
 }
 
 pub(crate) fn read_ca(file: Option<PathBuf>) -> Result<Option<String>> {
-    const FILE_KIND: &str = "CA file";
-    let read = |file: PathBuf| {
-        decode_text(&read_small_file(FILE_KIND, &file)?)
-            .map_err(|error| invalid_file_error(FILE_KIND, &file, error))
+    let Some(file) = file else {
+        return Ok(None);
     };
-    file.map(read).transpose()
+    Ok(Some(read("CA file", &file)?))
 }
 
 /// Reads a secret from standard input and strips the trailing newline.

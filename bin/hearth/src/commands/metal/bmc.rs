@@ -1,4 +1,5 @@
 //! Commands that manage the BMCs of bare-metal machines, and control power and the boot device through them.
+//! The CLI never contacts a BMC itself. It asks Kindling, the provisioning service, to do so.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -21,7 +22,8 @@ use crate::output::{Progress, Row, note};
 const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// The interval is long because every poll logs in to the BMC.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
-/// Larger than the server accepts, so that the error for an oversized file states the server's limit.
+/// This is more than the server accepts. A file that is slightly too large is therefore refused by the
+/// server, whose error states the real limit.
 const MAX_CA_FILE_BYTES: u64 = 24 << 10;
 
 impl Row for Bmc {
@@ -40,21 +42,24 @@ impl Row for Bmc {
 }
 
 pub(super) async fn run(env: &Env, command: BmcCommand) -> Result<()> {
-    let (args, action) = match command {
-        BmcCommand::Bmc(command) => return manage(env, command).await,
-        BmcCommand::Boot { machine, device } => return set_boot(env, &machine, device).await,
+    match command {
+        BmcCommand::Bmc(command) => manage(env, command).await,
+        BmcCommand::Boot { machine, device } => set_boot(env, &machine, device).await,
         BmcCommand::Power(Power::Status { machine }) => {
-            return show_power(env, &env.context.kindling().await?.power(&machine).await?);
+            let power = env.context.kindling().await?.power(&machine).await?;
+            show_power(env, &power)
         }
-        BmcCommand::Power(Power::On(args)) => (args, MachinePowerAction::On),
-        BmcCommand::Power(Power::Off {
-            args,
-            graceful: false,
-        }) => (args, MachinePowerAction::Off),
-        BmcCommand::Power(Power::Off { args, graceful: true }) => (args, MachinePowerAction::Shutdown),
-        BmcCommand::Power(Power::Cycle(args)) => (args, MachinePowerAction::Cycle),
-    };
-    set_power(env, &args, action).await
+        BmcCommand::Power(Power::On(args)) => set_power(env, &args, MachinePowerAction::On).await,
+        BmcCommand::Power(Power::Off { args, graceful }) => {
+            let action = if graceful {
+                MachinePowerAction::Shutdown
+            } else {
+                MachinePowerAction::Off
+            };
+            set_power(env, &args, action).await
+        }
+        BmcCommand::Power(Power::Cycle(args)) => set_power(env, &args, MachinePowerAction::Cycle).await,
+    }
 }
 
 async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
@@ -74,7 +79,7 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
                 password: read_password(options.password_stdin)?,
                 fingerprint: options.fingerprint,
                 system: options.system,
-                auth: options.auth.map(auth).unwrap_or_default(),
+                auth: options.auth.map(to_bmc_auth).unwrap_or_default(),
             };
             show(env, &kindling.create_bmc(&request).await?)
         }
@@ -84,19 +89,23 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
             username,
             options,
         } => {
+            // The server requires the password again when the address or the trusted certificate changes.
             let needs_password =
                 address.is_some() || options.ca_file.is_some() || options.fingerprint.is_some();
-            let reads_password = options.password_stdin || (needs_password && prompt::has_terminal());
+            let ca_pem = options.ca_file.as_deref().map(read_ca).transpose()?;
+            let password = if options.password_stdin || (needs_password && prompt::has_terminal()) {
+                Some(read_password(options.password_stdin)?)
+            } else {
+                None
+            };
             let update = BmcUpdate {
                 address,
                 username,
-                ca_pem: options.ca_file.as_deref().map(read_ca).transpose()?,
-                password: reads_password
-                    .then(|| read_password(options.password_stdin))
-                    .transpose()?,
+                ca_pem,
+                password,
                 fingerprint: options.fingerprint,
                 system: options.system,
-                auth: options.auth.map(auth),
+                auth: options.auth.map(to_bmc_auth),
             };
             show(env, &kindling.update_bmc(&machine, &update).await?)
         }
@@ -106,7 +115,7 @@ async fn manage(env: &Env, command: cli::Bmc) -> Result<()> {
     }
 }
 
-const fn auth(method: AuthMethod) -> BmcAuth {
+const fn to_bmc_auth(method: AuthMethod) -> BmcAuth {
     match method {
         AuthMethod::Auto => BmcAuth::Auto,
         AuthMethod::Session => BmcAuth::Session,
@@ -114,6 +123,7 @@ const fn auth(method: AuthMethod) -> BmcAuth {
     }
 }
 
+/// Prompts for the password if standard input is a terminal, even with `from_stdin`, to avoid an echo.
 fn read_password(from_stdin: bool) -> Result<Password> {
     if prompt::has_terminal() {
         return prompt::password("BMC password").map(Password);
@@ -140,6 +150,7 @@ async fn set_power(env: &Env, args: &PowerArgs, action: MachinePowerAction) -> R
         .set_power(&args.machine, action)
         .await?;
     if !args.wait {
+        // Kindling sends no Redfish reset if the machine is already in the requested state.
         let sent = match result.reset_types.as_slice() {
             [] => "nothing".to_owned(),
             types => types.join(", "),

@@ -1,4 +1,7 @@
 //! `hearth metal`: discovers, approves and installs bare-metal machines that have no operating system yet.
+//!
+//! The commands talk to Kindling, the provisioning service. A machine is identified by the MAC address in its
+//! `machine` field. `facts` is its hardware inventory, and `last` the latest entry of its installation log.
 
 mod bmc;
 mod os;
@@ -32,17 +35,17 @@ impl Row for MetalMachine {
     const HEADER: &'static [&'static str] = &["machine", "state", "node", "last", "disks", "memory", "model"];
 
     fn cells(&self) -> Vec<String> {
-        let or_none = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".to_owned());
+        let last_step = self
+            .last
+            .as_ref()
+            .map(|last| format!("{} {}", last.step, last.outcome));
         let disks: Vec<String> = self.facts.disks.iter().map(format_disk_size).collect();
         vec![
             self.machine.to_string(),
             state_label(self.state).to_owned(),
-            or_none(self.node.as_ref().map(ToString::to_string)),
-            or_none(
-                self.last
-                    .as_ref()
-                    .map(|last| format!("{} {}", last.step, last.outcome)),
-            ),
+            or_dash(self.node.as_ref().map(ToString::to_string)),
+            or_dash(last_step),
             if disks.is_empty() {
                 "-".to_owned()
             } else {
@@ -75,6 +78,7 @@ const fn state_label(state: MetalState) -> &'static str {
     match state {
         MetalState::Discovered => "discovered",
         MetalState::Approved => "approved",
+        // The machine that has registered may not be the one that was approved.
         MetalState::Doubted => "approve again",
         MetalState::Installing => "installing",
         MetalState::Installed => "installed",
@@ -83,7 +87,7 @@ const fn state_label(state: MetalState) -> &'static str {
     }
 }
 
-pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> {
+pub(super) async fn run(env: &Env, data_dir: &Path, command: Command) -> Result<()> {
     let kindling = || env.context.kindling();
     match command {
         Command::List => env.out.list(&kindling().await?.metal().await?.machines),
@@ -106,6 +110,7 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
             });
             approval.layout = (*layout).into();
             let approved = kindling().await?.install_machine(&machine, &approval).await?;
+            // A machine has a fingerprint only while its installer is running.
             if approved.fingerprint.is_none() {
                 note("the machine is not waiting; boot it from the network");
             }
@@ -113,11 +118,11 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         }
         Command::Wipe { machine } => show(env, &kindling().await?.wipe_metal(&machine).await?).await,
         Command::Forget { machine } => Ok(kindling().await?.delete_metal(&machine).await?),
-        Command::Os(command) => os::run(env, data, command).await,
+        Command::Os(command) => os::run(env, data_dir, command).await,
         Command::Bmc(command) => bmc::run(env, command).await,
         Command::Log { machine } => {
             let kindling = kindling().await?;
-            // This fails if the machine is unknown.
+            // The result is not needed. The request only makes the command fail for an unknown machine.
             kindling.metal_machine(&machine).await?;
             env.out
                 .list(&kindling.metal_log(&machine, LOG_START).await?.entries)
@@ -126,11 +131,11 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
         #[cfg(not(target_os = "linux"))]
         Command::Publish { .. } | Command::Dhcp(_) => crate::failure::needs_linux(),
         #[cfg(target_os = "linux")]
-        Command::Publish { folder, kernel_args } => metal::publish(data, &folder, &kernel_args).await,
+        Command::Publish { folder, kernel_args } => metal::publish(data_dir, &folder, &kernel_args).await,
         #[cfg(target_os = "linux")]
-        Command::Dhcp(args) if args.serve => metal::serve_dhcp(data, &args).await,
+        Command::Dhcp(args) if args.serve => metal::serve_dhcp(data_dir, &args).await,
         #[cfg(target_os = "linux")]
-        Command::Dhcp(args) => print(metal::dnsmasq_config(data, &args)?.trim_end()),
+        Command::Dhcp(args) => print(metal::dnsmasq_config(data_dir, &args)?.trim_end()),
     }
 }
 
@@ -138,7 +143,7 @@ pub(super) async fn run(env: &Env, data: &Path, command: Command) -> Result<()> 
 #[derive(Clone, Copy)]
 struct WatchPosition {
     state: MetalState,
-    log_number: u64,
+    last_log_number: u64,
 }
 
 /// Prints installation log entries and state changes until all watched machines have joined the cluster.
@@ -160,14 +165,18 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
         }
         for machine in &machines {
             let previous = positions.get(&machine.machine).copied();
-            let mut last_printed = previous.map_or(LOG_START, |position| position.log_number);
+            let mut last_log_number = previous.map_or(LOG_START, |position| position.last_log_number);
             let has_new_entries = machine
                 .last
                 .as_ref()
-                .is_some_and(|last| last.number > last_printed);
+                .is_some_and(|last| last.number > last_log_number);
             if has_new_entries {
-                for entry in kindling.metal_log(&machine.machine, last_printed).await?.entries {
-                    last_printed = entry.number;
+                for entry in kindling
+                    .metal_log(&machine.machine, last_log_number)
+                    .await?
+                    .entries
+                {
+                    last_log_number = entry.number;
                     print_log_entry(&machine.machine, &entry)?;
                 }
             }
@@ -180,7 +189,7 @@ async fn watch(env: &Env, filter: Option<&Mac>) -> Result<()> {
             }
             let position = WatchPosition {
                 state: machine.state,
-                log_number: last_printed,
+                last_log_number,
             };
             positions.insert(machine.machine.clone(), position);
         }
@@ -201,6 +210,7 @@ fn print_log_entry(machine: &Mac, entry: &LogEntry) -> Result<()> {
     print(&escape_lines(line.trim_end()))
 }
 
+/// The JSON output of `show`: the fields of two API responses in one object.
 #[derive(Serialize)]
 struct MachineWithSetup<'a> {
     #[serde(flatten, serialize_with = "crate::output::unknown::flattened")]
@@ -211,16 +221,19 @@ struct MachineWithSetup<'a> {
 
 /// Returns the output fields for the layout settings that differ from the default.
 fn layout_rows(layout: &Layout) -> Vec<(&'static str, String)> {
-    let level = layout.data_level().map(|level| format!(" ({level})"));
-    let mode = (!layout.bond.is_empty()).then(|| format!(" ({})", layout.bond_mode.unwrap_or_default()));
+    let mut data_disks = layout.data_disks.join(", ");
+    if let Some(raid_level) = layout.data_level() {
+        data_disks += &format!(" ({raid_level})");
+    }
+    let mut bond = layout.bond.join(", ");
+    if !layout.bond.is_empty() {
+        bond += &format!(" ({})", layout.bond_mode.unwrap_or_default());
+    }
     let dns: Vec<String> = layout.dns.iter().map(ToString::to_string).collect();
     let mut rows = vec![
         ("mirror", layout.mirror.clone().unwrap_or_default()),
-        (
-            "data disks",
-            layout.data_disks.join(", ") + &level.unwrap_or_default(),
-        ),
-        ("bonded with", layout.bond.join(", ") + &mode.unwrap_or_default()),
+        ("data disks", data_disks),
+        ("bonded with", bond),
         ("vlan", layout.vlan.map(|id| id.to_string()).unwrap_or_default()),
         ("address", layout.address.clone().unwrap_or_default()),
         (
@@ -237,7 +250,7 @@ fn layout_rows(layout: &Layout) -> Vec<(&'static str, String)> {
 
 async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
     let setup = match env.context.kindling().await?.metal_setup(&machine.machine).await {
-        // An older server has no layouts.
+        // An older server does not have this route, because it cannot configure disk and network layouts.
         Err(error) if error.kind() == Some(ErrorKind::NotFound) => MetalSetup::default(),
         setup => setup?,
     };
@@ -265,8 +278,10 @@ async fn show(env: &Env, machine: &MetalMachine) -> Result<()> {
             serial => serial,
         };
         let contents = if disk.in_use { "not empty" } else { "blank" };
-        let line = format!("{serial}: {}, {}, {contents}", format_disk_size(disk), disk.name);
-        let parts = [vec![line.as_str()], devices.ids_of(&disk.name)].concat();
+        let summary = format!("{serial}: {}, {}, {contents}", format_disk_size(disk), disk.name);
+        // Append the disk's WWID and path, if it has them.
+        let mut parts = vec![summary.as_str()];
+        parts.extend(devices.ids_of(&disk.name));
         fields.push(("found disk", parts.join(", ")));
     }
 

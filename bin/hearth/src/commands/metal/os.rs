@@ -1,7 +1,8 @@
 //! Rolling OS updates of bare-metal nodes. Each node decides by itself whether its trial boot succeeded, so
 //! the command can be interrupted and run again.
 //!
-//! A node has two image slots. An update is staged in the spare slot, and then booted on trial.
+//! A node has two image slots. An update is staged in the spare slot, and then booted on trial. The commands
+//! talk to Kindling, the provisioning service on each node. An image's ID has the type [`Release`].
 
 use std::path::Path;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -33,6 +34,7 @@ const MIGRATION_WAIT: Wait = Wait {
     timeout: 4 * 3600,
 };
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+const SECONDS_PER_DAY: u64 = 86_400;
 
 #[derive(Serialize)]
 struct NodeOsRow {
@@ -46,28 +48,39 @@ impl Row for NodeOsRow {
     const HEADER: &'static [&'static str] = &["node", "image", "age", "kernel", "spare", "state", "error"];
 
     fn cells(&self) -> Vec<String> {
-        let os = self.os.as_ref();
-        let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let built_at_s = os.and_then(|os| os.built_at_s);
-        let age_days = built_at_s.map(|built_at_s| now_s.saturating_sub(built_at_s) / 86_400);
-        let error = match os {
-            Some(os) => &os.failure,
-            None => &self.error,
+        let Some(os) = &self.os else {
+            // Only the first and the last column are known.
+            let mut cells = vec![self.node.to_string()];
+            cells.resize(Self::HEADER.len() - 1, String::new());
+            cells.push(self.error.clone().unwrap_or_default());
+            return cells;
         };
-        let cells = [
-            Some(self.node.to_string()),
-            os.map(|os| os.running.as_deref().unwrap_or("not bare metal").to_owned()),
-            age_days.map(|days| format!("{days}d")),
-            os.map(|os| os.kernel.clone()),
-            os.and_then(|os| Some(os.spare.as_ref()?.to_string())),
-            os.map(|os| format!("{:?}", os.activity).to_lowercase()),
-            error.clone(),
-        ];
-        cells.map(Option::unwrap_or_default).into()
+        let now_s = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        let age = match os.built_at_s {
+            Some(built_at_s) => format!("{}d", now_s.saturating_sub(built_at_s) / SECONDS_PER_DAY),
+            None => String::new(),
+        };
+        vec![
+            self.node.to_string(),
+            os.running.as_deref().unwrap_or("not bare metal").to_owned(),
+            age,
+            os.kernel.clone(),
+            os.spare.as_ref().map(ToString::to_string).unwrap_or_default(),
+            format!("{:?}", os.activity).to_lowercase(),
+            os.failure.clone().unwrap_or_default(),
+        ]
     }
 }
 
-pub(super) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
+/// The image that a rollout moves the nodes to.
+enum Goal<'a> {
+    /// A local image, which is uploaded to each node that lacks it.
+    Update(&'a Image),
+    /// An image that the nodes still have in their spare slots. The default is the previous image.
+    Rollback { to: Option<Release> },
+}
+
+pub(super) async fn run(env: &Env, data_dir: &Path, command: Os) -> Result<()> {
     match command {
         Os::Sign { directory, key } => os_image::sign(&directory, &key),
         Os::List => {
@@ -104,14 +117,11 @@ pub(super) async fn run(env: &Env, data: &Path, command: Os) -> Result<()> {
             replace_key,
             rollout,
         } => {
-            let mut image = Image::open(directory.unwrap_or_else(|| data.join("metal")))?;
+            let mut image = Image::open(directory.unwrap_or_else(|| data_dir.join("metal")))?;
             image.signed.replace_key = replace_key;
-            run_rollout(env, data, &rollout, Some(image.id().clone()), Some(&image)).await
+            run_rollout(env, data_dir, &rollout, Goal::Update(&image)).await
         }
-        Os::Rollback { to, rollout } => {
-            let image_to_stage = None;
-            run_rollout(env, data, &rollout, to, image_to_stage).await
-        }
+        Os::Rollback { to, rollout } => run_rollout(env, data_dir, &rollout, Goal::Rollback { to }).await,
     }
 }
 
@@ -153,35 +163,36 @@ async fn wait_until_idle(env: &Env, machine: &Machine, rollout: &Rollout) -> Res
     ))
 }
 
-/// Moves the selected nodes to the image `target`, one at a time. Without an `image`, this is a rollback to
-/// the image in the nodes' spare slots.
-async fn run_rollout(
-    env: &Env,
-    data: &Path,
-    rollout: &Rollout,
-    target: Option<Release>,
-    image: Option<&Image>,
-) -> Result<()> {
-    let machines = Machine::list_in_upgrade_order(env).await?;
-    let mut selected = select_nodes(env, &machines, &rollout.node).await?;
-    // By default, a rollback returns to what the node with the newest image ran before.
-    let newest = selected.iter().max_by_key(|(_, os)| os.built_at_s);
-    let previous_image = newest.and_then(|(_, os)| os.previous.clone());
-    let target = target.or(previous_image).ok_or_else(|| {
+/// Returns the default target of a rollback: what the node with the newest image ran before.
+fn previous_image(nodes: &[(&Machine, OsStatus)]) -> Result<Release> {
+    let newest = nodes.iter().max_by_key(|(_, os)| os.built_at_s);
+    newest.and_then(|(_, os)| os.previous.clone()).ok_or_else(|| {
         fail(
             ErrorKind::FailedPrecondition,
             "there is no previous image",
             "install one with `hearth metal os update`",
         )
-    })?;
-    let is_rollback = image.is_none();
+    })
+}
+
+/// Moves the selected nodes to the image of `goal`, one at a time.
+async fn run_rollout(env: &Env, data_dir: &Path, rollout: &Rollout, goal: Goal<'_>) -> Result<()> {
+    let machines = Machine::list_in_upgrade_order(env).await?;
+    let mut selected = select_nodes(env, &machines, &rollout.node).await?;
+    let is_rollback = matches!(goal, Goal::Rollback { .. });
+    let (target, local_image) = match goal {
+        Goal::Update(image) => (image.id().clone(), Some(image)),
+        Goal::Rollback { to: Some(target) } => (target, None),
+        Goal::Rollback { to: None } => (previous_image(&selected)?, None),
+    };
+
+    // An update starts with the control-plane nodes. A rollback runs in the opposite order, and so starts
+    // with the compute-only nodes. The local node goes last in its group, because rebooting it ends this
+    // command.
     if is_rollback {
         selected.reverse();
     }
-
-    // An update starts with the control-plane nodes, and a rollback with the compute-only nodes. The local
-    // node goes last in its group, because rebooting it ends this command.
-    let local_node = hearth_node::Layout::load(data)
+    let local_node = hearth_node::Layout::load(data_dir)
         .ok()
         .map(|layout| layout.spec.name);
     let is_local = |machine: &Machine| local_node.as_ref() == Some(&machine.node);
@@ -193,12 +204,15 @@ async fn run_rollout(
         };
         (is_in_second_group, is_local(machine))
     });
+
     for (machine, _) in selected {
         let node = &machine.node;
         let before = wait_until_idle(env, machine, rollout).await?;
-        if before.running != Some(target.to_string()) {
-            if before.spare.as_ref() != Some(&target) {
-                let image = image.with_context(|| {
+        let runs_target = before.running == Some(target.to_string());
+        if !runs_target {
+            let is_staged = before.spare.as_ref() == Some(&target);
+            if !is_staged {
+                let image = local_image.with_context(|| {
                     format!("{node} does not have image {target}; install it with `hearth metal os update`")
                 })?;
                 stage(env, machine, image, rollout).await?;
@@ -236,12 +250,15 @@ async fn select_nodes<'a>(
         .iter()
         .filter(|machine| only.is_empty() || only.contains(&machine.node))
     {
-        match os_status(env, machine).await? {
-            os if os.running.is_some() => selected.push((machine, os)),
-            _ => note(format!(
+        let os = os_status(env, machine).await?;
+        let is_bare_metal = os.running.is_some();
+        if is_bare_metal {
+            selected.push((machine, os));
+        } else {
+            note(format!(
                 "skipping {}, which does not run the bare-metal system",
                 machine.node
-            )),
+            ));
         }
     }
     if selected.is_empty() {
@@ -300,18 +317,19 @@ async fn reboot(
     check_quorum_during_reboot(machines, machine, rollout)?;
     wait_until_healthy(env, machines, machine).await?;
     let client = env.context.plasmavmc().await?;
-    let host = match client.get_node(name).await {
-        // The node hosts no VMs, so there is nothing to drain.
+    // A node that the VM service does not know hosts no VMs, so there is nothing to drain.
+    let vm_host = match client.get_node(name).await {
         Err(error) if error.is_not_found() => None,
         result => Some(result?),
     };
-    let was_in_service = host.as_ref().is_some_and(|host| host.schedulable);
+    let was_in_service = vm_host.as_ref().is_some_and(|host| host.schedulable);
     if was_in_service {
         client.set_maintenance(name, true).await?;
     }
 
+    // An error in this block is not returned at once, because the node must first leave maintenance again.
     let boot_result = async {
-        if host.is_some() {
+        if vm_host.is_some() {
             drain_for_reboot(env, &client, name, rollout).await?;
         }
         // Check the cluster again, because a drain can take hours.
@@ -321,7 +339,8 @@ async fn reboot(
             image: image.clone(),
             health_timeout_s: rollout.health_timeout,
         });
-        anyhow::Ok(machine.kindling(env).await?.update_os(&step).await?)
+        machine.kindling(env).await?.update_os(&step).await?;
+        anyhow::Ok(())
     }
     .await;
     let after = wait_until_idle(env, machine, rollout).await?;
@@ -364,7 +383,8 @@ fn check_quorum_during_reboot(machines: &[Machine], machine: &Machine, rollout: 
     Ok(())
 }
 
-/// Drains the node. With `--restart-vms`, VMs that cannot migrate may stay on it.
+/// Drains the node. An incomplete drain is accepted only with `--restart-vms`, and only if none of the
+/// remaining VMs can be live-migrated.
 async fn drain_for_reboot(
     env: &Env,
     client: &plasmavmc_client::PlasmaClient,
@@ -375,6 +395,7 @@ async fn drain_for_reboot(
         return Ok(());
     };
     let remaining = client.node_vms(name).await?.items;
+    // `stays` is the reason why a VM cannot be live-migrated.
     let has_migratable_vms = remaining.iter().any(|vm| vm.stays.is_none());
     if has_migratable_vms {
         return Err(error);
@@ -390,20 +411,20 @@ async fn drain_for_reboot(
     Ok(())
 }
 
+/// Takes the node out of maintenance once it is ready again, and waits for its VMs to migrate back.
 async fn end_maintenance(env: &Env, name: &Name) -> Result<()> {
-    let returning_vms = retry_for(API_RECOVERY_TIMEOUT, async || {
+    let result = retry_for(API_RECOVERY_TIMEOUT, async || {
         let client = env.context.plasmavmc().await?;
+        let state = client.get_node(name).await?.state;
         ensure!(
-            client.get_node(name).await?.state == plasmavmc_client::types::NodeState::Ready,
+            state == plasmavmc_client::types::NodeState::Ready,
             "it is not ready"
         );
         Ok(client.set_maintenance(name, false).await?)
-    });
-    let returning_vms = returning_vms
-        .await
-        .with_context(|| format!("{name} stays in maintenance"))?;
+    })
+    .await;
+    let status = result.with_context(|| format!("{name} stays in maintenance"))?;
     let client = env.context.plasmavmc().await?;
-    maintenance::wait_for_vms_to_return(&client, name, returning_vms, &MIGRATION_WAIT)
-        .await
-        .map(drop)
+    maintenance::wait_for_vms_to_return(&client, name, status, &MIGRATION_WAIT).await?;
+    Ok(())
 }

@@ -50,6 +50,7 @@ impl Image {
         signed.manifest = read(MANIFEST)?;
         signed.signature = read(SIGNATURE)?;
         signed.key = read(PUBLIC_KEY)?;
+        // `files` verifies the signature before it returns the files that the manifest lists.
         let files = signed.files().map_err(|error| invalid_image(error.to_string()))?;
         let files = files.ok_or_else(|| invalid_image("its manifest lists no system".to_owned()))?;
         for file in &files {
@@ -87,6 +88,8 @@ pub(super) fn sign(directory: &Path, key_file: &Path) -> Result<()> {
         .map(|name| hash_artifact(directory, name))
         .collect();
     let manifest = serde_json::to_string_pretty(&Manifest::new(files?))?;
+
+    // The key file holds the 32-byte seed from which the signing key is derived.
     if !key_file.try_exists()? {
         write_private(&std::path::absolute(key_file)?, &rand::random::<[u8; 32]>())?;
         note(format!(

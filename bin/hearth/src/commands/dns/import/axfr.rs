@@ -37,6 +37,7 @@ pub(super) async fn transfer(zone: &str, server: &str, key: Option<Key>) -> Resu
     })
 }
 
+/// Connects to `HOST` or `HOST:PORT`. An IPv6 address has colons even without a port, so it is tried first.
 async fn connect(server: &str) -> std::io::Result<TcpStream> {
     if let Ok(address) = server.trim_matches(['[', ']']).parse::<Ipv6Addr>() {
         TcpStream::connect((IpAddr::from(address), DNS_PORT)).await
@@ -53,22 +54,25 @@ async fn read_message(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     Ok(message)
 }
 
+/// Sends the AXFR query, signed with `key` if there is one, and returns the reply as the text of a zone file.
 async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String> {
     let mut stream = timeout(TIMEOUT, connect(server))
         .await
         .context("the connection timed out")??;
     let id = rand::random();
     let mut query = incoming::encode_query(&apex, id, Query::Axfr);
-    let mut reply_verifier = key.map(|key| {
+    let mut reply_verifier = None;
+    if let Some(key) = key {
         let mut signer = Signer::request(Arc::new(key));
         signer.sign(&mut query, now_s());
-        ReplyVerifier::new(&signer)
-    });
+        reply_verifier = Some(ReplyVerifier::new(&signer));
+    }
 
     // DNS over TCP prefixes each message with its length.
     let length = u16::try_from(query.len())?.to_be_bytes();
     stream.write_all(&[&length[..], &query].concat()).await?;
-    let mut incoming = InboundTransfer::new(apex.clone(), id, Query::Axfr);
+
+    let mut inbound = InboundTransfer::new(apex.clone(), id, Query::Axfr);
     let mut is_complete = false;
     while !is_complete {
         let message = timeout(TIMEOUT, read_message(&mut stream))
@@ -79,21 +83,27 @@ async fn receive(apex: DnsName, server: &str, key: Option<Key>) -> Result<String
             Some(verifier) => verifier.check(&message, now_s()),
             None => Ok(()),
         };
-        is_complete = match (verified, incoming.push_message(&message)) {
-            // A refusal is often unsigned, and its response code is more useful than a missing-signature
-            // error.
-            (Ok(()) | Err(ReplyError::Unsigned), Err(error)) => bail!(error),
-            (Err(error), _) => bail!(error),
-            (Ok(()), Ok(is_last)) => is_last,
-        };
+        let parsed = inbound.push_message(&message);
+        // A refusal is often unsigned. Its response code tells the user more than the missing signature, so
+        // the signature error is not reported in that case.
+        let is_unsigned_refusal = parsed.is_err() && matches!(verified, Err(ReplyError::Unsigned));
+        if let Err(error) = verified
+            && !is_unsigned_refusal
+        {
+            bail!(error);
+        }
+        is_complete = parsed?;
     }
     // TSIG allows unsigned messages within a transfer, but the last one must be signed.
     if reply_verifier.is_some_and(|reply_verifier| !reply_verifier.is_covered()) {
         bail!(ReplyError::Unsigned);
     }
-    // Compared with an empty catalog, the changes are the whole zone.
-    let zone = incoming
-        .changes(&Catalog::new().snapshot(0))?
+
+    // The transfer yields its differences from what is already stored. If nothing is stored, these
+    // differences are the whole zone.
+    let empty_snapshot = Catalog::new().snapshot(0);
+    let zone = inbound
+        .changes(&empty_snapshot)?
         .context("the server sent no zone")?;
     Ok(ZoneFile::new(apex, zone.soa, zone.names.iter().collect()).write())
 }

@@ -13,8 +13,9 @@ use crate::failure::invalid_argument;
 use crate::output::note;
 
 /// Returns the text of the main file, and the text of each included file keyed by its name in `$INCLUDE`.
-pub(super) fn read(main: &Path, directory: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
-    read_with_root(None, main, directory)
+/// If `include_dir` is set, relative names are resolved only against that directory.
+pub(super) fn read(main: &Path, include_dir: Option<&Path>) -> Result<(String, BTreeMap<String, String>)> {
+    read_with_root(None, main, include_dir)
 }
 
 /// Resolves a relative `name` against `base`, and an absolute one against `root` if that is set.
@@ -29,12 +30,13 @@ pub(super) fn resolve(root: Option<&Path>, base: &Path, name: &str) -> PathBuf {
 pub(super) fn read_with_root(
     root: Option<&Path>,
     main: &Path,
-    directory: Option<&Path>,
+    include_dir: Option<&Path>,
 ) -> Result<(String, BTreeMap<String, String>)> {
-    let mut budget = MAX_IMPORT_BYTES;
-    let text = read_text(main, &mut budget)?;
-    let mut paths = BTreeMap::<String, PathBuf>::new();
+    let mut remaining_bytes = MAX_IMPORT_BYTES;
+    let text = read_text(main, &mut remaining_bytes)?;
+    let mut resolved_paths = BTreeMap::<String, PathBuf>::new();
     let mut includes = BTreeMap::new();
+    // The files whose `$INCLUDE` directives have not been followed yet, each with those directives.
     let mut pending = vec![(main.to_owned(), included_files(&text))];
     while let Some((parent, directives)) = pending.pop() {
         for (line, name) in directives {
@@ -48,20 +50,23 @@ pub(super) fn read_with_root(
                     "correct the path, or give its directory with --include-dir",
                 )
             };
-            // BIND resolves paths against its working directory, and Knot against the including file's.
-            let bases = match directory {
-                Some(directory) => vec![directory],
+            // BIND resolves a relative name against its working directory, and Knot against the directory of
+            // the including file. Without `include_dir`, try all likely directories and require one match.
+            let bases = match include_dir {
+                Some(include_dir) => vec![include_dir],
                 None => [parent.parent(), main.parent(), Some(Path::new("."))]
                     .into_iter()
                     .flatten()
                     .collect(),
             };
-            let candidates = bases
+            let mut candidates: BTreeSet<PathBuf> = bases
                 .iter()
-                .filter_map(|base| resolve(root, base, &name).canonicalize().ok());
-            let mut candidates: BTreeSet<PathBuf> = candidates.filter(|path| path.is_file()).collect();
-            // The server looks includes up by name, so a name must mean the same file everywhere.
-            candidates.extend(paths.get(&name).cloned());
+                .filter_map(|base| resolve(root, base, &name).canonicalize().ok())
+                .filter(|path| path.is_file())
+                .collect();
+            // The server looks includes up by name, so a name must mean the same file everywhere. The file
+            // that this name meant earlier is therefore a candidate too.
+            candidates.extend(resolved_paths.get(&name).cloned());
             let path = candidates
                 .pop_first()
                 .ok_or_else(|| include_error("does not exist or is not a regular file"))?;
@@ -72,10 +77,11 @@ pub(super) fn read_with_root(
                     other.display()
                 )));
             }
-            let is_first_use = paths.insert(name.clone(), path.clone()).is_none();
+
+            let is_first_use = resolved_paths.insert(name.clone(), path.clone()).is_none();
             if is_first_use {
                 note(format!("including `{}`", path.display()));
-                let text = read_text(&path, &mut budget)?;
+                let text = read_text(&path, &mut remaining_bytes)?;
                 pending.push((path, included_files(&text)));
                 includes.insert(name, text);
             }
@@ -84,11 +90,11 @@ pub(super) fn read_with_root(
     Ok((text, includes))
 }
 
-/// Reads and decodes one file, and subtracts its size from `budget`, the number of bytes that the import may
+/// Reads and decodes one file. Subtracts its size from `remaining_bytes`, which is how much the import may
 /// still read.
-fn read_text(path: &Path, budget: &mut usize) -> Result<String> {
+fn read_text(path: &Path, remaining_bytes: &mut usize) -> Result<String> {
     let bytes = text_file::read_bytes("zone file", path, MAX_IMPORT_BYTES as u64)?;
-    *budget = budget.checked_sub(bytes.len()).ok_or_else(|| {
+    *remaining_bytes = remaining_bytes.checked_sub(bytes.len()).ok_or_else(|| {
         let message = format!(
             "`{}` takes the import over {} MiB",
             path.display(),
@@ -109,6 +115,8 @@ mod tests {
         let path = |name: &str| directory.path().join(name);
         let write = |name: &str, text: &str| std::fs::write(path(name), text).unwrap();
         std::fs::create_dir(path("sub")).unwrap();
+
+        // `main` includes `sub/a`, which includes `b`, `c` and itself. `c` does not exist yet.
         write("main", "; $INCLUDE comment\n$include \"sub/a\" lab\n");
         write("sub/a", "\u{feff}$INCLUDE b\n$INCLUDE c\n$INCLUDE sub/a\n");
         write("sub/b", "b");
@@ -117,9 +125,12 @@ mod tests {
             error.contains("line 2: the included file `c` does not exist"),
             "{error}"
         );
+
+        // Now `b` is found beside `sub/a`, and `c` beside `main`.
         write("c", "c");
         let (_, includes) = read(&path("main"), None).unwrap();
         assert_eq!(Vec::from_iter(includes.keys()), ["b", "c", "sub/a"]);
+
         // With a `b` in both directories, only --include-dir can decide.
         write("b", "another b");
         let error = read(&path("main"), None).unwrap_err().to_string();

@@ -1,4 +1,7 @@
 //! Reads SOA serials from the journal and inline-signing files that BIND stores next to a zone file.
+//!
+//! BIND writes changes to a journal first, and to the zone file only later. With inline signing, it leaves
+//! the zone file unsigned and serves a signed copy, which it stores in its binary "raw" format.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read};
@@ -9,6 +12,8 @@ use flashdns_client::import::ImportZone;
 use flashdns_core::zonefile::{Admission, ZoneContents};
 use flashdns_core::{DnsName, serial};
 
+/// How much of a journal or raw zone file is read. The serial is near the start of both.
+const HEAD_BYTES: u64 = 64 << 10;
 /// Offset in a journal's header of the serial after its last change.
 const JOURNAL_END_SERIAL_OFFSET: usize = 24;
 /// Size of the header of a zone file in raw format. Each RRset after it starts with its total length, class
@@ -27,21 +32,24 @@ pub(super) fn with_suffix(file: &Path, suffix: &str) -> PathBuf {
     path.into()
 }
 
-/// Reads the first 64 KiB of a file. Returns no bytes if the file does not exist.
+/// Reads the first [`HEAD_BYTES`] of a file. Returns no bytes if the file does not exist.
 fn read_head(path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    match File::open(path).and_then(|file| file.take(64 << 10).read_to_end(&mut bytes)) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot read `{}`", path.display()))
-        }
-        _ => Ok(bytes),
+    let result = File::open(path).and_then(|file| file.take(HEAD_BYTES).read_to_end(&mut bytes));
+    if let Err(error) = result
+        && error.kind() != ErrorKind::NotFound
+    {
+        return Err(error).with_context(|| format!("cannot read `{}`", path.display()));
     }
+    Ok(bytes)
 }
 
 fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
-    Some(u32::from_be_bytes(*bytes.get(offset..)?.first_chunk()?))
+    let field = bytes.get(offset..)?.first_chunk::<4>()?;
+    Some(u32::from_be_bytes(*field))
 }
 
+/// Returns the zone's serial after the last change in `journal`, or `None` if these bytes are not a journal.
 fn end_serial(journal: &[u8]) -> Option<u32> {
     if !journal.starts_with(b";BIND LOG V9") {
         return None;
@@ -51,7 +59,8 @@ fn end_serial(journal: &[u8]) -> Option<u32> {
 
 /// Parses a zone file and keeps only the records at the apex.
 pub(super) fn read_apex(apex: &DnsName, zone: &ImportZone) -> Result<ZoneContents> {
-    let mut admit_apex_only = |name: &DnsName, _| {
+    // The reason for skipping is empty, because the callers show no notes.
+    let mut admit_apex_only = |name: &DnsName, _rtype| {
         if name == apex {
             Admission::Keep
         } else {
@@ -73,9 +82,13 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
     }
     let journal_serial = end_serial(&read_head(journal)?);
     let file_serial = read_apex(apex, zone)?.soa.as_ref().and_then(serial::of_soa);
-    let serials = journal_serial.zip(file_serial);
+    let file_is_current = match (journal_serial, file_serial) {
+        (Some(journal_serial), Some(file_serial)) => !serial::is_newer(journal_serial, file_serial),
+        // Without both serials, nothing shows that the file is current.
+        _ => false,
+    };
     ensure!(
-        serials.is_some_and(|(journal, file)| !serial::is_newer(journal, file)),
+        file_is_current,
         "the journal `{}` has changes that are not in the zone file; run `rndc sync -clean` first, or use `hearth dns zone import --axfr`",
         journal.display()
     );
@@ -83,7 +96,8 @@ pub(super) fn check(journal: &Path, apex: &DnsName, zone: &ImportZone) -> Result
 }
 
 /// Returns the serial of an inline-signed zone: the newer of those in its `.signed` file and in that file's
-/// journal. Secondaries have this serial, which is ahead of the one in the unsigned zone file.
+/// journal. Secondaries have this serial, which is ahead of the one in the unsigned zone file. Returns `None`
+/// if neither file yields a serial, as for a zone without inline signing.
 pub(super) fn signed_serial(file: &Path) -> Result<Option<u32>> {
     let file_serial = raw_zone_serial(&read_head(&with_suffix(file, ".signed"))?);
     let journal_serial = end_serial(&read_head(&with_suffix(file, ".signed.jnl"))?);
@@ -101,10 +115,11 @@ fn raw_zone_serial(raw: &[u8]) -> Option<u32> {
         && rrset_bytes > 0
     {
         let class_and_type = read_u32(raw, offset + size_of::<u32>());
-        offset += rrset_bytes as usize;
+        let rrset_end = offset + rrset_bytes as usize;
         if class_and_type == Some(CLASS_IN_TYPE_SOA) {
-            return read_u32(raw, offset - SOA_NUMBERS_BYTES);
+            return read_u32(raw, rrset_end - SOA_NUMBERS_BYTES);
         }
+        offset = rrset_end;
     }
     None
 }

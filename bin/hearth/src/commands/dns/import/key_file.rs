@@ -24,18 +24,25 @@ pub(super) fn read(path: &Path) -> Result<Key> {
     })
 }
 
+/// Parses BIND's `key NAME { algorithm ALGORITHM; secret BASE64; };` or Knot's `ALGORITHM:NAME:BASE64`.
 fn parse(text: &str) -> Option<Key> {
     let is_separator = |c: char| c.is_whitespace() || matches!(c, '{' | '}' | ';');
-    // Base64 may contain `//`, so a comment starts only at an unquoted word.
-    let words = text.lines().flat_map(|line| {
-        let words = line.split(is_separator).filter(|word| !word.is_empty());
-        words.take_while(|word| !word.starts_with('#') && !word.starts_with("//"))
-    });
-    let words: Vec<&str> = words.map(|word| word.trim_matches('"')).collect();
+    // Base64 may contain `//`, so a comment starts only at the beginning of an unquoted word.
+    let starts_comment = |word: &str| word.starts_with('#') || word.starts_with("//");
+    let mut words: Vec<&str> = Vec::new();
+    for line in text.lines() {
+        let line_words = line
+            .split(is_separator)
+            .filter(|word| !word.is_empty())
+            .take_while(|word| !starts_comment(word))
+            .map(|word| word.trim_matches('"'));
+        words.extend(line_words);
+    }
+
     let (algorithm, name, secret) = match words[..] {
         ["key", name, "algorithm", algorithm, "secret", secret]
         | ["key", name, "secret", secret, "algorithm", algorithm] => (algorithm, name, secret),
-        [line] => match line.split(':').collect::<Vec<_>>()[..] {
+        [knot_key] => match knot_key.split(':').collect::<Vec<_>>()[..] {
             [algorithm, name, secret] => (algorithm, name, secret),
             _ => return None,
         },
@@ -55,9 +62,11 @@ mod tests {
 
     #[test]
     fn reads_the_formats_of_bind_and_knot() {
+        // The secret is `//8=` in both formats, which must not be taken for a comment.
         let bind =
             "# transfer\r\nkey \"xfr\" {\r\n\talgorithm HMAC-SHA256; // c\r\n\tsecret \"//8=\";\r\n};\r\n";
-        for text in [bind, "hmac-sha256:xfr.://8=\n"] {
+        let knot = "hmac-sha256:xfr.://8=\n";
+        for text in [bind, knot] {
             assert_eq!(format!("{:?}", parse(text)), "Some(Key(xfr., hmac-sha256))");
         }
         let two_keys = bind.repeat(2);

@@ -36,36 +36,37 @@ pub(super) enum MissingZone {
 
 /// Imports a zone from a zone file or by AXFR.
 pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone) -> Result<()> {
-    let mut import = ImportZone::default();
+    let mut request = ImportZone::default();
     if let Some(path) = &args.file {
-        (import.file, import.includes) = files::read(path, args.include_dir.as_deref())?;
+        (request.file, request.includes) = files::read(path, args.include_dir.as_deref())?;
         // A private zone is addressed as `NAME@PROJECT`.
         let zone_name = args.zone.split('@').next().unwrap_or_default();
         let apex = flashdns_core::user_input::parse_zone(zone_name);
-        // Warn if BIND's journal beside the file has changes that the file lacks.
+        // Warn if BIND's journal beside the file has changes that the file lacks. An invalid zone name is
+        // left for the server to report.
         if let Ok(apex) = apex
-            && let Err(error) = journal::check(&journal::with_suffix(path, ".jnl"), &apex, &import)
+            && let Err(error) = journal::check(&journal::with_suffix(path, ".jnl"), &apex, &request)
         {
             note(format!("warning: {error:#}"));
         }
     } else if let Some(server) = &args.axfr {
         let key = args.key_file.as_deref().map(key_file::read).transpose()?;
-        import.file = axfr::transfer(&args.zone, server, key).await?;
+        request.file = axfr::transfer(&args.zone, server, key).await?;
     }
 
-    import.dry_run = args.dry_run;
-    import.create = if_missing == MissingZone::Create;
-    if import.create {
-        import.project = Some(env.project()?);
+    request.dry_run = args.dry_run;
+    request.create = if_missing == MissingZone::Create;
+    if request.create {
+        request.project = Some(env.project()?);
     }
     let client = env.context.flashdns().await?;
-    let report = client.import_zone_with(&args.zone, &import).await?;
-    let has_lines = args.axfr.is_none();
+    let report = client.import_zone_with(&args.zone, &request).await?;
+    let has_line_numbers = args.axfr.is_none();
     for (label, notes) in [("skipped", &report.skipped), ("warning", &report.warnings)] {
         for import_note in notes {
             note(format!(
                 "{label}: {}: {}",
-                describe_location(import_note, has_lines),
+                describe_location(import_note, has_line_numbers),
                 import_note.reason
             ));
         }
@@ -79,8 +80,8 @@ pub(super) async fn import(env: &Env, args: ImportArgs, if_missing: MissingZone)
 
 /// Describes which input a note refers to: line numbers for a zone file, or only a record count for a zone
 /// transfer, which has no lines that the user could look up.
-fn describe_location(note: &ImportNote, has_lines: bool) -> String {
-    if !has_lines {
+fn describe_location(note: &ImportNote, has_line_numbers: bool) -> String {
+    if !has_line_numbers {
         return format!("{} transferred records", note.count);
     }
     let line_numbers = Vec::from_iter(

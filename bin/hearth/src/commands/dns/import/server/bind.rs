@@ -1,7 +1,8 @@
 //! Converts the zones of a BIND configuration into FlashDNS zones.
 //!
 //! A statement's `word(0)` is its keyword, and `word(1)` its name or value. Lookups take alternative keywords
-//! separated by spaces, as in `get("primaries masters")`.
+//! separated by spaces, as in `get("primaries masters")`. Functions that take `notes` add messages for the
+//! user to it, mostly about settings that are not imported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,6 +25,7 @@ use crate::output::note;
 const HANDLED_STATEMENTS: &str = "acl key server primaries masters remote-servers controls logging directory pid-file type file journal \
     allow-query allow-query-on match-clients match-destinations allow-transfer also-notify notify allow-update update-policy \
     dnssec-policy auto-dnssec inline-signing key-directory catalog-zones masterfile-format";
+/// Zone types that configure BIND's resolver instead of defining an authoritative zone.
 const RESOLVER_ZONE_TYPES: [&str; 7] = [
     "hint",
     "forward",
@@ -45,6 +47,7 @@ pub(super) struct Bind {
     /// precedence.
     definitions: Statement,
     paths: Paths,
+    /// Whether to import zones that BIND serves only to some clients (`--publish-restricted`).
     publish_restricted: bool,
 }
 
@@ -71,45 +74,59 @@ fn is_class_in(statement: &Statement) -> bool {
 fn select_view<'a>(config: &'a Statement, args: &ImportServerArgs) -> Result<Option<&'a Statement>> {
     let views = Vec::from_iter(config.find_all("view").filter(|view| is_class_in(view)));
     let names = Vec::from_iter(views.iter().map(|view| view.word(1))).join(", ");
-    let view = match (&args.view, &views[..]) {
-        (None, [] | [_]) => views.first().copied(),
-        (None, _) => bail!("the configuration has several views; choose one with --view: {names}"),
-        (Some(name), _) => Some(
-            config
-                .find_named("view", name)
-                .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?,
-        ),
-    };
-    Ok(view)
+    if let Some(name) = &args.view {
+        let view = config
+            .find_named("view", name)
+            .with_context(|| format!("there is no view `{name}`; the views are: {names}"))?;
+        return Ok(Some(view));
+    }
+    if views.len() > 1 {
+        bail!("the configuration has several views; choose one with --view: {names}");
+    }
+    Ok(views.first().copied())
 }
 
 /// Collects the zones of `view` and of the top level, following `in-view` references.
 fn collect_zones(config: &Statement, view: Option<&Statement>) -> Result<BTreeMap<DnsName, Statement>> {
     let mut zones = BTreeMap::new();
-    for mut zone in view
-        .into_iter()
-        .chain([config])
-        .flat_map(|parent| parent.find_all("zone"))
-    {
-        let text = zone.word(1);
+    let parents = view.into_iter().chain([config]);
+    for mut zone in parents.flat_map(|parent| parent.find_all("zone")) {
+        let raw_name = zone.word(1);
         if !is_class_in(zone) {
-            note(format!("skipped `{text}`: only the class IN is supported"));
+            note(format!("skipped `{raw_name}`: only the class IN is supported"));
             continue;
         }
-        if let Some(other) = zone.get("in-view") {
-            let shared = config
-                .find_named("view", other.word(1))
-                .and_then(|view| view.find_named("zone", text));
-            zone = shared.with_context(|| format!("the view `{}` has no zone `{text}`", other.word(1)))?;
+        if let Some(in_view) = zone.get("in-view") {
+            let view_name = in_view.word(1);
+            zone = config
+                .find_named("view", view_name)
+                .and_then(|view| view.find_named("zone", raw_name))
+                .with_context(|| format!("the view `{view_name}` has no zone `{raw_name}`"))?;
         }
-        let name = user_input::parse_name(text)
+        let name = user_input::parse_name(raw_name)
             .map_err(anyhow::Error::msg)
-            .with_context(|| format!("invalid zone name `{text}`"))?;
+            .with_context(|| format!("invalid zone name `{raw_name}`"))?;
         let is_new = zones.insert(name, zone.clone()).is_none();
         // BIND allows a `redirect` zone for the root beside its `hint` zone.
-        ensure!(is_new || text == ".", "the zone `{text}` is defined twice");
+        ensure!(
+            is_new || raw_name == ".",
+            "the zone `{raw_name}` is defined twice"
+        );
     }
     Ok(zones)
+}
+
+/// Merges the statements of `view` and `outer` into one block, leaving out zones, views and `options`. Those
+/// of `view` come first, because lookups take the first match.
+fn merge_with_view(view: Option<&Statement>, outer: Option<&Statement>) -> Statement {
+    let statements = view.into_iter().chain(outer).flat_map(|parent| &parent.block);
+    Statement {
+        words: Vec::new(),
+        block: statements
+            .filter(|statement| !statement.has_keyword("zone view options"))
+            .cloned()
+            .collect(),
+    }
 }
 
 impl Bind {
@@ -127,19 +144,9 @@ impl Bind {
             file.display()
         );
 
-        // Put the view's statements before the outer ones, because lookups take the first match.
-        let with_view = |outer: Option<&Statement>| {
-            let statements = view.into_iter().chain(outer).flat_map(|parent| &parent.block);
-            Statement {
-                words: Vec::new(),
-                block: statements
-                    .filter(|statement| !statement.has_keyword("zone view options"))
-                    .cloned()
-                    .collect(),
-            }
-        };
-        let defaults = with_view(config.get("options"));
-        let definitions = with_view(Some(&config));
+        let defaults = merge_with_view(view, config.get("options"));
+        let definitions = merge_with_view(view, Some(&config));
+
         let allows_new_zones = defaults
             .get("allow-new-zones")
             .is_some_and(|allow| allow.word(1) != "no");
@@ -172,7 +179,7 @@ impl Bind {
         Some(!["no", "false", "0", "off", "none"].contains(&value.as_str()))
     }
 
-    /// Returns whether an option such as `catalog-zones` lists the zone.
+    /// Returns whether the view's or server's `option`, such as `catalog-zones`, lists the zone.
     fn is_listed_in(&self, zone: &Statement, option: &'static str) -> bool {
         self.defaults
             .get(option)
@@ -208,8 +215,10 @@ impl Bind {
         let mut options = self.transfer_options(zone, notes);
         let contents = match kind.as_str() {
             "primary" | "master" => {
-                options.update_keys =
-                    Some(self.update_keys(zone, name, notes)?).filter(|keys| !keys.is_empty());
+                let update_keys = self.update_keys(zone, name, notes)?;
+                if !update_keys.is_empty() {
+                    options.update_keys = Some(update_keys);
+                }
                 self.read_primary(zone, name, notes)?
             }
             "secondary" | "slave" => self.read_secondary(zone, name, notes)?,
@@ -224,12 +233,13 @@ impl Bind {
                 key.get("secret")?.word(1),
             ))
         };
-        let key_names = referenced_key_names(&contents, &options);
-        let keys = key_names
-            .iter()
-            .map(|name| find_key(name).with_context(|| format!("the key `{name}` is not defined")));
+        let mut tsig_keys = Vec::new();
+        for key_name in referenced_key_names(&contents, &options) {
+            let key = find_key(&key_name).with_context(|| format!("the key `{key_name}` is not defined"))?;
+            tsig_keys.push(key);
+        }
         Ok(Some(SourceZone {
-            tsig_keys: keys.collect::<Result<_>>()?,
+            tsig_keys,
             contents,
             options,
         }))
@@ -243,9 +253,12 @@ impl Bind {
             "match-clients",
             "match-destinations",
         ] {
-            let is_open = |list| Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all());
+            let is_unrestricted = match self.setting(zone, rule) {
+                Some(list) => Acl::read(&self.definitions, list).is_ok_and(|acl| acl.allows_all()),
+                None => true,
+            };
             ensure!(
-                self.publish_restricted || self.setting(zone, rule).is_none_or(is_open),
+                self.publish_restricted || is_unrestricted,
                 "`{rule}` limits its clients, but FlashDNS answers all that reach it; accept that with --publish-restricted"
             );
         }
@@ -265,7 +278,7 @@ impl Bind {
         let list = zone.get("primaries masters").context("it has no `primaries`")?;
         let (primaries, key) =
             read_server_list(&self.definitions, list).context("cannot import `primaries`")?;
-        // Setting `primaries` turns this into a request for a secondary zone.
+        // `CreateZone::primary` only supplies the defaults. Setting `primaries` makes the zone a secondary.
         let mut secondary = CreateZone::primary(name.to_string(), None);
         secondary.primaries = Some(primaries);
         secondary.key = key;
@@ -279,10 +292,14 @@ impl Bind {
     /// Reads the access rule `rule` of a zone. Returns `None` if the rule is absent or FlashDNS cannot
     /// express it. In that case a new zone denies all clients, and an existing zone keeps its options.
     fn acl(&self, zone: &Statement, rule: &'static str, notes: &mut Vec<String>) -> Option<Acl> {
-        let acl = Acl::read(&self.definitions, self.setting(zone, rule)?);
-        let acl = acl
-            .inspect_err(|error| notes.push(format!("not imported: {rule}, because {error}")))
-            .ok()?;
+        let list = self.setting(zone, rule)?;
+        let acl = match Acl::read(&self.definitions, list) {
+            Ok(acl) => acl,
+            Err(error) => {
+                notes.push(format!("not imported: {rule}, because {error}"));
+                return None;
+            }
+        };
         if acl.has_local {
             notes.push(format!("not imported: localhost and localnets in {rule}"));
         }
@@ -291,22 +308,19 @@ impl Bind {
 
     /// Converts `allow-transfer`, `also-notify` and `notify` to zone options.
     fn transfer_options(&self, zone: &Statement, notes: &mut Vec<String>) -> ZoneUpdate {
-        let acl = self.acl(zone, "allow-transfer", notes);
-        if acl.is_none() {
+        let mut options = ZoneUpdate::default();
+        if let Some(acl) = self.acl(zone, "allow-transfer", notes) {
+            options.allow_transfer = Some(acl.networks);
+            options.transfer_keys = Some(acl.keys);
+        } else {
             notes.push(
                 "nobody may transfer it until you list its secondaries with `hearth dns zone update`"
                     .to_owned(),
             );
         }
-        let mut options = ZoneUpdate::default();
-        if let Some(acl) = acl {
-            options.allow_transfer = Some(acl.networks);
-            options.transfer_keys = Some(acl.keys);
-        }
 
-        if self.is_enabled(zone, "notify") != Some(false)
-            && let Some(list) = self.setting(zone, "also-notify")
-        {
+        let notify_is_off = self.is_enabled(zone, "notify") == Some(false);
+        if !notify_is_off && let Some(list) = self.setting(zone, "also-notify") {
             match read_server_list(&self.definitions, list) {
                 Ok((servers, key)) => {
                     options.notify = Some(servers);
@@ -319,9 +333,12 @@ impl Bind {
         let notify_mode = self
             .setting(zone, "notify")
             .map(|notify| notify.word(1).to_lowercase());
+        let is_primary = zone.get("primaries masters").is_none();
         options.notify_nameservers = Some(match notify_mode.as_deref() {
-            Some("primary-only" | "master-only") => zone.get("primaries masters").is_none(),
-            other => matches!(other, None | Some("yes" | "true" | "1")),
+            // BIND's default is `yes`.
+            None | Some("yes" | "true" | "1") => true,
+            Some("primary-only" | "master-only") => is_primary,
+            Some(_) => false,
         });
         options
     }
@@ -349,13 +366,16 @@ impl Bind {
         };
         for rule in rules {
             let text = rule.words.join(" ").to_lowercase();
+            // A rule has the form `grant KEY MATCH-TYPE [NAME] RECORD-TYPES`.
             let covers_zone = match Vec::from_iter(text.split(' '))[..] {
                 ["grant", _, "zonesub", "any"] => true,
                 ["grant", _, "subdomain", subdomain, "any"] => subdomain.parse().as_ref() == Ok(name),
                 _ => false,
             };
-            if covers_zone && !has_deny_rule && self.definitions.find_named("key", rule.word(1)).is_some() {
-                keys.push(normalize_key_name(rule.word(1))?);
+            let key_name = rule.word(1);
+            let key_is_defined = self.definitions.find_named("key", key_name).is_some();
+            if covers_zone && key_is_defined && !has_deny_rule {
+                keys.push(normalize_key_name(key_name)?);
             } else {
                 notes.push(format!(
                     "not imported: `{text}`; `hearth dns key create` limits a key to names and types"
@@ -367,7 +387,8 @@ impl Bind {
 
     /// Returns the definition of the zone's `dnssec-policy`. BIND's built-in policies have none.
     fn dnssec_policy_definition(&self, zone: &Statement) -> Option<&Statement> {
-        // A policy's definition has the same words as a reference to it, and a block.
+        // The zone refers to its policy with `dnssec-policy NAME;`. The definition starts with the same two
+        // words, but also has a block.
         let reference = self.setting(zone, "dnssec-policy")?;
         self.definitions
             .find_all("dnssec-policy")
@@ -381,26 +402,29 @@ impl Bind {
         name: &DnsName,
         notes: &mut Vec<String>,
     ) -> Result<SourceContents> {
-        let path = |statement: &Statement| self.paths.resolve(statement.word(1));
-        let file = path(zone.get("file").context("it has no `file`")?);
+        let path_of = |statement: &Statement| self.paths.resolve(statement.word(1));
+        let file = path_of(zone.get("file").context("it has no `file`")?);
         let mut records = ImportZone::default();
         (records.file, records.includes) =
             files::read_with_root(self.paths.root.as_deref(), &file, Some(&self.paths.directory))?;
         let apex = journal::read_apex(name, &records).with_context(|| format!("`{}`", file.display()))?;
         ensure!(apex.soa.is_some(), "`{}` has no SOA record", file.display());
         let journal_file = match zone.get("journal") {
-            Some(statement) => path(statement),
+            Some(statement) => path_of(statement),
             None => journal::with_suffix(&file, ".jnl"),
         };
         journal::check(&journal_file, name, &records)?;
 
         // Determine whether the zone is signed, either by BIND or in its file.
         let apex_rrset = |rtype| apex.names.get(name)?.iter().find(|rrset| rrset.rtype() == rtype);
-        let is_managed = ["dnssec-policy", "auto-dnssec"]
-            .into_iter()
-            .any(|rule| self.is_enabled(zone, rule) == Some(true));
+        let file_is_signed = apex_rrset(Rtype::DNSKEY).is_some();
+        let bind_manages_keys = self.is_enabled(zone, "dnssec-policy") == Some(true)
+            || self.is_enabled(zone, "auto-dnssec") == Some(true);
+
+        // Find the serial that secondaries have of the signed zone. With inline signing it is in BIND's
+        // signed copy, and otherwise in the zone file.
         let mut served_serial = journal::signed_serial(&file)?;
-        if served_serial.is_none() && apex_rrset(Rtype::DNSKEY).is_some() {
+        if served_serial.is_none() && file_is_signed {
             served_serial = apex.soa.as_ref().and_then(flashdns_core::serial::of_soa);
         }
 
@@ -410,8 +434,8 @@ impl Bind {
         if is_being_unsigned {
             notes.push("BIND is unsigning it; check that the parent zone has no DS".to_owned());
         }
-        let bind_keeps_signing = is_managed && !is_being_unsigned;
-        if !bind_keeps_signing && apex_rrset(Rtype::DNSKEY).is_none() {
+        let bind_keeps_signing = bind_manages_keys && !is_being_unsigned;
+        if !bind_keeps_signing && !file_is_signed {
             return Ok(SourceContents::Primary {
                 records,
                 signing: None,
@@ -419,17 +443,22 @@ impl Bind {
             });
         }
 
-        // The zone is signed, so find its keys and its kind of denial.
-        let mut directories = vec![
-            self.setting(zone, "key-directory")
-                .map_or_else(|| self.paths.directory.clone(), path),
-        ];
-        directories.extend(file.parent().map(Into::into));
+        // The zone is signed. Its keys are in BIND's key directory, or else beside the zone file.
+        let key_directory = match self.setting(zone, "key-directory") {
+            Some(statement) => path_of(statement),
+            None => self.paths.directory.clone(),
+        };
+        let mut directories = vec![key_directory];
+        if let Some(zone_directory) = file.parent() {
+            directories.push(zone_directory.to_path_buf());
+        }
         directories.dedup();
-        let keys = bind_keys::find_published_keys(&directories, name, apex_rrset(Rtype::DNSKEY), is_managed)?;
-        let policy = self.dnssec_policy_definition(zone);
+        let dnskeys = apex_rrset(Rtype::DNSKEY);
+        let keys = bind_keys::find_published_keys(&directories, name, dnskeys, bind_manages_keys)?;
 
         // With `auto-dnssec`, NSEC3 may have been chosen with rndc, which leaves no trace in the zone file.
+        // Such a zone is therefore assumed to use NSEC3.
+        let policy = self.dnssec_policy_definition(zone);
         let uses_nsec3 = apex_rrset(Rtype::NSEC3PARAM).is_some()
             || policy.is_some_and(|policy| policy.get("nsec3param").is_some())
             || self.is_enabled(zone, "auto-dnssec") == Some(true);

@@ -1,5 +1,6 @@
 //! Parses BIND's address match lists and server lists.
 
+use std::cmp::Reverse;
 use std::net::{IpAddr, SocketAddr};
 
 use anyhow::{Context as _, Result, bail, ensure};
@@ -38,6 +39,7 @@ fn reversed_elements(list: &Statement) -> Vec<&Statement> {
 impl Acl {
     /// Expands an address match list. Fails if the list is not a plain union of networks and keys.
     pub(super) fn read(config: &Statement, list: &Statement) -> Result<Self> {
+        // Words between the list's keyword and its block are options such as `port 853 transport tls`.
         ensure!(list.words.len() == 1, "it is limited to a port or transport");
         let mut acl = Self::default();
         let mut pending = reversed_elements(list);
@@ -46,7 +48,8 @@ impl Acl {
                 return Ok(acl);
             };
             let keyword = element.word(0).to_lowercase();
-            match (keyword.as_str(), element.words.len()) {
+            let word_count = element.words.len();
+            match (keyword.as_str(), word_count) {
                 // An element without words is a nested list.
                 (_, 0) => pending.extend(reversed_elements(element)),
                 ("!", _) => bail!("it has a negation"),
@@ -68,6 +71,7 @@ impl Acl {
         bail!("it has more than {MAX_ELEMENTS} elements")
     }
 
+    /// Returns whether the list allows every client. Allowing all of IPv4 counts as that.
     pub(super) fn allows_all(&self) -> bool {
         self.networks.iter().any(|network| network == ANY_IPV4)
     }
@@ -79,15 +83,18 @@ pub(super) fn read_server_list(
     config: &Statement,
     list: &Statement,
 ) -> Result<(Vec<String>, Option<String>)> {
-    let mut entries = Vec::<(String, Option<String>)>::new();
+    // Each server's address, with the name of its key.
+    let mut servers = Vec::<(String, Option<String>)>::new();
     // Each element to expand comes with the port and key that it inherits from the enclosing lists.
     let mut pending = vec![(list, DEFAULT_PORT, None)];
     for _ in 0..MAX_ELEMENTS {
         let Some((element, port, key)) = pending.pop() else {
-            let (addresses, mut keys): (Vec<_>, Vec<_>) = entries.into_iter().unzip();
+            // Everything is expanded. All servers must have the same key, or all have none.
+            let (addresses, mut keys): (Vec<_>, Vec<_>) = servers.into_iter().unzip();
             keys.dedup();
-            ensure!(keys.len() < 2, "its servers have different keys");
-            return Ok((addresses, keys.pop().flatten()));
+            ensure!(keys.len() <= 1, "its servers have different keys");
+            let shared_key = keys.pop().flatten();
+            return Ok((addresses, shared_key));
         };
         ensure!(
             element.word_after("tls").is_none(),
@@ -96,28 +103,26 @@ pub(super) fn read_server_list(
         let port = element.word_after("port").unwrap_or(port);
         let key = element.word_after("key").or(key);
         let word = element.word(0);
+        // The first word of `list` itself is a keyword such as `also-notify`, and never names another list.
         let is_outermost = std::ptr::eq(element, list);
+        let names_another_list = element.block.is_empty() && !is_outermost;
         if let Ok(address) = word.parse::<IpAddr>() {
             let key = key
                 .or_else(|| server_key(config, address))
                 .map(normalize_key_name)
                 .transpose()?;
-            let server = (
-                SocketAddr::new(address, port.parse().context("invalid port")?).to_string(),
-                key,
-            );
-            if !entries.contains(&server) {
-                entries.push(server);
+            let port = port.parse().context("invalid port")?;
+            let server = (SocketAddr::new(address, port).to_string(), key);
+            if !servers.contains(&server) {
+                servers.push(server);
             }
-        } else if element.block.is_empty() && !is_outermost {
-            // A word that is not an address names another list.
-            let named_list = config.find_named("primaries masters remote-servers", word);
-            pending.push((
-                named_list.with_context(|| format!("the list `{word}` is not defined"))?,
-                port,
-                key,
-            ));
+        } else if names_another_list {
+            let named_list = config
+                .find_named("primaries masters remote-servers", word)
+                .with_context(|| format!("the list `{word}` is not defined"))?;
+            pending.push((named_list, port, key));
         } else {
+            // The stack pops the last element first, so push the block's elements in reverse.
             pending.extend(element.block.iter().rev().map(|element| (element, port, key)));
         }
     }
@@ -126,13 +131,19 @@ pub(super) fn read_server_list(
 
 /// Returns the key of the most specific `server` statement that matches `address`.
 fn server_key(config: &Statement, address: IpAddr) -> Option<&str> {
-    let matches = config.find_all("server").filter_map(|server| {
-        let network: ipnet::IpNet = normalize_network(server.word(1))?.parse().ok()?;
-        network
-            .contains(&address)
-            .then_some((std::cmp::Reverse(network.prefix_len()), server))
-    });
-    let (_, most_specific) = matches.min_by_key(|(length, _)| *length)?;
+    let mut matching_servers = Vec::new();
+    for server in config.find_all("server") {
+        if let Some(cidr) = normalize_network(server.word(1))
+            && let Ok(network) = cidr.parse::<ipnet::IpNet>()
+            && network.contains(&address)
+        {
+            matching_servers.push((network.prefix_len(), server));
+        }
+    }
+    // The longest prefix wins. Of equally long ones, the first wins.
+    let (_, most_specific) = matching_servers
+        .into_iter()
+        .min_by_key(|(prefix_len, _)| Reverse(*prefix_len))?;
     let keys = most_specific.get("keys")?;
     // BIND accepts both `keys NAME;` and `keys { NAME; };`.
     Some(keys.block.first().map_or(keys.word(1), |key| key.word(0)))
@@ -143,6 +154,7 @@ mod tests {
     use super::super::named_conf::tests::parse;
     use super::*;
 
+    /// Definitions that the tests refer to: three ACLs, a server list, and a key for that list's servers.
     const LISTS: &str = "acl lan { 10/8; 2001:db8::1; }; acl loop { loop; }; acl most { !10.0.0.1; any; }; \
         masters up port 5300 { 192.0.2.1; 192.0.2.2 port 54; }; server 192.0.2.0/24 { keys { K; }; };";
 
@@ -152,6 +164,7 @@ mod tests {
             let config = parse(&format!("allow-transfer {list}; {LISTS}")).unwrap();
             Acl::read(&config, &config.block[0]).map(|acl| [acl.networks, acl.keys].concat())
         };
+        // `localnets` is left out, and the final `any` is never reached because `none` precedes it.
         assert_eq!(
             read("{ LAN; { none; }; { key k; }; localnets; none; any; }").unwrap(),
             ["10.0.0.0/8", "2001:db8::1/128", "k."]

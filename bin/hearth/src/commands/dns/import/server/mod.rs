@@ -26,6 +26,7 @@ use crate::output::{Format, Row, note};
 #[derive(Serialize)]
 struct ZoneReport {
     zone: String,
+    // Empty for a zone that was skipped or could not be read.
     kind: &'static str,
     result: Outcome,
     dry_run: bool,
@@ -36,9 +37,14 @@ impl Row for ZoneReport {
     const HEADER: &'static [&'static str] = &["zone", "kind", "result"];
 
     fn cells(&self) -> Vec<String> {
-        let is_planned = self.dry_run && matches!(self.result, Outcome::Created | Outcome::Replaced);
-        let result = format!("{}{:?}", if is_planned { "would be " } else { "" }, self.result);
-        vec![self.zone.clone(), self.kind.to_owned(), result.to_lowercase()]
+        let changes_zone = matches!(self.result, Outcome::Created | Outcome::Replaced);
+        let prefix = if self.dry_run && changes_zone {
+            "would be "
+        } else {
+            ""
+        };
+        let result = format!("{prefix}{:?}", self.result).to_lowercase();
+        vec![self.zone.clone(), self.kind.to_owned(), result]
     }
 }
 
@@ -49,8 +55,8 @@ enum SourceServer {
 
 /// Opens the old server, and returns it with the zones to import, in order.
 async fn open_source(args: &ImportServerArgs) -> Result<(SourceServer, Vec<DnsName>)> {
-    let (source, mut names) = if let Some((url, key_file)) =
-        args.powerdns.as_ref().zip(args.api_key_file.as_ref())
+    let (source, mut names) = if let Some(url) = &args.powerdns
+        && let Some(key_file) = &args.api_key_file
     {
         let server = powerdns::PowerDns::open(url, key_file).await?;
         let names = Vec::from_iter(server.zones.keys().cloned());
@@ -73,13 +79,23 @@ async fn open_source(args: &ImportServerArgs) -> Result<(SourceServer, Vec<DnsNa
     Ok((source, names))
 }
 
+/// Returns whether `error` would repeat for every remaining zone, so that the import should stop.
+fn affects_all_zones(error: &anyhow::Error) -> bool {
+    matches!(
+        kind(error),
+        Some(ErrorKind::Unavailable | ErrorKind::Unauthenticated)
+    )
+}
+
 pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     let (source, names) = open_source(args).await?;
     let mut target = Target::open(env, args).await?;
     let mut reports = Vec::new();
     for name in &names {
+        // Show a classless reverse zone (RFC 2317) with its slash instead of the escape `\047`.
         let zone = user_input::unescape_classless(&name.to_string());
         let mut notes = Vec::new();
+        // The readers return `None` for a zone that they skip.
         let source_zone = match &source {
             SourceServer::Bind(server) => server.read_zone(name, &mut notes),
             SourceServer::PowerDns(server) => server.read_zone(name, &mut notes).await,
@@ -95,13 +111,7 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
         };
         let result = match imported {
             Ok(result) => result,
-            // These errors would repeat for every remaining zone.
-            Err(error)
-                if matches!(
-                    kind(&error),
-                    Some(ErrorKind::Unavailable | ErrorKind::Unauthenticated)
-                ) =>
-            {
+            Err(error) if affects_all_zones(&error) => {
                 env.out.list(&reports)?;
                 return Err(error.context(format!("the import stopped at `{zone}`")));
             }
@@ -125,16 +135,16 @@ pub(crate) async fn run(env: &Env, args: &ImportServerArgs) -> Result<()> {
     }
 
     env.out.list(&reports)?;
-    match reports
+    let failed = reports
         .iter()
         .filter(|report| report.result == Outcome::Failed)
-        .count()
-    {
-        0 => Ok(()),
-        failed => Err(fail(
+        .count();
+    if failed > 0 {
+        return Err(fail(
             ErrorKind::FailedPrecondition,
             format!("{failed} of {} zones cannot be imported", reports.len()),
             "correct them and run the command again; imported zones stay as they are",
-        )),
+        ));
     }
+    Ok(())
 }

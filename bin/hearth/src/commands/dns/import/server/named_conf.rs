@@ -15,6 +15,8 @@ const MIN_FILE_BYTES: usize = 512;
 /// Maximum nesting depth, counting both blocks and included files.
 const MAX_DEPTH: usize = 32;
 const DOS_END_OF_FILE: char = '\x1a';
+/// Stands for the keyword of the enclosing statement where there is none.
+const TOP_LEVEL: &str = "";
 
 /// One statement: its words, and the statements nested in its braces.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +26,7 @@ pub(super) struct Statement {
 }
 
 impl Statement {
+    /// Returns the word at `index`, or an empty string if there is none. Word 0 is the keyword.
     pub(super) fn word(&self, index: usize) -> &str {
         self.words.get(index).map_or("", String::as_str)
     }
@@ -51,6 +54,7 @@ impl Statement {
             .filter(move |statement| statement.has_keyword(keywords))
     }
 
+    /// Returns the first nested statement that starts with one of `keywords`.
     pub(super) fn get(&self, keywords: &'static str) -> Option<&Self> {
         self.find_all(keywords).next()
     }
@@ -86,6 +90,29 @@ fn skip_whitespace_and_comments(rest: &mut &str) -> Result<()> {
     }
 }
 
+/// Returns the index of the first `"` in `text` that no backslash escapes.
+fn find_closing_quote(text: &str) -> Option<usize> {
+    let mut is_escaped = false;
+    for (index, c) in text.char_indices() {
+        if c == '"' && !is_escaped {
+            return Some(index);
+        }
+        is_escaped = c == '\\' && !is_escaped;
+    }
+    None
+}
+
+/// Returns the length of the unquoted word at the start of `text`.
+fn unquoted_word_len(text: &str) -> usize {
+    for (index, c) in text.char_indices() {
+        let starts_comment = c == '#' || matches!(text.get(index..index + 2), Some("//" | "/*"));
+        if starts_comment || c.is_whitespace() || matches!(c, '{' | '}' | ';' | '"' | '!') {
+            return index;
+        }
+    }
+    text.len()
+}
+
 /// Consumes the next token of `rest`, skipping whitespace and comments.
 fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
     skip_whitespace_and_comments(rest)?;
@@ -95,26 +122,13 @@ fn next_token<'t>(rest: &mut &'t str) -> Result<Option<Token<'t>>> {
         Some(mark @ ('{' | '}' | ';')) => (Token::Punctuation(mark), 1),
         Some('!') => (Token::Word("!"), 1),
         Some('"') => {
-            let mut is_escaped = false;
-            let end = text[1..].find(|c| {
-                let was_escaped = is_escaped;
-                is_escaped = c == '\\' && !was_escaped;
-                c == '"' && !was_escaped
-            });
-            let end = 1 + end.context("a quote is not closed")?;
-            (Token::Word(&text[1..end]), end + 1)
+            let after_quote = &text[1..];
+            let word_len = find_closing_quote(after_quote).context("a quote is not closed")?;
+            // The token's length includes both quotes.
+            (Token::Word(&after_quote[..word_len]), word_len + 2)
         }
         Some(_) => {
-            let ends_word = |&(index, c): &(usize, char)| {
-                c.is_whitespace()
-                    || "{};\"#!".contains(c)
-                    || matches!(text.get(index..index + 2), Some("//" | "/*"))
-            };
-            let end = text
-                .char_indices()
-                .find(ends_word)
-                .map_or(text.len(), |(index, _)| index);
-            let word = &text[..end];
+            let word = &text[..unquoted_word_len(text)];
             ensure!(
                 word.is_ascii(),
                 "a word has a typographic quote or another character that is not ASCII; type it again"
@@ -152,6 +166,8 @@ struct Reader {
     remaining_bytes: usize,
 }
 
+/// Reads `file` and the files that it includes. Returns a statement without words whose block is the whole
+/// configuration, and the directories against which its file names are resolved.
 pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Paths)> {
     let directory = file
         .parent()
@@ -161,21 +177,18 @@ pub(super) fn read(file: &Path, root: Option<PathBuf>) -> Result<(Statement, Pat
         remaining_bytes: MAX_TOTAL_BYTES,
     };
     let depth = 0;
-    let no_parent = "";
-    let block = reader.read_file(file, depth, no_parent)?;
-    Ok((
-        Statement {
-            words: Vec::new(),
-            block,
-        },
-        reader.paths,
-    ))
+    let block = reader.read_file(file, depth, TOP_LEVEL)?;
+    let config = Statement {
+        words: Vec::new(),
+        block,
+    };
+    Ok((config, reader.paths))
 }
 
-/// Returns whether only `;` may follow the block of `statement`. Others, such as `inet` in `controls`, have
-/// several blocks with words between them.
+/// Returns whether only `;` may follow the block of `statement`. This does not hold for all statements:
+/// `inet` in `controls`, for example, has several blocks with words between them.
 fn ends_with_its_block(statement: &Statement, parent: &str) -> bool {
-    let is_top_level = parent.is_empty();
+    let is_top_level = parent == TOP_LEVEL;
     let is_zone_option = parent.eq_ignore_ascii_case("zone");
     let is_definition_in_view = statement.has_keyword("zone key") && parent.eq_ignore_ascii_case("view");
     let is_access_rule = statement.word(0).starts_with("allow-");
@@ -212,15 +225,15 @@ impl Reader {
             "`{}` does not exist; for a chroot or a copy of the server's files, give --root",
             path.display()
         );
-        Ok(files
-            .iter()
-            .map(|file| self.read_file(file, depth, parent))
-            .collect::<Result<Vec<_>>>()?
-            .concat())
+        let mut statements = Vec::new();
+        for file in &files {
+            statements.extend(self.read_file(file, depth, parent)?);
+        }
+        Ok(statements)
     }
 
     /// Parses statements up to `terminator`.
-    /// `parent` is the keyword of the enclosing statement, and is empty at the top level.
+    /// `parent` is the keyword of the enclosing statement, or [`TOP_LEVEL`].
     fn parse_block(
         &mut self,
         rest: &mut &str,
@@ -243,7 +256,8 @@ impl Reader {
                 }
                 Some(Token::Word(word)) => current.words.push(word.to_owned()),
                 Some(Token::Punctuation('{')) => {
-                    // A block without a keyword needs a stand-in, because an empty one means the top level.
+                    // A nested list has no keyword. It gets a made-up one, so that its contents are not
+                    // taken for top-level statements.
                     let keyword = current.words.first().map_or("list", String::as_str);
                     let inner = self.parse_block(rest, depth + 1, keyword, Terminator::ClosingBrace)?;
                     current.block.extend(inner);
@@ -257,6 +271,7 @@ impl Reader {
                         !takes_one_word || (statement.words.len() == 2 && !has_block),
                         "`;` or a value is missing"
                     );
+                    // `directory` takes effect at once, so it applies to the includes that follow.
                     if statement.has_keyword("directory") && parent.eq_ignore_ascii_case("options") {
                         self.paths.directory = self.paths.resolve(statement.word(1));
                     }
@@ -267,13 +282,19 @@ impl Reader {
                     }
                     has_block = false;
                 }
-                // What remains is `}` or the end of the file.
-                _ if current != Statement::default() => bail!("`;` is missing"),
-                None if terminator == Terminator::ClosingBrace => {
-                    bail!("`}}` is missing; the file may be incomplete")
+                Some(Token::Punctuation(_closing_brace)) => {
+                    ensure!(current == Statement::default(), "`;` is missing");
+                    ensure!(terminator == Terminator::ClosingBrace, "unexpected `}}`");
+                    return Ok(block);
                 }
-                Some(_brace) if terminator == Terminator::EndOfFile => bail!("unexpected `}}`"),
-                _ => return Ok(block),
+                None => {
+                    ensure!(current == Statement::default(), "`;` is missing");
+                    ensure!(
+                        terminator == Terminator::EndOfFile,
+                        "`}}` is missing; the file may be incomplete"
+                    );
+                    return Ok(block);
+                }
             }
         }
     }
@@ -283,19 +304,23 @@ impl Reader {
 pub(super) mod tests {
     use super::*;
 
+    /// Parses `text` as the file `main`, under a root in which `/d/a.conf` defines the zone `a`.
     pub(in super::super) fn parse(text: &str) -> Result<Statement> {
         let root = tempfile::tempdir()?;
         std::fs::create_dir(root.path().join("d"))?;
         std::fs::write(root.path().join("d/a.conf"), "zone a { };")?;
         std::fs::write(root.path().join("main"), text)?;
-        Ok(read(&root.path().join("main"), Some(root.path().to_owned()))?.0)
+        let (config, _paths) = read(&root.path().join("main"), Some(root.path().to_owned()))?;
+        Ok(config)
     }
 
     #[test]
     fn comments_and_includes_are_resolved() {
         let plain = parse("options { directory /d; }; zone a {};").unwrap();
         for text in [
+            // A byte order mark, all three kinds of comment, mixed line ends and a relative include.
             "\u{feff}# x;\roptions{/* }; */directory\"/d\";};// \"\r\ninclude \"a.conf\";",
+            // A comment directly after a word, and an absolute include with a wildcard.
             "options { directory /d// x\n; }; include \"/d/*.conf\";",
         ] {
             assert_eq!(parse(text).unwrap(), plain);
@@ -313,6 +338,7 @@ pub(super) mod tests {
             ("zone a {\ntype master;", "line 2: `}` is missing"),
             ("zone \"a {};", "a quote is not closed"),
             ("zone “a” {};", "typographic"),
+            // The file includes itself.
             ("include \"main\";", "nested more than"),
             ("include \"/none\";", "give --root"),
         ] {

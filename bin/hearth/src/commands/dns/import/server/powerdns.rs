@@ -1,4 +1,6 @@
 //! Reads the zones of a PowerDNS server through its HTTP API.
+//!
+//! Functions that take `notes` add messages for the user to it, mostly about what is not imported.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,6 +25,7 @@ use super::source::{
 use crate::commands::input::{fetch, secret_file};
 use crate::failure::fail;
 
+const DNS_PORT: u16 = 53;
 const MAX_RESPONSE_BYTES: usize = 4 * MAX_IMPORT_BYTES;
 /// Metadata kinds for behaviour that FlashDNS provides automatically. They are not reported as omitted.
 const AUTOMATIC_METADATA_KINDS: [&str; 8] = [
@@ -36,6 +39,7 @@ const AUTOMATIC_METADATA_KINDS: [&str; 8] = [
     "NOTIFY-DNSUPDATE",
 ];
 
+/// A zone's own settings, which PowerDNS calls metadata: the values of each kind, such as `ALSO-NOTIFY`.
 type Metadata = BTreeMap<String, Vec<String>>;
 
 #[derive(Deserialize)]
@@ -57,6 +61,7 @@ struct ZoneResponse {
     masters: Vec<String>,
     rrsets: Vec<RrSet>,
     serial: u32,
+    // The serial that PowerDNS serves, after it has applied `SOA-EDIT` to the stored one.
     edited_serial: Option<u32>,
     catalog: Option<String>,
 }
@@ -107,18 +112,28 @@ pub(super) struct PowerDns {
     api_key: String,
 }
 
-/// Normalizes a server address to `IP:PORT`. The default port is 53.
+/// Normalizes a server address to `IP:PORT`.
 fn server_address(text: &str) -> Result<String> {
-    let with_port = text
-        .parse::<SocketAddr>()
-        .or_else(|_| text.parse().map(|address| SocketAddr::new(address, 53)));
-    Ok(with_port
-        .with_context(|| format!("`{text}` is not the address of a server"))?
-        .to_string())
+    if let Ok(address) = text.parse::<SocketAddr>() {
+        return Ok(address.to_string());
+    }
+    let ip = text
+        .parse()
+        .with_context(|| format!("`{text}` is not the address of a server"))?;
+    Ok(SocketAddr::new(ip, DNS_PORT).to_string())
 }
 
 fn server_addresses(texts: &[String]) -> Result<Vec<String>> {
     texts.iter().map(|text| server_address(text)).collect()
+}
+
+fn normalize_key_names(names: &[String]) -> Result<Vec<String>> {
+    names.iter().map(|name| normalize_key_name(name)).collect()
+}
+
+/// Removes one kind of metadata and returns its values. Kinds that are never taken are reported as omitted.
+fn take_metadata(metadata: &mut Metadata, kind: &str) -> Vec<String> {
+    metadata.remove(kind).unwrap_or_default()
 }
 
 impl PowerDns {
@@ -165,7 +180,6 @@ impl PowerDns {
             .get(self.url.join(path)?)
             .header("X-API-Key", &self.api_key);
         let mut response = request.send().await.map_err(unreachable_error)?;
-        let mut body = Vec::new();
         match response.status() {
             StatusCode::OK => {}
             StatusCode::UNAUTHORIZED => {
@@ -178,6 +192,7 @@ impl PowerDns {
             status => bail!("PowerDNS answered the request for `{path}` with {status}"),
         }
 
+        let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(unreachable_error)? {
             body.extend_from_slice(&chunk);
             ensure!(
@@ -216,17 +231,18 @@ impl PowerDns {
         name: &DnsName,
         notes: &mut Vec<String>,
     ) -> Result<Option<SourceZone>> {
-        let path = format!(
-            "zones/{}",
-            segment(self.zones.get(name).context("the zone is not listed")?)
-        );
+        let zone_id = self.zones.get(name).context("the zone is not listed")?;
+        let path = format!("zones/{}", segment(zone_id));
         let details: ZoneResponse = self.get(&path).await?;
         let entries: Vec<MetadataEntry> = self.get(&format!("{path}/metadata")).await?;
         let mut metadata: Metadata = entries
             .into_iter()
             .map(|entry| (entry.kind, entry.metadata))
             .collect();
+
         let kind = details.kind.to_lowercase();
+        // The catalog zone (RFC 9432) of which this zone is a member. A catalog's own kind is `producer` on
+        // the server that generates it, and `consumer` on a server that transfers it.
         let catalog = details.catalog.as_ref().filter(|name| !name.is_empty());
         let contents = match (kind.as_str(), catalog) {
             ("producer", _) => {
@@ -241,10 +257,10 @@ impl PowerDns {
                 return Ok(None);
             }
             ("slave" | "secondary" | "consumer", _) => {
-                // Setting `primaries` turns this into a request for a secondary zone.
+                // `CreateZone::primary` only supplies defaults. With `primaries`, the zone is a secondary.
                 let mut secondary = CreateZone::primary(name.to_string(), None);
                 secondary.primaries = Some(server_addresses(&details.masters)?);
-                let key_names = metadata.remove("AXFR-MASTER-TSIG").unwrap_or_default();
+                let key_names = take_metadata(&mut metadata, "AXFR-MASTER-TSIG");
                 if let Some(key_name) = key_names.first() {
                     secondary.key = Some(normalize_key_name(key_name)?);
                 }
@@ -260,26 +276,27 @@ impl PowerDns {
                 } else {
                     DenialMode::Nsec
                 };
-                let keys = if details.dnssec {
-                    Some(self.signing_keys(&path).await?)
+                let signing = if details.dnssec {
+                    Some((self.signing_keys(&path).await?, Denial::new(mode)))
                 } else {
                     None
                 };
                 SourceContents::Primary {
                     records: zone_file(&details.rrsets, notes)?,
-                    signing: keys.map(|keys| (keys, Denial::new(mode))),
+                    signing,
                     served_serial: details.edited_serial.filter(|edited| *edited != details.serial),
                 }
             }
             (other, _) => bail!("unknown zone kind `{other}`"),
         };
+
         let is_primary = matches!(contents, SourceContents::Primary { .. });
         let mut options = self.zone_options(metadata, is_primary, notes)?;
         options.notify_nameservers = Some(self.notifies_nameservers(&kind));
         let mut tsig_keys = Vec::new();
-        for name in referenced_key_names(&contents, &options) {
-            let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&name))).await?;
-            tsig_keys.push(tsig_key(&name, &key.algorithm, &key.key));
+        for key_name in referenced_key_names(&contents, &options) {
+            let key: TsigKey = self.get(&format!("tsigkeys/{}", segment(&key_name))).await?;
+            tsig_keys.push(tsig_key(&key_name, &key.algorithm, &key.key));
         }
         Ok(Some(SourceZone {
             contents,
@@ -292,26 +309,27 @@ impl PowerDns {
     fn notifies_nameservers(&self, kind: &str) -> bool {
         let server_is_primary = self.is_enabled("primary") || self.is_enabled("master");
         // With an empty `only-notify`, PowerDNS notifies none of a zone's name servers.
-        let notifies = server_is_primary && !self.setting("only-notify").is_empty();
-        notifies && matches!(kind, "master" | "primary")
+        let allows_some_targets = !self.setting("only-notify").is_empty();
+        let zone_is_primary = matches!(kind, "master" | "primary");
+        server_is_primary && allows_some_targets && zone_is_primary
     }
 
     /// Returns the zone's published keys. Only the active ones get their private key, so only they will sign.
     async fn signing_keys(&self, zone_path: &str) -> Result<Vec<ImportedKey>> {
         let mut keys = Vec::new();
-        for cryptokey in self
-            .get::<Vec<Cryptokey>>(&format!("{zone_path}/cryptokeys"))
-            .await?
-        {
+        let cryptokeys: Vec<Cryptokey> = self.get(&format!("{zone_path}/cryptokeys")).await?;
+        for cryptokey in cryptokeys {
             let mut key = ImportedKey::default();
             if cryptokey.active {
-                key.private_key = self
-                    .get::<Cryptokey>(&format!("{zone_path}/cryptokeys/{}", cryptokey.id))
-                    .await?
-                    .privatekey;
+                // The list omits private keys. PowerDNS returns them only for a single key.
+                let full_key: Cryptokey = self
+                    .get(&format!("{zone_path}/cryptokeys/{}", cryptokey.id))
+                    .await?;
+                key.private_key = full_key.privatekey;
             }
             key.dnskey = Some(cryptokey.dnskey);
-            if cryptokey.published != Some(false) {
+            let is_published = cryptokey.published.unwrap_or(true);
+            if is_published {
                 keys.push(key);
             }
         }
@@ -329,18 +347,10 @@ impl PowerDns {
         is_primary: bool,
         notes: &mut Vec<String>,
     ) -> Result<ZoneUpdate> {
-        const NO_SETTING: &str = "";
-        // Removes one kind of metadata, and combines it with the server-wide setting for it.
-        let mut take_values =
-            |kind, setting| [metadata.remove(kind).unwrap_or_default(), self.setting(setting)].concat();
-        let normalize_keys = |names: Vec<String>| {
-            names
-                .iter()
-                .map(|name| normalize_key_name(name))
-                .collect::<Result<Vec<_>>>()
-        };
-        let mut sources = take_values("ALLOW-AXFR-FROM", "allow-axfr-ips");
-        let mut transfer_keys = normalize_keys(take_values("TSIG-ALLOW-AXFR", NO_SETTING))?;
+        // Who may transfer the zone. The zone's metadata adds to the server-wide setting.
+        let mut sources = take_metadata(&mut metadata, "ALLOW-AXFR-FROM");
+        sources.extend(self.setting("allow-axfr-ips"));
+        let mut transfer_keys = normalize_key_names(&take_metadata(&mut metadata, "TSIG-ALLOW-AXFR"))?;
 
         // Drop PowerDNS's default entries, which refer to its own host.
         sources.retain(|source| !["127.0.0.0/8", "::1"].contains(&source.as_str()));
@@ -364,25 +374,30 @@ impl PowerDns {
                 .filter_map(|source| normalize_network(source))
                 .collect(),
         );
-        options.notify = Some(server_addresses(&take_values("ALSO-NOTIFY", "also-notify"))?);
+
+        // Who is notified of changes. PowerDNS signs a NOTIFY with the zone's first transfer key.
+        let mut notify_targets = take_metadata(&mut metadata, "ALSO-NOTIFY");
+        notify_targets.extend(self.setting("also-notify"));
+        options.notify = Some(server_addresses(&notify_targets)?);
         if self.is_enabled("send-signed-notify") {
             options.notify_key = transfer_keys.first().cloned();
         }
-
         options.transfer_keys = Some(transfer_keys);
-        // Dynamic updates are imported only if they require a key.
+
+        // Who may send dynamic updates: nobody, unless PowerDNS accepts them and requires a key.
         if is_primary {
             options.update_keys = Some(Vec::new());
         }
         if is_primary && self.is_enabled("dnsupdate") {
-            let sources = take_values("ALLOW-DNSUPDATE-FROM", "allow-dnsupdate-from");
-            let key_names = take_values("TSIG-ALLOW-DNSUPDATE", NO_SETTING);
-            let accepts_updates = !sources.is_empty();
+            let mut update_sources = take_metadata(&mut metadata, "ALLOW-DNSUPDATE-FROM");
+            update_sources.extend(self.setting("allow-dnsupdate-from"));
+            let key_names = take_metadata(&mut metadata, "TSIG-ALLOW-DNSUPDATE");
+            let accepts_updates = !update_sources.is_empty();
             if accepts_updates && key_names.is_empty() {
                 notes.push("not imported: dynamic updates without a key".to_owned());
             } else if accepts_updates {
-                options.allow_update = Some(sources);
-                options.update_keys = Some(normalize_keys(key_names)?);
+                options.allow_update = Some(update_sources);
+                options.update_keys = Some(normalize_key_names(&key_names)?);
             }
         }
 

@@ -19,6 +19,7 @@ pub(super) struct SourceZone {
 pub(super) enum SourceContents {
     Primary {
         records: ImportZone,
+        /// The DNSSEC keys and the choice of NSEC or NSEC3. `None` for an unsigned zone.
         signing: Option<(Vec<ImportedKey>, Denial)>,
         /// The serial that secondaries have received, if it differs from the one in `records`.
         served_serial: Option<u32>,
@@ -39,8 +40,11 @@ impl SourceContents {
 /// Converts an address or network to the CIDR form that FlashDNS displays. `10/8` is short for `10.0.0.0/8`.
 pub(super) fn normalize_network(text: &str) -> Option<String> {
     let Some((address, prefix)) = text.split_once('/') else {
-        return Some(IpNet::from(text.parse::<std::net::IpAddr>().ok()?).to_string());
+        // A single address becomes a /32 or /128 network.
+        let address: std::net::IpAddr = text.parse().ok()?;
+        return Some(IpNet::from(address).to_string());
     };
+    // Append `.0` up to three times, until the address parses.
     let mut candidates =
         (0..4).map(|missing_octets| format!("{address}{}/{prefix}", ".0".repeat(missing_octets)));
     let network = candidates.find_map(|text| text.parse::<IpNet>().ok())?;
@@ -58,6 +62,7 @@ pub(super) fn tsig_key(name: &str, algorithm: &str, secret: &str) -> CreateKey {
     let mut key = CreateKey::default();
     key.name = name.to_owned();
     key.algorithm = algorithm.to_lowercase();
+    // The key grants access only to the zones that list it in their options.
     key.listed_only = true;
     key.secret = Some(secret.split_whitespace().collect());
     key
@@ -68,14 +73,14 @@ pub(super) fn referenced_key_names(
     contents: &SourceContents,
     options: &ZoneUpdate,
 ) -> std::collections::BTreeSet<String> {
-    let primary_key = match contents {
+    let key_for_primaries = match contents {
         SourceContents::Secondary(zone) => zone.key.as_ref(),
         SourceContents::Primary { .. } => None,
     };
     let listed_keys = options.transfer_keys.iter().chain(&options.update_keys).flatten();
     listed_keys
         .chain(&options.notify_key)
-        .chain(primary_key)
+        .chain(key_for_primaries)
         .cloned()
         .collect()
 }

@@ -26,6 +26,8 @@ use crate::output::note;
 
 /// How often the client is recreated, because an import can take longer than an access token is valid.
 const CLIENT_RENEWAL_INTERVAL: Duration = Duration::from_secs(15);
+/// The DNSKEY data of a key-signing key (KSK) begins with the flags 257 and the protocol 3.
+const KSK_FLAGS_AND_PROTOCOL: &str = "257 3 ";
 
 /// The FlashDNS side of an import.
 pub(super) struct Target<'a> {
@@ -41,38 +43,44 @@ pub(super) struct Target<'a> {
     handled_keys: BTreeSet<String>,
 }
 
-/// Returns whether `zone` already has every value in `options`. The server may omit an empty list from a
-/// zone's details.
+/// Returns whether `zone` already has every value that `options` sets. The two are compared as JSON, where an
+/// option has the same name in both, and `options` lacks those that are not set.
 fn has_options(zone: &ZoneDetails, options: &ZoneUpdate) -> bool {
     let zone = json!(zone);
     let options = json!(options);
-    options.as_object().into_iter().flatten().all(|(name, desired)| {
-        // An option is in one of these sections of the details, depending on the kind of zone.
+    let empty_list = Value::Array(Vec::new());
+    for (name, desired) in options.as_object().into_iter().flatten() {
+        // A primary zone has its options in `primary`. A secondary zone has some in `secondary`, and the
+        // others in `copy`.
         let actual = ["primary", "secondary", "copy"]
             .into_iter()
             .find_map(|section| zone.get(section)?.get(name));
-        actual.unwrap_or(&Value::Array(Vec::new())) == desired
-    })
+        // The server may omit an option whose value is an empty list.
+        if actual.unwrap_or(&empty_list) != desired {
+            return false;
+        }
+    }
+    true
 }
 
 /// Returns whether a zone has the old server's denial mode and KSKs, which the parent's DS records refer to.
-/// ZSKs are not compared, because each server rolls its own.
+/// Zone-signing keys are not compared, because each server rolls its own.
 fn has_same_signing_config(status: &DnssecStatus, keys: &[ImportedKey], denial: &Denial) -> bool {
     let strip_whitespace = |text: &str| String::from_iter(text.split_whitespace());
-    let signing_dnskeys = keys
+    let mut old_ksks = keys
         .iter()
         .filter(|key| key.private_key.is_some())
-        .filter_map(|key| key.dnskey.as_deref());
-    // The DNSKEY data of a KSK begins with the flags 257 and the protocol 3.
-    let mut ksks = signing_dnskeys.filter(|text| text.contains("257 3 "));
-    let has_key = |text: &str| {
-        let text = strip_whitespace(text);
+        .filter_map(|key| key.dnskey.as_deref())
+        .filter(|dnskey| dnskey.contains(KSK_FLAGS_AND_PROTOCOL));
+    // An old key may be the text of a whole key file, so search it for the DNSKEY data of the zone's keys.
+    let zone_has_key = |old_key: &str| {
+        let old_key = strip_whitespace(old_key);
         status
             .keys
             .iter()
-            .any(|key| text.contains(&strip_whitespace(&key.dnskey)))
+            .any(|key| old_key.contains(&strip_whitespace(&key.dnskey)))
     };
-    status.denial.mode == denial.mode && ksks.all(has_key)
+    status.denial.mode == denial.mode && old_ksks.all(zone_has_key)
 }
 
 /// A public zone's id is its name, whereas a private zone's is `NAME@PROJECT`.
@@ -98,6 +106,8 @@ impl<'a> Target<'a> {
         })
     }
 
+    /// Imports one zone, and adds messages for the user to `notes`. An existing zone that differs is
+    /// overwritten only with `--replace`.
     pub(super) async fn import(
         &mut self,
         name: &str,
@@ -108,9 +118,11 @@ impl<'a> Target<'a> {
             self.client = self.env.context.flashdns().await?;
             self.client_renewed_at = Instant::now();
         }
+
         let existing = self.existing.remove(name);
         if let Some(existing) = &existing {
             let Some(difference) = self.find_difference(existing, &mut zone).await? else {
+                // The zone matches, but the old server's serial may have advanced since the last import.
                 self.raise_serial(name, &zone.contents).await?;
                 return Ok(Outcome::Unchanged);
             };
@@ -127,10 +139,12 @@ impl<'a> Target<'a> {
         }
         match &mut zone.contents {
             SourceContents::Primary { records, .. } => self.add_records(name, records, notes).await?,
-            SourceContents::Secondary(secondary) if existing.is_none() && !self.args.dry_run => {
-                self.client.create_zone_with(secondary).await?;
+            SourceContents::Secondary(secondary) => {
+                // An existing secondary zone gets its new primaries and key from `configure`.
+                if existing.is_none() && !self.args.dry_run {
+                    self.client.create_zone_with(secondary).await?;
+                }
             }
-            SourceContents::Secondary(_) => {}
         }
         if !self.args.dry_run {
             self.configure(name, &zone)
@@ -143,8 +157,8 @@ impl<'a> Target<'a> {
         })
     }
 
-    /// Returns what differs between `existing` and `zone`, or `None` if they match. Fails if `existing` is a
-    /// kind of zone that the import must not replace.
+    /// Returns which part differs between `existing` and `zone`, in the words of the error message, or `None`
+    /// if they match. Fails if `existing` is a kind of zone that the import must not replace.
     ///
     /// For a secondary zone, this also copies the primaries and key into `zone.options`, so that they are
     /// compared and later updated.
@@ -203,9 +217,9 @@ impl<'a> Target<'a> {
             "the algorithm `{}` is not supported",
             key.algorithm
         );
-        let secret = STANDARD
-            .decode(key.secret.as_deref().unwrap_or_default())
-            .unwrap_or_default();
+        // A secret that is missing or not base64 becomes empty, and so fails the length check.
+        let encoded_secret = key.secret.as_deref().unwrap_or_default();
+        let secret = STANDARD.decode(encoded_secret).unwrap_or_default();
         ensure!(
             (16..=128).contains(&secret.len()),
             "its secret is not 16 to 128 bytes in base64; replace it with `tsig-keygen`"
@@ -231,11 +245,12 @@ impl<'a> Target<'a> {
         records.create = true;
         records.project = Some(self.project.clone());
         let report = self.client.import_zone_with(name, records).await?;
-        let is_from_bind = self.args.named_conf.is_some();
+        // Only BIND's records come from files whose lines the user can look up.
+        let has_line_numbers = self.args.named_conf.is_some();
         for import_note in report.skipped.iter().chain(&report.warnings) {
             notes.push(format!(
                 "{}: {}",
-                describe_location(import_note, is_from_bind),
+                describe_location(import_note, has_line_numbers),
                 import_note.reason
             ));
         }
@@ -265,13 +280,18 @@ impl<'a> Target<'a> {
     /// A server that signs a zone raises the served serial without changing the zone's records, and
     /// secondaries only transfer a zone with a higher serial.
     async fn raise_serial(&self, name: &str, contents: &SourceContents) -> Result<()> {
-        if let SourceContents::Primary {
+        let SourceContents::Primary {
             served_serial: Some(served_serial),
             ..
         } = *contents
-            && !self.args.dry_run
-            && !serial::is_newer(self.client.get_zone(name).await?.serial, served_serial)
-        {
+        else {
+            return Ok(());
+        };
+        if self.args.dry_run {
+            return Ok(());
+        }
+        let current_serial = self.client.get_zone(name).await?.serial;
+        if !serial::is_newer(current_serial, served_serial) {
             let mut update = ZoneUpdate::default();
             update.serial = Some(served_serial.wrapping_add(1));
             self.client.update_zone(name, &update).await?;
