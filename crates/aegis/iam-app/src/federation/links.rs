@@ -1,7 +1,9 @@
 //! Links from external identities to local users and service accounts.
 //!
-//! A link is a credential of the linked principal, so creating one requires the same permissions as creating
-//! any other credential for that principal.
+//! An external identity is a provider and a `sub` claim. The local principal is the link's holder.
+//!
+//! A link is a credential of its holder, so creating a link requires the same permissions as creating any
+//! other credential for that principal.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -31,14 +33,15 @@ pub(super) fn is_valid_sub(text: &str) -> bool {
 }
 
 impl Aegis {
+    /// Returns the links of a principal, each with its store entry, which has the key and the revision.
     pub(super) async fn links_of(
         &self,
-        holder: PrincipalId,
+        holder_id: PrincipalId,
     ) -> Result<Vec<(StoredEntry, LinkRecord)>, StoreError> {
         let mut links = Vec::new();
         for stored in self.store().list(LINKS).await? {
             let record: LinkRecord = stored.read()?;
-            if record.principal == holder {
+            if record.principal == holder_id {
                 links.push((stored, record));
             }
         }
@@ -47,18 +50,19 @@ impl Aegis {
 
     /// Lists the links of a user or service account.
     pub async fn links(&self, context: &OpContext, subject: &str) -> Result<Vec<Link>, ApiError> {
-        let (_, id) = self.authorize_principal(
+        let (_, holder_id) = self.authorize_principal(
             context,
             &self.authorizer().snapshot(),
             subject,
             READ_PRINCIPAL_ACTIONS,
         )?;
-        let view = |(_, record): (StoredEntry, LinkRecord)| Link {
+        let to_link = |(_, record): (StoredEntry, LinkRecord)| Link {
             subject: subject.to_owned(),
             provider: record.provider,
             sub: record.sub,
         };
-        Ok(self.links_of(id).await?.into_iter().map(view).collect())
+        let links = self.links_of(holder_id).await?;
+        Ok(links.into_iter().map(to_link).collect())
     }
 
     /// Creates a link. The caller must hold every permission of the linked principal.
@@ -67,7 +71,7 @@ impl Aegis {
     /// Besides the usual errors of a policy change: 400 if `sub` contains a wildcard; 409 if the link exists
     /// or the identity is already linked to another user.
     pub async fn create_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
-        let (holder, id) = self.authorize_principal(
+        let (holder, holder_id) = self.authorize_principal(
             context,
             &self.authorizer().snapshot(),
             &link.subject,
@@ -81,20 +85,26 @@ impl Aegis {
 
         // An identity may be linked to many service accounts but to only one user, so only a service
         // account's ID is part of the key.
-        let account = matches!(holder, Subject::ServiceAccount(_)).then_some(id);
-        let provider = match link.provider.as_str() {
-            VM_PROVIDER if account.is_some() && link.sub.parse::<uuid::Uuid>().is_ok() => VM_PROVIDER_ID,
-            VM_PROVIDER => return Err(invalid("a VM must be linked by its ID, and to a service account")),
-            name => self.provider(name).await?.id,
+        let is_service_account = matches!(holder, Subject::ServiceAccount(_));
+        let service_account_id = is_service_account.then_some(holder_id);
+        let provider_id = if link.provider == VM_PROVIDER {
+            // The provider for the cluster's own VMs is built in, so it has no record to look up.
+            let is_vm_id = link.sub.parse::<uuid::Uuid>().is_ok();
+            if !is_service_account || !is_vm_id {
+                return Err(invalid("a VM must be linked by its ID, and to a service account"));
+            }
+            VM_PROVIDER_ID
+        } else {
+            self.provider(&link.provider).await?.id
         };
-        let key = link_key(provider, &link.sub, account);
+        let key = link_key(provider_id, &link.sub, service_account_id);
         if self.store().get(&key).await?.is_some() {
             return Err(ApiError::new(
                 ErrorKind::AlreadyExists,
                 format!("`{}` of `{}` is already linked", link.sub, link.provider),
             ));
         }
-        if self.links_of(id).await?.len() >= MAX_LINKS {
+        if self.links_of(holder_id).await?.len() >= MAX_LINKS {
             return Err(ApiError::new(
                 ErrorKind::ResourceExhausted,
                 format!("the limit of {MAX_LINKS} links is reached"),
@@ -106,18 +116,20 @@ impl Aegis {
             v: VERSION,
             provider: link.provider.clone(),
             sub: link.sub.clone(),
-            principal: id,
+            principal: holder_id,
         };
         self.mutate(context, |snapshot| {
+            // Authorize again, because the policy may have changed since the check above.
             self.authorize_principal(context, snapshot, &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
             refuse_acting_as(context, snapshot, &holder)?;
-            // If this link was deleted earlier, `update_revocations` lifts its revocation.
+            // If the same link existed before, deleting it revoked its tokens. Lift that revocation.
+            let restored_links = [key.as_str()];
             Ok(Plan {
                 value: (),
                 commit: Commit::default()
                     .guard_absent(&key)
                     .put(&key, &record)
-                    .update_revocations(snapshot, id, &[], &[&key]),
+                    .update_revocations(snapshot, holder_id, &[], &restored_links),
                 action: "link.create",
                 target: holder.to_string(),
                 detail: format!("{} of {}", link.sub, link.provider),
@@ -129,28 +141,32 @@ impl Aegis {
     /// Deletes a link. For a user this also ends all sessions and API keys, as a password change does. For a
     /// service account it revokes the tokens that were issued through the link.
     pub async fn delete_link(&self, context: &OpContext, link: &Link) -> Result<WithRevision<()>, ApiError> {
-        let (holder, id) = self.authorize_principal(
+        let (holder, holder_id) = self.authorize_principal(
             context,
             &self.authorizer().snapshot(),
             &link.subject,
             UPDATE_PRINCIPAL_ACTIONS,
         )?;
-        let links = self.links_of(id).await?;
+        let links = self.links_of(holder_id).await?;
         let matching_link = links
             .iter()
             .find(|(_, record)| record.provider == link.provider && record.sub == link.sub);
         let (stored, _) = matching_link.ok_or_else(|| no_such("link", &link.sub))?;
+
         self.mutate(context, |snapshot| {
+            // Authorize again, because the policy may have changed since the check above.
             self.authorize_principal(context, snapshot, &link.subject, UPDATE_PRINCIPAL_ACTIONS)?;
             let mut commit = Commit::default()
                 .guard(&stored.key, stored.mod_revision)
                 .delete(&stored.key);
-            if let (Subject::User(_), Some(mut user)) = (&holder, snapshot.world().principal(id).cloned()) {
+            let is_user = matches!(holder, Subject::User(_));
+            if is_user && let Some(mut user) = snapshot.world().principal(holder_id).cloned() {
                 // Sessions and API keys from an earlier epoch are invalid.
                 user.epoch += 1;
-                commit = commit.change(snapshot.world(), &Change::PutPrincipal(id, user));
+                commit = commit.change(snapshot.world(), &Change::PutPrincipal(holder_id, user));
             } else {
-                commit = commit.update_revocations(snapshot, id, &[&stored.key], &[]);
+                let revoked_links = [stored.key.as_str()];
+                commit = commit.update_revocations(snapshot, holder_id, &revoked_links, &[]);
             }
             Ok(Plan {
                 value: (),

@@ -64,6 +64,7 @@ pub struct FederationCallback {
 }
 
 impl FederationCallback {
+    /// Returns the authorization code, or an error if the provider refused or another provider answered.
     fn authorization_code(&self, provider: &ProviderRecord) -> Result<&str, ApiError> {
         // Check the `iss` parameter to prevent mix-up attacks (RFC 9207).
         if self.iss.as_ref().is_some_and(|issuer| *issuer != provider.issuer) {
@@ -100,7 +101,9 @@ struct FederationLoginState {
     started_at_s: u64,
 }
 
-fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError> {
+/// Returns Aegis's OAuth client registration at the provider. A provider without a registration cannot sign
+/// users in, so it is reported as unknown.
+fn client_registration(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError> {
     provider
         .client
         .as_ref()
@@ -110,19 +113,18 @@ fn client_of(provider: &ProviderRecord) -> Result<&RegistrationRecord, ApiError>
 /// Returns the `scope` parameter. `email` and `groups` depend on what the provider advertises, because some
 /// providers reject unknown scopes.
 fn scopes(provider: &ProviderRecord, endpoints: &Endpoints) -> String {
-    // `None` means that the provider does not publish its scopes.
-    let offers = |scope: &str| {
-        endpoints
-            .scopes_supported
-            .as_ref()
-            .map(|supported_scopes| supported_scopes.iter().any(|supported| supported == scope))
+    // Returns `None` if the provider does not publish its scopes.
+    let is_advertised = |scope: &str| {
+        let supported_scopes = endpoints.scopes_supported.as_ref()?;
+        Some(supported_scopes.iter().any(|supported| supported == scope))
     };
     let mut scopes = vec!["openid", "profile"];
-    if offers("email").unwrap_or(true) {
+    // `email` is a standard scope, so it is requested when in doubt. `groups` is not standard.
+    if is_advertised("email").unwrap_or(true) {
         scopes.push("email");
     }
     let maps_groups = !provider.rules.group_mappings.is_empty();
-    if maps_groups && offers("groups").unwrap_or(false) {
+    if maps_groups && is_advertised("groups").unwrap_or(false) {
         scopes.push("groups");
     }
     for scope in &provider.rules.extra_scopes {
@@ -144,7 +146,7 @@ impl Aegis {
         return_to: String,
     ) -> Result<FederationRedirect, ApiError> {
         let provider = self.provider(provider).await?;
-        let client = client_of(&provider)?;
+        let client = client_registration(&provider)?;
         let random_token = || random_bytes::<32>().map(|bytes| URL_SAFE_NO_PAD.encode(bytes));
         let login_state = FederationLoginState {
             state: random_token()?,
@@ -168,13 +170,10 @@ impl Aegis {
                 ("code_challenge_method", pkce::METHOD),
             ],
         );
-        let text = serde_json::to_vec(&login_state).ok();
-        let sealed = text.and_then(|text| self.inner.sealer.seal(provider.id.as_bytes(), &text));
-        let sealed =
-            sealed.ok_or_else(|| ApiError::internal("beginning the sign-in", SealError::Seal("cookie")))?;
+
         Ok(FederationRedirect {
             url,
-            cookie: URL_SAFE_NO_PAD.encode(sealed),
+            cookie: self.encrypt_login_state(&provider, &login_state)?,
         })
     }
 
@@ -195,22 +194,22 @@ impl Aegis {
         // Takes the place of the username in the limiter, because the user is not known yet.
         const RATE_LIMIT_KEY: &str = "(another provider)";
         let provider = self.provider(provider).await?;
+
+        // The callback must carry the `state` from this browser's cookie.
         let login_state = self
             .decrypt_login_state(&provider, cookie)
-            .filter(|login_state| callback.state.as_ref() == Some(&login_state.state));
-        let login_state = login_state
+            .filter(|login_state| callback.state.as_ref() == Some(&login_state.state))
             .ok_or_else(|| sign_in_error("this sign-in has expired or was not started in this browser"))?;
         let code = callback.authorization_code(&provider)?;
 
-        // Redeem the code at the provider.
+        // Redeem the code at the provider. A failure counts towards the rate limit of the caller's address.
         let failures = &self.inner.failure_limiter;
         let address = caller.origin.address;
         refuse_when_limited(failures.wait_time(address, RATE_LIMIT_KEY, Instant::now()))?;
         let identity = self
             .redeem_authorization_code(&provider, code, &login_state)
-            .await;
-        let identity =
-            identity.inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
+            .await
+            .inspect_err(|_| failures.record_failure(address, RATE_LIMIT_KEY, Instant::now()))?;
 
         // Find or create the local user, and update it from the claims.
         let linked_user = self.linked_user(&provider, &identity.sub).await?;
@@ -223,8 +222,9 @@ impl Aegis {
                     .await?
             }
         };
-        let account = self.enabled_principal(principal)?;
-        let account = account.ok_or_else(|| sign_in_error("this account is disabled"))?;
+        let Some(account) = self.enabled_principal(principal)? else {
+            return Err(sign_in_error("this account is disabled"));
+        };
         self.sync_user(&provider, principal, &claims, caller).await?;
 
         // Start the session. Aegis applies its own MFA rules unless it trusts the provider's second factor.
@@ -267,26 +267,26 @@ impl Aegis {
         &self,
         provider: &ProviderRecord,
         identity: &Identity,
-        is_new: bool,
+        is_new_identity: bool,
     ) -> Result<Claims, ApiError> {
         let mut claims = Claims {
             id_token: identity.id_token.clone(),
             ..Claims::default()
         };
         let metadata = self.inner.provider_cache.metadata(provider).await?;
-        let Some((url, token)) = metadata
-            .endpoints
-            .userinfo_endpoint
-            .as_ref()
-            .zip(identity.access_token.as_ref())
-        else {
+        let Some(url) = &metadata.endpoints.userinfo_endpoint else {
             return Ok(claims);
         };
+        let Some(access_token) = &identity.access_token else {
+            return Ok(claims);
+        };
+
         let rules = &provider.rules;
         let links_by_claims =
             provider.creates_users() || rules.link_by_email || rules.external_id_claim.is_some();
-        let needs_userinfo = !rules.group_mappings.is_empty() || (is_new && links_by_claims);
-        match fetch::<Map<String, Value>>(metadata.http.get(url).bearer_auth(token)).await {
+        let needs_userinfo = !rules.group_mappings.is_empty() || (is_new_identity && links_by_claims);
+        let request = metadata.http.get(url).bearer_auth(access_token);
+        match fetch::<Map<String, Value>>(request).await {
             // Section 5.3.2: the userinfo's `sub` must match the ID token's.
             Ok(userinfo) if userinfo.get("sub").is_none_or(|sub| *sub != identity.sub) => {
                 return Err(sign_in_error(format!(
@@ -303,14 +303,30 @@ impl Aegis {
         Ok(claims)
     }
 
+    /// Encrypts the login state into the value of a cookie that is valid only for `provider`.
+    fn encrypt_login_state(
+        &self,
+        provider: &ProviderRecord,
+        login_state: &FederationLoginState,
+    ) -> Result<String, ApiError> {
+        let seal_error = || ApiError::internal("beginning the sign-in", SealError::Seal("cookie"));
+        let json = serde_json::to_vec(login_state).map_err(|_| seal_error())?;
+        let sealer = &self.inner.sealer;
+        let sealed = sealer
+            .seal(provider.id.as_bytes(), &json)
+            .ok_or_else(seal_error)?;
+        Ok(URL_SAFE_NO_PAD.encode(sealed))
+    }
+
     /// Decrypts the login state. Returns `None` if the cookie is invalid, expired or for another provider.
     fn decrypt_login_state(&self, provider: &ProviderRecord, cookie: &str) -> Option<FederationLoginState> {
-        let text = self
-            .inner
-            .sealer
-            .open_current(provider.id.as_bytes(), &URL_SAFE_NO_PAD.decode(cookie).ok()?)?;
-        let login_state: FederationLoginState = serde_json::from_slice(&text).ok()?;
-        (now_s() < login_state.started_at_s + LOGIN_TIMEOUT_S).then_some(login_state)
+        let sealed = URL_SAFE_NO_PAD.decode(cookie).ok()?;
+        let json = self.inner.sealer.open_current(provider.id.as_bytes(), &sealed)?;
+        let login_state: FederationLoginState = serde_json::from_slice(&json).ok()?;
+        if now_s() >= login_state.started_at_s + LOGIN_TIMEOUT_S {
+            return None;
+        }
+        Some(login_state)
     }
 
     /// Exchanges the authorization code for tokens, and verifies that the ID token belongs to this sign-in.
@@ -325,13 +341,16 @@ impl Aegis {
             id_token: String,
             access_token: Option<String>,
         }
-        let client = client_of(provider)?;
+
+        let client = client_registration(provider)?;
         let secret = client
             .secret
             .open(&self.inner.sealer, CLIENT_SECRET_PURPOSE)
             .map_err(|error| ApiError::internal("reading the secret", error))?;
-        let metadata = self.inner.provider_cache.metadata(provider).await?;
         let secret = String::from_utf8_lossy(&secret);
+        let metadata = self.inner.provider_cache.metadata(provider).await?;
+
+        // Request the tokens. The secret goes into the form only if the provider offers that but not Basic.
         let redirect_uri = Self::redirect_uri(self.issuer(), provider);
         let mut form = vec![
             ("grant_type", "authorization_code"),
@@ -353,25 +372,32 @@ impl Aegis {
         }
         let tokens: Tokens = fetch(request.form(&form)).await?;
 
-        let claims = self
+        // Verify the ID token's signature, issuer, audience and lifetime.
+        let verified_claims = self
             .inner
             .provider_cache
             .verify(provider, &tokens.id_token, &client.id)
             .await?;
-        // Allow twice the maximum age, to tolerate clock skew.
-        let is_recent = |at_s: u64| login_state.started_at_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
-        let claims = claims.filter(|claims| {
-            claims.nonce.as_ref() == Some(&login_state.nonce)
-                && claims.auth_time.is_none_or(is_recent)
-                && is_valid_sub(&claims.sub)
-        });
-        // The token was verified above. It is decoded again to obtain the provider's non-standard claims.
-        let (claims, id_token) = claims.zip(unverified_claims(&tokens.id_token)).ok_or_else(|| {
+        let mismatch_error = || {
             sign_in_error(format!(
                 "the response from `{}` does not match this sign-in",
                 provider.name
             ))
-        })?;
+        };
+        let claims = verified_claims.ok_or_else(mismatch_error)?;
+
+        // Check that the token answers this sign-in. Twice the maximum age is allowed, to tolerate clock
+        // skew.
+        let is_recent = |at_s: u64| login_state.started_at_s.saturating_sub(at_s) <= 2 * MAX_AGE_S;
+        let matches_sign_in = claims.nonce.as_ref() == Some(&login_state.nonce)
+            && claims.auth_time.is_none_or(is_recent)
+            && is_valid_sub(&claims.sub);
+        if !matches_sign_in {
+            return Err(mismatch_error());
+        }
+
+        // The token was verified above. It is decoded again to obtain the provider's non-standard claims.
+        let id_token = unverified_claims(&tokens.id_token).ok_or_else(mismatch_error)?;
         Ok(Identity {
             sub: claims.sub,
             id_token,

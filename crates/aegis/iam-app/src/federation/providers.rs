@@ -1,4 +1,7 @@
 //! Stores, lists and deletes external identity providers.
+//!
+//! A link ties an identity at a provider to a local user or service account. Users can sign in through a
+//! provider only if Aegis is registered there as an OAuth client; otherwise it serves only workloads.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::Name;
@@ -38,7 +41,8 @@ impl Aegis {
 
     pub(super) async fn provider(&self, name: &str) -> Result<ProviderRecord, ApiError> {
         let stored = self.store().get(&format!("{PROVIDERS}{name}")).await?;
-        Ok(stored.ok_or_else(|| no_such("provider", name))?.read()?)
+        let stored = stored.ok_or_else(|| no_such("provider", name))?;
+        Ok(stored.read()?)
     }
 
     /// Returns the provider's callback URL. Each provider has its own, to prevent mix-up attacks (RFC 9700
@@ -48,13 +52,12 @@ impl Aegis {
     }
 
     fn provider_view(&self, provider: &ProviderRecord) -> IdentityProvider {
+        let offers_sign_in = provider.client.is_some();
+        let redirect_uri = offers_sign_in.then(|| Self::redirect_uri(&self.settings().public_url, provider));
         let view = ProviderView {
             name: provider.name.clone(),
             issuer: provider.issuer.clone(),
-            redirect_uri: provider
-                .client
-                .as_ref()
-                .map(|_| Self::redirect_uri(&self.settings().public_url, provider)),
+            redirect_uri,
             creates_users: provider.creates_users(),
         };
         IdentityProvider::new(view, provider.settings(&self.authorizer().snapshot()))
@@ -116,7 +119,7 @@ impl Aegis {
             ));
         }
 
-        self.check_room_for_provider(&name, &spec).await?;
+        self.check_conflicts_and_limit(&name, &spec).await?;
 
         let key = format!("{PROVIDERS}{name}");
         let stored = self.store().get(&key).await?;
@@ -129,6 +132,7 @@ impl Aegis {
                 .hint("delete it first, which also deletes its links"));
         }
 
+        // Build the record. An existing provider keeps its ID and every setting that `spec` does not give.
         let client = spec
             .client
             .map(|client| self.registration_record(context, client))
@@ -149,16 +153,18 @@ impl Aegis {
             record.rules = existing.rules;
         }
         record.apply(context, &self.authorizer().snapshot(), &spec.settings)?;
+
+        // Store the provider only if its discovery document and keys can be fetched.
         discover(&record)
             .await
             .map_err(|error| ApiError::new(ErrorKind::FailedPrecondition, error.message))?;
-        let revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
-        self.save_provider(context, &record, revision, &spec.settings)
+        let expected_revision = stored.map_or(ABSENT_REVISION, |stored| stored.mod_revision);
+        self.save_provider(context, &record, expected_revision, &spec.settings)
             .await
     }
 
     /// Fails if the name or the issuer is reserved, another provider has the issuer, or the limit is reached.
-    async fn check_room_for_provider(
+    async fn check_conflicts_and_limit(
         &self,
         name: &Name,
         spec: &IdentityProviderSpec,
@@ -202,7 +208,8 @@ impl Aegis {
             .await
     }
 
-    /// Writes the record unless it has changed since `expected_revision` (0 if it must not exist yet).
+    /// Writes the record unless it has changed since `expected_revision`, which is `ABSENT_REVISION` for a
+    /// new provider. `changed_settings` is used only for the audit log.
     async fn save_provider(
         &self,
         context: &OpContext,
@@ -228,6 +235,8 @@ impl Aegis {
         })
     }
 
+    /// Builds the stored form of Aegis's client registration, with the secret encrypted. A registration that
+    /// lets the provider create users requires the caller to have that permission too.
     fn registration_record(
         &self,
         context: &OpContext,

@@ -1,4 +1,7 @@
-//! The settings of an identity provider: validation and display.
+//! The settings of an external identity provider: validation and display.
+//!
+//! A group mapping makes the users of a group at the provider members of a local group. Automatic linking
+//! ties a new external identity to the existing user with the same email address or external ID.
 
 use hearth_service::error::ApiError;
 use hearth_types::{BindingId, PrincipalId};
@@ -16,7 +19,7 @@ use crate::store::trust_records::ProviderRecord;
 
 /// Limited because all of a user's membership changes must fit into one transaction.
 const MAX_MAPPINGS: usize = 50;
-/// Maximum number of `acr` values, and of extra scopes.
+/// Maximum number of `acr` (authentication context class) values, and of extra scopes.
 const MAX_VALUES: usize = 20;
 const MAX_TEXT_BYTES: usize = 255;
 
@@ -51,13 +54,14 @@ fn mapped_group(context: &OpContext, snapshot: &Snapshot, name: &str) -> Result<
     Ok(id)
 }
 
-/// Returns a placeholder subject that no deny policy names.
+/// Returns a subject that stands for an arbitrary user in permission checks. No deny policy names it.
 fn placeholder_subject() -> Subject {
     Subject::Workload("anybody".to_owned())
 }
 
 /// Checks that the caller may enable automatic linking. It lets the provider sign in as any user, so the
-/// caller must hold every permission that a user could have.
+/// caller must hold every permission that a user could have. That is the case if the caller could grant the
+/// admin role on the root. The binding is never stored.
 fn check_automatic_links(context: &OpContext, snapshot: &Snapshot) -> Result<(), ApiError> {
     let root_admin_binding = Binding {
         id: BindingId::from_uuid(Uuid::nil()),
@@ -81,10 +85,14 @@ impl ProviderRecord {
         self.trust_mfa = settings.trust_mfa.unwrap_or(self.trust_mfa);
         rules.link_by_email = settings.link_by_email.unwrap_or(rules.link_by_email);
         rules.trust_email = settings.trust_email.unwrap_or(rules.trust_email);
+
+        // Automatic linking.
         if let Some(claim) = &settings.external_id_claim {
-            // An empty name turns linking by external ID off.
-            rules.external_id_claim = Some(claim.clone()).filter(|claim| !claim.is_empty());
-            if !claim.is_empty() {
+            if claim.is_empty() {
+                // An empty name turns linking by external ID off.
+                rules.external_id_claim = None;
+            } else {
+                rules.external_id_claim = Some(claim.clone());
                 check_text(claim, "the external ID claim")?;
                 check_automatic_links(context, snapshot)?;
             }
@@ -92,6 +100,8 @@ impl ProviderRecord {
         if settings.link_by_email == Some(true) || settings.trust_email == Some(true) {
             check_automatic_links(context, snapshot)?;
         }
+
+        // The scopes to request, and how to read the provider's claims.
         if let Some(values) = &settings.mfa_acr_values {
             rules.mfa_acr_values = checked_words(values, "`acr` values")?;
         }
@@ -100,7 +110,9 @@ impl ProviderRecord {
         }
         if let Some(claim) = &settings.groups_claim {
             check_text(claim, "the groups claim")?;
-            rules.groups_claim = Some(claim.clone()).filter(|claim| claim != DEFAULT_GROUPS_CLAIM);
+            // The default claim is stored as `None`.
+            let is_custom = claim != DEFAULT_GROUPS_CLAIM;
+            rules.groups_claim = is_custom.then(|| claim.clone());
         }
 
         // A different groups claim can select different members, so changing it rechecks the existing
@@ -116,24 +128,29 @@ impl ProviderRecord {
                 )));
             }
 
-            let check = |mapping: GroupMapping| {
+            let mut resolved = Vec::new();
+            for mapping in mappings {
                 check_text(&mapping.external, "the provider's group")?;
-                Ok((mapping.external, mapped_group(context, snapshot, &mapping.group)?))
-            };
-            rules.group_mappings = mappings.into_iter().map(check).collect::<Result<_, ApiError>>()?;
+                let group_id = mapped_group(context, snapshot, &mapping.group)?;
+                resolved.push((mapping.external, group_id));
+            }
+            rules.group_mappings = resolved;
         }
-        // Older builds would ignore these rules. This version makes them reject the record instead.
+
+        // A build that predates these rules would silently ignore them. Raising the record's format version
+        // makes such a build reject the record instead.
         self.v = RESTRICTED_VERSION;
         Ok(())
     }
 
+    /// Returns the current settings in their API form.
     pub(super) fn settings(&self, snapshot: &Snapshot) -> ProviderSettings {
         let rules = self.rules.clone();
         let mut settings = ProviderSettings::default();
         settings.trust_mfa = Some(self.trust_mfa);
         settings.mfa_acr_values = Some(rules.mfa_acr_values);
         settings.link_by_email = Some(rules.link_by_email);
-        // Omitted unless enabled, because clients built from commit 2da93797 reject unknown settings.
+        // Omitted unless enabled, because clients of an older release (2da93797) reject unknown settings.
         settings.trust_email = rules.trust_email.then_some(true);
         settings.external_id_claim = rules.external_id_claim;
         settings.extra_scopes = Some(rules.extra_scopes);
@@ -149,13 +166,13 @@ impl ProviderRecord {
 
 /// Converts stored mappings to their API form, skipping groups that have been deleted.
 fn mapping_views(snapshot: &Snapshot, stored: &[(String, PrincipalId)]) -> Vec<GroupMapping> {
-    let to_mapping = |(external, id): &(String, PrincipalId)| {
-        Some(GroupMapping::new(
-            external.clone(),
-            snapshot.name_of(*id)?.to_owned(),
-        ))
-    };
-    stored.iter().filter_map(to_mapping).collect()
+    let mut views = Vec::new();
+    for (external_group, group_id) in stored {
+        if let Some(group_name) = snapshot.name_of(*group_id) {
+            views.push(GroupMapping::new(external_group.clone(), group_name.to_owned()));
+        }
+    }
+    views
 }
 
 #[cfg(test)]

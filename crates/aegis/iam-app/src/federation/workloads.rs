@@ -1,5 +1,8 @@
 //! Workload identity: jobs and VMs exchange an identity token for a service account's access token (RFC
 //! 8693), so they need no stored secret.
+//!
+//! The identity token comes from an external provider or, for a VM, from Aegis itself. An administrator must
+//! first link the token's provider and `sub` to the service account.
 
 use hearth_service::clock::now_s;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -21,7 +24,8 @@ use crate::store::trust_records::link_key;
 const MAX_AUDIENCE_BYTES: usize = 255;
 
 impl Aegis {
-    /// Issues an identity token for a VM. Aegis trusts PlasmaVMC to have identified the requesting VM.
+    /// Issues an identity token for a VM. Aegis trusts PlasmaVMC, the VM service, to have identified the
+    /// requesting VM.
     ///
     /// # Errors
     /// 403 unless the caller is PlasmaVMC; 400 if the audience is too long or not a URI.
@@ -58,7 +62,7 @@ impl Aegis {
     }
 
     /// Exchanges the token of a linked workload for an ordinary access token of the service account at the
-    /// path `account`. The workload token's audience must be one of the cluster's issuers.
+    /// path `account`. The workload token's audience must be one of Aegis's own issuer URLs.
     ///
     /// # Errors
     /// [`SessionError::Unlinked`] for every kind of rejection.
@@ -77,7 +81,9 @@ impl Aegis {
         let key = link_key(provider, &sub, Some(id));
         let link = self.store().get(&key).await?;
         tracing::info!(%provider, sub, account, linked = link.is_some(), "a workload requested a token");
-        link.ok_or(SessionError::Unlinked)?;
+        if link.is_none() {
+            return Err(SessionError::Unlinked);
+        }
         Ok(TokenResponse {
             issued_token_type: Some(ACCESS_TOKEN_TYPE.to_owned()),
             ..self.account_tokens(id, &key, DEFAULT_AUDIENCE)?
@@ -88,6 +94,8 @@ impl Aegis {
     async fn verify_workload_token(&self, token: &str) -> Result<Option<(Uuid, String)>, ApiError> {
         let own_issuers = self.accepted_issuers();
         let issuer = claimed_issuer(token).unwrap_or_default();
+
+        // A token that names Aegis as its issuer can only be a VM's identity token.
         if own_issuers.contains(&issuer) {
             let snapshot = self.authorizer().snapshot();
             let verified = own_issuers.iter().find_map(|audience| {
@@ -99,17 +107,19 @@ impl Aegis {
             });
             return Ok(verified.map(|claims| (VM_PROVIDER_ID, claims.sub)));
         }
+
+        // Any other token must come from a registered provider, with an issuer URL of Aegis as its audience.
         let providers = self.provider_records().await?;
         let Some(provider) = providers.iter().find(|record| record.issuer == issuer) else {
             return Ok(None);
         };
         for audience in &own_issuers {
-            if let Some(claims) = self
+            let verified = self
                 .inner
                 .provider_cache
                 .verify(provider, token, audience)
-                .await?
-            {
+                .await?;
+            if let Some(claims) = verified {
                 return Ok(Some((provider.id, claims.sub)));
             }
         }

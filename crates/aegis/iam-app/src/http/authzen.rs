@@ -1,4 +1,4 @@
-//! The AuthZEN endpoints.
+//! The endpoints of AuthZEN, the OpenID Foundation's API for authorization decisions.
 
 use hearth_api::Json;
 use hearth_service::error::ApiError;
@@ -22,6 +22,7 @@ pub(super) async fn configuration(aegis: Aegis) -> Json<Value> {
     Json(metadata(aegis.issuer()))
 }
 
+/// Returns the AuthZEN metadata document of the server at `url`.
 pub fn metadata(url: &str) -> Value {
     serde_json::json!({
         "policy_decision_point": url,
@@ -47,6 +48,7 @@ pub(super) async fn evaluation(
     Ok(Json(aegis.evaluate(&context, &body)?))
 }
 
+// This type only describes the request in the OpenAPI document. The handler parses the request as `Batch`.
 /// A batch of evaluations. `subject`, `action`, `resource` and `context` are defaults for each evaluation.
 #[derive(ToSchema)]
 #[schema(as = Evaluations)]
@@ -96,10 +98,11 @@ pub(super) async fn evaluations(
     context: OpContext,
     Json(body): Json<Batch>,
 ) -> Result<Json<EvaluationsResult>, ApiError> {
-    let single = AccessRequest::parse(body.defaults.clone())?;
+    // The defaults must parse in any case. Without evaluations, they are themselves the request.
+    let default_request = AccessRequest::parse(body.defaults.clone())?;
     if body.evaluations.is_empty() {
         return Ok(Json(EvaluationsResult::Single(
-            aegis.evaluate(&context, &single)?,
+            aegis.evaluate(&context, &default_request)?,
         )));
     }
     let semantic = body.options.unwrap_or_default().evaluations_semantic;

@@ -39,16 +39,21 @@ impl Decisions for Aegis {
         parts.headers = metadata.into_headers();
         parts.extensions = extensions;
         let context = OpContext::from_request_parts(&mut parts, self).await?;
+
         self.authorizer()
             .wait_for_revision(message.at_least_revision, CATCH_UP_TIMEOUT)
             .await
             .map_err(ApiError::from)?;
+
+        // Protobuf sends an omitted string as an empty one. Without a subject, the check is about the caller.
+        let has_subject = !message.subject.is_empty();
         let check_request = wire::CheckRequest {
-            subject: Some(message.subject).filter(|subject| !subject.is_empty()),
+            subject: has_subject.then_some(message.subject),
             action: message.action,
             on: message.on,
             given: None,
         };
+        // This calls the inherent `Aegis::check`, as the REST handler does, and not this trait method.
         let decision = Self::check(self, &context, &check_request)?;
         Ok(Response::new(CheckResponse {
             allowed: decision.allowed,

@@ -30,14 +30,20 @@ pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: N
     if !is_public && !CLIENT_PATHS.contains(&request.uri().path()) {
         return next.run(request).await;
     }
-    let allowed_origin = match request.headers().get(header::ORIGIN).cloned() {
-        _ if is_public => Some(HeaderValue::from_static("*")),
-        None => None,
-        Some(origin) => match aegis.is_client_origin(origin.to_str().unwrap_or_default()).await {
+
+    // `None` leaves out the CORS headers, so that the browser withholds the response from the script.
+    let request_origin = request.headers().get(header::ORIGIN).cloned();
+    let allowed_origin = if is_public {
+        Some(HeaderValue::from_static("*"))
+    } else if let Some(origin) = request_origin {
+        match aegis.is_client_origin(origin.to_str().unwrap_or_default()).await {
             Ok(is_registered) => is_registered.then_some(origin),
             Err(error) => return ApiError::from(error).into_response(),
-        },
+        }
+    } else {
+        None
     };
+
     let is_preflight = request.method() == Method::OPTIONS
         && request
             .headers()
@@ -55,6 +61,7 @@ pub(super) async fn handle(State(aegis): State<Aegis>, request: Request, next: N
     } else {
         next.run(request).await
     };
+
     let headers = response.headers_mut();
     if !is_public {
         headers.append(header::VARY, HeaderValue::from_static("origin"));

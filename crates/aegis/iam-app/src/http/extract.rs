@@ -6,7 +6,6 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use axum::extract::{ConnectInfo, FromRef, FromRequestParts};
 use axum::http::header;
 use axum::http::request::Parts;
-use axum::http::uri::Authority;
 use axum::response::{IntoResponse, Response};
 use hearth_service::error::ApiError;
 use hearth_service::server::RequestId;
@@ -18,21 +17,27 @@ use crate::mutate::WithRevision;
 
 /// Returns the host and port that the client addressed: `:authority` in HTTP/2, `Host` in HTTP/1.
 pub(super) fn host(parts: &Parts) -> Option<&str> {
-    let header = || parts.headers.get(header::HOST)?.to_str().ok();
-    parts.uri.authority().map(Authority::as_str).or_else(header)
+    if let Some(authority) = parts.uri.authority() {
+        return Some(authority.as_str());
+    }
+    parts.headers.get(header::HOST)?.to_str().ok()
 }
 
-/// Extracts an `Aegis` whose issuer matches the request's host. Handlers take this instead of `State`.
+/// Extracts an `Aegis` handle for this request. A cluster can have several issuer URLs, and the handle uses
+/// the one that matches the request's host. Handlers take this instead of `State`.
 impl FromRequestParts<Self> for Aegis {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, aegis: &Self) -> Result<Self, ApiError> {
-        // The REST middleware evaluates `If-Match` with an internal GET, which must see what another replica
-        // has just written.
+        // For a request with `If-Match`, the REST middleware first reads the resource with an internal GET.
+        // That GET must see what another replica has just written, so wait for the local policy snapshot.
         if parts.headers.contains_key(header::IF_MATCH) {
             aegis.catch_up().await?;
         }
-        Ok(host(parts).map_or_else(|| aegis.clone(), |host| aegis.for_host(host)))
+        match host(parts) {
+            Some(host) => Ok(aegis.for_host(host)),
+            None => Ok(aegis.clone()),
+        }
     }
 }
 

@@ -3,6 +3,9 @@
 //!
 //! Traefik and Caddy relay every other response to the browser. nginx's `auth_request` understands only 401
 //! and 403, so nginx calls `/check` and sends a rejected request to `/sign-in`.
+//!
+//! The `{client}` in a route names the OAuth client that is registered for the application. Aegis runs the
+//! authorization code flow on the application's behalf, and keeps the session in a cookie on its host.
 
 use axum::Router;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -18,6 +21,7 @@ use crate::caller::Caller;
 use crate::openid::forward_auth::{CALLBACK_PATH, ProtectedApplication};
 use crate::openid::grant_error::GrantError;
 
+/// A path on the application's host, like `CALLBACK_PATH`. Aegis answers both in place of the application.
 const SIGN_OUT_PATH: &str = "/.hearth/sign-out";
 /// Headers that identify the user to the application. All of them are always sent, so that the proxy
 /// overwrites any that the client supplied.
@@ -29,6 +33,7 @@ const IDENTITY_HEADERS: [&str; 6] = [
     "remote-groups",
     "remote-roles",
 ];
+// The two kinds of cookie. `cookie_name` builds the full name.
 const SESSION_COOKIE: &str = "app";
 const PKCE_VERIFIER_COOKIE: &str = "pkce";
 
@@ -64,12 +69,9 @@ fn forbidden_header(name: &str) -> ApiError {
 /// Joins names with commas. Commas and percent signs in a name are percent-encoded, so that one name cannot
 /// be read as two.
 fn join_names(names: &[String]) -> String {
-    Vec::from_iter(
-        names
-            .iter()
-            .map(|name| name.replace('%', "%25").replace(',', "%2C")),
-    )
-    .join(",")
+    let encode = |name: &String| name.replace('%', "%25").replace(',', "%2C");
+    let encoded: Vec<String> = names.iter().map(encode).collect();
+    encoded.join(",")
 }
 
 impl<'a> ForwardedRequest<'a> {
@@ -82,7 +84,8 @@ impl<'a> ForwardedRequest<'a> {
         if let Some(name) = headers.keys().find(|name| is_identity_alias(name.as_str())) {
             return Err(forbidden_header(name.as_str()));
         }
-        let missing = || {
+
+        let missing_uri_error = || {
             ApiError::new(
                 ErrorKind::InvalidArgument,
                 "the proxy must send the header X-Forwarded-Uri",
@@ -90,7 +93,7 @@ impl<'a> ForwardedRequest<'a> {
         };
         let uri = headers
             .get("x-forwarded-uri")
-            .ok_or_else(missing)?
+            .ok_or_else(missing_uri_error)?
             .to_str()
             .unwrap_or("/");
         let (path, query) = uri.split_once('?').unwrap_or((uri, ""));
@@ -105,34 +108,37 @@ impl<'a> ForwardedRequest<'a> {
 
     /// Returns the name of a cookie. It includes the OAuth client's name, because applications on different
     /// ports of one host share cookies.
-    fn cookie_name(&self, kind: &str) -> String {
+    fn cookie_name(&self, cookie_kind: &str) -> String {
         let prefix = if self.application.is_https() {
             "__Host-"
         } else {
             ""
         };
-        format!("{prefix}hearth-{kind}-{}", self.application.name())
+        format!("{prefix}hearth-{cookie_kind}-{}", self.application.name())
     }
 
-    fn cookie(&self, kind: &str) -> Option<&str> {
-        named_cookie(self.headers, &self.cookie_name(kind))
+    fn cookie(&self, cookie_kind: &str) -> Option<&str> {
+        named_cookie(self.headers, &self.cookie_name(cookie_kind))
     }
 
     /// Redirects the browser and sets a cookie. An empty `value` deletes the cookie.
-    fn redirect(&self, location: &str, kind: &str, value: &str) -> Response {
+    fn redirect_with_cookie(&self, location: &str, cookie_kind: &str, value: &str) -> Response {
         let secure = if self.application.is_https() {
             "; Secure"
         } else {
             ""
         };
-        let max_age = match (kind, value) {
-            (_, "") => "; Max-Age=0",
-            (PKCE_VERIFIER_COOKIE, _) => "; Max-Age=3600",
-            _ => "",
+        let max_age = if value.is_empty() {
+            "; Max-Age=0"
+        } else if cookie_kind == PKCE_VERIFIER_COOKIE {
+            "; Max-Age=3600"
+        } else {
+            // The session cookie lasts until the browser closes.
+            ""
         };
         let cookie = format!(
             "{}={value}; Path=/; HttpOnly; SameSite=Lax{secure}{max_age}",
-            self.cookie_name(kind)
+            self.cookie_name(cookie_kind)
         );
         ([(header::SET_COOKIE, cookie)], redirect(location)).into_response()
     }
@@ -147,6 +153,7 @@ impl<'a> ForwardedRequest<'a> {
         let Some((user, roles)) = self.application.user(cookie).await? else {
             return Ok(None);
         };
+
         let verified_email = match user.email_verified {
             Some(true) => user.email,
             _ => None,
@@ -162,7 +169,8 @@ impl<'a> ForwardedRequest<'a> {
         ];
         let mut response = no_store(StatusCode::OK.into_response());
         for (name, value) in IDENTITY_HEADERS.into_iter().zip(values) {
-            // Some versions of Caddy keep the client's header if the value in this response is empty.
+            // If a value in this response is empty, some versions of Caddy do not overwrite the header. The
+            // application would then trust the value that the browser sent, so such a request is refused.
             if value.is_empty() && self.headers.contains_key(name) {
                 return Err(forbidden_header(name));
             }
@@ -187,16 +195,14 @@ impl<'a> ForwardedRequest<'a> {
                 "Your account has no access to this application.\n",
             ));
         };
-        match self
-            .application
-            .finish(&code, self.cookie(PKCE_VERIFIER_COOKIE), caller)
-            .await
-        {
-            Ok(session) => Ok(self.redirect(
-                &self.application.url(&parameter("state").unwrap_or_default()),
-                SESSION_COOKIE,
-                &session,
-            )),
+        let verifier = self.cookie(PKCE_VERIFIER_COOKIE);
+        match self.application.finish(&code, verifier, caller).await {
+            Ok(session) => {
+                // The `state` parameter carries the path that the browser first asked for.
+                let original_path = parameter("state").unwrap_or_default();
+                let location = self.application.url(&original_path);
+                Ok(self.redirect_with_cookie(&location, SESSION_COOKIE, &session))
+            }
             Err(GrantError::Api(error)) => Err(error),
             Err(_) => Ok(text_response(
                 StatusCode::FORBIDDEN,
@@ -208,11 +214,11 @@ impl<'a> ForwardedRequest<'a> {
 
 /// Handles nginx's `auth_request`: a request without a valid session gets 401 instead of a redirect.
 async fn check(aegis: Aegis, Path(client): Path<String>, headers: HeaderMap) -> Result<Response, ApiError> {
-    let response = ForwardedRequest::new(&aegis, &client, &headers)
-        .await?
-        .admit()
-        .await?;
-    Ok(response.unwrap_or_else(|| text_response(StatusCode::UNAUTHORIZED, "")))
+    let request = ForwardedRequest::new(&aegis, &client, &headers).await?;
+    match request.admit().await? {
+        Some(response) => Ok(response),
+        None => Ok(text_response(StatusCode::UNAUTHORIZED, "")),
+    }
 }
 
 /// Handles Traefik and Caddy: admits the request, or returns the response that the browser should get
@@ -237,7 +243,8 @@ async fn sign_in(
     Path(client): Path<String>,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    handle_unadmitted(&ForwardedRequest::new(&aegis, &client, &headers).await?, &caller).await
+    let request = ForwardedRequest::new(&aegis, &client, &headers).await?;
+    handle_unadmitted(&request, &caller).await
 }
 
 /// Handles a request that was not admitted: the OAuth callback, a sign-out, or the start of a sign-in.
@@ -254,15 +261,13 @@ async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> R
             let is_user_initiated = headers
                 .get("sec-fetch-site")
                 .is_some_and(|site| site == "same-origin" || site == "none");
+            let session = request.cookie(SESSION_COOKIE).unwrap_or_default();
             let location = request
                 .application
-                .sign_out(
-                    request.cookie(SESSION_COOKIE).unwrap_or_default(),
-                    is_user_initiated,
-                    caller,
-                )
+                .sign_out(session, is_user_initiated, caller)
                 .await?;
-            Ok(request.redirect(&location, SESSION_COOKIE, ""))
+            // The empty value deletes the cookie.
+            Ok(request.redirect_with_cookie(&location, SESSION_COOKIE, ""))
         }
         // Do not redirect a write: the sign-in page's 200 would make it look as if it had succeeded.
         _ if !is_read => Ok(text_response(
@@ -270,10 +275,10 @@ async fn handle_unadmitted(request: &ForwardedRequest<'_>, caller: &Caller) -> R
             "You are not signed in. Reload the application.\n",
         )),
         _ => {
-            let (location, verifier) = request
-                .application
-                .begin(request.uri, request.cookie(PKCE_VERIFIER_COOKIE))?;
-            Ok(request.redirect(&location, PKCE_VERIFIER_COOKIE, &verifier))
+            // Start a sign-in. The tabs of a browser share the cookie, so an existing verifier is reused.
+            let existing_verifier = request.cookie(PKCE_VERIFIER_COOKIE);
+            let (location, verifier) = request.application.begin(request.uri, existing_verifier)?;
+            Ok(request.redirect_with_cookie(&location, PKCE_VERIFIER_COOKIE, &verifier))
         }
     }
 }

@@ -30,21 +30,23 @@ fn bearer_error_response(error: GrantError) -> Response {
     }
 }
 
+/// Returns the token of an `Authorization` header, or `None` if its scheme is not `Bearer`.
+fn bearer_token(authorization: &header::HeaderValue) -> Option<&str> {
+    let (scheme, token) = authorization.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then_some(token)
+}
+
 /// Responds with the claims of the token's user. The token must be in the header or in the form, but not in
 /// both (RFC 6750 section 2).
 async fn user_info_response(aegis: &Aegis, headers: &HeaderMap, form_token: Option<&str>) -> Response {
     let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
     let first_header = authorization_headers.next();
-    let duplicate_header = authorization_headers.next();
-    let token = match (first_header, duplicate_header, form_token) {
-        (Some(value), None, None) => {
-            let parts = value.to_str().ok().and_then(|text| text.split_once(' '));
-            parts
-                .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-                .map(|(_, token)| token)
-        }
-        (None, _, token) => token,
-        _ => None,
+    let has_second_header = authorization_headers.next().is_some();
+    let token = match first_header {
+        // A request that carries more than one credential is invalid.
+        Some(_) if has_second_header || form_token.is_some() => None,
+        Some(authorization) => bearer_token(authorization),
+        None => form_token,
     };
     let Some(token) = token else {
         return bearer_error_response(GrantError::Invalid);
@@ -131,7 +133,6 @@ pub(super) async fn introspect(
     // Anyone can claim to be a public client, so only confidential clients may introspect (RFC 7662 section
     // 2.1).
     let client = credentials.authenticate_confidential(&aegis).await?;
-    Ok(no_store(
-        Json(aegis.introspect(&client, &form.token).await?.into_json()).into_response(),
-    ))
+    let introspection = aegis.introspect(&client, &form.token).await?.into_json();
+    Ok(no_store(Json(introspection).into_response()))
 }

@@ -1,5 +1,11 @@
-//! The OAuth endpoints: discovery (RFC 8414, OpenID Connect Discovery 1.0), keys, device flow (RFC 8628), tokens (RFC
-//! 6749), revocation (RFC 7009).
+//! The OAuth endpoints: discovery (RFC 8414, OpenID Connect Discovery 1.0), keys, device flow (RFC 8628),
+//! tokens (RFC 6749) and revocation (RFC 7009).
+//!
+//! The endpoints serve three kinds of caller:
+//!
+//! - Registered OAuth clients, which get tokens for their own applications.
+//! - The Hearth CLI, which gets a session of the cluster. Its ID is `CLI_CLIENT`; it has no client record.
+//! - Service accounts, which send their own ID as the client ID and get an access token of the cluster.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
@@ -113,6 +119,7 @@ impl From<GrantError> for OAuthErrorResponse {
 /// The credentials of an OAuth client or a service account. They come from Basic authentication, a secret in
 /// the form or a JWT assertion. A request must not combine these methods (RFC 6749 section 2.3).
 pub(super) struct Credentials {
+    /// The client ID. It is empty if the request names no client.
     id: String,
     secret: Option<String>,
     assertion: Option<String>,
@@ -126,21 +133,32 @@ pub(super) struct FormCredentials<'a> {
     pub(super) assertion_type: Option<&'a str>,
 }
 
+/// Returns the base64 part of an `Authorization` header, or `None` if its scheme is not `Basic`.
+fn basic_payload(authorization: &HeaderValue) -> Option<&str> {
+    let (scheme, encoded) = authorization.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("basic").then_some(encoded)
+}
+
 /// Decodes the client ID and secret of HTTP Basic authentication.
 fn decode_basic(encoded: &str) -> Option<(String, String)> {
-    let text = String::from_utf8(STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    let bytes = STANDARD.decode(encoded.trim()).ok()?;
+    let text = String::from_utf8(bytes).ok()?;
     let (id, secret) = text.split_once(':')?;
     // RFC 6749 section 2.3.1: the ID and the secret are each form-encoded before they are joined.
     Some((decode(id)?, decode(secret)?))
 }
 
 impl Credentials {
+    /// Reads the credentials from the request. It does not verify them.
     pub(super) fn read(headers: &HeaderMap, form: &FormCredentials<'_>) -> Result<Self, OAuthErrorResponse> {
         let multiple_methods_error =
             || bad_request("invalid_request", "use only one client authentication method");
         // RFC 6749 section 3.2: a parameter without a value counts as omitted.
-        let [id, secret, assertion] =
-            [form.id, form.secret, form.assertion].map(|field| field.filter(|text| !text.is_empty()));
+        let id = form.id.filter(|text| !text.is_empty());
+        let secret = form.secret.filter(|text| !text.is_empty());
+        let assertion = form.assertion.filter(|text| !text.is_empty());
+
+        // A JWT assertion names the client itself.
         if let Some(assertion) = assertion {
             if form.assertion_type != Some(ASSERTION_TYPE) {
                 let message = format!("the client_assertion_type must be {ASSERTION_TYPE}");
@@ -161,23 +179,21 @@ impl Credentials {
             });
         }
 
+        // Without Basic authentication, the form has the ID and, for a confidential client, the secret.
         let mut authorization_headers = headers.get_all(header::AUTHORIZATION).iter();
-        let basic = authorization_headers
-            .next()
-            .and_then(|value| value.to_str().ok()?.split_once(' '));
-        let Some((_, encoded)) = basic.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic")) else {
+        let Some(encoded) = authorization_headers.next().and_then(basic_payload) else {
             return Ok(Self {
                 id: id.unwrap_or_default().to_owned(),
                 secret: secret.map(str::to_owned),
                 assertion: None,
             });
         };
+
+        // Some libraries repeat the Basic credentials in the form. That is accepted if the values are equal.
         let (user, password) = decode_basic(encoded).ok_or(GrantError::Client)?;
-        // Some libraries repeat the same credentials in the form.
-        if secret.is_some_and(|secret| secret != password)
-            || id.is_some_and(|id| id != user)
-            || authorization_headers.next().is_some()
-        {
+        let form_differs = secret.is_some_and(|secret| secret != password) || id.is_some_and(|id| id != user);
+        let has_second_header = authorization_headers.next().is_some();
+        if form_differs || has_second_header {
             return Err(multiple_methods_error());
         }
         Ok(Self {
@@ -192,8 +208,9 @@ impl Credentials {
         aegis.authenticate_client(&self.id, self.proof()).await
     }
 
-    /// Returns whether the request has a secret or an assertion and does not name a service account. An OAuth
-    /// client's ID may also be a UUID, so the ID is looked up among the principals.
+    /// Returns whether the request has a secret or an assertion and does not name a service account. The form
+    /// of the ID does not tell the two apart, because an OAuth client's ID may be a UUID like an account's.
+    /// The ID is therefore looked up among the principals.
     fn is_confidential_client(&self, aegis: &Aegis) -> bool {
         let is_account = self
             .id
@@ -244,7 +261,8 @@ pub fn no_store(mut response: Response) -> Response {
 /// Returns the metadata that both discovery documents contain.
 pub fn server_metadata(issuer: &str) -> serde_json::Value {
     let confidential_methods = ["client_secret_basic", "client_secret_post", "private_key_jwt"];
-    let all_methods = [["none"].as_slice(), &confidential_methods].concat();
+    let mut all_methods = vec!["none"];
+    all_methods.extend(confidential_methods);
     serde_json::json!({
         "issuer": issuer,
         "authorization_endpoint": format!("{issuer}/oauth2/authorize"),
@@ -260,6 +278,7 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
         ],
         "response_types_supported": ["code"],
         "response_modes_supported": ["query", "form_post"],
+        // The number of authentication factors.
         "acr_values_supported": ["1", "2"],
         "backchannel_logout_supported": true,
         "backchannel_logout_session_supported": true,
@@ -289,6 +308,7 @@ pub fn server_metadata(issuer: &str) -> serde_json::Value {
 #[utoipa::path(get, path = "/.well-known/openid-configuration", tag = "oauth",
     responses((status = 200, description = "The metadata", body = serde_json::Value)))]
 pub(super) async fn discovery(aegis: Aegis) -> Json<serde_json::Value> {
+    // The endpoints may be at a node's own address (`base_url`), but `issuer` must be the one in tokens.
     Json(aegis.with_issuer(server_metadata(aegis.base_url())))
 }
 
@@ -431,24 +451,21 @@ pub(super) async fn token(
         }
         "client_credentials" if credentials.is_confidential_client(&aegis) => {
             let client = credentials.authenticate_confidential(&aegis).await?;
-            aegis
-                .client_token(&client, audience.or(form.resource.as_deref()))
-                .await?
+            // An OAuth client may name the target with `audience` or with `resource` (RFC 8707).
+            let target = audience.or(form.resource.as_deref());
+            aegis.client_token(&client, target).await?
         }
         // Otherwise, the client ID names a service account.
-        "client_credentials" => match (&credentials.assertion, &credentials.secret) {
-            (Some(assertion), _) => {
-                aegis
-                    .client_assertion(&credentials.id, assertion, audience)
-                    .await?
+        "client_credentials" => {
+            let account_id = &credentials.id;
+            if let Some(assertion) = &credentials.assertion {
+                aegis.client_assertion(account_id, assertion, audience).await?
+            } else if let Some(secret) = &credentials.secret {
+                aegis.client_credentials(account_id, secret, audience).await?
+            } else {
+                return Err(missing_field("client_secret"));
             }
-            (None, Some(secret)) => {
-                aegis
-                    .client_credentials(&credentials.id, secret, audience)
-                    .await?
-            }
-            (None, None) => return Err(missing_field("client_secret")),
-        },
+        }
         EXCHANGE_GRANT => exchange(&aegis, &form, &caller).await?,
         _ => {
             return Err(bad_request(
@@ -460,13 +477,14 @@ pub(super) async fn token(
     Ok(no_store(Json(tokens).into_response()))
 }
 
-/// Handles token exchange (RFC 8693). The subject token is an access token of this cluster or a JWT from an
-/// external issuer.
+/// Handles token exchange (RFC 8693). The subject token is either an access token of this cluster, or a JWT
+/// that identifies a workload such as a CI job or a VM.
 async fn exchange(
     aegis: &Aegis,
     form: &TokenRequest,
     caller: &Caller,
 ) -> Result<TokenResponse, OAuthErrorResponse> {
+    // Reject the parts of RFC 8693 that Aegis does not implement.
     let is_access_token = |kind: &Option<String>| kind.as_deref() == Some(ACCESS_TOKEN_TYPE);
     let is_external_jwt = form.subject_token_type.as_deref() == Some(JWT_TOKEN_TYPE);
     let is_supported_type = is_external_jwt || is_access_token(&form.subject_token_type);
@@ -489,6 +507,7 @@ async fn exchange(
     if form.resource.is_some() {
         return Err(SessionError::Target.into());
     }
+
     if is_external_jwt {
         if form.scope.is_some() || form.audience.is_some() {
             return Err(bad_request(
@@ -501,6 +520,7 @@ async fn exchange(
         let account = form.client_id.as_deref().unwrap_or_default();
         return Ok(aegis.exchange_workload_token(subject_token, account).await?);
     }
+
     let request = TokenExchangeRequest {
         subject_token,
         audience: form.audience.as_deref(),

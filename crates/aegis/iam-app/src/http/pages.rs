@@ -46,8 +46,8 @@ pub async fn style() -> Response {
     (headers, STYLE).into_response()
 }
 
-/// The escaper of all templates, which `askama.toml` selects. It writes `&amp;` where askama's own writes
-/// `&#38;`, because scripts that submit Aegis's forms may decode only the named entities.
+/// The escaper of all templates, selected in `askama.toml`. Askama's built-in escaper writes numeric entities
+/// such as `&#38;`. Scripts that submit Aegis's forms may decode only named entities, so this writes `&amp;`.
 #[derive(Clone, Copy)]
 pub struct HtmlEscaper;
 
@@ -79,6 +79,7 @@ struct Layout<'a> {
 #[template(path = "head.html")]
 struct Head<'a> {
     uses_passkeys: bool,
+    /// The target of a `<meta>` refresh. See [`meta_redirect`].
     refresh_url: Option<&'a str>,
 }
 
@@ -99,6 +100,7 @@ struct RedirectPage<'a> {
 #[derive(Template)]
 #[template(path = "notice.html")]
 pub struct Notice {
+    /// `None` shows no notice.
     text: Option<String>,
     is_success: bool,
 }
@@ -199,9 +201,8 @@ fn build_page(
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
     // The body stays empty until the `branding` middleware renders `content` into it.
-    Ok(no_store(
-        (status, headers, axum::Extension(content), ()).into_response(),
-    ))
+    let response = (status, headers, axum::Extension(content), ()).into_response();
+    Ok(no_store(response))
 }
 
 /// Shows an error page without redirecting. Internal and data-loss errors get the ordinary API response.
@@ -285,20 +286,24 @@ pub fn cookie(headers: &HeaderMap) -> Option<&str> {
 
 /// Returns the cookie with this name, or `None` if it is missing or appears more than once.
 pub fn named_cookie<'a>(headers: &'a HeaderMap, cookie_name: &str) -> Option<&'a str> {
-    let segments = headers
-        .get_all(header::COOKIE)
-        .iter()
-        .flat_map(|value| value.as_bytes().split(|byte| *byte == b';'));
-    let pairs = segments
-        .filter_map(|pair| str::from_utf8(pair).ok())
-        .filter_map(|pair| pair.trim().split_once('='));
-    let mut values = pairs
-        .filter(|(name, _)| *name == cookie_name)
-        .map(|(_, value)| value);
-    match (values.next(), values.next()) {
-        (Some(value), None) => Some(value),
-        _ => None,
+    let mut found = None;
+    for cookie_header in headers.get_all(header::COOKIE) {
+        // Split the bytes before decoding them, so that a cookie that is not UTF-8 does not hide the others.
+        for pair in cookie_header.as_bytes().split(|byte| *byte == b';') {
+            let Ok(pair) = str::from_utf8(pair) else {
+                continue;
+            };
+            if let Some((name, value)) = pair.trim().split_once('=')
+                && name == cookie_name
+            {
+                if found.is_some() {
+                    return None;
+                }
+                found = Some(value);
+            }
+        }
     }
+    found
 }
 
 /// Sets the browser's session cookie. An empty `value` deletes it.

@@ -33,6 +33,8 @@ impl ReturnTo {
         }
     }
 
+    /// Returns `None` if `text` is not an allowed page. A malformed console path falls back to the console's
+    /// start page, and a malformed user code is dropped.
     pub fn parse(text: &str) -> Option<Self> {
         if let Some(query) = text.strip_prefix(AUTHORIZE) {
             return Some(Self::Authorize(query.to_owned()));
@@ -42,10 +44,12 @@ impl ReturnTo {
         }
         if text.starts_with(CONSOLE) {
             let is_valid = text.len() <= MAX_CONSOLE_PATH && text.bytes().all(|byte| byte.is_ascii_graphic());
-            return Some(Self::Console(if is_valid { text } else { CONSOLE }.to_owned()));
+            let path = if is_valid { text } else { CONSOLE };
+            return Some(Self::Console(path.to_owned()));
         }
         let rest = text.strip_prefix(DEVICE)?;
-        Some(Self::Device(rest.strip_prefix("?user_code=").and_then(normalise)))
+        let user_code = rest.strip_prefix("?user_code=").and_then(normalise);
+        Some(Self::Device(user_code))
     }
 }
 

@@ -28,14 +28,16 @@ fn has_utf8_lines(bytes: &[u8]) -> bool {
         .any(|line| !line.is_ascii() && str::from_utf8(line).is_ok())
 }
 
-/// Returns whether text decoded as Windows-1252 looks Western European. Such text has few accented letters in
-/// a row, whereas other code pages decode to long non-ASCII runs or to symbols.
+/// Returns whether text that was decoded as Windows-1252 looks Western European. Such text has at most three
+/// accented letters in a row. Text in another code page would decode to longer non-ASCII runs, or to symbols.
 fn is_western(text: &str) -> bool {
     let is_usual = |c: char| c.is_alphabetic() || "\u{a0}‘’“”–—…€°§£´".contains(c);
-    let mut runs = text.split(|c: char| c.is_ascii());
-    runs.all(|run| run.chars().count() <= 3 && run.chars().all(is_usual))
+    let mut non_ascii_runs = text.split(|c: char| c.is_ascii());
+    non_ascii_runs.all(|run| run.chars().count() <= 3 && run.chars().all(is_usual))
 }
 
+/// Decodes `bytes`. `label` is the name of the encoding, if the user gave one. Otherwise UTF-8 and UTF-16 are
+/// detected, and anything else is taken for Windows-1252 if the result looks plausible.
 pub(super) fn decode(
     bytes: &[u8],
     label: Option<&str>,
@@ -48,11 +50,13 @@ pub(super) fn decode(
 
     let mut is_guess = false;
     let text = match hearth_text::decode_text(bytes) {
+        // The file is UTF-8 or UTF-16.
         Ok(text) if requested_encoding.is_none() => text.into(),
         _ => {
             // Fall back to Windows-1252, because spreadsheets still save in legacy code pages.
-            let (text, used_encoding, is_malformed) =
-                requested_encoding.unwrap_or(WINDOWS_1252).decode(bytes);
+            let encoding = requested_encoding.unwrap_or(WINDOWS_1252);
+            // A byte order mark in the file overrides `encoding`.
+            let (text, used_encoding, is_malformed) = encoding.decode(bytes);
             if is_malformed {
                 return Err(unrecognised_encoding());
             }
@@ -60,6 +64,7 @@ pub(super) fn decode(
             text
         }
     };
+
     if text.contains('\0') {
         return Err(unrecognised_encoding());
     }

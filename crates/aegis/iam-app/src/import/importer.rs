@@ -57,6 +57,9 @@ impl<'a> UserImporter<'a> {
             self.aegis.mailer().await?;
         }
         self.aegis.catch_up().await?;
+
+        // A Keycloak export is a JSON object, or an array of them. Each format has an option of its own,
+        // which is an error for the other format.
         let is_json = text
             .trim_start_matches(|c: char| c == '[' || c.is_whitespace())
             .starts_with('{');
@@ -74,14 +77,16 @@ impl<'a> UserImporter<'a> {
             ));
         }
 
-        if options.dry_run != Some(true) && (invitation.send_email || options.invite == Some(true)) {
+        let wants_invitations = invitation.send_email || options.invite == Some(true);
+        if wants_invitations && options.dry_run != Some(true) {
             self.invite_all(context, &mut report.users, &invitation, &mut report.warnings)
                 .await?;
         }
         Ok(report)
     }
 
-    /// Invites the enabled users who have no password. A failure for one user only adds a warning.
+    /// Creates a link for setting a password for each enabled user who has none. If one user cannot be
+    /// invited, that only adds a warning.
     async fn invite_all(
         &self,
         context: &OpContext,
@@ -95,18 +100,19 @@ impl<'a> UserImporter<'a> {
             let Some((id, _)) = find_user(&snapshot, &user.username) else {
                 continue;
             };
-            // Skip directory users, because a password would prevent the directory from adopting the account.
+            // A user from an LDAP directory is skipped. The directory does not take over an account that has
+            // a local password.
             let is_from_directory = snapshot
                 .profile(id)
                 .is_some_and(|profile| profile.directory_id.is_some());
             if user.disabled || is_from_directory || self.aegis.has_password(id).await? {
                 continue;
             }
-            match self
+            let result = self
                 .aegis
                 .create_password_link(context, &user.username, invitation)
-                .await
-            {
+                .await;
+            match result {
                 Ok(link) => {
                     user.invitation_url = link.url;
                     user.invitation_sent_to = link.sent_to;
@@ -118,7 +124,7 @@ impl<'a> UserImporter<'a> {
                         ErrorKind::FailedPrecondition | ErrorKind::PermissionDenied
                     ) =>
                 {
-                    // A failure for a user without an address says nothing about the SMTP server.
+                    // The count detects a failing SMTP server, so a user without an address does not count.
                     if user.email.is_some() {
                         failures_in_a_row += 1;
                     }

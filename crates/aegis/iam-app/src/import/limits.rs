@@ -7,18 +7,15 @@ use super::writer::Password;
 use crate::errors::invalid;
 
 pub(crate) const MAX_USERS: usize = 100_000;
-/// Maximum number of plaintext passwords, and of invitations, in one import. Each needs a slow hash or an
-/// invitation while the request waits.
+/// Maximum number of plaintext passwords, and of invitations, in one import. Hashing a password and creating
+/// an invitation are slow, and the request waits for both.
 const MAX_SLOW_USERS: usize = 2000;
 
 pub(crate) fn limit_plain_passwords<'a>(
     passwords: impl Iterator<Item = &'a Password>,
 ) -> Result<(), ApiError> {
-    if passwords
-        .filter(|password| matches!(password, Password::Plain(_)))
-        .count()
-        > MAX_SLOW_USERS
-    {
+    let plain_passwords = passwords.filter(|password| matches!(password, Password::Plain(_)));
+    if plain_passwords.count() > MAX_SLOW_USERS {
         return Err(invalid(format!(
             "the file has more than {MAX_SLOW_USERS} passwords in plain text"
         ))

@@ -24,6 +24,7 @@ const USERS_PER_BATCH: usize = 20;
 /// Plans the change to one user. It is called again if the commit conflicts with a concurrent change.
 type UserPlanner<'a, T> = &'a (dyn Fn(&Snapshot, &T) -> Result<Plan<()>, ApiError> + Sync);
 
+/// Returns the hash to store for a password. Only a password in plain text is hashed.
 pub(crate) async fn stored_hash(
     aegis: &Aegis,
     password: Option<&Password>,
@@ -35,8 +36,7 @@ pub(crate) async fn stored_hash(
     })
 }
 
-/// Writes users, which must be distinct. Each user is written atomically with their status and
-/// credentials.
+/// Writes users, which must be distinct. Each user is written atomically with their status and credentials.
 pub(crate) async fn write_users<T: Sync>(
     aegis: &Aegis,
     context: &OpContext,
@@ -51,15 +51,18 @@ pub(crate) async fn write_users<T: Sync>(
     for batch in users.chunks(batch_size) {
         aegis
             .mutate(context, |snapshot| {
+                // A single user keeps the audit record of its own plan.
                 if let [user] = batch {
                     return plan(snapshot, user);
                 }
-                let mut next = snapshot.clone();
+
+                // Merge the users' plans into one commit. Each is planned on top of those before it.
+                let mut working_snapshot = snapshot.clone();
                 let mut commit = Commit::default();
                 let mut targets = Vec::new();
                 for user in batch {
-                    let planned = plan(&next, user)?;
-                    planned.commit.apply_to(&mut next);
+                    let planned = plan(&working_snapshot, user)?;
+                    planned.commit.apply_to(&mut working_snapshot);
                     commit = commit.and(planned.commit);
                     targets.push(planned.target);
                 }

@@ -32,7 +32,7 @@ const MAX_ENTRIES: usize = 100_000;
 /// `LDAP_CAP_ACTIVE_DIRECTORY_OID`.
 const ACTIVE_DIRECTORY_OID: &str = "1.2.840.113556.1.4.800";
 const MAX_ERROR_CHARS: usize = 500;
-/// The members of a group are no longer read beyond this number.
+/// Reading a group's members stops once it has more than this number.
 const MAX_MEMBER_DNS: usize = 10 * MAX_MEMBERS;
 
 // Result codes (RFC 4511 appendix A).
@@ -44,6 +44,8 @@ const NO_SUCH_OBJECT: u32 = 32;
 const BUSY: u32 = 51;
 const UNAVAILABLE: u32 = 52;
 
+/// Builds an error from a message that may quote the server, so it is shortened and control characters are
+/// removed.
 fn directory_error(message: String) -> ApiError {
     let message: String = message
         .chars()
@@ -87,10 +89,10 @@ pub(super) enum BindResult {
     MustChange,
 }
 
-/// A connection that is bound as the search account. Its I/O driver is polled only during an operation, so no
-/// background task is needed.
+/// A connection that is bound as the search account, the bind DN of the directory's settings.
 pub(super) struct Connection {
     ldap: Ldap,
+    /// Performs the I/O of `ldap`. It is polled only during an operation, so no background task is needed.
     driver: Pin<Box<dyn Future<Output = ()> + Send>>,
 }
 
@@ -100,45 +102,51 @@ impl Connection {
     pub(super) async fn open(server: &LdapServerRecord) -> Result<Self, ApiError> {
         let mut url = &server.url;
         let mut fallback_urls = server.fallback_urls.iter();
-        loop {
-            let next = fallback_urls.next();
-            let timeout = if next.is_some() { FAILOVER_TIMEOUT } else { TIMEOUT };
-            let dn = server.login.as_ref().map_or("", |(dn, _)| dn);
-            let message = match (Self::open_at(server, url, timeout).await, next) {
-                (Ok((connection, BindResult::Accepted)), _) => return Ok(connection),
-                (Ok((_, BindResult::Refused)), _) => {
-                    format!("the directory refuses the bind DN `{dn}` or its password")
-                }
-                (Ok((_, BindResult::MustChange)), _) => {
-                    format!("the password of the bind DN `{dn}` must be changed")
-                }
-                (Err(error), None) => return Err(error),
-                (Err(error), Some(next)) => {
-                    tracing::warn!(url, error = error.message, "trying the directory's next server");
-                    url = next;
-                    continue;
-                }
+        let (connection, bind) = loop {
+            let next_url = fallback_urls.next();
+            let timeout = if next_url.is_some() {
+                FAILOVER_TIMEOUT
+            } else {
+                TIMEOUT
             };
-            return Err(directory_error(message));
-        }
+            let error = match Self::open_at(server, url, timeout).await {
+                Ok(opened) => break opened,
+                Err(error) => error,
+            };
+            let Some(next_url) = next_url else {
+                return Err(error);
+            };
+            tracing::warn!(url, error = error.message, "trying the directory's next server");
+            url = next_url;
+        };
+
+        let dn = server.login.as_ref().map_or("", |(dn, _)| dn);
+        let message = match bind {
+            BindResult::Accepted => return Ok(connection),
+            BindResult::Refused => format!("the directory refuses the bind DN `{dn}` or its password"),
+            BindResult::MustChange => format!("the password of the bind DN `{dn}` must be changed"),
+        };
+        Err(directory_error(message))
     }
 
+    /// Connects to the server at `url`, and tries to bind as the search account.
     async fn open_at(
         server: &LdapServerRecord,
         url: &str,
         timeout: Duration,
     ) -> Result<(Self, BindResult), ApiError> {
         install_tls_provider();
-        let tls = match &server.ca {
-            _ if !server.pinned_certificates.is_empty() => {
-                Some(PinnedCertVerifier::new(&server.pinned_certificates).config())
-            }
-            Some(ca) => Some(
+        let tls = if !server.pinned_certificates.is_empty() {
+            Some(PinnedCertVerifier::new(&server.pinned_certificates).config())
+        } else if let Some(ca) = &server.ca {
+            Some(
                 rustls::ClientConfig::builder()
                     .with_root_certificates(parse_ca(ca)?)
                     .with_no_client_auth(),
-            ),
-            None => None,
+            )
+        } else {
+            // `ldap3` then uses its default TLS configuration.
+            None
         };
         let mut connection = Self::connect(server, url, tls, timeout).await?;
         let bind = match &server.login {
@@ -149,18 +157,19 @@ impl Connection {
         Ok((connection, bind))
     }
 
-    /// Returns the fingerprint of the primary server's certificate. No certificate is pinned here, so the
-    /// handshake is aborted once the certificate has been seen.
+    /// Returns the fingerprint of the primary server's certificate. It connects with a verifier that accepts
+    /// no certificate: the verifier records the fingerprint, and then fails the handshake.
     pub(super) async fn fingerprint(server: &LdapServerRecord) -> Option<String> {
-        let pins = PinnedCertVerifier::new(&[]);
-        let connected = Self::connect(server, &server.url, Some(pins.clone().config()), TIMEOUT)
+        let verifier = PinnedCertVerifier::new(&[]);
+        let tls = verifier.clone().config();
+        let connected = Self::connect(server, &server.url, Some(tls), TIMEOUT)
             .await
             .is_ok();
         if connected {
             // Only a plaintext connection can succeed, and it has no certificate.
             return None;
         }
-        pins.server_fingerprint.get().cloned()
+        verifier.server_fingerprint.get().cloned()
     }
 
     async fn connect(
@@ -184,12 +193,13 @@ impl Connection {
         let driver = Box::pin(async move {
             // Ignore the error: the pending operation reports a broken connection.
             let _ = connection.drive().await;
+            // Never complete, because `run` polls this future again for every operation.
             std::future::pending().await
         });
         Ok(Self { ldap, driver })
     }
 
-    /// Runs `operation` while polling the driver. The driver never completes, so its branch is the timeout.
+    /// Runs `operation` while polling the driver. `action` names the operation in error messages.
     async fn run<T>(
         &mut self,
         action: &str,
@@ -198,6 +208,7 @@ impl Connection {
     ) -> Result<T, ApiError> {
         tokio::select! {
             result = operation => result.map_err(|error| operation_error(action, &error)),
+            // The driver never completes, so this branch finishes only when the timeout expires.
             _ = tokio::time::timeout(timeout, &mut self.driver) => Err(directory_error(format!("cannot {action}: timed out"))),
         }
     }
@@ -276,20 +287,25 @@ impl Connection {
         let attributes = ["supportedCapabilities", "defaultNamingContext", "namingContexts"]
             .map(str::to_owned)
             .to_vec();
-        let search = async move { ldap.search("", Scope::Base, "(objectClass=*)", attributes).await };
+        let root_dn = "";
+        let search = async move {
+            ldap.search(root_dn, Scope::Base, "(objectClass=*)", attributes)
+                .await
+        };
         let response = self.run("read the root DSE", TIMEOUT, search).await?;
-        let Some(root) = response.0.into_iter().next().map(SearchEntry::construct) else {
+        let entries = response.0;
+        let Some(root) = entries.into_iter().next().map(SearchEntry::construct) else {
             return Ok((DirectoryKind::Ldap, None));
         };
         let is_active_directory = values(&root, "supportedCapabilities")
             .iter()
             .any(|oid| oid == ACTIVE_DIRECTORY_OID);
-        let context = match (
-            values(&root, "defaultNamingContext"),
-            values(&root, "namingContexts"),
-        ) {
-            ([context], _) | (_, [context]) => Some(context.clone()),
-            _ => None,
+        let context = if let [default_context] = values(&root, "defaultNamingContext") {
+            Some(default_context.clone())
+        } else if let [only_context] = values(&root, "namingContexts") {
+            Some(only_context.clone())
+        } else {
+            None
         };
         let kind = if is_active_directory {
             DirectoryKind::ActiveDirectory
@@ -306,12 +322,13 @@ impl Connection {
         condition: &str,
     ) -> Result<Vec<LdapUser>, ApiError> {
         let filter = format!("(&{}{condition})", directory.user_filter);
-        let username = &directory.username_attribute;
+        let username_attribute = &directory.username_attribute;
         let entries = self
-            .search(&directory.base_dn, &filter, user_attributes(username))
+            .search(&directory.base_dn, &filter, user_attributes(username_attribute))
             .await?;
         let to_user = |entry: SearchEntry| {
-            let mut user = LdapUser::new(&entry, username);
+            let mut user = LdapUser::new(&entry, username_attribute);
+            // A user's primary group counts as a membership only if the directory's settings say so.
             if !directory.primary_groups {
                 user.primary_group = None;
             }
@@ -331,10 +348,10 @@ impl Connection {
             _ => attributes.extend(MEMBER_ATTRIBUTES),
         }
         let mut groups = Vec::new();
-        for entry in self
+        let entries = self
             .search(&directory.group_base_dn, &directory.group_filter, attributes)
-            .await?
-        {
+            .await?;
+        for entry in entries {
             let mut group = LdapGroup::new(&entry);
             self.read_ranges(&mut group, entry).await?;
             groups.push(group);
@@ -342,28 +359,31 @@ impl Connection {
         Ok(groups)
     }
 
-    /// Active Directory returns the members of a large group in ranges (MS-ADTS section 3.1.1.3.1.3.3).
+    /// Adds the members that `entry` has in a range, and fetches the following ranges. Active Directory
+    /// returns the members of a large group that way (MS-ADTS section 3.1.1.3.1.3.3).
     async fn read_ranges(&mut self, group: &mut LdapGroup, mut entry: SearchEntry) -> Result<(), ApiError> {
         let action = format!("read the members of `{}`", group.dn);
-        while let Some((dns, next)) = member_range(&entry) {
-            group.member_dns.extend(dns.iter().map(|dn| normalize_dn(dn)));
-            let Some(next) = next else { break };
+        while let Some((member_dns, next_start)) = member_range(&entry) {
+            group
+                .member_dns
+                .extend(member_dns.iter().map(|dn| normalize_dn(dn)));
+            let Some(next_start) = next_start else { break };
             if group.member_dns.len() > MAX_MEMBER_DNS {
                 break;
             }
             let mut ldap = self.ldap.clone();
             let dn = group.dn.clone();
-            let range = vec![format!("member;range={next}-*")];
+            let range = vec![format!("member;range={next_start}-*")];
             let search = async move {
                 ldap.search(&dn, Scope::Base, "(objectClass=*)", range)
                     .await?
                     .success()
             };
             let (entries, _) = self.run(&action, TIMEOUT, search).await?;
-            let next_entry = entries.into_iter().next();
-            entry = SearchEntry::construct(
-                next_entry.ok_or_else(|| directory_error(format!("cannot {action}: it is gone")))?,
-            );
+            let Some(next_entry) = entries.into_iter().next() else {
+                return Err(directory_error(format!("cannot {action}: it is gone")));
+            };
+            entry = SearchEntry::construct(next_entry);
         }
         Ok(())
     }
@@ -374,7 +394,8 @@ impl Connection {
     ) -> Result<(Vec<LdapUser>, Vec<LdapGroup>), ApiError> {
         let no_condition = "";
         let users = self.users(directory, no_condition).await?;
-        // An empty result more likely means a lost read permission than a directory without users.
+        // An entry without the username attribute has an empty name. If no entry has a name, the cause is
+        // more likely a lost read permission than a directory without users.
         if users.iter().all(|entry| entry.user.name.is_empty()) {
             let DirectoryRecord {
                 base_dn,
@@ -425,21 +446,23 @@ impl Connection {
         directory: &DirectoryRecord,
         user: &LdapUser,
     ) -> Result<Vec<LdapGroup>, ApiError> {
-        let by_uid = user
+        // Besides by DN, a group can include the user by `uid` or by being the user's primary group.
+        let uid_filter = user
             .uid
             .as_ref()
             .map(|uid| format!("(memberUid={})", ldap_escape(uid)))
             .unwrap_or_default();
-        let primary = user
+        let primary_group_filter = user
             .primary_group
             .as_ref()
             .map(PrimaryGroup::filter)
             .unwrap_or_default();
-        self.groups_with(directory, &user.dn, &(by_uid + &primary)).await
+        let extra_filters = format!("{uid_filter}{primary_group_filter}");
+        self.groups_with(directory, &user.dn, &extra_filters).await
     }
 
-    /// Returns the groups that list `dn` or match one of the filters in `extra_filters`. Their members are
-    /// not loaded.
+    /// Returns the groups that list `dn` as a member, or that match one of `extra_filters`, which is a
+    /// concatenation of LDAP filters. The members of the groups are not loaded.
     pub(super) async fn groups_with(
         &mut self,
         directory: &DirectoryRecord,

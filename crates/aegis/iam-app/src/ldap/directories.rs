@@ -19,7 +19,8 @@ use crate::store::{ABSENT_REVISION, Commit, StoreError};
 const PROBE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 const MAX_DIRECTORIES: usize = 8;
 
-/// A directory's record and the revision that it was read at. Changes that follow from it are guarded by that revision.
+/// A directory's record and the revision that it was read at. A synchronization guards its writes with that
+/// revision, so they fail once the directory has been changed or deleted.
 #[derive(Clone, Debug)]
 pub(crate) struct StoredDirectory {
     pub(super) record: DirectoryRecord,
@@ -37,7 +38,8 @@ fn sync_view(record: DirectorySyncRecord) -> DirectorySync {
     view
 }
 
-/// The operations on the cluster's LDAP directories. `sync` adds synchronization and password checks.
+/// The operations on the cluster's LDAP directories. The module `sync` adds the methods for synchronization
+/// and password checks.
 #[derive(Clone, Copy)]
 pub struct Ldap<'a> {
     pub(super) aegis: &'a Aegis,
@@ -50,16 +52,14 @@ impl<'a> Ldap<'a> {
     }
 
     pub(crate) async fn stored_directories(&self) -> Result<Vec<StoredDirectory>, StoreError> {
-        let records = self.aegis.store().list(DIRECTORIES).await?;
-        records
-            .iter()
-            .map(|stored| {
-                Ok(StoredDirectory {
-                    record: stored.read()?,
-                    revision: stored.mod_revision,
-                })
-            })
-            .collect()
+        let mut directories = Vec::new();
+        for stored in self.aegis.store().list(DIRECTORIES).await? {
+            directories.push(StoredDirectory {
+                record: stored.read()?,
+                revision: stored.mod_revision,
+            });
+        }
+        Ok(directories)
     }
 
     async fn stored_directory(&self, name: &str) -> Result<StoredDirectory, ApiError> {
@@ -71,12 +71,8 @@ impl<'a> Ldap<'a> {
 
     /// Returns the last synchronization's report and its revision. `time_ms` is 0 if there has been none.
     pub(super) async fn last_sync(&self, name: &Name) -> Result<(DirectorySyncRecord, i64), StoreError> {
-        match self
-            .aegis
-            .store()
-            .get(&format!("{DIRECTORY_SYNCS}{name}"))
-            .await?
-        {
+        let key = format!("{DIRECTORY_SYNCS}{name}");
+        match self.aegis.store().get(&key).await? {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
             None => Ok((DirectorySyncRecord::default(), ABSENT_REVISION)),
         }
@@ -85,7 +81,8 @@ impl<'a> Ldap<'a> {
     async fn directory_view(&self, record: DirectoryRecord) -> Result<Directory, ApiError> {
         let mut view = Directory::default();
         let (last, _) = self.last_sync(&record.name).await?;
-        view.last_sync = (last.time_ms > 0).then(|| sync_view(last));
+        let has_synchronized = last.time_ms > 0;
+        view.last_sync = has_synchronized.then(|| sync_view(last));
         view.name = record.name.into();
         let settings = &mut view.settings;
         let server = record.server;
@@ -101,7 +98,7 @@ impl<'a> Ldap<'a> {
         settings.user_filter = Some(record.user_filter);
         settings.group_base_dn = Some(record.group_base_dn);
         settings.group_filter = Some(record.group_filter);
-        // Omitted unless enabled, because clients built from commit 2da93797 reject unknown settings.
+        // Omitted unless enabled, because clients of an older release (2da93797) reject unknown settings.
         settings.primary_groups = record.primary_groups.then_some(true);
         settings.username_attribute = Some(record.username_attribute);
         Ok(view)
@@ -116,7 +113,8 @@ impl<'a> Ldap<'a> {
         }
         // Fail fast if the cluster has no quorum.
         self.aegis.authorizer().check_freshness("iam.provider.set")?;
-        // A restore drill is a copy of the cluster, and must not contact the real directories.
+        // A restore drill tests a backup by running a copy of the cluster, which must not contact the real
+        // directories.
         if self.aegis.settings().is_drill() {
             return Ok(Vec::new());
         }
@@ -124,13 +122,12 @@ impl<'a> Ldap<'a> {
         let checks = directories
             .into_iter()
             .map(|stored| self.directory_problem(stored.record));
-        Ok(futures::future::try_join_all(checks)
-            .await?
-            .into_iter()
-            .flatten()
-            .collect())
+        let problems = futures::future::try_join_all(checks).await?;
+        Ok(problems.into_iter().flatten().collect())
     }
 
+    /// Returns the directory's name and its problem, or `None` if it has none. Every server is probed on its
+    /// own, so that a working fallback does not hide one that is down.
     async fn directory_problem(
         &self,
         mut record: DirectoryRecord,
@@ -142,8 +139,9 @@ impl<'a> Ldap<'a> {
             .into_iter()
             .map(|server| async move {
                 match tokio::time::timeout(PROBE_TIMEOUT, Connection::open(&server)).await {
-                    Err(_) => Some(format!("{} does not respond", server.url)),
-                    Ok(connection) => connection.err().map(|error| error.message),
+                    Ok(Ok(_connection)) => None,
+                    Ok(Err(error)) => Some(error.message),
+                    Err(_elapsed) => Some(format!("{} does not respond", server.url)),
                 }
             });
         let probe_errors = futures::future::join_all(probes).await;
@@ -152,10 +150,11 @@ impl<'a> Ldap<'a> {
         }
 
         let (last, _) = self.last_sync(&record.name).await?;
-        let problem = last
-            .error
-            .map(|error| format!("its last synchronization failed: {error}"));
-        Ok(problem.map(|problem| (record.name, problem)))
+        let Some(error) = last.error else {
+            return Ok(None);
+        };
+        let problem = format!("its last synchronization failed: {error}");
+        Ok(Some((record.name, problem)))
     }
 
     /// Lists the LDAP directories. Requires `iam.provider.list`.
@@ -190,14 +189,15 @@ impl<'a> Ldap<'a> {
         let name: Name = name
             .parse()
             .map_err(|error: hearth_types::NameError| invalid(error.to_string()))?;
-        let others = self.stored_directories().await?;
-        if others.iter().filter(|other| other.record.name != name).count() >= MAX_DIRECTORIES {
+        let directories = self.stored_directories().await?;
+        let others = directories.iter().filter(|other| other.record.name != name);
+        if others.count() >= MAX_DIRECTORIES {
             let message = format!("the limit of {MAX_DIRECTORIES} directories is reached");
             return Err(ApiError::new(ErrorKind::ResourceExhausted, message));
         }
-        let old = others
+        let old = directories
             .iter()
-            .map(|other| &other.record)
+            .map(|stored| &stored.record)
             .find(|old| old.name == name);
         let record = build_directory_record(name.clone(), settings, old).await?;
         let commit = Commit::default().put(format!("{DIRECTORIES}{name}"), &record);
@@ -213,9 +213,9 @@ impl<'a> Ldap<'a> {
     /// read.
     pub async fn sync_directory(&self, context: &OpContext, name: &str) -> Result<DirectorySync, ApiError> {
         context.check("iam.provider.set", &ResourceRef::Root)?;
-        self.synchronize(&self.stored_directory(name).await?)
-            .await
-            .map(sync_view)
+        let directory = self.stored_directory(name).await?;
+        let report = self.synchronize(&directory).await?;
+        Ok(sync_view(report))
     }
 
     /// Deletes a directory and disables its users. Its users and groups keep their IDs and role bindings, and
@@ -230,8 +230,9 @@ impl<'a> Ldap<'a> {
             return Err(ApiError::new(ErrorKind::FailedPrecondition, message)
                 .hint("sign in as a local administrator"));
         }
-        let directory = self.stored_directory(name).await;
-        if directory.is_ok() {
+
+        let lookup = self.stored_directory(name).await;
+        if lookup.is_ok() {
             let commit = Commit::default()
                 .delete(format!("{DIRECTORIES}{name}"))
                 .delete(format!("{DIRECTORY_SYNCS}{name}"));
@@ -239,10 +240,11 @@ impl<'a> Ldap<'a> {
                 .commit(commit.audit(&actor, "directory.delete", &format!("directory/{name}"), ""))
                 .await?;
         }
-        // Detach users and groups even if the record is gone, because an earlier deletion may have been
-        // interrupted.
+        // Disable the directory's users and make them and its groups local. Do so even if the record is gone,
+        // because an earlier deletion may have been interrupted.
         let detached_count = self.detach_all(name, &actor).await?;
-        match directory {
+        match lookup {
+            // There was neither a record nor anything left over from one.
             Err(error) if detached_count == 0 => Err(error),
             _ => Ok(()),
         }

@@ -15,18 +15,26 @@ const ACCOUNT_DISABLED: u32 = 2;
 /// lockouts after failed binds.
 const LOCKED_PERMANENTLY: &str = "000001010000Z";
 
-pub(super) fn user_attributes(username: &str) -> Vec<&str> {
+/// Returns the attributes to request for a user.
+pub(super) fn user_attributes(username_attribute: &str) -> Vec<&str> {
     let profile = ["displayName", "cn", "givenName", "sn", "mail"];
     let status = ["userAccountControl", "nsAccountLock", "pwdAccountLockedTime"];
-    [username, "uid", "objectSid", "primaryGroupID", "gidNumber"]
-        .into_iter()
-        .chain(ID_ATTRIBUTES)
-        .chain(profile)
-        .chain(status)
-        .chain(validity::ATTRIBUTES)
-        .collect()
+    [
+        username_attribute,
+        "uid",
+        "objectSid",
+        "primaryGroupID",
+        "gidNumber",
+    ]
+    .into_iter()
+    .chain(ID_ATTRIBUTES)
+    .chain(profile)
+    .chain(status)
+    .chain(validity::ATTRIBUTES)
+    .collect()
 }
 
+/// Returns the attributes to request for a group, apart from its members.
 pub(super) fn group_attributes() -> Vec<&'static str> {
     ["cn", "objectSid", "gidNumber"]
         .into_iter()
@@ -54,14 +62,16 @@ pub(super) fn normalize_dn(dn: &str) -> String {
         Some((name, bits)) if bits.ends_with("'B") => name,
         _ => dn,
     };
-    let parts = dn
-        .split(',')
-        .map(|part| Vec::from_iter(part.split('=').map(str::trim)).join("="));
-    Vec::from_iter(parts).join(",").to_lowercase()
+    let mut components = Vec::new();
+    for component in dn.split(',') {
+        let name_and_value: Vec<&str> = component.split('=').map(str::trim).collect();
+        components.push(name_and_value.join("="));
+    }
+    components.join(",").to_lowercase()
 }
 
-/// Returns an attribute's first value as bytes. A binary value such as a GUID arrives as text when it happens
-/// to be valid UTF-8, so both attribute maps are searched.
+/// Returns an attribute's first value as bytes. `ldap3` puts a value into `attrs` if it is valid UTF-8, and
+/// into `bin_attrs` otherwise. A binary value such as a GUID can be in either, so both are searched.
 fn binary_value(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
     let binary = entry
         .bin_attrs
@@ -72,45 +82,60 @@ fn binary_value(entry: &SearchEntry, attribute: &str) -> Option<Vec<u8>> {
         .or_else(|| first_value(entry, attribute).map(String::into_bytes))
 }
 
-/// Returns the values of `member;range=FIRST-LAST`, and the start of the next range if there is one.
+/// Returns the member DNs in the attribute `member;range=FIRST-LAST`, in which Active Directory returns a
+/// part of a large group. Also returns the start of the next range, or `None` after the final one.
 pub(super) fn member_range(entry: &SearchEntry) -> Option<(&[String], Option<u32>)> {
     let is_range = |name: &str| name.to_lowercase().starts_with("member;range=");
-    let (name, dns) = entry
+    let (name, member_dns) = entry
         .attrs
         .iter()
-        .find(|(name, dns)| is_range(name) && !dns.is_empty())?;
+        .find(|(name, values)| is_range(name) && !values.is_empty())?;
     let (_, range_end) = name.rsplit_once('-')?;
-    // The final range ends in `*` instead of a number.
-    let last = range_end.parse::<u32>().ok();
-    Some((dns, last.and_then(|last| last.checked_add(1))))
+    let next_start = match range_end.parse::<u32>() {
+        Ok(last) => last.checked_add(1),
+        // The final range ends in `*` instead of a number.
+        Err(_) => None,
+    };
+    Some((member_dns, next_start))
 }
 
 /// Identifies a user's primary group. That membership is recorded only in the user's entry, not in the
 /// group's.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum PrimaryGroup {
+    /// The group's security identifier in Active Directory.
     Sid(Vec<u8>),
+    /// The group's POSIX ID.
     Gid(u32),
 }
 
 impl PrimaryGroup {
+    /// Returns the identifier by which users refer to the group in `entry`.
     fn of_group(entry: &SearchEntry) -> Option<Self> {
-        binary_value(entry, "objectSid")
-            .map(Self::Sid)
-            .or_else(|| first_value(entry, "gidNumber")?.parse().ok().map(Self::Gid))
-    }
-
-    fn of_user(entry: &SearchEntry) -> Option<Self> {
-        // A user's `gidNumber` already names the group. Its `objectSid` is its own, and must be converted.
-        let mut group = Self::of_group(entry)?;
-        if let Self::Sid(sid) = &mut group {
-            // SIDs in one domain differ only in their last component (the RID).
-            let group_rid: u32 = first_value(entry, "primaryGroupID")?.parse().ok()?;
-            *sid.last_chunk_mut()? = group_rid.to_le_bytes();
+        match binary_value(entry, "objectSid") {
+            Some(sid) => Some(Self::Sid(sid)),
+            None => Self::from_gid_number(entry),
         }
-        Some(group)
     }
 
+    /// Returns the primary group of the user in `entry`.
+    fn of_user(entry: &SearchEntry) -> Option<Self> {
+        let Some(mut sid) = binary_value(entry, "objectSid") else {
+            return Self::from_gid_number(entry);
+        };
+        // `sid` is the user's own. SIDs in one domain differ only in their last four bytes, the relative ID
+        // (RID), so replacing those with the group's RID gives the group's SID.
+        let group_rid: u32 = first_value(entry, "primaryGroupID")?.parse().ok()?;
+        *sid.last_chunk_mut()? = group_rid.to_le_bytes();
+        Some(Self::Sid(sid))
+    }
+
+    fn from_gid_number(entry: &SearchEntry) -> Option<Self> {
+        let gid = first_value(entry, "gidNumber")?.parse().ok()?;
+        Some(Self::Gid(gid))
+    }
+
+    /// Returns the LDAP filter that matches this group.
     pub(super) fn filter(&self) -> String {
         match self {
             Self::Sid(sid) => {
@@ -122,6 +147,7 @@ impl PrimaryGroup {
     }
 }
 
+/// Returns the entry's stable ID as text. If the server provides none, the normalized DN is used.
 fn stable_id(entry: &SearchEntry) -> String {
     let id = ID_ATTRIBUTES
         .into_iter()
@@ -183,14 +209,14 @@ pub(super) struct LdapGroup {
 
 impl LdapGroup {
     pub(super) fn new(entry: &SearchEntry) -> Self {
-        let dns = values(entry, "member")
+        let member_dns = values(entry, "member")
             .iter()
             .chain(values(entry, "uniqueMember"));
         Self {
             dn: entry.dn.clone(),
             id: stable_id(entry),
             name: first_value(entry, "cn").unwrap_or_default(),
-            member_dns: dns.map(|dn| normalize_dn(dn)).collect(),
+            member_dns: member_dns.map(|dn| normalize_dn(dn)).collect(),
             member_uids: values(entry, "memberUid").to_vec(),
             as_primary: PrimaryGroup::of_group(entry),
         }
@@ -206,6 +232,7 @@ mod tests {
         let attrs = [
             ("sAMAccountName", "JDoe"),
             ("cn", "Doe, Jane"),
+            // A normal account (512) with `ACCOUNT_DISABLED`.
             ("userAccountControl", "514"),
         ];
         let entry = SearchEntry {

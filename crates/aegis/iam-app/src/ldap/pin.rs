@@ -15,8 +15,9 @@ use crate::errors::invalid;
 /// Parses a SHA-256 fingerprint into lower-case hex. Also accepts the output of `openssl x509 -fingerprint
 /// -sha256`.
 pub(super) fn parse_fingerprint(text: &str) -> Result<String, ApiError> {
-    let digits = text.rsplit('=').next().unwrap_or_default().trim().to_lowercase();
-    let digits = digits.trim_start_matches("sha256:").replace([':', ' '], "");
+    // OpenSSL prints `sha256 Fingerprint=AB:CD:...`.
+    let value = text.rsplit('=').next().unwrap_or_default().trim().to_lowercase();
+    let digits = value.trim_start_matches("sha256:").replace([':', ' '], "");
     if hex::decode(&digits).is_ok_and(|bytes| bytes.len() == 32) {
         return Ok(digits);
     }

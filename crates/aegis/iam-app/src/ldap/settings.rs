@@ -34,21 +34,23 @@ const LDAP_SCHEMA: Schema = Schema {
     group_filter: "(|(objectClass=groupOfNames)(objectClass=groupOfUniqueNames)(objectClass=posixGroup))",
 };
 
+/// Validates a server URL, and returns it in normalized form.
+fn parse_server_url(text: &str) -> Result<String, ApiError> {
+    let invalid_url = || invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]");
+    let url = url::Url::parse(text.trim()).map_err(|_| invalid_url())?;
+    let is_ldap = matches!(url.scheme(), "ldap" | "ldaps");
+    let has_host = url.host_str().is_some_and(|host| !host.is_empty());
+    let has_extra_parts = !matches!(url.path(), "" | "/")
+        || url.query().is_some()
+        || !url.username().is_empty()
+        || url.password().is_some();
+    if !is_ldap || !has_host || has_extra_parts {
+        return Err(invalid_url());
+    }
+    Ok(String::from(url))
+}
+
 fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiError> {
-    let is_server_url = |url: &url::Url| {
-        let has_extra_parts = !matches!(url.path(), "" | "/")
-            || url.query().is_some()
-            || !url.username().is_empty()
-            || url.password().is_some();
-        matches!(url.scheme(), "ldap" | "ldaps")
-            && url.host_str().is_some_and(|host| !host.is_empty())
-            && !has_extra_parts
-    };
-    let parse = |text: &String| {
-        let url = url::Url::parse(text.trim()).ok().filter(is_server_url);
-        url.map(String::from)
-            .ok_or_else(|| invalid("the URL must be ldaps://HOST[:PORT] or ldap://HOST[:PORT]"))
-    };
     let pins = &settings.pinned_certificates;
     if settings.fallback_urls.len() > MAX_FALLBACK_URLS || pins.len() > MAX_PINS {
         return Err(invalid(format!(
@@ -61,11 +63,11 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
         ));
     }
     Ok(LdapServerRecord {
-        url: parse(&settings.url)?,
+        url: parse_server_url(&settings.url)?,
         fallback_urls: settings
             .fallback_urls
             .iter()
-            .map(parse)
+            .map(|text| parse_server_url(text))
             .collect::<Result<_, _>>()?,
         pinned_certificates: pins
             .iter()
@@ -81,6 +83,8 @@ fn server_record(settings: &DirectorySettings) -> Result<LdapServerRecord, ApiEr
     })
 }
 
+/// Returns the account and password with which Aegis binds, or `None` for anonymous access. An empty value
+/// counts as absent. `field` is the name of the account's setting, for the error message.
 fn service_login(
     field: &str,
     account: Option<&str>,
@@ -144,7 +148,7 @@ fn parse_search_filter(configured: Option<&str>, default: &str) -> Result<String
 }
 
 /// Builds a directory record from `settings`, filling in defaults from the server's root DSE, and tests it by
-/// reading the directory.
+/// reading the directory. `old` is the record that it replaces, if the directory exists.
 pub(super) async fn build_directory_record(
     name: Name,
     settings: &DirectorySettings,
@@ -158,22 +162,23 @@ pub(super) async fn build_directory_record(
         ));
     }
 
-    // With fallback URLs, only new servers are probed: an existing server that is down must not prevent a
-    // change of the bind password.
+    // Probe the servers one by one. If there are fallback URLs, those that the old record already had are
+    // skipped: one of them being down must not prevent a change of the bind password.
     let known_servers = match old {
         Some(old) if !server.fallback_urls.is_empty() => split_servers(&old.server),
         _ => Vec::new(),
     };
     for candidate in split_servers(&server) {
-        if known_servers.iter().all(|old| old.url != candidate.url) {
+        let is_known = known_servers.iter().any(|known| known.url == candidate.url);
+        if !is_known {
             try_server(&candidate).await?;
         }
     }
 
     // Fill in the defaults.
     let mut connection = Connection::open(&server).await?;
-    let (detected, naming_context) = connection.read_root_dse().await?;
-    let kind = settings.kind.unwrap_or(detected);
+    let (detected_kind, naming_context) = connection.read_root_dse().await?;
+    let kind = settings.kind.unwrap_or(detected_kind);
     let defaults = match kind {
         DirectoryKind::ActiveDirectory => ACTIVE_DIRECTORY_SCHEMA,
         _ => LDAP_SCHEMA,
@@ -208,6 +213,7 @@ pub(super) async fn build_directory_record(
         group_filter: parse_search_filter(settings.group_filter.as_deref(), defaults.group_filter)?,
         base_dn,
         sync_interval_s,
+        // Unlike the other settings, this one keeps its old value if it is omitted.
         primary_groups: settings
             .primary_groups
             .unwrap_or_else(|| old.is_some_and(|old| old.primary_groups)),

@@ -1,4 +1,4 @@
-//! Synchronizes users and groups from a directory: all of them periodically, and a single user at each
+//! Synchronizes users and groups from an LDAP directory: all of them periodically, and a single user at each
 //! sign-in.
 //!
 //! An entry is matched by its stable ID, never by its name, so it cannot take over a local user or group.
@@ -33,7 +33,8 @@ use crate::store::{ABSENT_REVISION, Commit, StoreError};
 
 const MAX_REPORTED_SKIPS: usize = 100;
 
-/// Plans a change to one user or group, and returns that subject with the commit.
+/// Plans a change to one user or group, and returns that subject with the commit. It is called again with a
+/// newer snapshot after a conflict with another writer.
 type SyncStep<'a> = &'a (dyn Fn(&Snapshot) -> Result<(Subject, Commit), ApiError> + Sync);
 
 fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
@@ -42,19 +43,20 @@ fn belongs_to(snapshot: &Snapshot, id: PrincipalId, directory: &str) -> bool {
         .is_some_and(|profile| profile.directory.as_deref() == Some(directory))
 }
 
-/// Returns the user or group that is linked to a directory entry. A profile with an entry ID but no directory
-/// was detached from a deleted directory, and matches too.
+/// Returns the user or group that is linked to a directory entry. When a directory is deleted, its users and
+/// groups keep their entry IDs but name no directory. They match too, so that adding it again restores them.
 fn find_linked_principal(
     snapshot: &Snapshot,
     kind: NameKind,
     directory: &str,
     entry_id: &str,
 ) -> Option<PrincipalId> {
-    let is_kind = |id: &PrincipalId| snapshot.world().group(*id).is_some() == (kind == NameKind::Group);
+    let wants_group = kind == NameKind::Group;
+    let is_group = |id: PrincipalId| snapshot.world().group(id).is_some();
     let mut ids = snapshot
         .candidates(IndexKey::DirectoryId(entry_id))
         .into_iter()
-        .filter(is_kind);
+        .filter(|id| is_group(*id) == wants_group);
     ids.find(|id| {
         snapshot.profile(*id).is_some_and(|profile| {
             profile.directory_id.as_deref() == Some(entry_id)
@@ -69,6 +71,7 @@ fn fresh_id() -> PrincipalId {
 
 /// Returns the new name for a user or group whose entry is gone and whose name another entry has taken.
 fn former_name(name: &str, id: PrincipalId) -> String {
+    // The last 32 bits of the ID tell former holders of the same name apart.
     format!("{name:.50} (former {:08x})", id.as_uuid().as_u128() & 0xffff_ffff)
 }
 
@@ -83,6 +86,7 @@ fn apply_disabled_state(spec: &mut UserSpec, disabled: bool) {
     }
 }
 
+/// Plans the creation or update of the user for an entry.
 fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(Subject, Commit), ApiError> {
     let existing_id = find_linked_principal(snapshot, NameKind::User, directory, &entry.id);
     let id = existing_id.unwrap_or_else(fresh_id);
@@ -91,6 +95,7 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     spec.profile.directory_id = Some(entry.id.clone());
     spec.apply_external_profile(snapshot, id, &entry.user);
     apply_disabled_state(&mut spec, entry.disabled);
+    // If the password has changed in the directory, the user's tokens are revoked.
     spec.revoke_tokens = update_password_stamp(
         &mut spec.profile.directory_password_stamp,
         entry.password_stamp,
@@ -108,6 +113,7 @@ fn plan_user(snapshot: &Snapshot, directory: &str, entry: &LdapUser) -> Result<(
     Ok((Subject::User(id), commit))
 }
 
+/// Plans the creation or renaming of the group for an entry. `plan_members` sets its members later.
 fn plan_group_name(
     snapshot: &Snapshot,
     directory: &str,
@@ -132,7 +138,8 @@ fn plan_members(
     members: &BTreeSet<Subject>,
 ) -> Result<(Subject, Commit), ApiError> {
     let mut spec = GroupSpec::current(snapshot, id);
-    // Members keep their order, so that an unchanged group is not written.
+    // Existing members keep their order, so that an unchanged group is not written. `put_group` drops the
+    // duplicates that appending all members creates.
     spec.members.retain(|member| members.contains(member));
     spec.members.extend(members.iter().cloned());
     let commit = Commit::default().put_group(snapshot, id, &spec)?;
@@ -154,7 +161,9 @@ struct SyncRun<'a> {
     report: DirectorySyncRecord,
     /// Users and groups by their normalized DN.
     by_dn: HashMap<String, Subject>,
+    /// Users by their `uid` attribute.
     by_uid: HashMap<String, Subject>,
+    /// The users of each primary group, which the group's own entry does not list.
     by_primary_group: HashMap<PrimaryGroup, Vec<Subject>>,
 }
 
@@ -174,14 +183,14 @@ impl<'a> SyncRun<'a> {
         self.directory.record.name.as_str()
     }
 
-    /// Applies a step. If the entry cannot be represented locally, it is recorded as skipped and `None` is
-    /// returned.
-    async fn apply_or_skip(&mut self, dn: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
+    /// Applies a step and returns its subject. If the entry cannot be represented locally, it is reported as
+    /// skipped under `label`, and `None` is returned.
+    async fn apply_or_skip(&mut self, label: &str, step: SyncStep<'_>) -> Result<Option<Subject>, ApiError> {
         let revision = self.directory.revision;
-        match Ldap::new(self.aegis)
+        let result = Ldap::new(self.aegis)
             .apply_step(self.directory_name(), &AuditActor::system(), revision, step)
-            .await
-        {
+            .await;
+        match result {
             Ok((subject, changed)) => {
                 if changed {
                     self.report.changes += 1;
@@ -195,7 +204,9 @@ impl<'a> SyncRun<'a> {
                 ) =>
             {
                 if self.report.skipped.len() < MAX_REPORTED_SKIPS {
-                    self.report.skipped.push(format!("{dn:.200}: {}", error.message));
+                    self.report
+                        .skipped
+                        .push(format!("{label:.200}: {}", error.message));
                 }
                 Ok(None)
             }
@@ -205,21 +216,23 @@ impl<'a> SyncRun<'a> {
 
     /// Disables the users who are no longer among the directory's `entries`.
     async fn disable_departed_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
-        let name = self.directory_name();
+        let directory_name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
         let entry_ids: BTreeSet<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
         let has_left = |id: &PrincipalId| {
-            let entry = snapshot
+            let entry_id = snapshot
                 .profile(*id)
                 .and_then(|profile| profile.directory_id.as_deref());
-            belongs_to(&snapshot, *id, name) && entry.is_none_or(|entry| !entry_ids.contains(entry))
+            let is_listed = entry_id.is_some_and(|entry_id| entry_ids.contains(entry_id));
+            belongs_to(&snapshot, *id, directory_name) && !is_listed
         };
         let departed: Vec<_> = user_ids(&snapshot).filter(has_left).collect();
         if departed.is_empty() {
             return Ok(());
         }
 
-        // Users whose name or email address a current entry claims. Those who have left must release it.
+        // Find the local users who hold a name or an email address that a current entry has. A departed user
+        // among them is renamed, or has the address marked as unverified, so that the entry can take it.
         let mut name_holders = BTreeSet::new();
         let mut email_holders = BTreeSet::new();
         for LdapUser { user, .. } in entries {
@@ -236,7 +249,8 @@ impl<'a> SyncRun<'a> {
         for id in departed {
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = UserSpec::current(snapshot, id);
-                apply_disabled_state(&mut spec, true);
+                let disabled = true;
+                apply_disabled_state(&mut spec, disabled);
                 if email_holders.contains(&id) {
                     spec.profile.email_verified = false;
                 }
@@ -244,9 +258,11 @@ impl<'a> SyncRun<'a> {
                     name: former_name(&spec.name, id),
                     ..spec.clone()
                 };
-                // The name is empty if the user was deleted meanwhile. Renaming would then recreate it.
+                // The spec has no name if the user was deleted meanwhile. Giving it one would recreate the
+                // user.
+                let still_exists = !spec.name.is_empty();
                 if name_holders.contains(&id)
-                    && !spec.name.is_empty()
+                    && still_exists
                     && let Ok(commit) = Commit::default().put_user(snapshot, id, &renamed)
                 {
                     return Ok((Subject::User(id), commit));
@@ -263,9 +279,9 @@ impl<'a> SyncRun<'a> {
     /// Disables the users who have left the directory, and then creates or updates the others.
     async fn sync_users(&mut self, entries: &[LdapUser]) -> Result<(), ApiError> {
         self.disable_departed_users(entries).await?;
-        let name = self.directory_name();
+        let directory_name = self.directory_name();
         for entry in entries {
-            let step: SyncStep<'_> = &|snapshot| plan_user(snapshot, name, entry);
+            let step: SyncStep<'_> = &|snapshot| plan_user(snapshot, directory_name, entry);
             if let Some(user) = self.apply_or_skip(&entry.dn, step).await? {
                 if let Some(uid) = &entry.uid {
                     self.by_uid.insert(uid.clone(), user.clone());
@@ -287,17 +303,20 @@ impl<'a> SyncRun<'a> {
         &mut self,
         entries: &'e [LdapGroup],
     ) -> Result<BTreeMap<PrincipalId, &'e LdapGroup>, ApiError> {
-        let name = self.directory_name();
+        let directory_name = self.directory_name();
         let mut groups = BTreeMap::new();
         for entry in entries {
             let applied = self
-                .apply_or_skip(&entry.dn, &|snapshot| plan_group_name(snapshot, name, entry))
+                .apply_or_skip(&entry.dn, &|snapshot| {
+                    plan_group_name(snapshot, directory_name, entry)
+                })
                 .await?;
             let snapshot = self.aegis.authorizer().snapshot();
-            // A group whose new name cannot be used keeps the old one.
+            // If the step was skipped because the new name cannot be used, an existing group stays linked to
+            // the entry under its old name.
             let id = applied
                 .and_then(|group| group.id())
-                .or_else(|| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id));
+                .or_else(|| find_linked_principal(&snapshot, NameKind::Group, directory_name, &entry.id));
             if let Some(id) = id {
                 self.by_dn.insert(normalize_dn(&entry.dn), Subject::Group(id));
                 groups.insert(id, entry);
@@ -308,22 +327,24 @@ impl<'a> SyncRun<'a> {
 
     /// Renames each group whose entry is gone and whose name another entry now uses.
     async fn free_group_names(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
-        let name = self.directory_name();
+        let directory_name = self.directory_name();
         let snapshot = self.aegis.authorizer().snapshot();
         let current_groups: BTreeSet<_> = entries
             .iter()
-            .filter_map(|entry| find_linked_principal(&snapshot, NameKind::Group, name, &entry.id))
+            .filter_map(|entry| find_linked_principal(&snapshot, NameKind::Group, directory_name, &entry.id))
             .collect();
         for entry in entries {
-            let holder = find_group(&snapshot, &entry.name).map(|(id, _)| id);
-            let Some(id) =
-                holder.filter(|id| belongs_to(&snapshot, *id, name) && !current_groups.contains(id))
-            else {
+            let Some((id, _)) = find_group(&snapshot, &entry.name) else {
                 continue;
             };
+            let is_entry_gone = belongs_to(&snapshot, id, directory_name) && !current_groups.contains(&id);
+            if !is_entry_gone {
+                continue;
+            }
             let step: SyncStep<'_> = &|snapshot| {
                 let mut spec = GroupSpec::current(snapshot, id);
-                // The name is empty if the group was deleted meanwhile. Renaming would then recreate it.
+                // The spec has no name if the group was deleted meanwhile. Giving it one would recreate the
+                // group.
                 if !spec.name.is_empty() {
                     spec.name = former_name(&spec.name, id);
                 }
@@ -335,7 +356,8 @@ impl<'a> SyncRun<'a> {
         Ok(())
     }
 
-    /// Resolves the members of an entry. A nested group in `skipped_groups` is replaced by its own members.
+    /// Resolves the members of an entry. `skipped_groups` has the entries without a local group, by
+    /// normalized DN. A nested group among them is replaced by its own members.
     fn members(&self, entry: &LdapGroup, skipped_groups: &HashMap<String, &LdapGroup>) -> BTreeSet<Subject> {
         let mut members = BTreeSet::new();
         let mut pending = vec![entry];
@@ -358,50 +380,66 @@ impl<'a> SyncRun<'a> {
                     .filter_map(|uid| self.by_uid.get(uid))
                     .cloned(),
             );
-            let primary = entry
-                .as_primary
-                .as_ref()
-                .and_then(|group| self.by_primary_group.get(group));
-            members.extend(primary.into_iter().flatten().cloned());
+            if let Some(primary_group) = &entry.as_primary
+                && let Some(users) = self.by_primary_group.get(primary_group)
+            {
+                members.extend(users.iter().cloned());
+            }
         }
         members
     }
 
+    /// Removes from `members` the new ones that `attempt` does not include. A member is new if the group `id`
+    /// does not have it in `snapshot`.
+    fn narrow_members(
+        &self,
+        members: &mut BTreeSet<Subject>,
+        attempt: NewMembers,
+        snapshot: &Snapshot,
+        id: PrincipalId,
+    ) {
+        if attempt == NewMembers::All {
+            return;
+        }
+        let latest_snapshot = self.aegis.authorizer().snapshot();
+        let old_members: BTreeSet<_> = GroupSpec::current(snapshot, id).members.into_iter().collect();
+        let keeps_new_users = attempt == NewMembers::UsersOnly;
+        let can_add = |member: &Subject| {
+            matches!(member, Subject::User(_)) && can_join_group(latest_snapshot.world(), member, id)
+        };
+        members.retain(|member| old_members.contains(member) || (keeps_new_users && can_add(member)));
+    }
+
+    /// Creates and renames the groups, and then sets their members. The users must be synchronized first.
     async fn sync_groups(&mut self, entries: &[LdapGroup]) -> Result<(), ApiError> {
         self.free_group_names(entries).await?;
-        let groups = self.sync_group_names(entries).await?;
-        let mut skipped: HashMap<_, _> = entries
+        let entry_by_id = self.sync_group_names(entries).await?;
+        let mut skipped_groups: HashMap<_, _> = entries
             .iter()
             .map(|entry| (normalize_dn(&entry.dn), entry))
             .collect();
-        skipped.retain(|dn, _| !self.by_dn.contains_key(dn));
+        skipped_groups.retain(|dn, _| !self.by_dn.contains_key(dn));
+
+        // A group whose entry is gone gets no members.
         let snapshot = self.aegis.authorizer().snapshot();
         let directory_groups: Vec<_> = group_ids(snapshot.world())
             .filter(|id| belongs_to(&snapshot, *id, self.directory_name()))
             .collect();
         for id in directory_groups {
-            let mut members = groups
+            let mut members = entry_by_id
                 .get(&id)
-                .map(|entry| self.members(entry, &skipped))
+                .map(|entry| self.members(entry, &skipped_groups))
                 .unwrap_or_default();
             let label = snapshot.name_of(id).unwrap_or_default();
             // If the change fails on a cycle or a limit, retry without new nested groups, and then without
             // any new members, so that removals from the group always take effect.
             for attempt in [NewMembers::All, NewMembers::UsersOnly, NewMembers::Nobody] {
+                self.narrow_members(&mut members, attempt, &snapshot, id);
                 let step: SyncStep<'_> = &|snapshot| plan_members(snapshot, id, &members);
                 let applied = self.apply_or_skip(label, step).await?;
                 if applied.is_some() {
                     break;
                 }
-                // Narrow the members for the next attempt.
-                let latest_snapshot = self.aegis.authorizer().snapshot();
-                let old_members: BTreeSet<_> =
-                    GroupSpec::current(&snapshot, id).members.into_iter().collect();
-                let keeps_new_users = attempt == NewMembers::All;
-                let can_add = |member: &Subject| {
-                    matches!(member, Subject::User(_)) && can_join_group(latest_snapshot.world(), member, id)
-                };
-                members.retain(|member| old_members.contains(member) || (keeps_new_users && can_add(member)));
             }
         }
         Ok(())
@@ -437,18 +475,18 @@ impl<'a> SyncRun<'a> {
         Ok(desired_groups)
     }
 
-    /// Synchronizes one user and their direct group memberships.
+    /// Synchronizes one user and their direct group memberships. Returns `None` if the user was skipped.
     async fn sync_single_user(
         &mut self,
         entry: &LdapUser,
         groups: &[LdapGroup],
     ) -> Result<Option<PrincipalId>, ApiError> {
-        let name = self.directory_name();
+        let directory_name = self.directory_name();
         let applied = self
-            .apply_or_skip(&entry.dn, &|snapshot| plan_user(snapshot, name, entry))
+            .apply_or_skip(&entry.dn, &|snapshot| plan_user(snapshot, directory_name, entry))
             .await?;
         let Some(user) = applied.and_then(|user| user.id()) else {
-            tracing::warn!(directory = name, skipped = ?self.report.skipped, "a directory's user cannot be created");
+            tracing::warn!(directory = directory_name, skipped = ?self.report.skipped, "a directory's user cannot be created");
             return Ok(None);
         };
         let desired_groups = self.sync_groups_or_their_parents(groups).await?;
@@ -457,9 +495,10 @@ impl<'a> SyncRun<'a> {
         let snapshot = self.aegis.authorizer().snapshot();
         let mut affected_groups = direct_groups(snapshot.world(), &Subject::User(user));
         affected_groups.extend(&desired_groups);
-        affected_groups.retain(|id| belongs_to(&snapshot, *id, name));
+        affected_groups.retain(|id| belongs_to(&snapshot, *id, directory_name));
         for id in affected_groups {
-            let memberships = BTreeMap::from([(id, desired_groups.contains(&id))]);
+            let should_be_member = desired_groups.contains(&id);
+            let memberships = BTreeMap::from([(id, should_be_member)]);
             let step: SyncStep<'_> = &|snapshot| {
                 let commit = Commit::default().set_memberships(snapshot, user, &memberships)?;
                 Ok((Subject::Group(id), commit))
@@ -483,6 +522,7 @@ impl Ldap<'_> {
     ) -> Result<(Subject, bool), ApiError> {
         // Yield now and then, so that thousands of unchanged entries do not block the executor thread.
         tokio::task::coop::consume_budget().await;
+        // Plan once to see whether there is anything to write. `mutate_as` then plans again for the commit.
         let (subject, commit) = step(&self.aegis.authorizer().snapshot())?;
         if commit.is_empty() {
             return Ok((subject, false));
@@ -508,6 +548,7 @@ impl Ldap<'_> {
         let mut run = SyncRun::new(self.aegis, directory);
         let started_ms = now_ms();
         let record = &directory.record;
+        // The block captures any error, so that a failed synchronization stores a report too.
         let outcome = async {
             let (users, groups) = Connection::open(&record.server).await?.read_all(record).await?;
             run.report.users = users.len();
@@ -517,6 +558,7 @@ impl Ldap<'_> {
             run.sync_groups(&groups).await
         }
         .await;
+
         let report = DirectorySyncRecord {
             v: VERSION,
             claimed_ms: started_ms,
@@ -529,11 +571,13 @@ impl Ldap<'_> {
             .store()
             .commit(commit.put(format!("{DIRECTORY_SYNCS}{}", record.name), &report))
             .await?;
-        outcome.map(|()| report)
+        outcome?;
+        Ok(report)
     }
 
-    /// Synchronizes the directories whose interval has passed. Every replica calls this; a guarded write of
-    /// the claim time selects one replica per directory.
+    /// Synchronizes the directories whose interval has passed. Every replica of the server calls this. A
+    /// replica claims a directory by writing the current time to `claimed_ms` with a guard, so only one of
+    /// them wins.
     pub async fn sync_due_directories(&self) -> Result<(), StoreError> {
         for directory in self.stored_directories().await? {
             let name = &directory.record.name;
@@ -550,15 +594,13 @@ impl Ldap<'_> {
                 claimed_ms: now,
                 ..last
             };
-            match self
-                .aegis
-                .store()
-                .commit(Commit::default().guard(&key, revision).put(&key, &claim))
-                .await
-            {
+            let commit = Commit::default().guard(&key, revision).put(&key, &claim);
+            match self.aegis.store().commit(commit).await {
+                Ok(_) => {}
+                // Another replica has claimed the directory.
                 Err(StoreError::Conflict) => continue,
-                claimed => claimed?,
-            };
+                Err(error) => return Err(error),
+            }
             if let Err(error) = self.synchronize(&directory).await {
                 tracing::warn!(directory = %name, error = %chain(&error), "cannot synchronize the directory");
             }
@@ -567,7 +609,7 @@ impl Ldap<'_> {
     }
 
     /// Checks a password against the directory of an existing user, or against all directories for an unknown
-    /// name. On success, creates or updates the user and returns their ID.
+    /// name. On success, creates or updates the user and returns their ID. `None` rejects the sign-in.
     pub(crate) async fn verify_password(
         &self,
         directories: &[StoredDirectory],
@@ -576,7 +618,7 @@ impl Ldap<'_> {
         password: &str,
     ) -> Result<Option<PrincipalId>, ApiError> {
         let snapshot = self.aegis.authorizer().snapshot();
-        let mut failure = None;
+        let mut unavailable_error = None;
         let name = existing_user
             .and_then(|id| snapshot.name_of(id))
             .unwrap_or(login_name);
@@ -589,6 +631,7 @@ impl Ldap<'_> {
             if existing_user.is_some_and(|id| !belongs_to(&snapshot, id, record.name.as_str())) {
                 continue;
             }
+            // Yields `None` if the directory does not know the name.
             let attempt = async {
                 let mut connection = Connection::open(&record.server).await?;
                 let Some(entry) = connection.find_user(record, name).await? else {
@@ -609,14 +652,16 @@ impl Ldap<'_> {
                         .sync_single_user(&entry, &groups)
                         .await?;
                     // Reject the sign-in if the name now belongs to a different entry.
-                    return Ok(
-                        user.filter(|user| existing_user.is_none_or(|existing_user| existing_user == *user))
-                    );
+                    if existing_user.is_some() && user != existing_user {
+                        return Ok(None);
+                    }
+                    return Ok(user);
                 }
+                // Try the next directory.
                 Ok(None | Some((BindResult::Refused, ..))) => {}
                 Err(error) => {
                     tracing::warn!(directory = %record.name, error = error.message, "cannot check a password at the directory");
-                    failure = Some(
+                    unavailable_error = Some(
                         ApiError::new(ErrorKind::Unavailable, "the user directory is unavailable")
                             .hint("try again later"),
                     );
@@ -624,7 +669,10 @@ impl Ldap<'_> {
             }
         }
         // The password counts as wrong only if every directory that might know the user has answered.
-        failure.map_or(Ok(None), Err)
+        match unavailable_error {
+            Some(error) => Err(error),
+            None => Ok(None),
+        }
     }
 
     /// Disables the users of a deleted directory, and makes them and its groups local. Returns the number of
@@ -638,6 +686,7 @@ impl Ldap<'_> {
             .collect();
         for &id in &directory_principals {
             let step: SyncStep<'_> = &|snapshot| {
+                // Users and groups have the same kind of profile, so this also reads that of a group.
                 let mut spec = UserSpec::current(snapshot, id);
                 spec.profile.directory = None;
                 let is_group = snapshot.world().principal(id).is_none();
@@ -647,11 +696,13 @@ impl Ldap<'_> {
                         Commit::default().put_profile(snapshot, id, spec.profile)?,
                     ));
                 }
-                apply_disabled_state(&mut spec, true);
+                let disabled = true;
+                apply_disabled_state(&mut spec, disabled);
                 let commit = Commit::default().put_user(snapshot, id, &spec)?;
                 Ok((Subject::User(id), commit))
             };
-            // The guard stops the detaching if the directory is added again meanwhile.
+            // The step requires the directory's record to be absent, so it fails if the directory is added
+            // again meanwhile.
             self.apply_step(directory, actor, ABSENT_REVISION, step).await?;
         }
         Ok(directory_principals.len())
@@ -667,6 +718,7 @@ mod tests {
         for is_disabled_locally in [true, false] {
             let mut spec = UserSpec::current(&Snapshot::empty(), fresh_id());
             spec.disabled = is_disabled_locally;
+            // The directory disables the user, and then enables the user again.
             apply_disabled_state(&mut spec, true);
             assert!(spec.disabled);
             apply_disabled_state(&mut spec, false);

@@ -8,10 +8,12 @@ use crate::password_hash::{PasswordHash, looks_like_hash};
 /// Returns whether a password cell holds only a mask. Google writes asterisks, and Django writes `!` followed
 /// by 40 random characters for a user without a password.
 pub(super) fn is_masked(text: &str) -> bool {
-    let is_random = |rest: &str| rest.len() == 40 && rest.chars().all(|c| c.is_ascii_alphanumeric());
-    text.chars().all(|c| "*!•●".contains(c))
-        || text.strip_prefix('!').is_some_and(is_random)
-        || ["redacted", "hidden", "encrypted"].contains(&normalize(text).as_str())
+    let is_django_marker = text
+        .strip_prefix('!')
+        .is_some_and(|rest| rest.len() == 40 && rest.chars().all(|c| c.is_ascii_alphanumeric()));
+    let has_only_mask_characters = text.chars().all(|c| "*!•●".contains(c));
+    let is_placeholder_word = ["redacted", "hidden", "encrypted"].contains(&normalize(text).as_str());
+    has_only_mask_characters || is_django_marker || is_placeholder_word
 }
 
 /// Returns whether a cell looks like a password hash. A locked account's hash has a leading `!`.
@@ -28,44 +30,64 @@ pub(super) fn parse_hash(text: &str) -> Result<Password, String> {
     }
 }
 
-/// Decodes the form `X'4ac3b6'`, in which Microsoft's `csvde` tool writes non-ASCII text.
+/// Decodes the form `X'4ac3b6'`, in which Microsoft's `csvde` tool writes non-ASCII text. Any other text is
+/// returned unchanged.
 pub(super) fn unhex(text: &str) -> String {
-    let digits = text.strip_prefix("X'").and_then(|rest| rest.strip_suffix('\''));
-    digits
-        .and_then(|digits| String::from_utf8(hex::decode(digits).ok()?).ok())
-        .unwrap_or_else(|| text.to_owned())
+    decode_hex_literal(text).unwrap_or_else(|| text.to_owned())
 }
 
-/// Returns the `CN` of a group's DN (RFC 4514). `csvde` doubles the backslashes.
+fn decode_hex_literal(text: &str) -> Option<String> {
+    let digits = text.strip_prefix("X'")?.strip_suffix('\'')?;
+    let bytes = hex::decode(digits).ok()?;
+    String::from_utf8(bytes).ok()
+}
+
+/// Returns the `CN` of a group's DN (RFC 4514), such as `staff` for `CN=staff,DC=example`. Returns `None`
+/// unless the text is a single DN that starts with a `CN` and has further components.
 fn common_name(dn: &str) -> Option<String> {
-    let (_, rest) = dn
-        .split_once('=')
-        .filter(|(key, _)| key.eq_ignore_ascii_case("cn"))?;
+    let (attribute, rest) = dn.split_once('=')?;
+    if !attribute.eq_ignore_ascii_case("cn") {
+        return None;
+    }
+    // `csvde` doubles every backslash.
     let rest = rest.replace("\\\\", "\\");
+
+    // The name ends at the first comma that is not escaped with a backslash.
     let mut name = String::new();
     let mut chars = rest.chars();
     loop {
         match chars.next()? {
             ',' => break,
-            // A backslash escapes the next character. Hex escapes such as `\2C` are not supported.
-            '\\' => name.push(chars.next().filter(|c| !c.is_ascii_hexdigit())?),
+            '\\' => {
+                let escaped = chars.next()?;
+                // Hex escapes such as `\2C` are not supported.
+                if escaped.is_ascii_hexdigit() {
+                    return None;
+                }
+                name.push(escaped);
+            }
             c => name.push(c),
         }
     }
+
     // Reject several DNs that are joined by commas or spaces: they have a `cn=` after a `dc=`.
     let tail = chars.as_str().to_lowercase();
-    tail.split_once("dc=")
-        .is_none_or(|(_, domain)| !domain.contains("cn="))
-        .then_some(name)
+    let has_second_dn = tail
+        .split_once("dc=")
+        .is_some_and(|(_, domain)| domain.contains("cn="));
+    if has_second_dn {
+        return None;
+    }
+    Some(name)
 }
 
 /// Fails if two different DNs have the same `CN`, because groups from different organizational units would
 /// then be merged.
 pub(super) fn reject_duplicate_group_names<'a>(cells: impl Iterator<Item = &'a str>) -> Result<(), String> {
-    let mut dns = std::collections::HashMap::new();
+    let mut dn_by_name = std::collections::HashMap::new();
     for dn in cells.flat_map(items).map(|dn| dn.to_lowercase()) {
         let Some(name) = common_name(&dn) else { continue };
-        let first_dn = dns.entry(name.clone()).or_insert_with(|| dn.clone());
+        let first_dn = dn_by_name.entry(name.clone()).or_insert_with(|| dn.clone());
         if *first_dn != dn {
             return Err(format!(
                 "two groups with different DNs are named `{name:.60}`; rename one in the file"
@@ -80,12 +102,14 @@ fn items(text: &str) -> impl Iterator<Item = String> {
     text.split([';', '|', '\n']).map(|item| unhex(item.trim()))
 }
 
-/// Parses a list of group names or DNs into names.
+/// Parses a cell into group names. Each item is a DN, a JSON array of names, or comma-separated names.
 pub(super) fn groups(text: &str) -> Result<Vec<String>, String> {
     let mut names = Vec::new();
     for item in items(text) {
         if item.contains('=') {
-            names.push(common_name(&item).ok_or_else(|| format!("`{item:.60}` is not the DN of one group"))?);
+            let name =
+                common_name(&item).ok_or_else(|| format!("`{item:.60}` is not the DN of one group"))?;
+            names.push(name);
         } else if item.starts_with(['[', '{']) && item.ends_with([']', '}']) {
             let list: Vec<String> =
                 serde_json::from_str(&item).map_err(|_| format!("`{item:.60}` is not a list of groups"))?;

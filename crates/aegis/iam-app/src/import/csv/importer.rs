@@ -1,7 +1,8 @@
 //! Imports users from a CSV file.
 //!
-//! The whole import is first run against a copy of the policy, so a file with an error changes nothing. An
-//! interrupted import can be completed by repeating it.
+//! Every import starts with a dry run against a copy of the policy snapshot, which holds the users, groups
+//! and role bindings. A file with an error therefore changes nothing. An interrupted import can be completed
+//! by repeating it.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -27,10 +28,11 @@ use crate::users::password_policy::check_new_password;
 
 const MAX_REPORTED_PROBLEMS: usize = 10;
 
-/// Returns the user's spec with the row applied. An empty cell leaves its field unchanged.
+/// Returns the user's desired state: the current one with the row applied. An empty cell leaves its field
+/// unchanged.
 fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
     let mut spec = UserSpec::current(snapshot, id);
-    // Only a new user has no name yet. An existing one keeps its spelling.
+    // The spec of a user who does not exist yet has no name. An existing user keeps the stored spelling.
     if spec.name.is_empty() {
         spec.name.clone_from(&row.username);
     }
@@ -49,7 +51,9 @@ fn desired_spec(snapshot: &Snapshot, id: PrincipalId, row: &Row) -> UserSpec {
 struct PlannedUser<'a> {
     row: &'a Row,
     id: PrincipalId,
+    /// Whether the user's own record changes. Group memberships are written separately.
     needs_write: bool,
+    /// The user's entry in the import report.
     view: ImportedUser,
 }
 
@@ -65,25 +69,27 @@ struct DryRun<'a> {
     snapshot: Snapshot,
     users: Vec<PlannedUser<'a>>,
     /// The line on which each user appears, to detect duplicates.
-    lines: HashMap<PrincipalId, u64>,
+    line_by_user: HashMap<PrincipalId, u64>,
     groups: BTreeMap<FoldedName, PlannedGroup<'a>>,
 }
 
 impl<'a> DryRun<'a> {
+    /// Validates one row and applies it to the copy of the policy.
     fn plan_row(&mut self, context: &OpContext, row: &'a Row) -> Result<(), ApiError> {
         let existing_id = find_user(&self.snapshot, &row.username).map(|(id, _)| id);
-        if let Some(earlier_line) = existing_id.and_then(|id| self.lines.get(&id)) {
+        if let Some(earlier_line) = existing_id.and_then(|id| self.line_by_user.get(&id)) {
             return Err(invalid(format!(
                 "`{}` is also on line {earlier_line}",
                 row.username
             )));
         }
-        if let (None, Some(Password::Plain(password))) = (existing_id, &row.password) {
+        let is_new = existing_id.is_none();
+        if is_new && let Some(Password::Plain(password)) = &row.password {
             check_new_password(password, &row.username)?;
         }
 
         let id = existing_id.unwrap_or_else(|| PrincipalId::from_uuid(Uuid::now_v7()));
-        self.lines.insert(id, row.line);
+        self.line_by_user.insert(id, row.line);
         let spec = desired_spec(&self.snapshot, id, row);
         let disabled = spec.disabled;
         let needs_write = spec != UserSpec::current(&self.snapshot, id);
@@ -95,11 +101,12 @@ impl<'a> DryRun<'a> {
         }
 
         let joins_a_group = self.collect_new_memberships(id, row);
-        let is_changed = needs_write || joins_a_group;
-        let outcome = match (existing_id, is_changed) {
-            (None, _) => ImportOutcome::Created,
-            (Some(_), true) => ImportOutcome::Updated,
-            (Some(_), false) => ImportOutcome::Unchanged,
+        let outcome = if is_new {
+            ImportOutcome::Created
+        } else if needs_write || joins_a_group {
+            ImportOutcome::Updated
+        } else {
+            ImportOutcome::Unchanged
         };
         let mut view = ImportedUser::new(
             row.line,
@@ -122,22 +129,20 @@ impl<'a> DryRun<'a> {
     /// Collects the row's new memberships, so that each group is written once. Returns whether there are any.
     fn collect_new_memberships(&mut self, id: PrincipalId, row: &'a Row) -> bool {
         let mut joins_a_group = false;
-        let current = direct_groups(self.snapshot.world(), &Subject::User(id));
+        let current_groups = direct_groups(self.snapshot.world(), &Subject::User(id));
         for name in &row.groups {
-            let group = find_group(&self.snapshot, name);
-            if !group.is_some_and(|(group, _)| current.contains(&group)) {
-                let new = PlannedGroup {
-                    name,
-                    line: row.line,
-                    members: Vec::new(),
-                };
-                self.groups
-                    .entry(FoldedName::new(name))
-                    .or_insert(new)
-                    .members
-                    .push(Subject::User(id));
-                joins_a_group = true;
+            let is_member = find_group(&self.snapshot, name)
+                .is_some_and(|(group_id, _)| current_groups.contains(&group_id));
+            if is_member {
+                continue;
             }
+            let group = self.groups.entry(FoldedName::new(name)).or_insert(PlannedGroup {
+                name,
+                line: row.line,
+                members: Vec::new(),
+            });
+            group.members.push(Subject::User(id));
+            joins_a_group = true;
         }
         joins_a_group
     }
@@ -158,23 +163,16 @@ impl<'a> DryRun<'a> {
                 warnings.push(format!("the group `{}` is new", group.name));
             }
 
-            let group_and_ancestors = self
-                .snapshot
-                .world()
-                .subjects_of(&Subject::Group(id))
-                .unwrap_or_default();
-            let has_bindings = self
-                .snapshot
-                .world()
-                .bindings_of(&group_and_ancestors)
-                .next()
-                .is_some();
+            let world = self.snapshot.world();
+            let group_and_ancestors = world.subjects_of(&Subject::Group(id)).unwrap_or_default();
+            let has_bindings = world.bindings_of(&group_and_ancestors).next().is_some();
             if has_bindings {
                 warnings.push(format!(
                     "the new members of `{}` get its role bindings",
                     group.name
                 ));
             }
+
             spec.members.extend(group.members.iter().cloned());
             match plan_group(context, &self.snapshot, id, &spec) {
                 Ok(plan) => plan.commit.apply_to(&mut self.snapshot),
@@ -188,24 +186,21 @@ impl<'a> DryRun<'a> {
 }
 
 /// Warns about values in the file that do not take effect as written.
-fn warn_about_ineffective_values(plan: &DryRun<'_>, warnings: &mut Vec<String>) {
-    for user in plan.users.iter().filter(|user| user.row.email.is_some()) {
-        if plan
-            .snapshot
-            .profile(user.id)
-            .is_some_and(|profile| !profile.email_verified)
-        {
+fn warn_about_ineffective_values(dry_run: &DryRun<'_>, warnings: &mut Vec<String>) {
+    for user in dry_run.users.iter().filter(|user| user.row.email.is_some()) {
+        let profile = dry_run.snapshot.profile(user.id);
+        if profile.is_some_and(|profile| !profile.email_verified) {
             warnings.push(format!(
                 "line {}: the email address is shared or not verified",
                 user.row.line
             ));
         }
     }
-    if plan
+    let has_password_for_existing_user = dry_run
         .users
         .iter()
-        .any(|user| user.row.password.is_some() && user.view.outcome != ImportOutcome::Created)
-    {
+        .any(|user| user.row.password.is_some() && user.view.outcome != ImportOutcome::Created);
+    if has_password_for_existing_user {
         warnings.push("existing users keep their passwords".to_owned());
     }
 }
@@ -243,73 +238,75 @@ impl<'a> CsvImporter<'a> {
         options: &ImportOptions,
         report: &mut ImportReport,
     ) -> Result<(), ApiError> {
-        let ignored = options.ignore_columns.clone().unwrap_or_default();
-        let mut warnings = Vec::new();
-        let mut problems = Vec::new();
-        let read = move || {
-            let rows = table::read(&text, &ignored, &mut warnings, &mut problems)?;
+        // Parse the file. `problems` collects the faulty lines, so that they can be reported together.
+        let ignored_columns = options.ignore_columns.clone().unwrap_or_default();
+        let parse_file = move || {
+            let mut warnings = Vec::new();
+            let mut problems = Vec::new();
+            let rows = table::read(&text, &ignored_columns, &mut warnings, &mut problems)?;
             Ok((rows, warnings, problems))
         };
-        let (rows, warnings, mut problems) = run_blocking(read).await?;
+        let (rows, warnings, mut problems) = run_blocking(parse_file).await?;
         report.warnings.extend(warnings);
         limit_plain_passwords(rows.iter().filter_map(|row| row.password.as_ref()))?;
-        limit_invitations(options, rows.iter().filter(|row| row.password.is_none()).count())?;
+        let users_without_password = rows.iter().filter(|row| row.password.is_none()).count();
+        limit_invitations(options, users_without_password)?;
 
         // Run the import on a copy of the policy.
         let snapshot = Snapshot::clone(&self.aegis.authorizer().snapshot());
-        let mut plan = DryRun {
+        let mut dry_run = DryRun {
             snapshot,
             users: Vec::new(),
-            lines: HashMap::new(),
+            line_by_user: HashMap::new(),
             groups: BTreeMap::new(),
         };
         for row in &rows {
-            if let Err(error) = plan.plan_row(context, row) {
+            if let Err(error) = dry_run.plan_row(context, row) {
                 problems.push((row.line, error.message));
             }
             tokio::task::yield_now().await;
         }
-        plan.plan_groups(context, &mut report.warnings, &mut problems);
+        dry_run.plan_groups(context, &mut report.warnings, &mut problems);
         fail_on_problems(problems)?;
 
-        warn_about_ineffective_values(&plan, &mut report.warnings);
+        warn_about_ineffective_values(&dry_run, &mut report.warnings);
         if options.dry_run != Some(true) {
-            self.write_import(context, &plan)
+            self.write_import(context, &dry_run)
                 .await
                 .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
         }
-        report.users = plan.users.into_iter().map(|user| user.view).collect();
+        report.users = dry_run.users.into_iter().map(|user| user.view).collect();
         Ok(())
     }
 
-    async fn write_import(&self, context: &OpContext, plan: &DryRun<'_>) -> Result<(), ApiError> {
+    /// Writes the users and then the groups that the dry run planned.
+    async fn write_import(&self, context: &OpContext, dry_run: &DryRun<'_>) -> Result<(), ApiError> {
+        // Hash the passwords first. Only new users get one.
         let mut users = Vec::new();
-        for user in plan.users.iter().filter(|user| user.needs_write) {
+        for user in dry_run.users.iter().filter(|user| user.needs_write) {
             let is_new = user.view.outcome == ImportOutcome::Created;
             let password = if is_new { user.row.password.as_ref() } else { None };
             let hash = stored_hash(self.aegis, password).await?;
             users.push((user, is_new, hash));
         }
+
+        // Each user is planned again, because the policy may have changed since the dry run.
         write_users(self.aegis, context, &users, &|snapshot, (user, is_new, hash)| {
             if !is_new {
                 // Fail if the user was deleted after the dry run, instead of creating it again.
                 user_by_id(snapshot, user.id)?;
             }
-            plan_user(
-                context,
-                snapshot,
-                user.id,
-                desired_spec(snapshot, user.id, user.row),
-                hash.as_deref(),
-            )
+            let spec = desired_spec(snapshot, user.id, user.row);
+            plan_user(context, snapshot, user.id, spec, hash.as_deref())
         })
         .await?;
-        for group in plan.groups.values() {
-            let edit: Edit<'_, GroupSpec> = &|_, _, spec| {
+
+        for group in dry_run.groups.values() {
+            let add_members: Edit<'_, GroupSpec> = &|_snapshot, _group_id, spec| {
                 spec.members.extend(group.members.iter().cloned());
                 Ok(())
             };
-            self.aegis.upsert_group(context, group.name, edit).await?;
+            self.aegis.upsert_group(context, group.name, add_members).await?;
         }
         Ok(())
     }

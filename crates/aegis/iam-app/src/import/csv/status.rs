@@ -8,7 +8,9 @@ use crate::ldap::validity::is_past_filetime;
 /// How a column encodes the account status.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum StatusColumn {
+    /// "Yes" means that the user may sign in.
     Enabled,
+    /// "Yes" means that the user is blocked.
     Disabled,
     /// Active Directory's `userAccountControl`.
     Flags,
@@ -23,7 +25,9 @@ const BLOCKING_FLAGS: u32 = 0x02 | 0x10;
 /// A longer value in an unknown column is not taken for a status.
 const MAX_STATUS_BYTES: usize = 19;
 
-/// The normalized headers of each kind of column. Like the lists below, they are separated by spaces.
+// Each word list below is one string, with the words separated by spaces.
+
+/// The normalized headers of each kind of column.
 const HEADERS: [(StatusColumn, &str); 5] = [
     (
         StatusColumn::Enabled,
@@ -67,17 +71,19 @@ fn contains_word(list: &str, word: &str) -> bool {
     list.split(' ').any(|item| item == word)
 }
 
-/// Returns whether an unknown column might be a status column, judging by its header and values.
+/// Returns whether an unknown column might be a status column, judging by its normalized header and its
+/// non-empty values.
 pub(super) fn is_ambiguous<'a>(header: &str, mut values: impl Iterator<Item = &'a str>) -> bool {
     let has_part = |list: &str| list.split(' ').any(|part| header.contains(part));
-    let is_suspect = has_part(STATUS_HEADER_PARTS) && !has_part(UNRELATED_HEADER_PARTS);
-    let means_blocked =
-        |value: &str| value.len() <= MAX_STATUS_BYTES && contains_word(BLOCKED_VALUES, &normalize(value));
     if has_part(FEATURE_HEADER_PARTS) {
         return false;
     }
-    // A column without values is harmless, whatever its header says.
-    values.any(|value| is_suspect || means_blocked(value))
+    let header_suggests_status = has_part(STATUS_HEADER_PARTS) && !has_part(UNRELATED_HEADER_PARTS);
+    if header_suggests_status {
+        // A column without values is harmless, whatever its header says.
+        return values.next().is_some();
+    }
+    values.any(|value| value.len() <= MAX_STATUS_BYTES && contains_word(BLOCKED_VALUES, &normalize(value)))
 }
 
 /// Returns whether a header defines the meaning of its values, as in `Status (1=disabled)`.
@@ -86,6 +92,7 @@ pub(super) fn has_legend(header: &str) -> bool {
 }
 
 impl StatusColumn {
+    /// Returns the kind of status column that a normalized header names.
     pub(super) fn of(header: &str) -> Option<Self> {
         HEADERS
             .iter()
@@ -93,11 +100,10 @@ impl StatusColumn {
             .map(|(column, _)| *column)
     }
 
-    /// Returns whether the value blocks the user, or `None` if it neither blocks nor enables them.
+    /// Interprets a non-empty cell. `Some(true)` blocks the user and `Some(false)` enables the user. `None`
+    /// does neither: an expiry date that has not passed says nothing about the account's status.
     pub(super) fn blocks(self, text: &str) -> Result<Option<bool>, String> {
         let not_a_number = || format!("`{text:.40}` is not a whole number");
-        let lower = text.to_lowercase();
-        let word = normalize(text);
         match self {
             Self::BlockedAt => Ok(Some(true)),
             Self::Flags => {
@@ -112,13 +118,30 @@ impl StatusColumn {
                     Ok(None)
                 }
             }
-            _ if contains_word(BLOCKED_VALUES, &word) => Ok(Some(true)),
-            _ if contains_word(ACTIVE_VALUES, &word) => Ok(Some(false)),
-            // "Yes" blocks in a `Disabled` column, and "no" blocks in an `Enabled` column.
-            _ if contains_word(YES, &lower) => Ok(Some(self == Self::Disabled)),
-            _ if contains_word(NO, &lower) => Ok(Some(self == Self::Enabled)),
-            _ => Err(format!("`{text:.40}` is neither yes nor no")),
+            Self::Enabled | Self::Disabled => self.word_blocks(text).map(Some),
         }
+    }
+
+    /// Returns whether a word in an `Enabled` or `Disabled` column blocks the user.
+    fn word_blocks(self, text: &str) -> Result<bool, String> {
+        // A word such as "suspended" or "active" means the same in both kinds of column.
+        let word = normalize(text);
+        if contains_word(BLOCKED_VALUES, &word) {
+            return Ok(true);
+        }
+        if contains_word(ACTIVE_VALUES, &word) {
+            return Ok(false);
+        }
+
+        // "Yes" blocks in a `Disabled` column, and "no" blocks in an `Enabled` column.
+        let lower = text.to_lowercase();
+        if contains_word(YES, &lower) {
+            return Ok(self == Self::Disabled);
+        }
+        if contains_word(NO, &lower) {
+            return Ok(self == Self::Enabled);
+        }
+        Err(format!("`{text:.40}` is neither yes nor no"))
     }
 }
 

@@ -1,4 +1,8 @@
 //! Finds the delimiter, the header and the columns of a CSV file of users, and reads its rows.
+//!
+//! The file may come from a spreadsheet or from another identity provider, so the columns are recognised by
+//! their headers. A [`Record`] is a line as the CSV parser returns it; a [`Row`] is the user that it
+//! describes.
 
 use std::collections::BTreeMap;
 
@@ -10,6 +14,8 @@ use crate::errors::invalid;
 use crate::import::limits::MAX_USERS;
 use crate::import::writer::Password;
 
+/// The delimiters that are tried, in order.
+const DELIMITERS: [u8; 4] = *b",;\t|";
 const MAX_CELLS: usize = 8_000_000;
 /// Number of rows searched for the header, which may be preceded by a title.
 const MAX_TITLE_ROWS: usize = 20;
@@ -43,7 +49,7 @@ enum Column {
     PasswordHash,
     /// From Google's export. If it has a value, the password column holds a hash.
     HashFunction,
-    /// Used to skip the computers, groups and containers that `csvde` also exports.
+    /// Used to skip the computers, groups and containers that Active Directory's `csvde` tool also exports.
     ObjectClass,
 }
 
@@ -120,19 +126,23 @@ fn read_records(text: &str, delimiter: u8, limit: usize) -> Vec<Record> {
         .from_reader(text.as_bytes());
     let mut parsed = Vec::new();
     let mut record = csv::StringRecord::new();
+    // The byte offset and the line number at which the reader continues.
     let mut start = 0;
     let mut line = 1;
     // Reading valid UTF-8 from memory with flexible lengths cannot fail.
     while parsed.len() < limit && reader.read_record(&mut record).unwrap_or(false) {
+        // Take the text that the reader consumed. It includes the blank lines that the reader skipped.
         let end = usize::try_from(reader.position().byte()).unwrap_or(text.len());
         let raw = text.get(start..end).unwrap_or_default();
         let body = raw.trim_start_matches('\n');
         let leading_blank_lines = (raw.len() - body.len()) as u64;
+        let spans_lines = body.trim_end().contains('\n');
+        let has_unpaired_quote = body.matches('"').count() % 2 == 1;
         if record.iter().any(|cell| !cell.trim().is_empty()) {
             parsed.push(Record {
                 line: line + leading_blank_lines,
                 cells: record.iter().map(str::to_owned).collect(),
-                has_open_quote: body.trim_end().contains('\n') && body.matches('"').count() % 2 == 1,
+                has_open_quote: spans_lines && has_unpaired_quote,
             });
         }
         start = end;
@@ -158,16 +168,19 @@ fn normalize_header(header: &str) -> String {
 /// Returns the column that a header names, and the position of its spelling in [`HEADERS`].
 fn recognize(header: &str) -> Option<(Column, usize)> {
     let word = normalize_header(header);
-    HEADERS
-        .iter()
-        .find_map(|(column, names)| Some((*column, names.iter().position(|name| *name == word)?)))
+    for (column, spellings) in HEADERS {
+        if let Some(rank) = spellings.iter().position(|spelling| *spelling == word) {
+            return Some((column, rank));
+        }
+    }
+    None
 }
 
 /// Returns the delimiter and the index of the record that has the most known headers.
 fn find_header(text: &str) -> Option<(u8, usize)> {
     let mut best = None;
     let mut best_count = 0;
-    for delimiter in *b",;\t|" {
+    for delimiter in DELIMITERS {
         for (index, record) in read_records(text, delimiter, MAX_TITLE_ROWS).iter().enumerate() {
             let columns: Vec<_> = record.cells.iter().filter_map(|cell| recognize(cell)).collect();
             let identifies_users = columns
@@ -185,31 +198,44 @@ fn find_header(text: &str) -> Option<(u8, usize)> {
 /// Trims a cell, and removes the quoting that stops a spreadsheet from treating text as a number: `'0042` or
 /// `="0042"`.
 fn cell_text(cell: &str) -> &str {
+    // U+200B is the zero-width space.
     let text = cell.trim_matches(|c: char| c.is_whitespace() || c == '\u{200b}');
-    let quoted = text
-        .strip_prefix('=')
-        .unwrap_or(text)
-        .strip_prefix('"')
-        .and_then(|rest| rest.strip_suffix('"'));
-    let number = text
-        .strip_prefix('\'')
-        .filter(|rest| rest.starts_with(|c: char| c.is_ascii_digit()));
-    quoted
-        .filter(|inner| !inner.contains('"'))
-        .or(number)
-        .unwrap_or(text)
+
+    let without_equals_sign = text.strip_prefix('=').unwrap_or(text);
+    if let Some(rest) = without_equals_sign.strip_prefix('"')
+        && let Some(quoted) = rest.strip_suffix('"')
+        && !quoted.contains('"')
+    {
+        return quoted;
+    }
+    if let Some(number) = text.strip_prefix('\'')
+        && number.starts_with(|c: char| c.is_ascii_digit())
+    {
+        return number;
+    }
+    text
 }
 
 impl Record {
     /// Returns a cell's text, or `None` if it is empty or a placeholder.
     fn text(&self, index: usize) -> Option<&str> {
-        Some(cell_text(self.cells.get(index)?))
-            .filter(|text| !text.is_empty() && !PLACEHOLDERS.contains(text))
+        let text = cell_text(self.cells.get(index)?);
+        if text.is_empty() || PLACEHOLDERS.contains(&text) {
+            return None;
+        }
+        Some(text)
+    }
+
+    /// Like [`Self::text`], for a recognised column. Also returns `None` if the file lacks the column.
+    fn column_text(&self, columns: &BTreeMap<Column, usize>, column: Column) -> Option<&str> {
+        let index = *columns.get(&column)?;
+        self.text(index)
     }
 }
 
-fn values(rows: &[Record], index: usize) -> impl Iterator<Item = &str> {
-    rows.iter().filter_map(move |row| row.text(index))
+/// Returns the non-empty cells of the column at `index`.
+fn column_values(records: &[Record], index: usize) -> impl Iterator<Item = &str> {
+    records.iter().filter_map(move |record| record.text(index))
 }
 
 /// A column that says whether a user is blocked.
@@ -218,45 +244,49 @@ struct Status<'a> {
     header: &'a str,
     column: StatusColumn,
     /// Whether the column marks enabled users with `x`, so that an empty cell means disabled.
-    has_marks: bool,
+    uses_check_marks: bool,
 }
 
-/// Finds the status columns, and adds a warning that lists the ignored columns. Fails on a column that might
-/// be a status.
+/// Finds the status columns among those that `columns` does not map, and adds a warning that lists the rest
+/// as ignored. Fails on an unknown column that might be a status, because ignoring it could import a blocked
+/// user as enabled.
 fn status_columns<'a>(
-    header: &'a Record,
-    rows: &[Record],
-    used: &BTreeMap<Column, usize>,
+    header_record: &'a Record,
+    records: &[Record],
+    columns: &BTreeMap<Column, usize>,
     warnings: &mut Vec<String>,
 ) -> Result<Vec<Status<'a>>, ApiError> {
     let mut statuses = Vec::new();
     let mut unused = Vec::new();
-    let has_expiry = header
+    let has_expiry = header_record
         .cells
         .iter()
         .any(|cell| StatusColumn::of(&normalize_header(cell)) == Some(StatusColumn::Expiry));
-    for (index, cell) in header.cells.iter().enumerate() {
+    for (index, cell) in header_record.cells.iter().enumerate() {
         let header = cell.trim();
         let word = normalize_header(cell);
-        if header.is_empty() || used.values().any(|used| *used == index) {
+        let is_mapped = columns.values().any(|mapped_index| *mapped_index == index);
+        if header.is_empty() || is_mapped {
             continue;
         }
 
-        // PowerShell repeats the expiry as a local date.
-        let is_repeated = has_expiry && word == "accountexpirationdate";
+        // PowerShell exports `accountExpires` a second time, as a date in the local format. That column can
+        // be ignored if the original is there.
+        let is_local_expiry_date = word == "accountexpirationdate";
+        let is_redundant = is_local_expiry_date && has_expiry;
         if let Some(column) = StatusColumn::of(&word)
             && !has_legend(header)
         {
-            let has_marks = column == StatusColumn::Enabled
-                && values(rows, index).any(|text| text.eq_ignore_ascii_case("x"));
+            let uses_check_marks = column == StatusColumn::Enabled
+                && column_values(records, index).any(|text| text.eq_ignore_ascii_case("x"));
             statuses.push(Status {
                 index,
                 header,
                 column,
-                has_marks,
+                uses_check_marks,
             });
-        } else if !is_repeated && is_ambiguous(&normalize(header), values(rows, index)) {
-            let hint = if word == "accountexpirationdate" {
+        } else if !is_redundant && is_ambiguous(&normalize(header), column_values(records, index)) {
+            let hint = if is_local_expiry_date {
                 "its dates depend on the locale; export `accountExpires` too"
             } else {
                 "rename it to `enabled` or `disabled`, or ignore it (--ignore-column)"
@@ -281,7 +311,7 @@ fn status_columns<'a>(
 /// Maps each recognised column to its cell index.
 fn map_columns(
     header: &Record,
-    rows: &[Record],
+    records: &[Record],
     warnings: &mut Vec<String>,
 ) -> Result<BTreeMap<Column, usize>, ApiError> {
     let mut ranked = BTreeMap::new();
@@ -302,8 +332,8 @@ fn map_columns(
     for ((column, _rank), index) in ranked {
         columns.entry(column).or_insert(index);
     }
-    resolve_username_column(&mut columns, header, rows, warnings)?;
-    resolve_password_column(&mut columns, rows)?;
+    resolve_username_column(&mut columns, header, records, warnings)?;
+    resolve_password_column(&mut columns, records)?;
     Ok(columns)
 }
 
@@ -311,32 +341,35 @@ fn map_columns(
 fn resolve_username_column(
     columns: &mut BTreeMap<Column, usize>,
     header: &Record,
-    rows: &[Record],
+    records: &[Record],
     warnings: &mut Vec<String>,
 ) -> Result<(), ApiError> {
     if let Some(index) = columns.remove(&Column::Name) {
-        let has_spaces = rows
+        let has_spaces = records
             .iter()
-            .filter_map(|row| row.cells.get(index))
+            .filter_map(|record| record.cells.get(index))
             .any(|cell| cell_text(cell).contains(char::is_whitespace));
         let is_full_name =
             columns.contains_key(&Column::Username) || (has_spaces && columns.contains_key(&Column::Email));
-        columns
-            .entry(if is_full_name {
-                Column::DisplayName
-            } else {
-                Column::Username
-            })
-            .or_insert(index);
+        let column = if is_full_name {
+            Column::DisplayName
+        } else {
+            Column::Username
+        };
+        columns.entry(column).or_insert(index);
     }
-    if let (None, Some(&email)) = (columns.get(&Column::Username), columns.get(&Column::Email)) {
+    if !columns.contains_key(&Column::Username)
+        && let Some(&email_index) = columns.get(&Column::Email)
+    {
         warnings.push("there is no column `username`, so the email addresses are the usernames".to_owned());
-        columns.insert(Column::Username, email);
+        columns.insert(Column::Username, email_index);
     }
+
+    // Under a vague header, values with spaces may be full names. Refuse to guess.
     if let Some(&index) = columns.get(&Column::Username)
         && let Some(name) = header.cells.get(index)
         && matches!(normalize_header(name).as_str(), "name" | "user")
-        && values(rows, index).any(|text| text.contains(char::is_whitespace))
+        && column_values(records, index).any(|text| text.contains(char::is_whitespace))
     {
         return Err(invalid(format!(
             "the column `{:.60}` is ambiguous: its values have spaces",
@@ -344,9 +377,11 @@ fn resolve_username_column(
         ))
         .hint("rename it to `username` or `display name`"));
     }
+
+    // Usernames that are all addresses are not taken as email addresses, so point that out.
     if let Some(&index) = columns.get(&Column::Username)
         && !columns.contains_key(&Column::Email)
-        && values(rows, index).all(|name| name.contains('@'))
+        && column_values(records, index).all(|name| name.contains('@'))
     {
         warnings.push(
             "there is no column `email`; if the usernames are addresses, rename their column to it"
@@ -357,11 +392,14 @@ fn resolve_username_column(
 }
 
 /// Decides whether a column `password` has hashes or plain text.
-fn resolve_password_column(columns: &mut BTreeMap<Column, usize>, rows: &[Record]) -> Result<(), ApiError> {
+fn resolve_password_column(
+    columns: &mut BTreeMap<Column, usize>,
+    records: &[Record],
+) -> Result<(), ApiError> {
     // If any value is a hash, treat all of them as hashes, because hashes of some schemes look like
     // passwords.
     if let Some(index) = columns.remove(&Column::Password) {
-        let column = if values(rows, index).any(cells::is_hash) {
+        let column = if column_values(records, index).any(cells::is_hash) {
             Column::PasswordHash
         } else {
             Column::PlainPassword
@@ -376,24 +414,23 @@ fn resolve_password_column(columns: &mut BTreeMap<Column, usize>, rows: &[Record
     Ok(())
 }
 
-/// Combines the status columns. Blocked wins over enabled, which wins over no status (`None`).
+/// Combines the status columns. Any column that blocks the user wins. Returns `None` if no column gives a
+/// status.
 fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, String> {
     let mut blocked = None;
-    for Status {
-        index,
-        header,
-        column,
-        has_marks,
-    } in statuses
-    {
-        let verdict = match record.text(*index) {
-            Some(text) => column
+    for status in statuses {
+        let header = status.header;
+        if status.index >= record.cells.len() {
+            return Err(format!("it ends before the column `{header:.60}`"));
+        }
+        let verdict = match record.text(status.index) {
+            Some(text) => status
+                .column
                 .blocks(text)
                 .map_err(|reason| format!("column `{header:.60}`: {reason}"))?,
-            None if record.cells.len() <= *index => {
-                return Err(format!("it ends before the column `{header:.60}`"));
-            }
-            None => has_marks.then_some(true),
+            // The user lacks the check mark that enabled users have.
+            None if status.uses_check_marks => Some(true),
+            None => None,
         };
         // The order is `None < Some(false) < Some(true)`.
         blocked = blocked.max(verdict);
@@ -403,20 +440,26 @@ fn is_blocked(record: &Record, statuses: &[Status<'_>]) -> Result<Option<bool>, 
 
 /// Returns the record's password. A hash takes precedence over plain text, and a masked value is ignored.
 fn parse_password(record: &Record, columns: &BTreeMap<Column, usize>) -> Result<Option<Password>, String> {
-    let raw = |column: Column| record.cells.get(*columns.get(&column)?);
-    let text = |column: Column| record.text(*columns.get(&column)?);
-    let secret = |column| text(column).filter(|text| !cells::is_masked(text));
-    let password = match (secret(Column::PasswordHash), secret(Column::PlainPassword)) {
-        (Some(hash), _) => Some(cells::parse_hash(hash)?),
-        // The plain-text column holds a hash after all.
-        (None, Some(hash)) if text(Column::HashFunction).is_some() || cells::parse_hash(hash).is_ok() => {
-            Some(cells::parse_hash(hash)?)
-        }
-        // Take the untrimmed cell, because spaces may be part of the password.
-        (None, Some(_)) => raw(Column::PlainPassword).cloned().map(Password::Plain),
-        (None, None) => None,
+    let text = |column: Column| record.column_text(columns, column);
+    let unmasked_text = |column: Column| text(column).filter(|text| !cells::is_masked(text));
+    if let Some(hash) = unmasked_text(Column::PasswordHash) {
+        return cells::parse_hash(hash).map(Some);
+    }
+    let Some(password) = unmasked_text(Column::PlainPassword) else {
+        return Ok(None);
     };
-    Ok(password)
+
+    // The plain-text column may hold a hash after all.
+    let is_hash = text(Column::HashFunction).is_some() || cells::parse_hash(password).is_ok();
+    if is_hash {
+        return cells::parse_hash(password).map(Some);
+    }
+
+    // Take the untrimmed cell, because spaces may be part of the password.
+    let untrimmed = columns
+        .get(&Column::PlainPassword)
+        .and_then(|&index| record.cells.get(index));
+    Ok(untrimmed.cloned().map(Password::Plain))
 }
 
 /// Interprets one record. `width` is the number of columns in the header.
@@ -429,23 +472,24 @@ fn parse_row(
     if record.has_open_quote {
         return Err("a quotation mark is not closed".to_owned());
     }
-    if record
+    let has_extra_cells = record
         .cells
         .iter()
         .skip(width)
-        .any(|cell| !cell.trim().is_empty())
-    {
+        .any(|cell| !cell.trim().is_empty());
+    if has_extra_cells {
         return Err(
             "it has more cells than the header; put values that contain the delimiter in quotation marks"
                 .to_owned(),
         );
     }
 
-    let text = |column| record.text(*columns.get(&column)?);
-    let owned = |column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
-    let username = owned(Column::Username).ok_or("the username is missing")?;
+    let text = |column: Column| record.column_text(columns, column);
+    // U+00A0 is the no-break space.
+    let decoded = |column: Column| text(column).map(|text| cells::unhex(text).replace('\u{a0}', " "));
+    let username = decoded(Column::Username).ok_or("the username is missing")?;
 
-    // Refuse rows that a spreadsheet has damaged or added.
+    // Refuse rows that a spreadsheet has damaged or added. It rounds a long number to a form like `1.04E+11`.
     let is_rounded = username.contains(['.', ',', '+']) && username.replace(',', ".").parse::<f64>().is_ok();
     if is_rounded {
         return Err(format!(
@@ -459,10 +503,10 @@ fn parse_row(
     }
 
     let is_only_cell = record.cells.iter().filter(|cell| !cell.trim().is_empty()).count() == 1;
-    if username.starts_with('=')
-        || username.contains([',', ':'])
-        || (is_only_cell && width > 1 && username.contains([' ', '|']))
-    {
+    let is_formula = username.starts_with('=');
+    let has_punctuation = username.contains([',', ':']);
+    let is_lone_remark = is_only_cell && width > 1 && username.contains([' ', '|']);
+    if is_formula || has_punctuation || is_lone_remark {
         return Err(format!(
             "`{username:.40}` looks like a note or a formula; remove it"
         ));
@@ -472,10 +516,10 @@ fn parse_row(
     Ok(Row {
         line: record.line,
         username,
-        display_name: owned(Column::DisplayName),
-        given_name: owned(Column::GivenName),
-        family_name: owned(Column::FamilyName),
-        email: owned(Column::Email),
+        display_name: decoded(Column::DisplayName),
+        given_name: decoded(Column::GivenName),
+        family_name: decoded(Column::FamilyName),
+        email: decoded(Column::Email),
         groups: cells::groups(text(Column::Groups).unwrap_or_default())?,
         password,
         disabled: is_blocked(record, statuses)?,
@@ -489,8 +533,10 @@ fn blank_ignored_headers(header: &mut Record, ignored: &str) -> Result<(), ApiEr
             .cells
             .iter_mut()
             .find(|cell| normalize_header(cell) == normalize_header(name));
-        cell.ok_or_else(|| invalid(format!("there is no column `{name:.60}` to ignore")))?
-            .clear();
+        let Some(cell) = cell else {
+            return Err(invalid(format!("there is no column `{name:.60}` to ignore")));
+        };
+        cell.clear();
     }
     Ok(())
 }
@@ -503,28 +549,31 @@ pub(super) fn read(
     warnings: &mut Vec<String>,
     problems: &mut Vec<(u64, String)>,
 ) -> Result<Vec<Row>, ApiError> {
-    if text.bytes().filter(|byte| b",;\t|".contains(byte)).count() > MAX_CELLS {
+    // The number of delimiters estimates the number of cells.
+    if text.bytes().filter(|byte| DELIMITERS.contains(byte)).count() > MAX_CELLS {
         return Err(invalid(format!("the file has more than {MAX_CELLS} cells")).hint("export fewer columns"));
     }
-    let (delimiter, index) = find_header(text).ok_or_else(|| {
+    let (delimiter, header_index) = find_header(text).ok_or_else(|| {
         invalid("the file has no header with a column `username` or `email`")
             .hint("begin it with a line such as username,display name,email,groups")
     })?;
 
-    // Read the header and one row more than the limit, to detect a file that is too long.
-    let mut remaining = read_records(text, delimiter, index + MAX_USERS + 2)
+    // Read up to the header, and then one user more than the limit, to detect a file that is too long.
+    let record_limit = (header_index + 1) + (MAX_USERS + 1);
+    let mut remaining = read_records(text, delimiter, record_limit)
         .into_iter()
-        .skip(index);
+        .skip(header_index);
     let header = remaining.next();
-    let mut body = Vec::from_iter(remaining);
+    let mut records = Vec::from_iter(remaining);
     let mut header = match header {
-        Some(header) if !body.is_empty() => header,
+        Some(header) if !records.is_empty() => header,
         _ => return Err(invalid("the file has a header but no users")),
     };
-    if body.len() > MAX_USERS {
+    if records.len() > MAX_USERS {
         return Err(invalid(format!("the file has more than {MAX_USERS} users")).hint("split it"));
     }
 
+    // The number of columns, without empty headers at the end.
     let width = header
         .cells
         .iter()
@@ -532,39 +581,41 @@ pub(super) fn read(
         .map_or(0, |last| last + 1);
 
     // Drop repeated headers and comment lines.
-    body.retain(|record| {
+    records.retain(|record| {
         record.cells != header.cells && !record.cells.first().is_some_and(|cell| cell.starts_with("# "))
     });
     blank_ignored_headers(&mut header, ignored)?;
 
-    let columns = map_columns(&header, &body, warnings)?;
+    // Decide what each column means, and drop the entries that are not users.
+    let columns = map_columns(&header, &records, warnings)?;
     if let Some(&index) = columns.get(&Column::ObjectClass) {
-        let before = body.len();
-        body.retain(|record| record.text(index).is_none_or(cells::is_user_class));
-        if body.len() < before {
+        let before = records.len();
+        records.retain(|record| record.text(index).is_none_or(cells::is_user_class));
+        if records.len() < before {
             warnings.push(format!(
                 "ignored entries that are not users: {}",
-                before - body.len()
+                before - records.len()
             ));
         }
     }
 
-    let statuses = status_columns(&header, &body, &columns, warnings)?;
+    let statuses = status_columns(&header, &records, &columns, warnings)?;
     if let Some(&index) = columns.get(&Column::Groups) {
-        cells::reject_duplicate_group_names(values(&body, index)).map_err(invalid)?;
+        cells::reject_duplicate_group_names(column_values(&records, index)).map_err(invalid)?;
     }
+
     let mut rows = Vec::new();
-    for record in body {
+    for record in records {
         match parse_row(&record, &columns, &statuses, width) {
             Ok(row) => rows.push(row),
             Err(problem) => problems.push((record.line, problem)),
         }
     }
-    if statuses
+
+    let has_enabled_column = statuses
         .iter()
-        .any(|status| status.column == StatusColumn::Enabled)
-        && let Some(row) = rows.iter().find(|row| row.disabled.is_none())
-    {
+        .any(|status| status.column == StatusColumn::Enabled);
+    if has_enabled_column && let Some(row) = rows.iter().find(|row| row.disabled.is_none()) {
         warnings.push(format!(
             "new users without a status are enabled, as on line {}",
             row.line
@@ -578,14 +629,18 @@ mod tests {
     use super::*;
     use crate::import::decode::decode;
 
+    /// Decodes and reads a file. The error is that of the whole file, or the first faulty line.
     fn parse(bytes: &[u8]) -> Result<Vec<Row>, String> {
         let mut warnings = Vec::new();
         let mut problems = Vec::new();
         let text = decode(bytes, None, &mut warnings).map_err(|error| error.message)?;
-        let rows = read(&text, "", &mut warnings, &mut problems).map_err(|error| error.message)?;
-        problems
-            .first()
-            .map_or(Ok(rows), |(line, problem)| Err(format!("line {line}: {problem}")))
+        let ignored_columns = "";
+        let rows =
+            read(&text, ignored_columns, &mut warnings, &mut problems).map_err(|error| error.message)?;
+        match problems.first() {
+            Some((line, problem)) => Err(format!("line {line}: {problem}")),
+            None => Ok(rows),
+        }
     }
 
     #[test]

@@ -1,6 +1,9 @@
 //! Imports the OAuth clients of a Keycloak realm. Existing clients are never modified.
 //!
 //! A *native* file is one that Hearth itself exported. *Notes* tell the administrator what was not imported.
+//!
+//! `file::Client` is a client as Keycloak describes it, and `Client` is the Hearth client that is built from
+//! it.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -33,16 +36,19 @@ pub(super) struct NativeClient {
 
 impl NativeClient {
     fn parse(json: &str) -> Result<Self, ApiError> {
-        match serde_json::from_str(json) {
-            Ok(client) if json.len() <= MAX_NATIVE_CLIENT_BYTES => Ok(client),
-            _ => Err(invalid(format!(
-                "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
-            ))),
+        if json.len() <= MAX_NATIVE_CLIENT_BYTES
+            && let Ok(client) = serde_json::from_str(json)
+        {
+            return Ok(client);
         }
+        Err(invalid(format!(
+            "the attribute `{NATIVE_CLIENT_ATTRIBUTE}` cannot be read"
+        )))
     }
 }
 
 impl file::Client {
+    /// Returns the value of an attribute, or an empty string if it is not set.
     fn attribute(&self, key: &str) -> String {
         setting_value(&self.attributes[key])
     }
@@ -51,19 +57,20 @@ impl file::Client {
     /// supported: `https://app/*` becomes `https://app/`.
     fn importable_uris(&self, what: &str, candidates: &[String], notes: &mut Vec<String>) -> Vec<String> {
         let mut usable = Vec::new();
-        // In Keycloak, `+` stands for the redirect URIs, and `-` for none.
-        for uri in candidates
-            .iter()
-            .filter(|uri| !matches!(uri.as_str(), "" | "+" | "-"))
-        {
+        for uri in candidates {
+            // In Keycloak, `+` stands for the redirect URIs, and `-` for none.
+            if matches!(uri.as_str(), "" | "+" | "-") {
+                continue;
+            }
+            // A URI that is only a path is relative to the client's root URL.
             let root = if uri.starts_with('/') {
                 self.root_url.trim_end_matches('/')
             } else {
                 ""
             };
-            let exact = format!("{root}{}", uri.trim_end_matches('*'));
+            let exact_uri = format!("{root}{}", uri.trim_end_matches('*'));
             let allow_http = true;
-            let is_usable = check_uri(&exact, allow_http).is_ok() && usable.len() < MAX_URIS;
+            let is_usable = check_uri(&exact_uri, allow_http).is_ok() && usable.len() < MAX_URIS;
             if uri.contains('*') {
                 notes.push(format!(
                     "the {what} `{uri:.200}` has a wildcard; register the exact ones"
@@ -71,8 +78,8 @@ impl file::Client {
             } else if !is_usable {
                 notes.push(format!("the {what} `{uri:.200}` is not imported"));
             }
-            if is_usable && !usable.contains(&exact) {
-                usable.push(exact);
+            if is_usable && !usable.contains(&exact_uri) {
+                usable.push(exact_uri);
             }
         }
         usable
@@ -84,13 +91,17 @@ impl file::Client {
             .client_authenticator_type
             .as_ref()
             .is_none_or(|kind| kind == "client-secret");
-        let secret = self
-            .secret
-            .as_deref()
-            .filter(|secret| authenticates_by_secret && !self.public_client && !is_placeholder(secret));
-        client.record.secrets.extend(secret.map(imported_secret));
-        // A custom browser flow usually restricts who may sign in, so the client is imported without redirect
-        // URIs.
+        let uses_secret = authenticates_by_secret && !self.public_client;
+        let secret = match self.secret.as_deref() {
+            Some(secret) if uses_secret && !is_placeholder(secret) => Some(secret),
+            _ => None,
+        };
+        if let Some(secret) = secret {
+            client.record.secrets.push(imported_secret(secret));
+        }
+
+        // A custom browser flow usually restricts who may sign in, and that restriction cannot be imported.
+        // The client therefore gets no redirect URIs, so nobody can sign in until an administrator sets them.
         let has_custom_flow = self
             .authentication_flow_binding_overrides
             .get("browser")
@@ -104,7 +115,7 @@ impl file::Client {
         origins.retain(|origin| {
             origin.starts_with("http") && origin.trim_end_matches('/').split('/').count() == 3
         });
-        let logout = self.importable_uris(
+        let backchannel_uris = self.importable_uris(
             "back-channel logout URI",
             &[self.attribute("backchannel.logout.url")],
             notes,
@@ -115,13 +126,16 @@ impl file::Client {
             .iter()
             .chain(&client.record.logout_uris)
             .chain(&origins)
-            .chain(&logout);
-        // The URIs are valid with plain HTTP allowed, so one that fails without it needs it.
+            .chain(&backchannel_uris);
+        // All these URIs passed `check_uri` with plain HTTP allowed. If one of them fails without that
+        // allowance, the client needs it.
         let allow_http = false;
         let needs_http = all_uris.any(|uri| check_uri(uri, allow_http).is_err());
         settings.allow_http = Some(needs_http);
         settings.allowed_origins = Some(origins);
-        settings.backchannel_logout_uri = Some(logout.first().cloned().unwrap_or_default());
+        settings.backchannel_logout_uri = Some(backchannel_uris.first().cloned().unwrap_or_default());
+
+        // The flows and token options.
         let has_pkce = !self.attribute("pkce.code.challenge.method").is_empty();
         let algorithm = self.attribute("id.token.signed.response.alg");
         settings.require_pkce = Some(self.public_client || has_pkce);
@@ -167,31 +181,32 @@ impl DryRun<'_> {
         } = NativeClient::parse(json)?;
         client.record.secrets = secrets;
         client.record.keys = keys;
+
+        // The settings name groups of the file. Replace each name with that of the group that the import
+        // made of it, because an unrelated local group may have the original name.
+        let allowed_groups = settings.allowed_groups.iter_mut().flatten();
+        let service_groups = settings.service_groups.iter_mut().flatten();
         let role_groups = settings
             .roles
             .iter_mut()
             .flatten()
             .map(|mapping| &mut mapping.group);
-        // These names refer to the file's groups, not to local groups of the same name.
-        for name in settings
-            .allowed_groups
-            .iter_mut()
-            .chain(&mut settings.service_groups)
-            .flatten()
-            .chain(role_groups)
-        {
+        for name in allowed_groups.chain(service_groups).chain(role_groups) {
+            // A group is looked up by its path, `/NAME`, and a role by its bare name.
             let id = self
                 .groups
                 .id(&format!("/{name}"))
                 .or_else(|| self.groups.id(name));
-            *name = id
-                .and_then(|id| self.snapshot.name_of(id))
-                .ok_or_else(|| invalid(format!("its group `{name}` is not imported")))?
-                .to_owned();
+            let Some(local_name) = id.and_then(|id| self.snapshot.name_of(id)) else {
+                return Err(invalid(format!("its group `{name}` is not imported")));
+            };
+            *name = local_name.to_owned();
         }
         Ok(settings)
     }
 
+    /// Builds the Hearth client for `source`, or fails with the reason why it cannot be imported.
+    /// `attribute_keys` are the attributes that at least one user of the realm has.
     fn plan_client(
         &self,
         source: &file::Client,
@@ -206,8 +221,8 @@ impl DryRun<'_> {
             return Err(invalid("only OpenID Connect is supported"));
         }
 
-        // Hearth's own export marks clients with Hearth-only restrictions as disabled, so the flag is ignored
-        // in such files.
+        // Hearth's export marks a client as disabled if Keycloak could not enforce its restrictions. Hearth
+        // can enforce them, so the flag is ignored in a native file.
         let is_disabled = source.enabled == Some(false) && !self.realm.is_native();
         if is_disabled || self.realm.enabled == Some(false) {
             return Err(invalid("it is disabled"));
@@ -219,16 +234,17 @@ impl DryRun<'_> {
                 source.importable_uris("redirect URI", &source.redirect_uris, notes);
         }
 
-        let mut logout: Vec<_> = source
+        let mut logout_uris: Vec<_> = source
             .attribute("post.logout.redirect.uris")
             .split("##")
             .map(str::to_owned)
             .collect();
         // In Keycloak, no value or `+` means that the redirect URIs are logout URIs too.
-        if logout.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
-            logout.extend(client.record.redirect_uris.clone());
+        if logout_uris.iter().any(|uri| matches!(uri.as_str(), "" | "+")) {
+            logout_uris.extend(client.record.redirect_uris.clone());
         }
-        client.record.logout_uris = source.importable_uris("logout URI", &logout, notes);
+        client.record.logout_uris = source.importable_uris("logout URI", &logout_uris, notes);
+
         let mut settings = if let Some(json) = source.attributes[NATIVE_CLIENT_ATTRIBUTE].as_str()
             && self.realm.is_native()
         {
@@ -239,22 +255,45 @@ impl DryRun<'_> {
             settings
         };
 
-        // Keycloak represents the client's own identity as a user.
-        if let Some(account) = self
+        // Keycloak represents the client's own identity as a user. Keep that user's ID as the `sub` of the
+        // client's own tokens, unless something here already has the ID or refers to it.
+        let service_account = self
             .realm
             .users
             .iter()
-            .find(|user| user.service_account_client_id.as_ref() == Some(&source.client_id))
-        {
-            let is_free = |id: &_| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id);
-            client.tokens.service_subject = preservable_id(account.id.as_deref()).filter(is_free);
+            .find(|user| user.service_account_client_id.as_ref() == Some(&source.client_id));
+        if let Some(account) = service_account {
+            client.tokens.service_subject = preservable_id(account.id.as_deref())
+                .filter(|id| self.snapshot.name_of(*id).is_none() && !self.reserved_ids.contains(id));
             client.tokens.service_groups = self.groups.resolve(account.group_keys()).into_iter().collect();
             if account.enabled != Some(true) {
+                // Leave the client credentials grant at its default, which is off.
                 settings.client_credentials = None;
             }
         }
         client.apply(&self.snapshot, &settings)?;
         Ok(client)
+    }
+
+    /// Returns a note if `planned`, the client as the file now describes it, differs from the client that an
+    /// earlier import created.
+    fn difference_note(&self, planned: Result<Client, ApiError>, previous: &Client) -> Option<String> {
+        let planned = match planned {
+            Ok(planned) => planned,
+            Err(error) => {
+                return Some(format!(
+                    "works until you delete it, although in the file {}",
+                    error.message
+                ));
+            }
+        };
+        let is_same = planned.record.secrets == previous.record.secrets
+            && planned.record.redirect_uris == previous.record.redirect_uris
+            && planned.view(&self.snapshot).settings == previous.view(&self.snapshot).settings;
+        if is_same {
+            return None;
+        }
+        Some("differs from the file and stays as it is; to replace it, delete it first".to_owned())
     }
 
     /// Returns the clients to create. Clients from an earlier import are added to `unchanged`.
@@ -271,7 +310,7 @@ impl DryRun<'_> {
             .flat_map(|user| user.attributes.keys())
             .map(String::as_str)
             .collect();
-        let mut names: HashSet<_> = existing.iter().map(|client| client.record.name.clone()).collect();
+        let mut taken_names: HashSet<_> = existing.iter().map(|client| client.record.name.clone()).collect();
         for source in realm
             .clients
             .iter()
@@ -282,37 +321,30 @@ impl DryRun<'_> {
             let previous = existing
                 .iter()
                 .find(|client| client.id() == id && client.tokens.realm.as_ref() == Some(&realm.realm));
-            match (self.plan_client(source, &attribute_keys, &mut notes), previous) {
+            let planned = self.plan_client(source, &attribute_keys, &mut notes);
+
+            // If the planned client is not used, the reason replaces the notes about its details.
+            if let Some(previous) = previous {
                 // An earlier import created the client. Only report how the file differs from it.
-                (planned, Some(previous)) => {
-                    unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
-                    let is_same = |new: Client| {
-                        new.record.secrets == previous.record.secrets
-                            && new.record.redirect_uris == previous.record.redirect_uris
-                            && new.view(&self.snapshot).settings == previous.view(&self.snapshot).settings
-                    };
-                    if let Err(error) = &planned {
-                        notes = vec![format!(
-                            "works until you delete it, although in the file {}",
-                            error.message
-                        )];
-                    } else if !planned.is_ok_and(is_same) {
-                        notes = vec![
-                            "differs from the file and stays as it is; to replace it, delete it first"
-                                .to_owned(),
-                        ];
+                unchanged.push(ImportedItem::new(id.clone(), ImportOutcome::Unchanged));
+                if let Some(difference) = self.difference_note(planned, previous) {
+                    notes = vec![difference];
+                }
+            } else {
+                match planned {
+                    Err(error) => notes = vec![format!("not imported: {}", error.message)],
+                    Ok(_) if taken_names.len() >= MAX_CLIENTS => {
+                        notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")];
+                    }
+                    Ok(client) if id == CLI_CLIENT || taken_names.contains(&client.record.name) => {
+                        notes = vec!["not imported: another client has the ID".to_owned()];
+                    }
+                    Ok(client) => {
+                        taken_names.insert(client.record.name.clone());
+                        self.reserved_ids.insert(client.service_subject());
+                        created.push(client);
                     }
                 }
-                (Err(error), None) => notes = vec![format!("not imported: {}", error.message)],
-                (Ok(_), None) if names.len() >= MAX_CLIENTS => {
-                    notes = vec![format!("not imported: the limit is {MAX_CLIENTS} clients")]
-                }
-                (Ok(client), None) if id != CLI_CLIENT && !names.contains(&client.record.name) => {
-                    names.insert(client.record.name.clone());
-                    self.reserved_ids.insert(client.service_subject());
-                    created.push(client);
-                }
-                (Ok(_), None) => notes = vec!["not imported: another client has the ID".to_owned()],
             }
             for note in notes {
                 self.skipped.add("client", id, note);

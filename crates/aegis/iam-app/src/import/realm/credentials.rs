@@ -1,4 +1,7 @@
 //! Converts passwords and TOTP keys to and from Keycloak's `CredentialRepresentation`.
+//!
+//! A credential has two JSON documents, each stored as a string. `secretData` holds the hash or key, and
+//! `credentialData` holds the algorithm and its parameters. Below they are called `secret` and `data`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -10,19 +13,30 @@ use crate::import::writer::Password;
 use crate::password_hash::{HashError, PasswordHash, looks_like_hash};
 
 impl Credential {
-    /// Returns the parsed `secretData` and `credentialData`, or builds them from the flat fields if they are
-    /// absent.
-    fn data(&self) -> [Value; 2] {
+    /// Returns the parsed `secretData` and `credentialData`. A document that is not valid JSON becomes
+    /// `null`. Keycloak before version 8 wrote separate fields instead, which are converted to the same
+    /// shape.
+    fn secret_and_data(&self) -> (Value, Value) {
         if let (Some(secret), Some(data)) = (&self.secret_data, &self.credential_data) {
-            return [secret, data].map(|json| json.parse().unwrap_or_default());
+            return (
+                secret.parse().unwrap_or_default(),
+                data.parse().unwrap_or_default(),
+            );
         }
         let secret = json!({"value": self.hashed_salted_value, "salt": self.salt});
-        let data = json!({"algorithm": self.algorithm, "hashIterations": self.hash_iterations,
-            "subType": self.kind, "digits": self.digits, "period": self.period});
-        [secret, data]
+        let data = json!({
+            "algorithm": self.algorithm,
+            "hashIterations": self.hash_iterations,
+            "subType": self.kind,
+            "digits": self.digits,
+            "period": self.period,
+        });
+        (secret, data)
     }
 
+    /// Returns the password, or the reason why it cannot be imported.
     pub(super) fn password(&self) -> Result<Password, String> {
+        // `value` is meant for a password in plain text, but may hold a hash.
         if let Some(plain) = self.value.as_ref().filter(|plain| !plain.is_empty()) {
             if is_placeholder(plain) || plain.len() > password::MAX_LENGTH {
                 return Err("it is a placeholder, or too long".to_owned());
@@ -33,7 +47,7 @@ impl Credential {
             return hashed_password(plain);
         }
 
-        let [secret, data] = self.data();
+        let (secret, data) = self.secret_and_data();
         let hash = setting_value(&secret["value"]);
         let salt = setting_value(&secret["salt"]);
         let algorithm = setting_value(&data["algorithm"]);
@@ -47,9 +61,12 @@ impl Credential {
             }
             "argon2" if hash.starts_with('$') => hashed_password(&hash),
             "argon2" => {
-                let [variant, version, memory, lanes] = ["type", "version", "memory", "parallelism"]
-                    .map(|name| setting_value(&data["additionalParameters"][name]));
-                // PHC strings write these versions as the numbers 0x10 and 0x13, in decimal.
+                let parameter = |name: &str| setting_value(&data["additionalParameters"][name]);
+                let variant = parameter("type");
+                let version = parameter("version");
+                let memory = parameter("memory");
+                let lanes = parameter("parallelism");
+                // Argon2 numbers its versions 0x10 and 0x13. A PHC string has these numbers in decimal.
                 let version = match version.as_str() {
                     "1.0" => "16",
                     "1.3" => "19",
@@ -63,16 +80,17 @@ impl Credential {
         }
     }
 
-    /// Returns the TOTP key and parameters. Unless `secretEncoding` is set, the key is the bytes of the
-    /// secret's text, even if that looks like base32.
+    /// Returns the TOTP key and parameters, or `None` if this is not a TOTP credential that Aegis supports.
     pub(super) fn totp(&self) -> Option<(Vec<u8>, totp::Parameters)> {
-        let [secret, data] = self.data();
-        let secret = secret["value"]
-            .as_str()
-            .filter(|secret| data["subType"] == "totp" && !is_placeholder(secret))?;
+        let (secret, data) = self.secret_and_data();
+        let key_text = secret["value"].as_str()?;
+        if data["subType"] != "totp" || is_placeholder(key_text) {
+            return None;
+        }
         let key = match setting_value(&data["secretEncoding"]).to_uppercase().as_str() {
-            "" => secret.into(),
-            "BASE32" => totp::from_base32(secret)?,
+            // Without an encoding, the key is the bytes of the text, even if that looks like base32.
+            "" => key_text.as_bytes().to_vec(),
+            "BASE32" => totp::from_base32(key_text)?,
             _ => return None,
         };
         let parameters = totp::Parameters {
@@ -93,7 +111,7 @@ fn hashed_password(hash: &str) -> Result<Password, String> {
         .map_err(|error| error.to_string())
 }
 
-fn credential(kind: &str, secret: &Value, data: &Value) -> Value {
+fn credential_json(kind: &str, secret: &Value, data: &Value) -> Value {
     json!({"type": kind, "secretData": secret.to_string(), "credentialData": data.to_string()})
 }
 
@@ -123,14 +141,24 @@ pub(super) fn write_password(hash: PasswordHash) -> Value {
             salt,
             hash,
         } => {
-            let version = if version == 16 { "1.0" } else { "1.3" };
-            let data = json!({"algorithm": "argon2", "hashIterations": passes, "additionalParameters": {
-                "type": [variant], "version": [version], "hashLength": [hash.len().to_string()],
-                "memory": [memory_kib.to_string()], "parallelism": [lanes.to_string()]}});
+            // Keycloak writes version 0x10 as "1.0" and 0x13 as "1.3", and each parameter as a list of
+            // strings.
+            let version = if version == 0x10 { "1.0" } else { "1.3" };
+            let data = json!({
+                "algorithm": "argon2",
+                "hashIterations": passes,
+                "additionalParameters": {
+                    "type": [variant],
+                    "version": [version],
+                    "hashLength": [hash.len().to_string()],
+                    "memory": [memory_kib.to_string()],
+                    "parallelism": [lanes.to_string()],
+                },
+            });
             (STANDARD.encode(hash), salt, data)
         }
     };
-    credential(
+    credential_json(
         "password",
         &json!({"value": value, "salt": STANDARD.encode(salt)}),
         &data,
@@ -138,7 +166,13 @@ pub(super) fn write_password(hash: PasswordHash) -> Value {
 }
 
 pub(super) fn write_totp(key: &[u8], parameters: totp::Parameters) -> Value {
-    let data = json!({"subType": "totp", "digits": parameters.digits, "counter": 0, "period": parameters.period_s,
-        "algorithm": parameters.algorithm, "secretEncoding": "BASE32"});
-    credential("otp", &json!({"value": totp::base32(key)}), &data)
+    let data = json!({
+        "subType": "totp",
+        "digits": parameters.digits,
+        "counter": 0,
+        "period": parameters.period_s,
+        "algorithm": parameters.algorithm,
+        "secretEncoding": "BASE32",
+    });
+    credential_json("otp", &json!({"value": totp::base32(key)}), &data)
 }

@@ -15,14 +15,17 @@ use crate::store::user_records::ImportRecord;
 pub(super) struct DryRun<'a> {
     pub(super) context: &'a OpContext,
     pub(super) realm: &'a Realm,
+    /// The copy of the policy, to which each planned change is applied.
     pub(super) snapshot: Snapshot,
     pub(super) skipped: Skipped,
-    /// The records of earlier imports.
+    /// The records of earlier imports. Planning a user removes that user's record.
     pub(super) previous_imports: HashMap<PrincipalId, ImportRecord>,
-    /// IDs that a new user cannot have.
+    /// IDs that a role binding, a deny policy or a client refers to, so that a new principal cannot have
+    /// them.
     pub(super) reserved_ids: HashSet<PrincipalId>,
     /// The users that the import manages.
     pub(super) accounts: Vec<ImportedAccount<'a>>,
+    /// The IDs of the file's users so far, to detect duplicates.
     pub(super) seen_ids: HashSet<PrincipalId>,
     pub(super) groups: Groups,
 }

@@ -1,8 +1,11 @@
-//! Writes the users, groups and clients as a realm file.
+//! Writes the users, groups and clients as a Keycloak realm file.
 //!
 //! Keycloak's groups form a tree, while a Hearth group may have several parents. Only a group named `a/b` is
 //! exported as a child of `a`. For any other nesting, the inner group's members are also listed in the outer
 //! group.
+//!
+//! Hearth represents a Keycloak role as a group named `role:NAME` (a realm role) or `role@CLIENT:NAME` (a
+//! client role). Such a group is exported as a role, which its members have.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -40,10 +43,16 @@ struct Export {
     attributes: HashMap<PrincipalId, AttributesRecord>,
     passwords: HashMap<PrincipalId, PasswordRecord>,
     factors: HashMap<PrincipalId, FactorRecord>,
-    /// The groups that represent roles, each with its client ID (`None` for a realm role) and role name.
-    roles: BTreeMap<PrincipalId, (Option<String>, String)>,
-    /// The other groups, each with its parent in the tree.
-    parents: BTreeMap<PrincipalId, Option<PrincipalId>>,
+    /// The groups that represent roles.
+    roles: BTreeMap<PrincipalId, RoleGroup>,
+    /// The other groups, each with its parent in Keycloak's tree, or `None` at the top level.
+    tree_parents: BTreeMap<PrincipalId, Option<PrincipalId>>,
+}
+
+struct RoleGroup {
+    /// The client that owns the role, or `None` for a realm role.
+    client_id: Option<String>,
+    name: String,
 }
 
 impl Export {
@@ -51,65 +60,74 @@ impl Export {
         self.snapshot.name_of(id).unwrap_or_default()
     }
 
-    /// Sorts every group into `roles` or `parents`.
+    /// Sorts every group into `roles` or `tree_parents`.
     fn classify_groups(&mut self) {
-        // A role is a group named `role:NAME` or `role@CLIENT:NAME`. Map each prefix to its client, if any.
-        let owners = self.clients.iter().map(|client| Some(client.id())).chain([None]);
-        let owners: HashMap<_, _> = owners
-            .map(|owner| (role_prefix(owner), owner.map(str::to_owned)))
-            .collect();
+        // Map the name prefix of each client's roles, and that of the realm's roles, to the owning client.
+        let mut owner_by_prefix = HashMap::new();
+        for client in &self.clients {
+            owner_by_prefix.insert(role_prefix(Some(client.id())), Some(client.id().to_owned()));
+        }
+        owner_by_prefix.insert(role_prefix(None), None);
+
         let snapshot = &self.snapshot;
         for id in group_ids(snapshot.world()) {
             let name = snapshot.name_of(id).unwrap_or_default();
-            if let Some((prefix, role)) = name.split_once(':')
-                && let Some(owner) = owners.get(&format!("{prefix}:"))
+            if let Some((prefix, role_name)) = name.split_once(':')
+                && let Some(owner) = owner_by_prefix.get(&format!("{prefix}:"))
             {
-                self.roles.insert(id, (owner.clone(), role.to_owned()));
+                let role = RoleGroup {
+                    client_id: owner.clone(),
+                    name: role_name.to_owned(),
+                };
+                self.roles.insert(id, role);
             } else {
-                let parent_groups = direct_groups(snapshot.world(), &Subject::Group(id));
-                let path = name.rsplit_once('/').map(|(path, _)| path);
-                self.parents.insert(
-                    id,
-                    parent_groups
-                        .into_iter()
-                        .find(|parent| snapshot.name_of(*parent) == path),
-                );
+                // The group `a/b` is a child of `a` in the tree only if it is also a member of `a`.
+                let parent_name = name.rsplit_once('/').map(|(parent_name, _)| parent_name);
+                let parent = direct_groups(snapshot.world(), &Subject::Group(id))
+                    .into_iter()
+                    .find(|group| snapshot.name_of(*group) == parent_name);
+                self.tree_parents.insert(id, parent);
             }
         }
     }
 
-    /// Renders the roles among these groups, split into realm roles and client roles.
-    fn roles_in(
+    /// Renders the roles among these groups as `{"realm": [ROLE], "client": {CLIENT: [ROLE]}}`. `render` gets
+    /// each role's ID and name.
+    fn render_roles(
         &self,
         ids: impl IntoIterator<Item = PrincipalId>,
         render: impl Fn(PrincipalId, &str) -> Value,
     ) -> Value {
         let mut realm_roles = Vec::new();
         let mut client_roles = BTreeMap::<&str, Vec<Value>>::new();
-        for (id, (client, name)) in ids.into_iter().filter_map(|id| self.roles.get_key_value(&id)) {
-            let role = render(*id, name);
-            match client {
-                Some(client) => client_roles.entry(client).or_default().push(role),
-                None => realm_roles.push(role),
+        for id in ids {
+            let Some(role) = self.roles.get(&id) else {
+                continue;
+            };
+            let rendered = render(id, &role.name);
+            match role.client_id.as_deref() {
+                Some(client_id) => client_roles.entry(client_id).or_default().push(rendered),
+                None => realm_roles.push(rendered),
             }
         }
         json!({"realm": realm_roles, "client": client_roles})
     }
 
+    /// Renders the names of the roles that a group or a composite role grants.
     fn roles_of_group(&self, id: PrincipalId) -> Value {
-        self.roles_in(
+        self.render_roles(
             direct_groups(self.snapshot.world(), &Subject::Group(id)),
             |_, name| name.into(),
         )
     }
 
     /// Renders the groups below `parent` recursively. `None` stands for the top level.
-    fn tree(
+    fn render_tree(
         &self,
         children: &BTreeMap<Option<PrincipalId>, Vec<PrincipalId>>,
         parent: Option<PrincipalId>,
     ) -> Vec<Value> {
-        let group = |&id: &PrincipalId| {
+        let render_group = |&id: &PrincipalId| {
             let path = self.name(id);
             let roles = self.roles_of_group(id);
             let name = match path.rsplit_once('/') {
@@ -124,27 +142,45 @@ impl Export {
             {
                 attributes.insert(REQUIRE_MFA, ["true"]);
             }
-            json!({"id": id, "name": name, "path": format!("/{path}"), "attributes": attributes,
-                "realmRoles": roles["realm"], "clientRoles": roles["client"], "subGroups": self.tree(children, Some(id))})
+            json!({
+                "id": id,
+                "name": name,
+                "path": format!("/{path}"),
+                "attributes": attributes,
+                "realmRoles": roles["realm"],
+                "clientRoles": roles["client"],
+                "subGroups": self.render_tree(children, Some(id)),
+            })
         };
-        children.get(&parent).into_iter().flatten().map(group).collect()
+        children
+            .get(&parent)
+            .into_iter()
+            .flatten()
+            .map(render_group)
+            .collect()
     }
 
-    /// Lists the user's groups and roles. An ancestor group is left out if Keycloak's tree implies it.
+    /// Adds the groups and roles to a user's JSON. `direct` are the groups of which the user is a direct
+    /// member.
     fn add_memberships(&self, user: &mut Value, direct: &BTreeSet<PrincipalId>) {
-        let ancestors = direct
-            .iter()
-            .flat_map(|id| all_groups(self.snapshot.world(), &Subject::Group(*id)));
-        let all_ids: BTreeSet<_> = ancestors
-            .chain(direct.iter().copied())
-            .filter(|id| self.parents.contains_key(id))
-            .collect();
-        let implied: BTreeSet<_> = all_ids.iter().filter_map(|id| *self.parents.get(id)?).collect();
-        let listed = all_ids
-            .iter()
-            .filter(|id| direct.contains(id) || !implied.contains(id));
-        user["groups"] = listed.map(|id| format!("/{}", self.name(*id))).collect();
-        let mut roles = self.roles_in(direct.iter().copied(), |_, name| name.into());
+        // All groups that the user is in, directly or through nesting, except those that represent roles.
+        let mut groups = direct.clone();
+        for id in direct {
+            groups.extend(all_groups(self.snapshot.world(), &Subject::Group(*id)));
+        }
+        groups.retain(|id| self.tree_parents.contains_key(id));
+
+        // In Keycloak, a member of a subgroup is in its parent too, so such a parent need not be listed.
+        let mut implied = BTreeSet::new();
+        for id in &groups {
+            if let Some(Some(parent)) = self.tree_parents.get(id) {
+                implied.insert(*parent);
+            }
+        }
+        groups.retain(|id| direct.contains(id) || !implied.contains(id));
+        user["groups"] = groups.iter().map(|id| format!("/{}", self.name(*id))).collect();
+
+        let mut roles = self.render_roles(direct.iter().copied(), |_, name| name.into());
         user["realmRoles"] = roles["realm"].take();
         user["clientRoles"] = roles["client"].take();
     }
@@ -170,13 +206,11 @@ impl Export {
         if let Some(factor) = factor
             && self.include_credentials
         {
-            credentials.extend(
-                factor
-                    .other_keys
-                    .iter()
-                    .chain([&factor.key])
-                    .map(|key| write_totp(key, factor.parameters.unwrap_or_default())),
-            );
+            let parameters = factor.parameters.unwrap_or_default();
+            for key in &factor.other_keys {
+                credentials.push(write_totp(key, parameters));
+            }
+            credentials.push(write_totp(&factor.key, parameters));
         }
 
         let groups = all_groups(snapshot.world(), &Subject::User(id));
@@ -186,7 +220,8 @@ impl Export {
                 .iter()
                 .filter_map(|id| snapshot.profile(*id))
                 .any(|group| group.require_mfa);
-        // A user whose second factor is left out of the export must set it up again.
+        // A user whose second factor is left out of the export must set it up again. A user who has none
+        // must set one up if MFA is required.
         let must_enrol = if factor.is_some() {
             !self.include_credentials
         } else {
@@ -197,6 +232,7 @@ impl Export {
             required_actions.push("CONFIGURE_TOTP");
         }
 
+        // Values that Keycloak has no field for go into attributes, which replace any of the same name.
         let mut attributes = self
             .attributes
             .get(&id)
@@ -212,18 +248,31 @@ impl Export {
                 attributes.insert(key.to_owned(), vec![value]);
             }
         }
-        let mut user = json!({"id": id, "username": name, "enabled": !disabled, "email": profile.email,
-            "emailVerified": profile.email_verified, "firstName": profile.given_name, "lastName": profile.family_name,
-            "attributes": attributes, "credentials": credentials,
-            "requiredActions": required_actions});
+
+        let mut user = json!({
+            "id": id,
+            "username": name,
+            "enabled": !disabled,
+            "email": profile.email,
+            "emailVerified": profile.email_verified,
+            "firstName": profile.given_name,
+            "lastName": profile.family_name,
+            "attributes": attributes,
+            "credentials": credentials,
+            "requiredActions": required_actions,
+        });
         self.add_memberships(&mut user, &direct_groups(snapshot.world(), &Subject::User(id)));
         user
     }
 
     /// Renders the user by which Keycloak represents a client's own identity.
     fn service_account(&self, client: &Client) -> Value {
-        let mut user = json!({"id": client.service_subject(), "username": format!("service-account-{}", client.record.name),
-            "enabled": true, "serviceAccountClientId": client.id()});
+        let mut user = json!({
+            "id": client.service_subject(),
+            "username": format!("service-account-{}", client.record.name),
+            "enabled": true,
+            "serviceAccountClientId": client.id(),
+        });
         self.add_memberships(&mut user, &client.tokens.service_groups.iter().copied().collect());
         user
     }
@@ -232,7 +281,8 @@ impl Export {
         let record = &client.record;
         let options = &client.options;
         let tokens = &client.tokens;
-        // Keycloak would ignore these restrictions and admit every user.
+        // Keycloak would ignore these restrictions and admit every user, so such a client is exported as
+        // disabled.
         let is_restricted = record.require_mfa || !record.allowed_groups.is_empty();
         let mut warn = |warning: &str| warnings.add("client", client.id(), warning);
         if !record.public {
@@ -245,6 +295,7 @@ impl Export {
             warn("needs mappers in Keycloak for its claims and audiences");
         }
 
+        // The full Hearth settings go into one attribute, from which an import into Hearth restores them.
         let native = NativeClient {
             settings: client.view(&self.snapshot).settings,
             secrets: if self.include_credentials {
@@ -260,10 +311,18 @@ impl Export {
         } else {
             record.logout_uris.join("##")
         };
-        let origins = [&options.allowed_origins[..], &["+".to_owned()]].concat();
-        json!({"clientId": client.id(), "protocol": "openid-connect", "enabled": !is_restricted, "publicClient": record.public,
-            "redirectUris": record.redirect_uris, "webOrigins": origins, "consentRequired": !options.first_party,
-            "directAccessGrantsEnabled": false, "serviceAccountsEnabled": tokens.client_credentials,
+        let mut origins = options.allowed_origins.clone();
+        origins.push("+".to_owned());
+        json!({
+            "clientId": client.id(),
+            "protocol": "openid-connect",
+            "enabled": !is_restricted,
+            "publicClient": record.public,
+            "redirectUris": record.redirect_uris,
+            "webOrigins": origins,
+            "consentRequired": !options.first_party,
+            "directAccessGrantsEnabled": false,
+            "serviceAccountsEnabled": tokens.client_credentials,
             "attributes": {
                 "post.logout.redirect.uris": logout,
                 "backchannel.logout.url": options.backchannel_logout_uri.as_deref().unwrap_or_default(),
@@ -275,15 +334,30 @@ impl Export {
         })
     }
 
+    /// Returns whether two of these users have the same email address, ignoring case.
+    fn has_duplicate_emails(&self, ids: &BTreeSet<PrincipalId>) -> bool {
+        let mut addresses = BTreeSet::new();
+        for id in ids {
+            if let Some(profile) = self.snapshot.profile(*id)
+                && let Some(email) = &profile.email
+                && !addresses.insert(email.to_lowercase())
+            {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Renders the whole file.
     fn write(mut self) -> UserExport {
         self.classify_groups();
         let mut warnings = Skipped::default();
         let mut children = BTreeMap::<_, Vec<_>>::new();
-        for (id, parent) in &self.parents {
+        for (id, parent) in &self.tree_parents {
             children.entry(*parent).or_default().push(*id);
         }
-        let groups = json!(self.tree(&children, None));
-        let roles = self.roles_in(
+        let groups = json!(self.render_tree(&children, None));
+        let roles = self.render_roles(
             self.roles.keys().copied(),
             |id, name| json!({"id": id, "name": name, "composites": self.roles_of_group(id)}),
         );
@@ -292,24 +366,23 @@ impl Export {
             .iter()
             .map(|client| self.client(client, &mut warnings))
             .collect();
-        let ids = BTreeSet::from_iter(user_ids(&self.snapshot));
-        let mut addresses = BTreeSet::new();
-        let has_duplicate_emails = ids
-            .iter()
-            .filter_map(|id| self.snapshot.profile(*id)?.email.as_ref())
-            .any(|email| !addresses.insert(email.to_lowercase()));
-        let accounts = self
-            .clients
-            .iter()
-            .filter(|client| client.tokens.client_credentials)
-            .map(|client| self.service_account(client));
+
         // Serialize one user at a time, because a JSON tree of all users takes ten times the memory.
-        let users = ids
-            .into_iter()
-            .map(|id| self.user(id, &mut warnings))
-            .chain(accounts)
-            .map(|user| user.to_string());
-        let users = Vec::from_iter(users).join(",\n");
+        let ids = BTreeSet::from_iter(user_ids(&self.snapshot));
+        let has_duplicate_emails = self.has_duplicate_emails(&ids);
+        let mut users = Vec::new();
+        for id in ids {
+            users.push(self.user(id, &mut warnings).to_string());
+        }
+        for client in &self.clients {
+            if client.tokens.client_credentials {
+                users.push(self.service_account(client).to_string());
+            }
+        }
+        let users = users.join(",\n");
+
+        // The users are already text, so the document is assembled as text too. The attribute `hearth.export`
+        // tells an import that Hearth wrote the file.
         let mut export = UserExport::default();
         export.document = format!(
             r#"{{"realm": "hearth", "enabled": true, "duplicateEmailsAllowed": {has_duplicate_emails}, "loginWithEmailAllowed": {},
@@ -339,8 +412,10 @@ fn check_may_export_credentials(context: &OpContext, snapshot: &Snapshot) -> Res
     for action in ["iam.user.update", "iam.client.update"] {
         context.check(action, &Node::Root.as_resource())?;
     }
-    // With a user's credentials, the caller could escape its own conditions and deny policies.
-    for subject in BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject)) {
+    // With a user's credentials, the caller could escape its own conditions and deny policies. The caller
+    // must therefore be allowed to act as every user and group that has a role binding.
+    let bound_subjects = BTreeSet::from_iter(snapshot.world().bindings().map(|binding| &binding.subject));
+    for subject in bound_subjects {
         if matches!(subject, Subject::User(_) | Subject::Group(_)) {
             refuse_acting_as(context, snapshot, subject)?;
         }
@@ -383,7 +458,8 @@ impl<'a> RealmExporter<'a> {
             context.check(action, &Node::Root.as_resource())?;
         }
 
-        // The keys of passwords and second factors end with the user's ID.
+        // `records_by_user` reads the keys PREFIX + user ID + SUFFIX. Passwords and second factors have no
+        // suffix.
         let no_suffix = "";
         let mut passwords = HashMap::new();
         if include_credentials {
@@ -403,8 +479,10 @@ impl<'a> RealmExporter<'a> {
             passwords,
             factors: self.aegis.store().records_by_user(FACTORS, no_suffix).await?,
             roles: BTreeMap::new(),
-            parents: BTreeMap::new(),
+            tree_parents: BTreeMap::new(),
         };
+
+        // Record the export in the audit log before any data is returned.
         let detail = if include_credentials {
             "with credentials"
         } else {

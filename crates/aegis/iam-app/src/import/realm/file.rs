@@ -65,6 +65,7 @@ pub(super) struct Realm {
     pub(super) clients: Vec<Client>,
     #[serde(deserialize_with = "or_default")]
     pub(super) client_scopes: Vec<Scope>,
+    /// The default scopes of a client that lists none. The doubled word is Keycloak's.
     #[serde(deserialize_with = "or_default")]
     pub(super) default_default_client_scopes: Vec<String>,
     #[serde(deserialize_with = "or_default")]
@@ -239,6 +240,7 @@ impl Realm {
         self.attributes["hearth.export"] == "1" && self.components.is_null()
     }
 
+    /// Returns the user federations: external stores of users, such as LDAP directories.
     pub(super) fn user_federations(&self) -> impl Iterator<Item = &Value> {
         self.components["org.keycloak.storage.UserStorageProvider"]
             .as_array()
@@ -246,33 +248,45 @@ impl Realm {
             .flatten()
     }
 
-    /// Returns whether the authentication flow `alias` always requires a second factor. `seen` guards against
-    /// cycles.
-    pub(super) fn flow_requires_mfa(&self, alias: &str, seen: &mut BTreeSet<String>) -> bool {
+    /// Returns whether the authentication flow `alias` requires a second factor of every user, which excludes
+    /// conditional steps. `visited_flows` guards against cycles among nested flows.
+    pub(super) fn flow_requires_mfa(&self, alias: &str, visited_flows: &mut BTreeSet<String>) -> bool {
         let flow = self
             .authentication_flows
             .iter()
             .find(|flow| flow["alias"] == alias);
         let Some(flow) = flow else { return false };
-        if seen.len() >= MAX_VISITED_FLOWS || !seen.insert(alias.to_owned()) {
+        if visited_flows.len() >= MAX_VISITED_FLOWS || !visited_flows.insert(alias.to_owned()) {
             return false;
         }
-        let steps = flow["authenticationExecutions"].as_array();
-        steps.into_iter().flatten().any(|step| {
-            let is_factor = matches!(
+        let Some(steps) = flow["authenticationExecutions"].as_array() else {
+            return false;
+        };
+        for step in steps {
+            let is_unconditional = matches!(step["requirement"].as_str(), Some("REQUIRED" | "ALTERNATIVE"));
+            if !is_unconditional {
+                continue;
+            }
+            let is_second_factor = matches!(
                 step["authenticator"].as_str(),
                 Some("auth-otp-form" | "webauthn-authenticator")
             );
-            matches!(step["requirement"].as_str(), Some("REQUIRED" | "ALTERNATIVE"))
-                && (is_factor
-                    || step["flowAlias"]
-                        .as_str()
-                        .is_some_and(|inner| self.flow_requires_mfa(inner, seen)))
-        })
+            if is_second_factor {
+                return true;
+            }
+            if let Some(nested_flow) = step["flowAlias"].as_str()
+                && self.flow_requires_mfa(nested_flow, visited_flows)
+            {
+                return true;
+            }
+        }
+        false
     }
 
-    /// Returns a warning for each feature of the realm that the import does not carry over.
+    /// Returns a warning for each feature of the realm that the import does not carry over. The report puts
+    /// the realm's name before each warning, so "it" is the realm.
     pub(super) fn unsupported_features(&self) -> Vec<String> {
+        // The federations' mappers as JSON text, which is only searched for the names of two mapper types.
         let mappers = self
             .user_federations()
             .map(|provider| provider["subComponents"].to_string())
@@ -287,11 +301,11 @@ impl Realm {
         if self.enabled == Some(false) {
             warn("it is disabled, so its users and clients are too");
         }
-        if self
+        let has_only_service_accounts = self
             .users
             .iter()
-            .all(|user| user.service_account_client_id.is_some())
-        {
+            .all(|user| user.service_account_client_id.is_some());
+        if has_only_service_accounts {
             warn("the file has no users; only `kc.sh export` writes them");
         }
         if !self.federated_users.is_empty() {
@@ -314,20 +328,15 @@ impl Realm {
             warn("the password policy is not imported");
         }
 
-        for name in self
-            .identity_providers
-            .iter()
-            .map(|provider| setting_value(&provider["alias"]))
-        {
+        for provider in &self.identity_providers {
+            let name = setting_value(&provider["alias"]);
             warnings.push(format!(
                 "add the identity provider `{name}` with `hearth iam provider set`"
             ));
         }
 
-        for name in self
-            .user_federations()
-            .map(|provider| setting_value(&provider["name"]))
-        {
+        for federation in self.user_federations() {
+            let name = setting_value(&federation["name"]);
             warnings.push(format!(
                 "add the user federation `{name}` with `hearth iam directory set`"
             ));
@@ -358,10 +367,13 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
         Some(requested) => requested == *name,
         None => names.len() == 1 || *name != "master",
     };
-    let [name] = names.iter().filter(is_chosen).collect::<Vec<_>>()[..] else {
+    let chosen: Vec<&String> = names.iter().filter(is_chosen).collect();
+    let [name] = chosen[..] else {
         let names = Vec::from_iter(names).join("`, `");
         return Err(invalid(format!("the export has the realms `{names:.500}`")).hint("choose one (--realm)"));
     };
+
+    // Collect the users from all files of the chosen realm.
     files.retain(|file| file.realm == *name);
     let users: Vec<_> = files
         .iter_mut()
@@ -375,7 +387,7 @@ pub(super) fn read(text: &str, requested_realm: Option<&str>) -> Result<Realm, A
         return Err(invalid(format!("the realm has more than {MAX_USERS} users")));
     }
 
-    // Drop the files that held only users.
+    // Drop the files that held only users. At most one file may remain, which has the rest of the realm.
     if files.len() > 1 {
         files.retain(|file| {
             file.enabled.is_some()

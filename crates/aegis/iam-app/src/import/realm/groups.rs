@@ -1,5 +1,7 @@
-//! Imports the groups and roles of a realm. Each is identified by a key: a group's path, or the name of the
-//! group that represents a role.
+//! Imports the groups and roles of a Keycloak realm.
+//!
+//! Both become local groups: whoever has a role is a member of the role's group. Each is identified by a key.
+//! A group's key is its path, such as `/staff/dev`. A role's key is `role:NAME` or `role@CLIENT:NAME`.
 //!
 //! A group that an import creates has an ID derived from the realm's name and the key. That is how a later
 //! import recognises its own groups.
@@ -13,7 +15,7 @@ use iam_authz::Subject;
 use iam_client::wire::people::{ImportOutcome, ImportedItem};
 
 use super::dry_run::DryRun;
-use super::file::{ByClient, Group, Realm, User, is_built_in};
+use super::file::{ByClient, Group, Realm, Role, User, is_built_in};
 use super::users::{REQUIRE_MFA, derived_id, preservable_id};
 use crate::errors::invalid;
 use crate::policy::members::{can_join_group, direct_groups, group_ids};
@@ -44,19 +46,20 @@ fn role_key(client_id: Option<&str>, role: &str) -> Option<String> {
     Some(role_prefix(client_id) + role.trim())
 }
 
+/// Returns the keys of these roles, without Keycloak's built-in ones.
 fn role_keys(realm_roles: &[String], client_roles: &ByClient<String>) -> Vec<String> {
-    let client_roles = client_roles
+    let mut keys: Vec<String> = realm_roles
         .iter()
-        .flat_map(|(client, roles)| roles.iter().map(|role| role_key(Some(client), role)));
-    realm_roles
-        .iter()
-        .map(|role| role_key(None, role))
-        .chain(client_roles)
-        .flatten()
-        .collect()
+        .filter_map(|role| role_key(None, role))
+        .collect();
+    for (client_id, roles) in client_roles {
+        keys.extend(roles.iter().filter_map(|role| role_key(Some(client_id), role)));
+    }
+    keys
 }
 
 impl User {
+    /// Returns the keys of the user's groups and roles. A path in the file may lack its leading slash.
     pub(super) fn group_keys(&self) -> Vec<String> {
         let paths = self
             .groups
@@ -73,8 +76,8 @@ impl User {
 struct GroupNode {
     /// The ID in the file.
     file_id: Option<PrincipalId>,
-    /// The keys of the groups that this one is a member of. `None` if the file refers to it without defining
-    /// it.
+    /// The keys of the groups that this one is a member of: its parent group and the roles that it grants.
+    /// `None` if the file refers to this group without defining it, so that its parents are unknown.
     parents: Option<Vec<String>>,
     has_attributes: bool,
     require_mfa: bool,
@@ -97,7 +100,7 @@ enum Phase {
 pub(super) struct GroupChange {
     pub(super) id: PrincipalId,
     /// Set if the change creates the group.
-    new: Option<NewGroup>,
+    creation: Option<NewGroup>,
     added: Vec<Subject>,
     removed: BTreeSet<Subject>,
 }
@@ -107,16 +110,16 @@ impl GroupChange {
     const fn empty(id: PrincipalId) -> Self {
         Self {
             id,
-            new: None,
+            creation: None,
             added: Vec::new(),
             removed: BTreeSet::new(),
         }
     }
 
     pub(super) fn apply(&self, mut spec: GroupSpec) -> GroupSpec {
-        if let Some(new) = &self.new {
-            spec.name.clone_from(&new.name);
-            spec.profile.require_mfa = new.require_mfa;
+        if let Some(creation) = &self.creation {
+            spec.name.clone_from(&creation.name);
+            spec.profile.require_mfa = creation.require_mfa;
         }
         spec.members.retain(|member| !self.removed.contains(member));
         spec.members.extend(self.added.iter().cloned());
@@ -139,23 +142,10 @@ impl Groups {
     pub(super) fn of(realm: &Realm) -> Self {
         let mut groups = Self::default();
         groups.add_tree(None, &realm.groups);
-        let client_roles = realm
-            .roles
-            .client
-            .iter()
-            .map(|(client, roles)| (Some(client.as_str()), roles));
-        for (client, roles) in client_roles.chain([(None, &realm.roles.realm)]) {
-            for role in roles {
-                let node = GroupNode {
-                    file_id: preservable_id(role.id.as_deref()),
-                    parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
-                    ..GroupNode::default()
-                };
-                if let Some(key) = role_key(client, &role.name) {
-                    groups.nodes.insert(key, node);
-                }
-            }
+        for (client_id, roles) in &realm.roles.client {
+            groups.add_roles(Some(client_id), roles);
         }
+        groups.add_roles(None, &realm.roles.realm);
 
         // Add the groups and roles that the file refers to without defining them.
         let parents: Vec<_> = groups
@@ -170,15 +160,31 @@ impl Groups {
         groups
     }
 
+    /// Adds the roles of a client, or the realm's roles for `None`.
+    fn add_roles(&mut self, client_id: Option<&str>, roles: &[Role]) {
+        for role in roles {
+            let Some(key) = role_key(client_id, &role.name) else {
+                continue;
+            };
+            // A composite role grants other roles, so its group is a member of their groups.
+            let node = GroupNode {
+                file_id: preservable_id(role.id.as_deref()),
+                parents: Some(role_keys(&role.composites.realm, &role.composites.client)),
+                ..GroupNode::default()
+            };
+            self.nodes.insert(key, node);
+        }
+    }
+
+    /// Adds `groups` and their subgroups. `parent` is the path above them, or `None` at the top level.
     fn add_tree(&mut self, parent: Option<&str>, groups: &[Group]) {
         for group in groups {
             // Newer Keycloak versions can escape a slash in a group name as `~/`, and then use that form in
             // the users' group paths too.
-            let escaped = group
-                .path
-                .clone()
-                .filter(|path| path.starts_with('/') && path.contains("~/"));
-            let path = escaped.unwrap_or_else(|| format!("{}/{}", parent.unwrap_or_default(), group.name));
+            let path = match &group.path {
+                Some(path) if path.starts_with('/') && path.contains("~/") => path.clone(),
+                _ => format!("{}/{}", parent.unwrap_or_default(), group.name),
+            };
             let mut parents = role_keys(&group.realm_roles, &group.client_roles);
             parents.extend(parent.map(str::to_owned));
             self.add_tree(Some(&path), &group.sub_groups);
@@ -194,12 +200,12 @@ impl Groups {
         }
     }
 
+    /// Returns whether any role of this client is imported.
     pub(super) fn has_roles(&self, client_id: &str) -> bool {
         let prefix = role_prefix(Some(client_id));
-        self.ids
-            .range(prefix.clone()..)
-            .next()
-            .is_some_and(|(key, _)| key.starts_with(&prefix))
+        // The keys are sorted. If any key has the prefix, the first one at or after the prefix does.
+        let first_entry = self.ids.range(prefix.clone()..).next();
+        first_entry.is_some_and(|(key, _)| key.starts_with(&prefix))
     }
 
     /// Returns the local group ID for a key.
@@ -225,11 +231,11 @@ impl Groups {
 }
 
 impl DryRun<'_> {
+    /// Applies a change to the dry run's snapshot, and queues it for the real import.
     fn change_group(&mut self, change: GroupChange) -> Result<(), ApiError> {
         let spec = change.apply(GroupSpec::current(&self.snapshot, change.id));
-        plan_group(self.context, &self.snapshot, change.id, &spec)?
-            .commit
-            .apply_to(&mut self.snapshot);
+        let plan = plan_group(self.context, &self.snapshot, change.id, &spec)?;
+        plan.commit.apply_to(&mut self.snapshot);
         self.groups.changes.push(change);
         Ok(())
     }
@@ -240,10 +246,12 @@ impl DryRun<'_> {
         let id = derived_id(&self.realm.realm, "group", key);
         let short_name = key.strip_prefix('/').unwrap_or(key);
         let name_holder = find_group(&self.snapshot, short_name).map(|(id, _)| id);
+        // An earlier import created the group.
         if self.snapshot.world().group(id).is_some() {
             return Ok(id);
         }
-        // The ID matches too, so the file was exported from this cluster.
+        // A local group has both the name and the ID from the file, so the file was exported from this
+        // cluster.
         if let Some(existing) = name_holder
             && node.file_id == Some(existing)
         {
@@ -252,6 +260,9 @@ impl DryRun<'_> {
         if self.reserved_ids.contains(&id) || self.snapshot.name_of(id).is_some() {
             return Err(invalid("a user, a policy or a deleted project refers to its ID"));
         }
+
+        // Create the group. It is named by its path without the leading slash, unless another group has that
+        // name or it would look like a role. A role's key has no slash, so both names are the same for it.
         let is_taken = name_holder.is_some() || is_role(short_name);
         let name = if is_taken { key } else { short_name };
         // A deleted group's ID stays in its parents until they are next written. Rewrite them now, so that
@@ -260,7 +271,7 @@ impl DryRun<'_> {
             self.change_group(GroupChange::empty(parent))?;
         }
         self.change_group(GroupChange {
-            new: Some(NewGroup {
+            creation: Some(NewGroup {
                 name: name.to_owned(),
                 require_mfa: node.require_mfa,
             }),
@@ -298,7 +309,7 @@ impl DryRun<'_> {
         self.groups.foreign_roles = self.foreign_roles_in(&before);
         let changed = self.plan_memberships().await;
 
-        let item = |id: &PrincipalId| {
+        let report_item = |id: &PrincipalId| {
             let outcome = match before.world().group(*id) {
                 None => ImportOutcome::Created,
                 Some(_) if changed.contains(id) => ImportOutcome::Updated,
@@ -306,19 +317,28 @@ impl DryRun<'_> {
             };
             ImportedItem::new(self.snapshot.name_of(*id).unwrap_or_default().to_owned(), outcome)
         };
-        self.groups.ids.values().map(item).collect()
+        self.groups.ids.values().map(report_item).collect()
     }
 
-    /// Returns the names of the role groups of other origin, which must not end up in this realm's claims.
+    /// Returns the names of the role groups that existed before the import and do not belong to this realm.
+    /// They must not end up in the token claims of this realm's clients.
     fn foreign_roles_in(&self, before: &iam_client::Snapshot) -> Vec<String> {
-        let is_foreign = |id, name: &str| {
-            is_role(name)
-                && self.groups.id(name) != Some(id)
-                && derived_id(&self.realm.realm, "group", name) != id
-        };
-        let foreign =
-            group_ids(before.world()).filter_map(|id| before.name_of(id).filter(|name| is_foreign(id, name)));
-        foreign.map(str::to_owned).collect()
+        let mut foreign_roles = Vec::new();
+        for id in group_ids(before.world()) {
+            let Some(name) = before.name_of(id) else {
+                continue;
+            };
+            if !is_role(name) {
+                continue;
+            }
+            // A role's group is named by its key.
+            let is_of_realm =
+                self.groups.id(name) == Some(id) || derived_id(&self.realm.realm, "group", name) == id;
+            if !is_of_realm {
+                foreign_roles.push(name.to_owned());
+            }
+        }
+        foreign_roles
     }
 
     /// Applies the membership changes to the dry run's snapshot, and returns the groups that changed.
@@ -327,6 +347,7 @@ impl DryRun<'_> {
         let mut changed = HashSet::new();
         for mut change in changes {
             let id = change.id;
+            // Take out the new members that would be in too many groups.
             let over_limit = change
                 .added
                 .extract_if(.., |member| !can_join_group(self.snapshot.world(), member, id));
@@ -355,44 +376,49 @@ impl DryRun<'_> {
         changed
     }
 
+    /// Pairs each group and user of the file with the keys of the groups that it should be in.
+    fn desired_memberships(&self) -> Vec<(Subject, Vec<String>)> {
+        let mut memberships = Vec::new();
+        for (key, node) in &self.groups.nodes {
+            // A group's parents are changed only if an import created it and the file defines it.
+            let id = derived_id(&self.realm.realm, "group", key);
+            let was_created_by_import = self.groups.id(key) == Some(id);
+            if was_created_by_import && let Some(parents) = &node.parents {
+                memberships.push((Subject::Group(id), parents.clone()));
+            }
+        }
+        for account in &self.accounts {
+            memberships.push((Subject::User(account.id), account.user.group_keys()));
+        }
+        memberships
+    }
+
+    /// Returns whether an import of this realm created the group, even if the realm no longer has it. The
+    /// group's ID is then derived from its key, which is its name with or without a leading slash.
+    fn is_created_by_import(&self, id: PrincipalId) -> bool {
+        let realm = &self.realm.realm;
+        let name = self.snapshot.name_of(id).unwrap_or_default();
+        derived_id(realm, "group", name) == id || derived_id(realm, "group", &format!("/{name}")) == id
+    }
+
     /// Computes the membership changes in order: removals, added groups, added users. Removals are separate
     /// changes, so that they apply even if an addition exceeds a limit.
     fn membership_changes(&self) -> Vec<GroupChange> {
-        let groups = &self.groups;
-        let realm = &self.realm.realm;
-        // Pair each group and user with the keys of the groups that it should be in. A group's parents are
-        // changed only if an import created it and the file defines it.
-        let nested = groups.nodes.iter().filter_map(|(key, node)| {
-            let id = groups
-                .id(key)
-                .filter(|id| *id == derived_id(realm, "group", key))?;
-            Some((Subject::Group(id), node.parents.clone()?))
-        });
-        let users = self
-            .accounts
-            .iter()
-            .map(|account| (Subject::User(account.id), account.user.group_keys()));
-        // Also matches groups that an earlier import created and that the realm no longer has.
-        let is_of_realm = |id: &&PrincipalId| {
-            let name = self.snapshot.name_of(**id).unwrap_or_default();
-            [name, &format!("/{name}")]
-                .iter()
-                .any(|key| derived_id(realm, "group", key) == **id)
-        };
-        let imported_ids = HashSet::<&PrincipalId>::from_iter(groups.ids.values());
+        let ids_in_file: HashSet<PrincipalId> = self.groups.ids.values().copied().collect();
+        // The map is sorted by phase first, which yields the order of the result.
         let mut changes = BTreeMap::new();
-        for (member, keys) in nested.chain(users) {
+        for (member, keys) in self.desired_memberships() {
             let current = direct_groups(self.snapshot.world(), &member);
-            let desired = groups.resolve(keys);
-            for &id in current
-                .difference(&desired)
-                .filter(|id| imported_ids.contains(*id) || is_of_realm(id))
-            {
-                changes
-                    .entry((Phase::RemoveMembers, id))
-                    .or_insert_with(|| GroupChange::empty(id))
-                    .removed
-                    .insert(member.clone());
+            let desired = self.groups.resolve(keys);
+            for &id in current.difference(&desired) {
+                // Memberships in groups that have nothing to do with the realm are left alone.
+                if ids_in_file.contains(&id) || self.is_created_by_import(id) {
+                    changes
+                        .entry((Phase::RemoveMembers, id))
+                        .or_insert_with(|| GroupChange::empty(id))
+                        .removed
+                        .insert(member.clone());
+                }
             }
 
             let phase = match member {

@@ -1,4 +1,7 @@
-//! Imports a Keycloak realm: plans the import on a copy of the policy, and then writes the plan.
+//! Imports a Keycloak realm.
+//!
+//! A dry run first plans the import on a copy of the policy snapshot, which holds the users, groups and role
+//! bindings. The plan is then written, unless the caller asked only for the dry run.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -24,15 +27,22 @@ use crate::users::admin::Target;
 use crate::users::groups::plan_group;
 
 /// Reports the users that an earlier import of the realm created, and that the file lacks.
-fn report_absent_users(run: &mut DryRun<'_>, snapshot: &Snapshot) {
-    // Planning has removed the file's users from `previous_imports`. Report the others, unless the file
-    // has no users at all.
-    let absent = run
-        .previous_imports
-        .iter()
-        .filter(|(_, record)| !run.seen_ids.is_empty() && record.realm == run.realm.realm);
-    for name in BTreeSet::from_iter(absent.filter_map(|(id, _)| snapshot.name_of(*id))) {
-        run.skipped.add(
+fn report_absent_users(dry_run: &mut DryRun<'_>, snapshot: &Snapshot) {
+    // A file without any users says nothing about who has left.
+    if dry_run.seen_ids.is_empty() {
+        return;
+    }
+    // Planning has removed the file's users from `previous_imports`, so the remaining ones are absent.
+    let mut absent_names = BTreeSet::new();
+    for (id, record) in &dry_run.previous_imports {
+        if record.realm == dry_run.realm.realm
+            && let Some(name) = snapshot.name_of(*id)
+        {
+            absent_names.insert(name);
+        }
+    }
+    for name in absent_names {
+        dry_run.skipped.add(
             "user",
             name,
             "was imported earlier and is not in the file; delete or disable it",
@@ -57,20 +67,20 @@ impl<'a> RealmImporter<'a> {
         clients: &[Client],
     ) -> Result<HashSet<PrincipalId>, ApiError> {
         let world = snapshot.world();
-        let denied = world
+        let named_in_denies = world
             .denies()
             .flat_map(|deny| deny.subjects.iter().chain(&deny.except));
         let mut ids: HashSet<_> = world
             .bindings()
             .map(|binding| &binding.subject)
-            .chain(denied)
+            .chain(named_in_denies)
             .filter_map(Subject::id)
             .collect();
         ids.extend(clients.iter().map(Client::service_subject));
         for stored in self.aegis.store().list(DELETED_PROJECTS).await? {
+            let project: DeletedProjectRecord = stored.read()?;
             ids.extend(
-                stored
-                    .read::<DeletedProjectRecord>()?
+                project
                     .bindings
                     .iter()
                     .filter_map(|(_, binding)| binding.subject.id()),
@@ -87,15 +97,19 @@ impl<'a> RealmImporter<'a> {
         options: &ImportOptions,
         report: &mut ImportReport,
     ) -> Result<(), ApiError> {
-        // Choosing a user's ID allows impersonating its previous owner in every application.
+        // An import chooses the IDs of its users. Applications know a user by ID, so the caller could
+        // impersonate the previous owner of an ID in every application.
         require_administrator(context, &self.aegis.authorizer().snapshot())?;
         let realm_name = options.realm.clone();
         let realm = run_blocking(move || file::read(&text, realm_name.as_deref())).await?;
+
+        // Load what the dry run needs. `/import` is the suffix of the keys that hold each user's import
+        // record.
         let snapshot = self.aegis.authorizer().snapshot();
-        let existing = self.aegis.all_clients().await?;
+        let existing_clients = self.aegis.all_clients().await?;
         let previous_imports = self.aegis.store().records_by_user(USER_DATA, "/import").await?;
-        let reserved_ids = self.reserved_ids(&snapshot, &existing).await?;
-        let mut run = DryRun {
+        let reserved_ids = self.reserved_ids(&snapshot, &existing_clients).await?;
+        let mut dry_run = DryRun {
             context,
             realm: &realm,
             snapshot: Snapshot::clone(&snapshot),
@@ -107,59 +121,55 @@ impl<'a> RealmImporter<'a> {
             groups: Groups::of(&realm),
         };
         for reason in realm.unsupported_features() {
-            run.skipped.add("realm", &realm.realm, reason);
+            dry_run.skipped.add("realm", &realm.realm, reason);
         }
 
-        // Plan the users.
+        // Plan the users. Keycloak also lists each client's own identity as a user; `plan_clients` handles
+        // those.
         for (position, user) in (1..).zip(&realm.users) {
-            if user.service_account_client_id.is_none()
-                && let Err(error) = run.plan_account(position, user)
-            {
-                run.skipped
+            let is_service_account = user.service_account_client_id.is_some();
+            if !is_service_account && let Err(error) = dry_run.plan_account(position, user) {
+                dry_run
+                    .skipped
                     .add("user", &user.username, format!("not imported: {}", error.message));
             }
             tokio::task::coop::consume_budget().await;
         }
 
-        report_absent_users(&mut run, &snapshot);
-        limit_plain_passwords(
-            run.accounts
-                .iter()
-                .filter_map(|account| account.password.as_ref()),
-        )?;
-        limit_invitations(
-            options,
-            run.accounts
-                .iter()
-                .filter(|account| account.needs_invitation())
-                .count(),
-        )?;
+        report_absent_users(&mut dry_run, &snapshot);
+        let accounts = &dry_run.accounts;
+        limit_plain_passwords(accounts.iter().filter_map(|account| account.password.as_ref()))?;
+        let invitation_count = accounts
+            .iter()
+            .filter(|account| account.needs_invitation())
+            .count();
+        limit_invitations(options, invitation_count)?;
 
         // Plan the groups, and then the clients, which refer to them.
-        report.groups = run.plan_groups().await;
-        let clients = run.plan_clients(&existing, &mut report.clients);
-        report.users = run
+        report.groups = dry_run.plan_groups().await;
+        let new_clients = dry_run.plan_clients(&existing_clients, &mut report.clients);
+        report.users = dry_run
             .accounts
             .iter()
-            .map(|account| account.view(&snapshot, &run.snapshot))
+            .map(|account| account.view(&snapshot, &dry_run.snapshot))
             .collect();
 
         if options.dry_run != Some(true) {
-            self.write_realm(&run, &clients)
+            self.write_realm(&dry_run, &new_clients)
                 .await
                 .map_err(|error| error.hint("the import is incomplete; repeat it"))?;
         }
         report.clients.extend(
-            clients
+            new_clients
                 .iter()
                 .map(|client| ImportedItem::new(client.id().to_owned(), ImportOutcome::Created)),
         );
-        if !clients.is_empty() {
+        if !new_clients.is_empty() {
             report
                 .warnings
                 .push("every user of the cluster can sign in to a client without allowed groups".to_owned());
         }
-        report.skipped = run.skipped.lines();
+        report.skipped = dry_run.skipped.lines();
         Ok(())
     }
 
@@ -178,34 +188,32 @@ impl<'a> RealmImporter<'a> {
 
     /// Writes the planned users, groups and clients in several commits. After a failure, repeating the import
     /// completes it.
-    async fn write_realm(&self, run: &DryRun<'_>, clients: &[Client]) -> Result<(), ApiError> {
-        let context = run.context;
+    async fn write_realm(&self, dry_run: &DryRun<'_>, new_clients: &[Client]) -> Result<(), ApiError> {
+        let context = dry_run.context;
         let mut users = Vec::new();
-        for account in run.accounts.iter().filter(|account| account.needs_write()) {
+        for account in dry_run.accounts.iter().filter(|account| account.needs_write()) {
             if account.previous_import.is_none() {
                 self.drop_stale_memberships(context, account.id).await?;
             }
-            users.push((account, stored_hash(self.aegis, account.password.as_ref()).await?));
+            let hash = stored_hash(self.aegis, account.password.as_ref()).await?;
+            users.push((account, hash));
         }
         write_users(self.aegis, context, &users, &|snapshot, (account, hash)| {
             account.plan(context, snapshot, hash.as_deref())
         })
         .await?;
-        for change in &run.groups.changes {
+
+        for change in &dry_run.groups.changes {
             self.aegis
                 .mutate(context, |snapshot| {
-                    plan_group(
-                        context,
-                        snapshot,
-                        change.id,
-                        &change.apply(GroupSpec::current(snapshot, change.id)),
-                    )
+                    let spec = change.apply(GroupSpec::current(snapshot, change.id));
+                    plan_group(context, snapshot, change.id, &spec)
                 })
                 .await?;
         }
 
-        for client in clients {
-            let detail = format!("{} from the realm {}", client.id(), run.realm.realm);
+        for client in new_clients {
+            let detail = format!("{} from the realm {}", client.id(), dry_run.realm.realm);
             self.aegis
                 .save_client(context, "iam.client.create", client, &detail)
                 .await?;

@@ -19,10 +19,11 @@ const STANDARD_CLAIMS: [(&str, &str); 5] = [
     ("email", "email"),
     ("email_verified", "emailVerified"),
 ];
-/// The other claims of Keycloak's scope `profile`, which are imported only if a user has a value.
+/// The other claims of Keycloak's scope `profile`, separated by spaces. Each is imported only if some user
+/// has a value for it.
 const PROFILE_CLAIMS: &str =
     "middle_name nickname profile picture website gender birthdate zoneinfo locale updated_at";
-/// Scopes that are built into Keycloak or Aegis, so the import does not warn about them.
+/// Space-separated scopes that are built into Keycloak or Aegis, so the import does not warn about them.
 const DEFAULT_SCOPES: &str =
     "openid profile email groups roles web-origins acr basic role_list service_account";
 /// Built-in Keycloak mappers that need no translation.
@@ -54,6 +55,7 @@ struct MapperTranslator<'a> {
     realm: &'a Realm,
     groups: &'a Groups,
     client: &'a Client,
+    /// The attributes that at least one user of the realm has.
     attribute_keys: &'a BTreeSet<&'a str>,
     claims: Vec<ClaimMapping>,
     audiences: Vec<String>,
@@ -61,8 +63,8 @@ struct MapperTranslator<'a> {
 }
 
 impl MapperTranslator<'_> {
-    /// Returns `fullScopeAllowed`, with Keycloak's default if it is unset.
-    /// Without it, the client's tokens carry only the client's own roles.
+    /// Returns whether the client's tokens may carry all of a user's roles (`fullScopeAllowed`), and not only
+    /// the client's own. If the field is unset, Keycloak allows that unless the client requires consent.
     fn has_full_scope(&self) -> bool {
         self.client
             .full_scope_allowed
@@ -74,7 +76,8 @@ impl MapperTranslator<'_> {
         if check_claim(name, source).is_err() || self.claims.len() >= MAX_CLAIMS {
             return Err(Untranslatable);
         }
-        // Unrelated local groups with the same prefix would appear in tokens as this realm's roles.
+        // A `groups:PREFIX` claim lists every group with the prefix. If unrelated local groups have it too,
+        // they would appear in tokens as this realm's roles, so the claim is left out.
         if let Some(prefix) = source.strip_prefix("groups:")
             && self
                 .groups
@@ -101,114 +104,149 @@ impl MapperTranslator<'_> {
         self.add_claim(name, &format!("groups:{}", role_prefix(None)))
     }
 
-    /// Adds a claim for each client that has roles, or only for `client_filter` if that is not empty.
-    fn add_client_roles_claims(&mut self, name: &str, client_filter: &str) -> Result<(), Untranslatable> {
-        let other_clients = if self.has_full_scope() {
-            self.realm.clients.as_slice()
-        } else {
-            &[]
-        };
-        for id in std::iter::once(self.client)
-            .chain(other_clients)
-            .map(|client| &client.client_id)
-        {
-            if (client_filter.is_empty() || client_filter == id) && self.groups.has_roles(id) {
-                self.add_claim(
-                    &name.replace("${client_id}", &id.replace('.', "\\.")),
-                    &format!("groups:{}", role_prefix(Some(id))),
-                )?;
+    /// Adds a claim for each client that has roles, or only for the client `client_filter` if that is not
+    /// empty. `${client_id}` in `name_template` stands for the client's ID.
+    fn add_client_roles_claims(
+        &mut self,
+        name_template: &str,
+        client_filter: &str,
+    ) -> Result<(), Untranslatable> {
+        let mut clients = vec![self.client];
+        if self.has_full_scope() {
+            clients.extend(&self.realm.clients);
+        }
+        for client in clients {
+            let id = &client.client_id;
+            let is_selected = client_filter.is_empty() || client_filter == id;
+            if is_selected && self.groups.has_roles(id) {
+                // A dot in a claim's name nests the claim, so dots in the client's ID are escaped.
+                let name = name_template.replace("${client_id}", &id.replace('.', "\\."));
+                self.add_claim(&name, &format!("groups:{}", role_prefix(Some(id))))?;
             }
         }
         Ok(())
     }
 
-    /// Translates one mapper.
-    fn add(&mut self, mapper: &Mapper) -> Result<(), Untranslatable> {
-        let get = |key: &str| setting_value(&mapper.config[key]);
-        let name = get("claim.name");
+    /// Translates one mapper. It also succeeds if the mapper needs no claim or audience in Aegis.
+    fn translate_mapper(&mut self, mapper: &Mapper) -> Result<(), Untranslatable> {
+        let config = |key: &str| setting_value(&mapper.config[key]);
+        let claim_name = config("claim.name");
         let kind = mapper.protocol_mapper.as_str();
-        let is_enabled_for = |token_kind: &&str| get(&format!("{token_kind}.token.claim")) == "true";
+        let is_enabled_for = |token_kind: &str| config(&format!("{token_kind}.token.claim")) == "true";
         if IMPLIED_MAPPERS.contains(&kind) || kind.starts_with("saml-") {
             return Ok(());
         }
-        // Aegis gives every client the same `sub` for a user.
+        // A pairwise mapper gives each client its own `sub` for a user, but Aegis gives all of them the same.
         if kind.contains("pairwise") {
             return Err(Untranslatable);
         }
-        if !["id", "access", "userinfo"].iter().any(is_enabled_for) {
+        let is_in_any_token = is_enabled_for("id") || is_enabled_for("access") || is_enabled_for("userinfo");
+        if !is_in_any_token {
             // A claim or audience that is in no token can be ignored. Other mappers may still have an effect.
-            if name.is_empty() && kind != "oidc-audience-mapper" {
-                return Err(Untranslatable);
+            let adds_claim_or_audience = !claim_name.is_empty() || kind == "oidc-audience-mapper";
+            if adds_claim_or_audience {
+                return Ok(());
             }
-            return Ok(());
+            return Err(Untranslatable);
         }
 
-        let is_text = matches!(get("jsonType.label").as_str(), "" | "String");
         match kind {
             "oidc-audience-mapper" => {
-                let audience = ["included.client.audience", "included.custom.audience"]
-                    .map(get)
-                    .into_iter()
-                    .find(|value| !value.is_empty())
-                    .ok_or(Untranslatable)?;
-                if is_enabled_for(&"access") && !self.audiences.contains(&audience) {
+                let mut audience = config("included.client.audience");
+                if audience.is_empty() {
+                    audience = config("included.custom.audience");
+                }
+                if audience.is_empty() {
+                    return Err(Untranslatable);
+                }
+                if is_enabled_for("access") && !self.audiences.contains(&audience) {
                     self.audiences.push(audience);
                 }
                 Ok(())
             }
             "oidc-group-membership-mapper" => {
-                let has_full_path = get("full.path") == "true";
+                let has_full_path = config("full.path") == "true";
                 let source = if has_full_path {
                     "group-paths"
                 } else {
                     "group-names"
                 };
-                self.add_claim(&name, source)
+                self.add_claim(&claim_name, source)
             }
             "oidc-hardcoded-claim-mapper" => {
-                let encoding = if is_text { "text" } else { "json" };
-                self.add_claim(&name, &format!("{encoding}:{}", get("claim.value")))
+                let encoding = if has_text_value(mapper) { "text" } else { "json" };
+                self.add_claim(&claim_name, &format!("{encoding}:{}", config("claim.value")))
             }
-            "oidc-usermodel-realm-role-mapper" if get("usermodel.realmRoleMapping.rolePrefix").is_empty() => {
-                self.add_realm_roles_claim(&name)
+            // Aegis cannot put a prefix before role names, so a mapper with a prefix falls through to the
+            // error.
+            "oidc-usermodel-realm-role-mapper"
+                if config("usermodel.realmRoleMapping.rolePrefix").is_empty() =>
+            {
+                self.add_realm_roles_claim(&claim_name)
             }
             "oidc-usermodel-client-role-mapper"
-                if get("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
+                if config("usermodel.clientRoleMapping.rolePrefix").is_empty() =>
             {
-                self.add_client_roles_claims(&name, &get("usermodel.clientRoleMapping.clientId"))
+                self.add_client_roles_claims(&claim_name, &config("usermodel.clientRoleMapping.clientId"))
             }
             "oidc-usermodel-property-mapper" | "oidc-usermodel-attribute-mapper" => {
-                match get("user.attribute").as_str() {
-                    key if STANDARD_CLAIMS.contains(&(name.as_str(), key)) => Ok(()),
-                    key @ ("id" | "username" | "email") => self.add_claim(&name, key),
-                    "firstName" => self.add_claim(&name, "given-name"),
-                    "lastName" => self.add_claim(&name, "family-name"),
-                    _ if kind == "oidc-usermodel-property-mapper" => Err(Untranslatable),
-                    // A stock profile claim for which no user has a value.
-                    key if !self.attribute_keys.contains(key)
-                        && PROFILE_CLAIMS.split(' ').any(|value| value == name) =>
-                    {
-                        Ok(())
-                    }
-                    _ if !is_text => Err(Untranslatable),
-                    key if get("multivalued") == "true" => {
-                        self.add_claim(&name, &format!("attributes:{key}"))
-                    }
-                    key => self.add_claim(&name, &format!("attribute:{key}")),
-                }
+                self.translate_user_field_mapper(mapper, &claim_name)
             }
             _ => Err(Untranslatable),
         }
     }
+
+    /// Translates a mapper that copies a built-in property or a custom attribute of the user into a claim.
+    fn translate_user_field_mapper(
+        &mut self,
+        mapper: &Mapper,
+        claim_name: &str,
+    ) -> Result<(), Untranslatable> {
+        let field = setting_value(&mapper.config["user.attribute"]);
+        let field = field.as_str();
+        if STANDARD_CLAIMS.contains(&(claim_name, field)) {
+            return Ok(());
+        }
+        match field {
+            "id" | "username" | "email" => return self.add_claim(claim_name, field),
+            "firstName" => return self.add_claim(claim_name, "given-name"),
+            "lastName" => return self.add_claim(claim_name, "family-name"),
+            _ => {}
+        }
+        // Aegis has no source for Keycloak's other built-in properties.
+        if mapper.protocol_mapper == "oidc-usermodel-property-mapper" {
+            return Err(Untranslatable);
+        }
+
+        // The field is a custom attribute. A stock profile claim for which no user has a value is left out.
+        let is_profile_claim = PROFILE_CLAIMS.split(' ').any(|claim| claim == claim_name);
+        if is_profile_claim && !self.attribute_keys.contains(field) {
+            return Ok(());
+        }
+        if !has_text_value(mapper) {
+            return Err(Untranslatable);
+        }
+        let is_multivalued = setting_value(&mapper.config["multivalued"]) == "true";
+        let source = if is_multivalued { "attributes" } else { "attribute" };
+        self.add_claim(claim_name, &format!("{source}:{field}"))
+    }
+}
+
+/// Returns whether the mapper's claim is a string, as opposed to a number, a boolean or other JSON.
+fn has_text_value(mapper: &Mapper) -> bool {
+    matches!(
+        setting_value(&mapper.config["jsonType.label"]).as_str(),
+        "" | "String"
+    )
 }
 
 /// Returns the client's default scopes, plus `groups` and `roles` if they are among its optional ones.
 fn scopes_to_import(realm: &Realm, client: &Client, notes: &mut Vec<String>) -> Vec<String> {
-    let mut scopes = client
-        .default_client_scopes
-        .as_ref()
-        .unwrap_or(&realm.default_default_client_scopes)
-        .clone();
+    let mut scopes = match &client.default_client_scopes {
+        Some(scopes) => scopes.clone(),
+        // The client lists no scopes, so it gets the realm's defaults.
+        None => realm.default_default_client_scopes.clone(),
+    };
     // Keycloak adds its own scopes to a realm that has none.
     if realm.client_scopes.is_empty() && client.default_client_scopes.is_none() {
         scopes = ["profile", "email", "roles"].map(str::to_owned).into();
@@ -258,7 +296,7 @@ pub(super) fn settings(
         .iter()
         .chain(shared_scopes.flat_map(|scope| &scope.protocol_mappers))
     {
-        if let Err(Untranslatable) = translator.add(mapper) {
+        if let Err(Untranslatable) = translator.translate_mapper(mapper) {
             notes.push(format!(
                 "the mapper `{:.60}` ({:.60}) is not imported",
                 mapper.name, mapper.protocol_mapper
@@ -279,11 +317,15 @@ pub(super) fn settings(
         notes.push("its tokens have only its own roles; scope mappings are not imported".to_owned());
     }
 
-    let is_built_in = |scope: &&String| DEFAULT_SCOPES.split(' ').any(|built_in| built_in == *scope);
-    for scope in scopes.iter().filter(|scope| !is_built_in(scope)) {
-        notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
+    // Aegis keeps only two of the scopes by name. The mappers of the others were translated above.
+    for scope in &scopes {
+        let is_built_in = DEFAULT_SCOPES.split(' ').any(|built_in| built_in == scope);
+        if !is_built_in {
+            notes.push(format!("the scope `{scope:.60}` is not named in tokens"));
+        }
     }
     scopes.retain(|scope| matches!(scope.as_str(), "profile" | "email"));
+
     notes.extend(translator.notes);
     let mut settings = ClientSettings::default();
     settings.claims = Some(translator.claims);

@@ -1,7 +1,9 @@
-//! Imports the users of a realm.
+//! Imports the users of a Keycloak realm.
 //!
 //! Each import stores digests of what it wrote in an [`ImportRecord`]. A repeated import rewrites only the
 //! parts that have changed in the file, so local changes to the other parts are preserved.
+//!
+//! *Notes* tell the administrator what was not imported as written.
 
 use std::collections::BTreeSet;
 
@@ -31,27 +33,37 @@ use crate::users::attributes::check_attributes;
 
 /// Maximum number of authenticator apps per user.
 const MAX_AUTHENTICATOR_APPS: usize = 5;
+/// Stands in for the digest of a password in plain text, because a fast digest of it could be cracked.
+const PLAIN_PASSWORD_DIGEST: u64 = 0;
 /// The attributes in which an export stores values that Keycloak has no field for.
 pub(super) const DISPLAY_NAME: &str = "hearth.displayName";
 pub(super) const DIRECTORY_ID: &str = "hearth.directoryId";
 pub(super) const REQUIRE_MFA: &str = "hearth.requireMfa";
 
-/// Parses an ID from the file if it can be preserved. It must be a non-reserved UUID in Aegis's canonical
-/// form, so that the `sub` claim stays the same string.
+/// Parses an ID from the file if the user or group can keep it. It must be a UUID in Aegis's canonical form,
+/// so that the `sub` claim stays the same string. The nil UUID is reserved, and so are the IDs of shards: the
+/// hidden subgroups that hold the members of a large group.
 pub(super) fn preservable_id(id: Option<&str>) -> Option<PrincipalId> {
-    let uuid = Uuid::parse_str(id?).ok().filter(|uuid| !uuid.is_nil())?;
-    Some(PrincipalId::from_uuid(uuid)).filter(|parsed| id == Some(&parsed.to_string()) && !is_shard(*parsed))
+    let text = id?;
+    let uuid = Uuid::parse_str(text).ok()?;
+    let parsed = PrincipalId::from_uuid(uuid);
+    let canonical_text = parsed.to_string();
+    let is_reserved = uuid.is_nil() || is_shard(parsed);
+    if canonical_text != text || is_reserved {
+        return None;
+    }
+    Some(parsed)
 }
 
 /// Derives a deterministic ID, which is the same in every import of the realm.
 pub(super) fn derived_id(realm: &str, kind: &str, name: &str) -> PrincipalId {
-    // The shift makes the first byte zero, so that the ID cannot be that of a shard, the hidden
-    // subgroup that holds the members of a large group.
+    // The shift makes the first byte zero. A shard's ID starts with `0xff`, so the two cannot collide.
     let bytes = (digest(&[realm, kind, name]) >> 8).to_be_bytes();
     PrincipalId::from_uuid(uuid::Builder::from_custom_bytes(bytes).into_uuid())
 }
 
-/// Returns a 64-bit digest. It is always `Some`; in an [`ImportRecord`], `None` marks an absent part.
+/// Returns the upper 64 bits of the digest, for a field of an [`ImportRecord`]. The result is always `Some`;
+/// those fields use `None` for a part that the user does not have.
 fn short_digest(value: &impl serde::Serialize) -> Option<u64> {
     u64::try_from(digest(value) >> 64).ok()
 }
@@ -91,32 +103,30 @@ impl User {
 
     /// Returns the ID of the user's LDAP entry, so that a directory that is added later adopts the user.
     fn directory_id(&self, realm: &Realm) -> Option<String> {
-        let Some(link) = &self.federation_link else {
-            return self
-                .attribute(DIRECTORY_ID)
-                .filter(|id| realm.is_native() && id.len() <= 1024);
+        let Some(federation_id) = &self.federation_link else {
+            // Without a Keycloak user federation, only a file that Hearth itself exported can supply the ID.
+            if !realm.is_native() {
+                return None;
+            }
+            return self.attribute(DIRECTORY_ID).filter(|id| id.len() <= 1024);
         };
         let federation = realm
             .user_federations()
-            .find(|provider| provider["id"] == **link)?;
+            .find(|provider| provider["id"] == federation_id.as_str())?;
         let id = self.attribute("LDAP_ID").filter(|id| id.len() <= 64)?;
-        match setting_value(&federation["config"]["uuidLDAPAttribute"])
-            .to_lowercase()
-            .as_str()
-        {
+        let id_attribute = setting_value(&federation["config"]["uuidLDAPAttribute"]).to_lowercase();
+        match id_attribute.as_str() {
             // Keycloak stores the GUID as text. The LDAP sync compares its raw bytes, escaped.
-            "objectguid" => Some(
-                Uuid::parse_str(&id)
-                    .ok()?
-                    .to_bytes_le()
-                    .escape_ascii()
-                    .to_string(),
-            ),
+            "objectguid" => {
+                let guid = Uuid::parse_str(&id).ok()?;
+                Some(guid.to_bytes_le().escape_ascii().to_string())
+            }
             "entryuuid" | "nsuniqueid" => Some(id),
             _ => None,
         }
     }
 
+    /// Returns the user's password, or the reason why none is imported.
     fn password(&self, realm: &Realm) -> Result<Password, String> {
         let credential = self
             .credentials
@@ -152,30 +162,32 @@ impl User {
         attributes
     }
 
+    /// Collects the user's TOTP keys, and adds a note for each other credential except passwords.
     fn second_factor(&self, notes: &mut Vec<String>) -> SecondFactor {
         let mut keys = Vec::new();
         let mut shared_parameters = None;
         let mut has_second_factor = self.totp;
-        for credential in self
-            .credentials
-            .iter()
-            .filter(|credential| !matches!(credential.kind.as_str(), "password" | "password-history"))
-        {
-            has_second_factor |= !matches!(credential.kind.as_str(), "webauthn-passwordless" | "kerberos");
-            // A user's apps share one set of parameters, which the first app determines.
-            match credential.totp() {
-                Some((key, parameters))
-                    if *shared_parameters.get_or_insert(parameters) == parameters
-                        && keys.len() < MAX_AUTHENTICATOR_APPS =>
-                {
-                    keys.push(key)
-                }
-                _ => notes.push(format!(
-                    "a credential of the type `{:.40}` is not imported",
-                    credential.kind
-                )),
+        for credential in &self.credentials {
+            let kind = credential.kind.as_str();
+            if matches!(kind, "password" | "password-history") {
+                continue;
             }
+            let replaces_password = matches!(kind, "webauthn-passwordless" | "kerberos");
+            if !replaces_password {
+                has_second_factor = true;
+            }
+            if let Some((key, parameters)) = credential.totp() {
+                // Aegis stores one set of parameters for all of a user's apps. The first app determines it.
+                let first_parameters = *shared_parameters.get_or_insert(parameters);
+                if parameters == first_parameters && keys.len() < MAX_AUTHENTICATOR_APPS {
+                    keys.push(key);
+                    continue;
+                }
+            }
+            notes.push(format!("a credential of the type `{kind:.40}` is not imported"));
         }
+
+        // The record holds the last key apart from the others, and omits parameters that are the default.
         let record = keys.pop().map(|key| FactorRecord {
             v: VERSION,
             key,
@@ -191,7 +203,7 @@ impl User {
     }
 }
 
-/// A user to import. `password` and `factor` are set only if they differ from the previous import.
+/// A user to import.
 pub(super) struct ImportedAccount<'a> {
     pub(super) user: &'a User,
     /// The user's place in the file, counted from 1. The report shows it instead of a line number.
@@ -199,16 +211,20 @@ pub(super) struct ImportedAccount<'a> {
     pub(super) id: PrincipalId,
     /// The record of the previous import; `None` for a new user.
     pub(super) previous_import: Option<ImportRecord>,
+    /// The record that this import stores.
     record: ImportRecord,
     /// An earlier import created the user, who has since been deleted here.
     was_deleted: bool,
     directory_id: Option<String>,
     attributes: Attributes,
+    /// Set only if it differs from the previous import.
     pub(super) password: Option<Password>,
+    /// Set only if it differs from the previous import.
     factor: Option<FactorRecord>,
 }
 
 impl<'a> ImportedAccount<'a> {
+    /// Reads what can be imported of `user`, and compares it with the previous import.
     fn read(
         realm: &Realm,
         position: u64,
@@ -218,13 +234,13 @@ impl<'a> ImportedAccount<'a> {
         notes: &mut Vec<String>,
     ) -> Self {
         let directory_id = user.directory_id(realm);
-        let password = match (&directory_id, user.password(realm)) {
-            (Some(_), _) => Err("no password until you add the LDAP directory".to_owned()),
-            (None, password) => {
-                password.map_err(|reason| format!("no password, because {reason}; send an invitation"))
-            }
+        let password_or_note = if directory_id.is_some() {
+            Err("no password until you add the LDAP directory".to_owned())
+        } else {
+            user.password(realm)
+                .map_err(|reason| format!("no password, because {reason}; send an invitation"))
         };
-        let mut password = match password {
+        let mut password = match password_or_note {
             Ok(password) => Some(password),
             Err(note) => {
                 notes.push(note);
@@ -250,20 +266,40 @@ impl<'a> ImportedAccount<'a> {
         if !user.federated_identities.is_empty() {
             note("links to identity providers are not imported");
         }
-        if user.id.as_ref().is_some_and(|old| *old != id.to_string()) {
+        if user.id.as_ref().is_some_and(|file_id| *file_id != id.to_string()) {
             note("gets a new `sub`, because the ID is not a UUID in lower case");
         }
 
+        // Build this import's record. Where the file is silent about a credential, the old digest is kept, so
+        // that the credential counts as unchanged.
         let old = previous_import.clone().unwrap_or_default();
-
-        let flow = realm.browser_flow.as_deref().unwrap_or("browser");
+        let has_password_in_file = user
+            .credentials
+            .iter()
+            .any(|credential| credential.kind == "password");
+        let password_digest = match &password {
+            Some(Password::Hash(hash)) => short_digest(hash),
+            Some(Password::Plain(_)) => Some(PLAIN_PASSWORD_DIGEST),
+            // The file has a password that cannot be imported, for example after a reset in the realm. A
+            // password from an earlier import is then outdated and must be removed.
+            None if has_password_in_file => None,
+            None => old.password,
+        };
+        let factor_digest = match &factor {
+            Some(factor) => short_digest(&(&factor.key, &factor.other_keys)),
+            // A file without credentials says nothing about the factor.
+            None if user.credentials.is_empty() => old.factor,
+            None => None,
+        };
+        let sign_in_flow = realm.browser_flow.as_deref().unwrap_or("browser");
+        let mut visited_flows = BTreeSet::new();
         let record = ImportRecord {
             v: VERSION,
             realm: realm.realm.clone(),
             enabled: user.enabled == Some(true) && realm.enabled != Some(false),
             require_mfa: must_enrol
                 || user.attributes.contains_key(REQUIRE_MFA)
-                || realm.flow_requires_mfa(flow, &mut BTreeSet::new()),
+                || realm.flow_requires_mfa(sign_in_flow, &mut visited_flows),
             profile: short_digest(&(
                 &user.username,
                 &user.first_name,
@@ -273,26 +309,8 @@ impl<'a> ImportedAccount<'a> {
                 user.email_verified,
             )),
             attributes: short_digest(&attributes),
-            password: match &password {
-                Some(Password::Hash(hash)) => short_digest(hash),
-                // Store a constant instead, because a fast digest of a plaintext password could be cracked.
-                Some(Password::Plain(_)) => Some(0),
-                // The password was reset in the realm, so the previously imported one must be removed.
-                None if user
-                    .credentials
-                    .iter()
-                    .any(|credential| credential.kind == "password") =>
-                {
-                    None
-                }
-                None => old.password,
-            },
-            factor: match &factor {
-                Some(factor) => short_digest(&(&factor.key, &factor.other_keys)),
-                // A file without credentials says nothing about the factor.
-                None if user.credentials.is_empty() => old.factor,
-                None => None,
-            },
+            password: password_digest,
+            factor: factor_digest,
         };
 
         // Credentials that the file has not changed must not overwrite local changes.
@@ -324,13 +342,13 @@ impl<'a> ImportedAccount<'a> {
         self.previous_import.as_ref() != Some(&self.record)
     }
 
-    /// Plans the writes for the parts that differ from the previous import. `hash` is that of `self.password`;
-    /// a dry run passes `None`.
+    /// Plans the writes for the parts that differ from the previous import. `password_hash` is the hash of
+    /// `self.password`; a dry run passes `None`.
     pub(super) fn plan(
         &self,
         context: &OpContext,
         snapshot: &Snapshot,
-        hash: Option<&str>,
+        password_hash: Option<&str>,
     ) -> Result<Plan<()>, ApiError> {
         let id = self.id;
         let new = &self.record;
@@ -344,6 +362,7 @@ impl<'a> ImportedAccount<'a> {
             ));
         }
 
+        // Apply the status and the profile, where they differ from the previous import.
         let old = self.previous_import.clone().unwrap_or_default();
         let mut spec = UserSpec::current(snapshot, id);
         if is_new {
@@ -361,9 +380,12 @@ impl<'a> ImportedAccount<'a> {
         if !is_new && (spec.revoke_tokens || old.attributes != new.attributes) {
             refuse_acting_as(context, snapshot, &Subject::User(id))?;
         }
-        if old.profile != new.profile && spec.profile.directory.is_none() {
+        // The profile of a user whom an LDAP directory manages comes from there.
+        let is_managed_by_directory = spec.profile.directory.is_some();
+        if old.profile != new.profile && !is_managed_by_directory {
             spec.apply_external_profile(snapshot, id, &self.user.profile());
-            // Keep the old name if the new one is unusable, so that the user can still be disabled.
+            // Try the name from the file on a commit that is discarded. If the name is invalid or taken, an
+            // existing user keeps the old one, so that the import can still disable the user.
             let renamed = UserSpec {
                 name: self.user.username.clone(),
                 ..spec.clone()
@@ -373,15 +395,16 @@ impl<'a> ImportedAccount<'a> {
             }
         }
 
-        // Add the credentials and attributes that have changed.
+        // Plan the user without a password, and then add the credentials and attributes that have changed.
         let mut plan = plan_user(context, snapshot, id, spec, None)?;
         plan.commit = plan.commit.put(import_key(id), new);
-        match hash {
-            Some(hash) => plan.commit = plan.commit.put_password(id, hash),
-            None if old.password != new.password => plan.commit = plan.commit.delete(password_key(id)),
-            None => {}
+        if let Some(hash) = password_hash {
+            plan.commit = plan.commit.put_password(id, hash);
+        } else if old.password != new.password {
+            plan.commit = plan.commit.delete(password_key(id));
         }
         if old.factor != new.factor {
+            // This deletes the factor if the file no longer has one. The old value is not needed for that.
             plan.commit = plan.commit.replace(factor_key(id), None, self.factor.as_ref());
         }
         if old.attributes != new.attributes {
@@ -390,12 +413,13 @@ impl<'a> ImportedAccount<'a> {
         Ok(plan)
     }
 
+    /// Returns the user's entry in the import report, given the policy before and after the import.
     pub(super) fn view(&self, before: &Snapshot, after: &Snapshot) -> ImportedUser {
-        let [old, new] =
-            [before, after].map(|snapshot| direct_groups(snapshot.world(), &Subject::User(self.id)));
+        let old_groups = direct_groups(before.world(), &Subject::User(self.id));
+        let new_groups = direct_groups(after.world(), &Subject::User(self.id));
         let outcome = match self.previous_import {
             None => ImportOutcome::Created,
-            Some(_) if self.needs_write() || old != new => ImportOutcome::Updated,
+            Some(_) if self.needs_write() || old_groups != new_groups => ImportOutcome::Updated,
             Some(_) => ImportOutcome::Unchanged,
         };
         let spec = UserSpec::current(after, self.id);
@@ -403,7 +427,7 @@ impl<'a> ImportedAccount<'a> {
         view.display_name = spec.profile.display_name;
         view.email = spec.profile.email;
         view.disabled = spec.disabled;
-        view.groups = new
+        view.groups = new_groups
             .into_iter()
             .filter_map(|id| after.name_of(id))
             .map(str::to_owned)
@@ -414,7 +438,8 @@ impl<'a> ImportedAccount<'a> {
 }
 
 impl<'a> DryRun<'a> {
-    /// Rewrites the groups that list `id`, as the real import will. That drops the ID of a deleted user.
+    /// Rewrites the groups that list `id`, as the real import will. A deleted user's ID stays in a group
+    /// until the group is next written, and a new user with that ID must not inherit the membership.
     fn rewrite_groups_of(&mut self, id: PrincipalId) -> Result<(), ApiError> {
         for group in direct_groups(self.snapshot.world(), &Subject::User(id)) {
             let spec = GroupSpec::current(&self.snapshot, group);
@@ -428,26 +453,39 @@ impl<'a> DryRun<'a> {
     pub(super) fn plan_account(&mut self, position: u64, user: &'a User) -> Result<(), ApiError> {
         let realm = &self.realm.realm;
         let name = FoldedName::new(&user.username);
-        let id = preservable_id(user.id.as_deref())
-            .unwrap_or_else(|| derived_id(realm, "user", user.id.as_deref().unwrap_or(name.as_str())));
+        let id = preservable_id(user.id.as_deref()).unwrap_or_else(|| {
+            let id_or_name = user.id.as_deref().unwrap_or(name.as_str());
+            derived_id(realm, "user", id_or_name)
+        });
         if !self.seen_ids.insert(id) {
             return Err(invalid("an earlier user in the file has the same ID"));
         }
 
-        let was_deleted = self.snapshot.name_of(id).is_none() && self.previous_imports.contains_key(&id);
-        let previous_import = match (self.snapshot.name_of(id), self.previous_imports.remove(&id)) {
-            (None, _) if self.reserved_ids.contains(&id) => {
+        // An existing user must come from an earlier import of this realm. A new user needs a free ID and
+        // name.
+        let exists = self.snapshot.name_of(id).is_some();
+        let earlier_record = self.previous_imports.remove(&id);
+        let was_deleted = !exists && earlier_record.is_some();
+        let previous_import = if exists {
+            let is_from_this_realm = earlier_record
+                .as_ref()
+                .is_some_and(|record| record.realm == *realm);
+            if !is_from_this_realm {
+                return Err(invalid("the ID exists here, and does not come from this realm"));
+            }
+            earlier_record
+        } else {
+            if self.reserved_ids.contains(&id) {
                 return Err(invalid(
                     "a policy, a deleted project or a client refers to the ID",
                 ));
             }
-            (None, _) if find_user(&self.snapshot, &user.username).is_some() => {
+            if find_user(&self.snapshot, &user.username).is_some() {
                 return Err(invalid("another user has the name; rename that one and repeat"));
             }
-            (None, _) => None,
-            (Some(_), Some(previous_import)) if previous_import.realm == *realm => Some(previous_import),
-            (Some(_), _) => return Err(invalid("the ID exists here, and does not come from this realm")),
+            None
         };
+
         let mut notes = Vec::new();
         let account = ImportedAccount {
             was_deleted,
