@@ -112,7 +112,7 @@ impl ClientKey {
     /// and keys that are not for signing.
     #[must_use]
     pub fn from_jwk(jwk: &serde_json::Value) -> Option<Self> {
-        let member = |name: &str| jwk.get(name)?.as_str();
+        let member = |name: &str| jwk.get(name).and_then(serde_json::Value::as_str);
         if member("use").is_some_and(|purpose| purpose != "sig") {
             return None;
         }
@@ -139,6 +139,7 @@ impl ClientKey {
         if assertion.len() > MAX_TOKEN_BYTES {
             return None;
         }
+        // `Validation::new` takes a single algorithm, which the full list then replaces.
         let mut validation = Validation::new(*self.algorithms.first()?);
         validation.algorithms = self.algorithms.to_vec();
         // The library checks only the signature, because it cannot use the caller's clock.
@@ -164,14 +165,18 @@ pub fn claimed_client(assertion: &str) -> Option<String> {
 
 /// Returns a string claim without verifying the token's signature.
 pub(crate) fn unverified_claim(token: &str, name: &str) -> Option<String> {
-    Some(unverified_claims(token)?.get(name)?.as_str()?.to_owned())
+    let claims = unverified_claims(token)?;
+    let claim = claims.get(name)?.as_str()?;
+    Some(claim.to_owned())
 }
 
 /// Returns the claims of a JWT without verifying its signature.
 #[must_use]
 pub fn unverified_claims(token: &str) -> Option<serde_json::Map<String, serde_json::Value>> {
-    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    serde_json::from_slice(&claims).ok()
+    // A JWT is `HEADER.PAYLOAD.SIGNATURE`.
+    let payload = token.split('.').nth(1)?;
+    let json = URL_SAFE_NO_PAD.decode(payload).ok()?;
+    serde_json::from_slice(&json).ok()
 }
 
 /// Verifies an assertion of `client` at Unix time `now_s`. It must be addressed to one of `audiences`.
@@ -184,6 +189,7 @@ pub fn verify(
 ) -> Result<VerifiedAssertion, AssertionError> {
     let claims = keys.iter().find_map(|key| key.decode_verified(assertion));
     let claims: Claims = claims.ok_or(AssertionError::Signature)?;
+
     let is_accepted =
         |audience: &serde_json::Value| audience.as_str().is_some_and(|name| audiences.contains(&name));
     let audience_matches = match &claims.aud {
@@ -194,6 +200,7 @@ pub fn verify(
     if claims.iss != client || claims.sub != client || !audience_matches || !has_id {
         return Err(AssertionError::Claims);
     }
+
     let max_expiry = now_s.saturating_add(MAX_LIFETIME_S + MAX_CLOCK_SKEW_S);
     let has_begun = claims
         .nbf
@@ -238,6 +245,8 @@ mod tests {
             id: "1".to_owned(),
             expires_at_s: 200,
         };
+
+        // Valid assertions, with one audience and with a list of audiences.
         let text = sign_assertion(&pair, &valid_claims);
         assert_eq!(claimed_client(&text).as_deref(), Some("wiki"));
         assert_eq!(check(&text), Ok(expected.clone()));
@@ -245,6 +254,8 @@ mod tests {
             check(&sign_assertion(&pair, &with_claim("aud", json!(["x", URL])))),
             Ok(expected)
         );
+
+        // A foreign key, and then one wrong claim at a time.
         assert_eq!(
             check(&sign_assertion(&other, &valid_claims)),
             Err(AssertionError::Signature)
@@ -268,6 +279,7 @@ mod tests {
                 "{name} {value}"
             );
         }
+
         // Algorithm confusion attacks: HMAC with the public key as its secret, then a missing signature.
         let secret = EncodingKey::from_secret(pair.public_key_pem().as_bytes());
         let hmac = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &valid_claims, &secret).unwrap();

@@ -1,4 +1,7 @@
 //! Validation, case folding and confusable detection for user and group names (Unicode TS #39).
+//!
+//! A name is nearly free text, such as `Jane.Doe@example.org`. Policies and the API refer to a principal by
+//! its *label*, a DNS label that is derived from the name; see [`label`].
 
 use caseless::Caseless as _;
 use hearth_types::{Name, PrincipalId};
@@ -56,11 +59,24 @@ fn normalize_apostrophe(c: char) -> char {
     if c == '\u{2019}' { '\'' } else { c }
 }
 
-/// Visible punctuation and symbols outside ASCII: dashes, quotation marks, currencies, arrows and pictographs.
+/// Visible punctuation and symbols outside ASCII: dashes, quotation marks, currencies, arrows and
+/// pictographs.
 const fn is_symbol(c: char) -> bool {
-    matches!(c, '\u{a1}'..='\u{ac}' | '\u{ae}'..='\u{bf}' | '\u{2010}'..='\u{2027}' | '\u{20a0}'..='\u{20bf}'
-        | '\u{2190}'..='\u{21ff}' | '\u{2600}'..='\u{27bf}' | '\u{3001}'..='\u{3003}' | '\u{3008}'..='\u{3011}'
-        | '\u{1f300}'..='\u{1f6ff}' | '\u{1f900}'..='\u{1faff}')
+    matches!(
+        c,
+        // Latin-1 punctuation, without the invisible soft hyphen U+00AD.
+        '\u{a1}'..='\u{ac}' | '\u{ae}'..='\u{bf}'
+        // Dashes and quotation marks.
+        | '\u{2010}'..='\u{2027}'
+        // Currencies.
+        | '\u{20a0}'..='\u{20bf}'
+        // Arrows.
+        | '\u{2190}'..='\u{21ff}'
+        // CJK punctuation and brackets.
+        | '\u{3001}'..='\u{3003}' | '\u{3008}'..='\u{3011}'
+        // Pictographs and emoji.
+        | '\u{2600}'..='\u{27bf}' | '\u{1f300}'..='\u{1f6ff}' | '\u{1f900}'..='\u{1faff}'
+    )
 }
 
 /// Validates a new name and returns its stored form: NFKC with the case preserved and surplus spaces removed.
@@ -69,23 +85,28 @@ pub fn validate(text: &str, kind: NameKind) -> Result<String, NameError> {
         return Err(NameError::TooLong);
     }
     let normalized: String = text.trim().nfkc().map(normalize_apostrophe).collect();
-    let words = normalized.split(' ').filter(|word| !word.is_empty());
-    let name = Vec::from_iter(words).join(" ");
+    let words: Vec<&str> = normalized.split(' ').filter(|word| !word.is_empty()).collect();
+    let name = words.join(" ");
     if name.len() > MAX_LENGTH {
         return Err(NameError::TooLong);
     }
+
     let punctuation = kind.punctuation();
     let is_separator = |c: char| punctuation.contains(c) || is_symbol(c);
+    // Outside ASCII, allow what TS #39 allows in identifiers. That excludes invisible and obsolete
+    // characters.
     let is_allowed =
-        |c: char| c.is_ascii_alphanumeric() || is_separator(c) || !c.is_ascii() && c.identifier_allowed();
+        |c: char| c.is_ascii_alphanumeric() || is_separator(c) || (!c.is_ascii() && c.identifier_allowed());
     if let Some(forbidden) = name.chars().find(|c| !is_allowed(*c)) {
         return Err(NameError::Character(forbidden, punctuation));
     }
     if !name.chars().any(char::is_alphanumeric) {
         return Err(NameError::Empty);
     }
-    let is_mixed = |word: &&str| !word.check_restriction_level(RestrictionLevel::HighlyRestrictive);
-    match name.split(is_separator).find(is_mixed) {
+
+    // The level "highly restrictive" allows one script per word, or Latin with Chinese, Japanese or Korean.
+    let mixes_scripts = |word: &&str| !word.check_restriction_level(RestrictionLevel::HighlyRestrictive);
+    match name.split(is_separator).find(mixes_scripts) {
         Some(word) => Err(NameError::MixedScripts(word.to_owned())),
         None => Ok(name),
     }
@@ -105,15 +126,9 @@ impl FoldedName {
             .chars()
             .take(MAX_INPUT_LENGTH)
             .map(normalize_apostrophe);
-        Self(
-            chars
-                .nfd()
-                .default_case_fold()
-                .nfkd()
-                .default_case_fold()
-                .nfkc()
-                .collect(),
-        )
+        // The standard folds twice, because compatibility decomposition can produce new capital letters.
+        let folded = chars.nfd().default_case_fold().nfkd().default_case_fold().nfkc();
+        Self(folded.collect())
     }
 
     #[must_use]
@@ -134,15 +149,17 @@ impl FoldedName {
 
 /// Returns whether a reader could mistake one name for the other.
 ///
-/// For two ASCII names, only `I`, `l` and `|` are treated as confusable, because `amie` and `arnie` are both
-/// ordinary names.
+/// In general, two names are confusable if they have the same *skeleton*: the text in which every character
+/// is replaced by the prototype of its look-alikes. For two ASCII names that would be too strict, because it
+/// equates the ordinary names `amie` and `arnie`. There, only `I`, `l` and `|` count as look-alikes.
 #[must_use]
 pub fn confusable(first: &str, second: &str) -> bool {
-    let are_alike = |first: &str, second: &str| skeleton(first).eq(skeleton(second));
     if first.is_ascii() && second.is_ascii() {
         return first.replace(['I', '|'], "l") == second.replace(['I', '|'], "l");
     }
-    are_alike(first, second) || are_alike(FoldedName::new(first).as_str(), FoldedName::new(second).as_str())
+    let have_same_skeleton = |first: &str, second: &str| skeleton(first).eq(skeleton(second));
+    have_same_skeleton(first, second)
+        || have_same_skeleton(FoldedName::new(first).as_str(), FoldedName::new(second).as_str())
 }
 
 /// Returns index keys for a name. Any two [`confusable`] names share at least one key.
@@ -151,17 +168,22 @@ pub fn skeletons(name: &str) -> [String; 2] {
     [name, FoldedName::new(name).as_str()].map(|form| skeleton(form).collect())
 }
 
-/// The name of the OAuth client that has this `client_id`: the ID itself if it is a DNS label, otherwise one derived from it.
-/// `None` unless the ID is 1 to 255 printable ASCII characters (RFC 6749 appendix A.1).
+/// Returns the label of the OAuth client that has this `client_id`. An ID that is a DNS label is its own
+/// label. Any other ID is reduced to its ASCII words, with a suffix from its hash.
+///
+/// Returns `None` unless the ID is 1 to 255 printable ASCII characters (RFC 6749 appendix A.1).
 #[must_use]
 pub fn client_label(client_id: &str) -> Option<Name> {
-    if !(1..=255).contains(&client_id.len()) || !client_id.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+    let is_printable_ascii = client_id.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if !(1..=255).contains(&client_id.len()) || !is_printable_ascii {
         return None;
     }
-    client_id.parse().ok().or_else(|| {
-        let suffix = u32::from_be_bytes(*Sha256::digest(client_id).first_chunk()?);
-        slug(&FoldedName::new(client_id), suffix.into()).ok()
-    })
+    if let Ok(label) = client_id.parse::<Name>() {
+        return Some(label);
+    }
+    let digest = Sha256::digest(client_id);
+    let suffix = u32::from_be_bytes(*digest.first_chunk()?);
+    slug(&FoldedName::new(client_id), suffix.into()).ok()
 }
 
 /// Returns the DNS label that represents a name in policies and in the API's `name` field. A name that is not
@@ -171,16 +193,18 @@ pub fn client_label(client_id: &str) -> Option<Name> {
 /// Never fails for a name returned by [`validate`].
 pub fn label(name: &str, id: PrincipalId) -> Result<Name, hearth_types::NameError> {
     let folded = FoldedName::new(name);
-    folded
-        .0
-        .parse()
-        .or_else(|_| slug(&folded, id.as_uuid().as_u128() & 0xffff_ffff))
+    if let Ok(label) = folded.as_str().parse::<Name>() {
+        return Ok(label);
+    }
+    let last_32_bits_of_id = id.as_uuid().as_u128() & 0xffff_ffff;
+    slug(&folded, last_32_bits_of_id)
 }
 
 /// Builds a DNS label from the ASCII words of `folded` and a hexadecimal suffix.
 fn slug(folded: &FoldedName, suffix: u128) -> Result<Name, hearth_types::NameError> {
+    // Decomposition separates accents from their letters, so that `ö` leaves an `o`.
     let ascii: String = folded
-        .0
+        .as_str()
         .nfd()
         .filter(char::is_ascii)
         .take(MAX_SLUG_LENGTH)
@@ -188,10 +212,10 @@ fn slug(folded: &FoldedName, suffix: u128) -> Result<Name, hearth_types::NameErr
     let words = ascii.split(|c: char| !c.is_ascii_alphanumeric());
     let mut words: Vec<&str> = words.filter(|word| !word.is_empty()).collect();
     // A label must start with a letter.
-    if !words
+    let starts_with_letter = words
         .first()
-        .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()))
-    {
+        .is_some_and(|word| word.starts_with(|c: char| c.is_ascii_lowercase()));
+    if !starts_with_letter {
         words.insert(0, "id");
     }
     format!("{}-{suffix:08x}", words.join("-")).parse()

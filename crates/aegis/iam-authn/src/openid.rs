@@ -1,8 +1,13 @@
-//! Tokens issued to OAuth clients (OpenID Connect Core 1.0): ID tokens, which identify the user to the
-//! client; access tokens for the userinfo endpoint or the application's own APIs; and logout tokens.
+//! Tokens issued to OAuth clients (OpenID Connect Core 1.0). There are four kinds:
 //!
-//! None of these is valid as a cluster access token, which has different claims and a different audience. A
-//! client that users sign in to therefore cannot act on the cluster in their name.
+//! - An *ID token* ([`IdClaims`]) identifies the user to the client.
+//! - An *app token* ([`AppClaims`]) is an access token for this issuer's own endpoints, such as userinfo.
+//! - A *resource token* ([`ResourceClaims`]) is an access token for the application's APIs.
+//! - A *logout token* ([`LogoutClaims`]) tells the client that a browser session has ended.
+//!
+//! None of these is valid as a *cluster token*, the access token for Hearth's own APIs, which has different
+//! claims and a different audience. A client that users sign in to therefore cannot act on the cluster in
+//! their name.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -61,7 +66,8 @@ pub struct IdTokenHint {
     pub aud: String,
     /// The browser session's ID.
     pub sid: String,
-    /// Required so that a logout token, which has all the other claims, does not parse as a hint.
+    /// The value is not used. A logout token has all the other claims, so requiring this claim keeps a logout
+    /// token from parsing as a hint.
     auth_time: u64,
 }
 
@@ -103,7 +109,8 @@ impl RsaKey {
     #[must_use]
     pub fn from_pem(kid: &str, pem: &[u8]) -> Option<Self> {
         let private = EncodingKey::from_rsa_pem(pem).ok()?;
-        let mut jwk = serde_json::to_value(Jwk::from_encoding_key(&private, Algorithm::RS256).ok()?).ok()?;
+        let public_jwk = Jwk::from_encoding_key(&private, Algorithm::RS256).ok()?;
+        let mut jwk = serde_json::to_value(public_jwk).ok()?;
         let members = jwk.as_object_mut()?;
         members.insert("kid".to_owned(), kid.into());
         members.insert("use".to_owned(), "sig".into());
@@ -145,7 +152,7 @@ impl Signer<'_> {
     }
 }
 
-/// The claims of an access token that an OAuth client uses at this issuer, such as for the userinfo endpoint.
+/// The claims of an app token: an access token that an OAuth client uses at this issuer, as for userinfo.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AppClaims {
@@ -165,15 +172,16 @@ pub struct AppClaims {
     pub client_id: String,
     /// The scopes that the user granted to the client.
     pub scope: String,
-    /// The user's revocation epoch when the token was issued.
+    /// The user's revocation counter when the token was issued. Raising the counter revokes the token.
     pub epoch: u64,
-    /// The refresh-token family. Revoking the family also revokes this token.
+    /// The family of refresh tokens that this token was issued with. Revoking the family revokes this token.
     pub chain: String,
 }
 
-/// The claims of an access token for an application's own APIs (RFC 9068). Regardless of its audience, no
-/// release accepts it as a cluster token, because cluster tokens reject unknown claims such as `azp` and
-/// `chain`.
+/// The claims of a resource token: an access token for an application's own APIs (RFC 9068).
+///
+/// Whatever its audience, it is never accepted as a cluster token. The parser of cluster tokens rejects
+/// unknown claims in every release of Hearth, and it knows neither `azp` nor `chain`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceClaims {
     /// The issuer.
@@ -194,7 +202,7 @@ pub struct ResourceClaims {
     pub azp: String,
     /// The granted scopes.
     pub scope: String,
-    /// The refresh-token family or client whose revocation also revokes this token.
+    /// The family of refresh tokens, or the client, whose revocation also revokes this token.
     pub chain: String,
     /// Claims about the subject.
     #[serde(flatten)]
@@ -228,7 +236,7 @@ impl ResourceClaims {
         signer.sign(ACCESS_TYPE, self)
     }
 
-    /// Returns whether the token looks like a resource token. The signature is not verified.
+    /// Returns whether the token has `azp`, which only resource tokens have. The signature is not verified.
     #[must_use]
     pub fn looks_like_resource_token(text: &str) -> bool {
         crate::assertion::unverified_claims(text).is_some_and(|claims| claims.contains_key("azp"))
@@ -238,9 +246,15 @@ impl ResourceClaims {
     /// to parse because they lack `azp`.
     #[must_use]
     pub fn verify(text: &str, keys: &KeySet, rsa_keys: &[&RsaKey], issuer: &str, now_s: u64) -> Option<Self> {
-        let rsa_claims = rsa_keys.iter().find_map(|key| key.public.decode_verified(text));
-        let claims: Self = rsa_claims.or_else(|| decode_with_type(ACCESS_TYPE, text, keys).ok())?;
-        (claims.iss == issuer && now_s < claims.exp).then_some(claims)
+        // The token is signed either with an RSA key or with the cluster's ES256 key.
+        let claims: Self = match rsa_keys.iter().find_map(|key| key.public.decode_verified(text)) {
+            Some(claims) => claims,
+            None => decode_with_type(ACCESS_TYPE, text, keys).ok()?,
+        };
+        if claims.iss != issuer || claims.exp <= now_s {
+            return None;
+        }
+        Some(claims)
     }
 }
 
@@ -262,7 +276,7 @@ pub fn sign_logout(claims: &LogoutClaims<'_>, signer: Signer<'_>) -> Result<Stri
     signer.sign(LOGOUT_TYPE, &claims)
 }
 
-/// Signs an OAuth client's access token.
+/// Signs an app token.
 ///
 /// # Errors
 /// Fails in the same cases as [`crate::token::sign`].
@@ -285,6 +299,7 @@ pub fn verify_hint(
     rsa_keys: &[&RsaKey],
     issuer: &str,
 ) -> Result<IdTokenHint, TokenError> {
+    // The token is signed either with an RSA key or with the cluster's ES256 key.
     let claims: IdTokenHint = match rsa_keys.iter().find_map(|key| key.public.decode_verified(token)) {
         Some(claims) => claims,
         None => decode_with_type(ID_TYPE, token, keys)?,
@@ -295,7 +310,7 @@ pub fn verify_hint(
     Ok(claims)
 }
 
-/// Verifies an OAuth client's access token at Unix time `now_s`.
+/// Verifies an app token at Unix time `now_s`.
 pub fn verify_access(token: &str, keys: &KeySet, issuer: &str, now_s: u64) -> Result<AppClaims, TokenError> {
     let claims: AppClaims = decode_with_type(ACCESS_TYPE, token, keys)?;
     if claims.iss != issuer {

@@ -1,8 +1,10 @@
 //! Verification of passkey registrations and assertions (Web Authentication Level 3, sections 7.1 and 7.2).
 //!
 //! Attestation is not requested: the key in a registration is trusted as a new password would be, and the
-//! authenticator's model stays unknown. The only CBOR left to parse is the public key. Authenticators must
-//! encode it canonically (section 6.5.1), so it is matched byte by byte without a CBOR parser.
+//! authenticator's model stays unknown.
+//!
+//! Without attestation, the only CBOR to parse is the public key. Authenticators must encode that key
+//! canonically (section 6.5.1), so it is matched byte by byte without a CBOR parser.
 
 use std::fmt;
 
@@ -102,6 +104,7 @@ const BACKUP_ELIGIBLE: u8 = 0x08;
 const BACKED_UP: u8 = 0x10;
 const HAS_CREDENTIAL_DATA: u8 = 0x40;
 
+/// Checks that the browser made the response for this page and challenge. `kind` is the ceremony type.
 fn check_client_data(expected: &Expectation<'_>, kind: &str, client_data: &[u8]) -> Result<(), PasskeyError> {
     let data: ClientData = serde_json::from_slice(client_data).map_err(|_| PasskeyError::Malformed)?;
     let is_expected = data.kind == kind
@@ -134,7 +137,9 @@ fn parse_authenticator_data<'a>(
     }
 
     // A credential cannot be backed up without being eligible for backup.
-    if data.flags & (BACKUP_ELIGIBLE | BACKED_UP) == BACKED_UP {
+    let is_backed_up = data.flags & BACKED_UP != 0;
+    let is_backup_eligible = data.flags & BACKUP_ELIGIBLE != 0;
+    if is_backed_up && !is_backup_eligible {
         return Err(PasskeyError::Malformed);
     }
     let required_flags = if expected.user_verified {
@@ -159,33 +164,49 @@ enum CoseKey<'a> {
     Rs256(&'a [u8]),
 }
 
+// The canonical CBOR around the numbers of a COSE key. Each constant ends where a number begins or ends.
+
+/// `{kty: EC2, alg: ES256, crv: P-256, x: ` and the header of a string of 32 bytes.
+const ES256_BEFORE_X: &[u8] = b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20";
+/// `y: ` and the header of a string of 32 bytes.
+const ES256_BEFORE_Y: &[u8] = b"\x22\x58\x20";
+/// `{kty: OKP, alg: EdDSA, crv: Ed25519, x: ` and the header of a string of 32 bytes.
+const ED25519_BEFORE_X: &[u8] = b"\xa4\x01\x01\x03\x27\x20\x06\x21\x58\x20";
+/// `{kty: RSA, alg: RS256, n: ` and the header of a string whose 16-bit length follows.
+const RS256_BEFORE_MODULUS: &[u8] = b"\xa4\x01\x03\x03\x39\x01\x00\x20\x59";
+/// `e: 65537}`. No other public exponent is supported.
+const RS256_AFTER_MODULUS: &[u8] = b"\x21\x43\x01\x00\x01";
+const COORDINATE_BYTES: usize = 32;
+
+/// Encodes a P-256 point in the uncompressed form of SEC 1.
+fn uncompressed_point(x: &[u8], y: &[u8]) -> Vec<u8> {
+    [[UNCOMPRESSED_POINT_TAG].as_slice(), x, y].concat()
+}
+
 impl<'a> CoseKey<'a> {
-    /// Parses the key at the start of `bytes` and returns it with the remaining bytes. The byte literals are
-    /// the fixed CBOR labels, types and lengths around the key's numbers.
+    /// Parses the key at the start of `bytes` and returns it with the remaining bytes.
     fn parse(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        // {kty: EC2, alg: ES256, crv: P-256, x: 32 bytes, y: 32 bytes}
-        if let Some(rest) = bytes.strip_prefix(b"\xa5\x01\x02\x03\x26\x20\x01\x21\x58\x20") {
-            let (x, rest) = rest.split_at_checked(32)?;
-            let (y, rest) = rest.strip_prefix(b"\x22\x58\x20")?.split_at_checked(32)?;
+        if let Some(rest) = bytes.strip_prefix(ES256_BEFORE_X) {
+            let (x, rest) = rest.split_at_checked(COORDINATE_BYTES)?;
+            let rest = rest.strip_prefix(ES256_BEFORE_Y)?;
+            let (y, rest) = rest.split_at_checked(COORDINATE_BYTES)?;
             return Some((Self::Es256 { x, y }, rest));
         }
-        // {kty: OKP, alg: EdDSA, crv: Ed25519, x: 32 bytes}
-        if let Some(rest) = bytes.strip_prefix(b"\xa4\x01\x01\x03\x27\x20\x06\x21\x58\x20") {
-            let (x, rest) = rest.split_at_checked(32)?;
+        if let Some(rest) = bytes.strip_prefix(ED25519_BEFORE_X) {
+            let (x, rest) = rest.split_at_checked(COORDINATE_BYTES)?;
             return Some((Self::Ed25519(x), rest));
         }
-        // {kty: RSA, alg: RS256, n: bytes with a 16-bit length, e: 3 bytes}
-        let rest = bytes.strip_prefix(b"\xa4\x01\x03\x03\x39\x01\x00\x20\x59")?;
+        let rest = bytes.strip_prefix(RS256_BEFORE_MODULUS)?;
         let (length, rest) = rest.split_first_chunk::<2>()?;
-        let (n, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
-        // Only the public exponent 65537 is supported.
-        Some((Self::Rs256(n), rest.strip_prefix(b"\x21\x43\x01\x00\x01")?))
+        let (modulus, rest) = rest.split_at_checked(usize::from(u16::from_be_bytes(*length)))?;
+        let rest = rest.strip_prefix(RS256_AFTER_MODULUS)?;
+        Some((Self::Rs256(modulus), rest))
     }
 
     fn verify_signature(&self, message: &[u8], signature: &[u8]) -> bool {
         let outcome = match self {
             Self::Es256 { x, y } => {
-                let point = [[UNCOMPRESSED_POINT_TAG].as_slice(), x, y].concat();
+                let point = uncompressed_point(x, y);
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point).verify(message, signature)
             }
             Self::Ed25519(x) => UnparsedPublicKey::new(&ED25519, x).verify(message, signature),
@@ -226,21 +247,21 @@ pub fn register(
     if data.flags & HAS_CREDENTIAL_DATA == 0 {
         return Err(PasskeyError::Malformed);
     }
-    let (id, rest) = split_credential_id(data.rest).ok_or(PasskeyError::Malformed)?;
+    let (id, key_and_extensions) = split_credential_id(data.rest).ok_or(PasskeyError::Malformed)?;
     if !(1..=MAX_CREDENTIAL_ID_BYTES).contains(&id.len()) {
         return Err(PasskeyError::Malformed);
     }
-    let (cose_key, trailing) = CoseKey::parse(rest).ok_or(PasskeyError::Key)?;
+
+    let (cose_key, extensions) = CoseKey::parse(key_and_extensions).ok_or(PasskeyError::Key)?;
     if let CoseKey::Es256 { x, y } = cose_key {
         // Reject a point that is not on the curve, because such a key could never verify a sign-in.
-        ParsedPublicKey::new(
-            &ECDSA_P256_SHA256_ASN1,
-            [[UNCOMPRESSED_POINT_TAG].as_slice(), x, y].concat(),
-        )
-        .map_err(|_| PasskeyError::Key)?;
+        ParsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, uncompressed_point(x, y))
+            .map_err(|_| PasskeyError::Key)?;
     }
     // Store only the key, without any extension data that follows it.
-    let key = rest.strip_suffix(trailing).unwrap_or(rest);
+    let key = key_and_extensions
+        .strip_suffix(extensions)
+        .unwrap_or(key_and_extensions);
     Ok(NewPasskey {
         id: URL_SAFE_NO_PAD.encode(id),
         key: PasskeyKey(URL_SAFE_NO_PAD.encode(key)),
@@ -248,12 +269,11 @@ pub fn register(
     })
 }
 
-/// Verifies a sign-in assertion against the stored `key` and signature `counter`. Returns the new counter
-/// value.
+/// Verifies a sign-in assertion against the stored `key` and signature counter. Returns the new counter.
 pub fn verify(
     expected: &Expectation<'_>,
     key: &PasskeyKey,
-    counter: u32,
+    stored_counter: u32,
     client_data: &[u8],
     authenticator_data: &[u8],
     signature: &[u8],
@@ -267,8 +287,8 @@ pub fn verify(
         return Err(PasskeyError::Signature);
     }
     // An authenticator without a counter always reports 0. Otherwise the counter must increase.
-    let has_counter = data.counter != 0 || counter != 0;
-    if has_counter && data.counter <= counter {
+    let has_counter = data.counter != 0 || stored_counter != 0;
+    if has_counter && data.counter <= stored_counter {
         return Err(PasskeyError::CounterNotIncreased);
     }
     Ok(data.counter)

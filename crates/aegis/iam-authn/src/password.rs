@@ -45,7 +45,8 @@ pub fn check(password: &str, username: &str) -> Result<(), PasswordError> {
         return Err(PasswordError::TooShort);
     }
     let username = FoldedName::new(username);
-    if !username.as_str().is_empty() && FoldedName::new(password).as_str().contains(username.as_str()) {
+    let folded_password = FoldedName::new(password);
+    if !username.as_str().is_empty() && folded_password.as_str().contains(username.as_str()) {
         return Err(PasswordError::ContainsName);
     }
     let distinct: std::collections::BTreeSet<char> = password.chars().collect();
@@ -66,8 +67,9 @@ pub fn hash(password: &str, salt: &[u8; SALT_LENGTH]) -> Result<String, Password
     if password.len() > MAX_LENGTH {
         return Err(PasswordError::TooLong);
     }
+    let normalized: String = password.nfc().collect();
     let hash: PasswordHash = argon2()?
-        .hash_password_with_salt(password.nfc().collect::<String>().as_bytes(), salt)
+        .hash_password_with_salt(normalized.as_bytes(), salt)
         .map_err(|_| PasswordError::Hash)?;
     Ok(hash.to_string())
 }
@@ -85,7 +87,8 @@ pub fn verify(password: &str, stored: Option<&str>) -> bool {
     if password.len() > MAX_LENGTH {
         return false;
     }
-    // New hashes use the NFC form, but the first release hashed passwords without normalizing them.
+    // New hashes use the NFC form. The first release hashed a password as it was typed, so also try the input
+    // unchanged and its decomposed form.
     let mut forms: Vec<String> = vec![
         password.nfc().collect(),
         password.to_owned(),
@@ -97,6 +100,7 @@ pub fn verify(password: &str, stored: Option<&str>) -> bool {
 
 fn verify_form(password: &str, stored: Option<&str>) -> bool {
     let Some(parsed) = stored.and_then(|stored| PasswordHash::new(stored).ok()) else {
+        // There is no usable hash. Compute a dummy hash, which takes as long as a verification.
         let _same_work = hash("", &[0; SALT_LENGTH]);
         return false;
     };
@@ -129,6 +133,8 @@ mod tests {
             composed,
             Some(&hash(decomposed, &[7; SALT_LENGTH]).unwrap())
         ));
+
+        // A hash as the first release wrote it.
         let unnormalized_hash: PasswordHash = argon2()
             .unwrap()
             .hash_password_with_salt(decomposed.as_bytes(), &[7; SALT_LENGTH])

@@ -65,11 +65,14 @@ fn host(uri: &str) -> Option<&str> {
     }
 }
 
+/// Returns whether the host cannot be on the Internet, so that plain HTTP to it is acceptable.
 fn is_private(host: &str) -> bool {
-    match host.trim_start_matches('[').trim_end_matches(']').parse() {
+    let without_brackets = host.trim_start_matches('[').trim_end_matches(']');
+    match without_brackets.parse() {
         Ok(IpAddr::V4(address)) => address.is_loopback() || address.is_private(),
         Ok(IpAddr::V6(address)) => address.is_loopback() || address.is_unique_local(),
-        // Browsers read a label such as `134744072` or `0x8080808` as an address.
+        // A name without a dot, such as `nas`, is local. It must start with a letter, because browsers read
+        // `134744072` or `0x8080808` as an IP address. It must not contain `%`, which could encode a dot.
         Err(_) if !host.contains('.') => {
             host.starts_with(|c: char| c.is_ascii_alphabetic()) && !host.contains('%')
         }
@@ -91,17 +94,25 @@ pub fn check(uri: &str) -> Result<(), RedirectError> {
     if uri.contains(['#', '*', '@']) || has_dot_segment {
         return Err(RedirectError::Ambiguous(uri.to_owned()));
     }
-    match uri.split_once(':') {
-        Some((scheme @ ("http" | "https"), _)) => match host(uri) {
-            None | Some("") => Err(RedirectError::Scheme(uri.to_owned())),
-            Some(host) if scheme == "http" && !is_private(host) => {
-                Err(RedirectError::Insecure(uri.to_owned()))
-            }
-            Some(_) => Ok(()),
-        },
-        Some((scheme, rest)) if is_application_scheme(scheme) && rest.starts_with('/') => Ok(()),
-        _ => Err(RedirectError::Scheme(uri.to_owned())),
+
+    let scheme_error = || RedirectError::Scheme(uri.to_owned());
+    let (scheme, rest) = uri.split_once(':').ok_or_else(scheme_error)?;
+    if !matches!(scheme, "http" | "https") {
+        let is_application_uri = is_application_scheme(scheme) && rest.starts_with('/');
+        return if is_application_uri {
+            Ok(())
+        } else {
+            Err(scheme_error())
+        };
     }
+    let host = host(uri).unwrap_or_default();
+    if host.is_empty() {
+        return Err(scheme_error());
+    }
+    if scheme == "http" && !is_private(host) {
+        return Err(RedirectError::Insecure(uri.to_owned()));
+    }
+    Ok(())
 }
 
 /// Whether a native application may own `scheme`. RFC 8252 section 7.1 recommends a reversed domain name, but
@@ -116,22 +127,25 @@ fn is_application_scheme(scheme: &str) -> bool {
 /// Splits a URI with a loopback IP literal into the parts before and after its optional port. Returns `None`
 /// for other hosts or an invalid port.
 fn split_loopback_uri(uri: &str) -> Option<(&str, &str)> {
-    let host_end = ["http://127.0.0.1", "http://[::1]"]
+    let scheme_and_host = ["http://127.0.0.1", "http://[::1]"]
         .into_iter()
-        .find(|start| uri.starts_with(start))?
-        .len();
-    let (scheme_and_host, mut rest) = uri.split_at_checked(host_end)?;
+        .find(|start| uri.starts_with(start))?;
+    let mut rest = uri.strip_prefix(scheme_and_host)?;
     if let Some(after_colon) = rest.strip_prefix(':') {
         let digit_count = after_colon.bytes().take_while(u8::is_ascii_digit).count();
         let (port, after_port) = after_colon.split_at_checked(digit_count)?;
-        if port.parse::<u16>().ok()? == 0 {
+        let port: u16 = port.parse().ok()?;
+        if port == 0 {
             return None;
         }
         rest = after_port;
     }
     // Any other character would continue the authority, as in `127.0.0.1.evil.example`.
     let authority_ends = rest.is_empty() || rest.starts_with(['/', '?']);
-    authority_ends.then_some((scheme_and_host, rest))
+    if !authority_ends {
+        return None;
+    }
+    Some((scheme_and_host, rest))
 }
 
 /// Returns whether the redirect URI of a request matches a registered one.
@@ -140,10 +154,11 @@ pub fn matches(registered: &str, requested: &str) -> bool {
     if registered == requested {
         return true;
     }
-    // A URI that differs only in its port must still pass the registration checks.
-    check(requested).is_ok()
-        && split_loopback_uri(registered)
-            .is_some_and(|registered| split_loopback_uri(requested) == Some(registered))
+    // The only other match is a loopback URI with another port, which must itself be valid for registration.
+    let Some(registered_without_port) = split_loopback_uri(registered) else {
+        return false;
+    };
+    check(requested).is_ok() && split_loopback_uri(requested) == Some(registered_without_port)
 }
 
 /// Percent-encodes a URI component (RFC 3986 section 2.1).
@@ -260,6 +275,8 @@ mod tests {
         ] {
             assert!(!matches(registered, other), "{other}");
         }
+
+        // A loopback URI may differ in its port, and in nothing else.
         let local = "http://127.0.0.1/cb";
         assert!(matches(local, "http://127.0.0.1:51004/cb"));
         assert!(matches("http://127.0.0.1:1/cb", "http://127.0.0.1:2/cb"));

@@ -179,7 +179,7 @@ impl FromStr for SecretHash {
 
     fn from_str(text: &str) -> Result<Self, SecretError> {
         let decoded = URL_SAFE_NO_PAD.decode(text).map_err(|_| SecretError)?;
-        if decoded.len() == 32 {
+        if decoded.len() == <Sha256 as Digest>::output_size() {
             Ok(Self(text.to_owned()))
         } else {
             Err(SecretError)

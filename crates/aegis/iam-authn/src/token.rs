@@ -41,9 +41,10 @@ pub struct AccessClaims {
     pub jti: String,
     /// The client that requested the token, for example `hearth-cli`.
     pub client_id: String,
-    /// The principal's epoch when the token was issued. Raising the epoch revokes the token.
+    /// The principal's revocation counter when the token was issued. Raising the counter revokes the token.
     pub epoch: u64,
-    /// Limits the token to `ROLE@SCOPE`. A verifier that cannot parse this must reject the token.
+    /// Limits the token to one role on one scope, written as `ROLE@SCOPE`. A verifier that cannot parse this
+    /// must reject the token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scope: Option<String>,
     /// When the user last passed a second factor, in Unix seconds.
@@ -69,6 +70,7 @@ pub struct KeyError(String);
 /// The public keys that are trusted to have signed tokens.
 #[derive(Clone, Default)]
 pub struct KeySet {
+    /// Each key by its ID, as published and as parsed for verification.
     keys: BTreeMap<String, (PublicKey, DecodingKey)>,
 }
 
@@ -250,12 +252,14 @@ pub(crate) fn decode_with_type<T: DeserializeOwned>(
     token: &str,
     keys: &KeySet,
 ) -> Result<T, TokenError> {
-    // This limit is higher than `MAX_TOKEN_LENGTH`, because application tokens list the user's groups.
+    // Tokens for OpenID Connect applications also pass through here. They list the user's groups, so this
+    // limit is higher than `MAX_TOKEN_LENGTH`, which applies to cluster access tokens.
     if token.len() > crate::assertion::MAX_TOKEN_BYTES {
         return Err(TokenError::Malformed);
     }
     let mut parts = token.split('.');
-    let (Some(header), Some(_), Some(_), None) = (parts.next(), parts.next(), parts.next(), parts.next())
+    let (Some(header), Some(_payload), Some(_signature), None) =
+        (parts.next(), parts.next(), parts.next(), parts.next())
     else {
         return Err(TokenError::Malformed);
     };
@@ -266,6 +270,7 @@ pub(crate) fn decode_with_type<T: DeserializeOwned>(
     if header.alg != "ES256" || header.typ != typ {
         return Err(TokenError::Malformed);
     }
+
     let (_, key) = keys.keys.get(&header.kid).ok_or(TokenError::UnknownKey)?;
     let mut validation = Validation::new(Algorithm::ES256);
     // The library checks only the signature: it cannot use the caller's clock, and its errors are less

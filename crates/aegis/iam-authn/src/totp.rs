@@ -22,6 +22,7 @@ const BASE32: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
 #[must_use]
 pub fn base32(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len().div_ceil(5) * 8);
+    // The lowest `bit_count` bits of `bits` have been read but not yet written.
     let mut bits = 0_u32;
     let mut bit_count = 0;
     for byte in bytes {
@@ -33,6 +34,7 @@ pub fn base32(bytes: &[u8]) -> String {
         }
     }
     if bit_count > 0 {
+        // Fill the last letter with zero bits.
         out.push(letter(bits << (5 - bit_count)));
     }
     out
@@ -48,17 +50,18 @@ fn letter(bits: u32) -> char {
 #[must_use]
 pub fn from_base32(text: &str) -> Option<Vec<u8>> {
     let mut out = Vec::new();
+    // The lowest `bit_count` bits of `bits` have been read but not yet written.
     let mut bits = 0_usize;
     let mut bit_count = 0;
     for letter in text.trim_end_matches('=').bytes() {
-        bits = (bits << 5)
-            | BASE32
-                .iter()
-                .position(|symbol| *symbol == letter.to_ascii_uppercase())?;
+        let letter = letter.to_ascii_uppercase();
+        let value = BASE32.iter().position(|symbol| *symbol == letter)?;
+        bits = (bits << 5) | value;
         bit_count += 5;
         if bit_count >= 8 {
             bit_count -= 8;
-            out.push(u8::try_from((bits >> bit_count) & 0xff).ok()?);
+            let byte = u8::try_from((bits >> bit_count) & 0xff).ok()?;
+            out.push(byte);
         }
     }
     Some(out)
@@ -73,7 +76,8 @@ pub enum Algorithm {
     HmacSHA512,
 }
 
-/// The TOTP parameters of an authenticator. Only imported authenticators differ from the default.
+/// The TOTP parameters of an authenticator app. They differ from the default only for a user who was imported
+/// from another identity provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parameters {
     pub algorithm: Algorithm,
@@ -105,22 +109,22 @@ impl Parameters {
         let tag = hmac::sign(&hmac::Key::new(algorithm, key), &step.to_be_bytes());
         let tag = tag.as_ref();
 
-        // Dynamic truncation: the tag's last four bits select the 31 bits that make the code.
-        let offset = usize::from(tag.last().copied().unwrap_or_default() & 15);
-        let word = tag.get(offset..offset + 4).unwrap_or_default();
-        let number = word
-            .iter()
-            .fold(0_u32, |value, byte| (value << 8) | u32::from(*byte))
-            & 0x7fff_ffff;
+        // Dynamic truncation: the tag's last four bits are the offset of a big-endian word in the tag. That
+        // word, without its top bit, is reduced to the code's digits.
+        let offset = usize::from(tag.last().copied().unwrap_or_default() & 0x0f);
+        let word_bytes = tag.get(offset..offset + 4).unwrap_or_default();
+        let word = u32::from_be_bytes(word_bytes.try_into().unwrap_or_default());
+        let number = word & 0x7fff_ffff;
         let digits = self.digits.clamp(6, 8);
         let code = number % 10_u32.pow(digits.into());
         let width = usize::from(digits);
         format!("{code:0width$}")
     }
 
-    /// Returns the time step that a submitted code belongs to. The steps next to `now_s` are also accepted,
-    /// to allow for clock skew and typing time. Steps up to the last used one are rejected, because a code is
-    /// valid only once (RFC 6238 section 5.2).
+    /// Returns the time step that a submitted code belongs to, or `None` if the code is refused.
+    ///
+    /// The steps next to `now_s` are also accepted, to allow for clock skew and typing time. Steps up to the
+    /// last used one are rejected, because a code is valid only once (RFC 6238 section 5.2).
     #[must_use]
     pub fn verify(self, key: &[u8], input: &str, now_s: u64, last_used_step: u64) -> Option<u64> {
         let input: String = input.chars().filter(|c| !c.is_whitespace()).collect();
@@ -162,6 +166,10 @@ pub fn provisioning_uri(key: &[u8], issuer: &str, account: &str) -> String {
 #[must_use]
 pub fn recovery_code(random: &[u8; RECOVERY_BYTES]) -> String {
     let letters: Vec<char> = base32(random).chars().collect();
+    join_in_groups_of_four(&letters)
+}
+
+fn join_in_groups_of_four(letters: &[char]) -> String {
     let groups: Vec<String> = letters.chunks(4).map(|group| group.iter().collect()).collect();
     groups.join("-")
 }
@@ -171,16 +179,16 @@ pub fn recovery_code(random: &[u8; RECOVERY_BYTES]) -> String {
 #[must_use]
 pub fn normalise_recovery(input: &str) -> Option<String> {
     let significant_chars = input.chars().filter(|c| !c.is_whitespace() && *c != '-');
+    // One letter too many is enough to reject a long input.
     let letters: Vec<char> = significant_chars
         .map(|c| c.to_ascii_uppercase())
         .take(RECOVERY_LETTERS + 1)
         .collect();
-    let is_valid = letters.len() == RECOVERY_LETTERS
-        && letters
-            .iter()
-            .all(|c| u8::try_from(*c).is_ok_and(|c| BASE32.contains(&c)));
-    let groups = letters.chunks(4).map(|group| group.iter().collect::<String>());
-    is_valid.then(|| groups.collect::<Vec<_>>().join("-"))
+    let is_base32 = |c: &char| u8::try_from(*c).is_ok_and(|byte| BASE32.contains(&byte));
+    if letters.len() != RECOVERY_LETTERS || !letters.iter().all(is_base32) {
+        return None;
+    }
+    Some(join_in_groups_of_four(&letters))
 }
 
 #[cfg(test)]
@@ -188,6 +196,8 @@ mod tests {
     use super::*;
 
     const KEY: &[u8] = b"12345678901234567890";
+    /// The `last_used_step` of a user who has not entered a code yet.
+    const NONE_USED: u64 = 0;
 
     #[test]
     fn codes_match_the_rfc_test_vectors() {
@@ -204,7 +214,11 @@ mod tests {
             (1_111_111_109, "081804"),
             (20_000_000_000, "353130"),
         ] {
-            assert_eq!(verify(KEY, expected, time, 0), Some(time / 30), "{time}");
+            assert_eq!(
+                verify(KEY, expected, time, NONE_USED),
+                Some(time / STEP_S),
+                "{time}"
+            );
         }
         // The same appendix, at time 59 (step 1). Its keys repeat `KEY` up to the hash's length.
         for (algorithm, length, expected) in [
@@ -216,8 +230,10 @@ mod tests {
                 digits: 8,
                 period_s: 30,
             };
-            assert_eq!(parameters.code(&KEY.repeat(4)[..length], 1), expected);
+            let key = &KEY.repeat(4)[..length];
+            assert_eq!(parameters.code(key, 1), expected);
         }
+
         assert_eq!(from_base32("mzxw6yq=").unwrap(), b"foob");
         assert_eq!(base32(KEY), "GEZDGNBVGY3TQOJQGEZDGNBVGY3TQOJQ");
         assert_eq!(base32(b"f"), "MY");
@@ -228,23 +244,26 @@ mod tests {
     #[test]
     fn code_is_single_use_and_expires() {
         let now = 1_700_000_000;
-        let input = code(KEY, now / 30);
+        let step = now / STEP_S;
+        let input = code(KEY, step);
+        let with_space = format!("{} {}", &input[..3], &input[3..]);
+        assert_eq!(verify(KEY, &with_space, now, NONE_USED), Some(step));
         assert_eq!(
-            verify(KEY, &format!("{} {}", &input[..3], &input[3..]), now, 0),
-            Some(now / 30)
+            verify(KEY, &input, now + STEP_S, NONE_USED),
+            Some(step),
+            "one step late"
         );
-        assert_eq!(verify(KEY, &input, now + 30, 0), Some(now / 30), "one step late");
-        assert_eq!(verify(KEY, &input, now + 60, 0), None, "too late");
-        assert_eq!(verify(KEY, &input, now, now / 30), None, "already used");
+        assert_eq!(verify(KEY, &input, now + 2 * STEP_S, NONE_USED), None, "too late");
+        assert_eq!(verify(KEY, &input, now, step), None, "already used");
         for wrong in ["", "000000", "12345", "1234567", "abcdef"] {
-            assert_eq!(verify(KEY, wrong, now, 0), None, "{wrong}");
+            assert_eq!(verify(KEY, wrong, now, NONE_USED), None, "{wrong}");
         }
     }
 
     #[test]
     fn recovery_codes_ignore_case_and_separators() {
         let code = recovery_code(&[0x5a; RECOVERY_BYTES]);
-        assert_eq!(code.len(), 19);
+        assert_eq!(code.len(), "ABCD-EFGH-IJKL-MNOP".len());
         let unformatted = format!(" {}", code.to_lowercase().replace('-', " "));
         assert_eq!(normalise_recovery(&unformatted), Some(code.clone()));
         for wrong in [
@@ -288,7 +307,7 @@ mod tests {
     fn code_of_the_wrong_length_is_rejected() {
         let input = code(KEY, 100);
         for wrong in [&input[..5], &input[1..], &format!("{input}0")] {
-            assert_eq!(verify(KEY, wrong, 100 * STEP_S, 0), None, "{wrong}");
+            assert_eq!(verify(KEY, wrong, 100 * STEP_S, NONE_USED), None, "{wrong}");
         }
     }
 }

@@ -17,9 +17,11 @@ const EXPECTED: Expectation<'static> = Expectation {
     audience: "hearth",
 };
 
+/// A cluster's signing key with the ID `k1`, in each form that the tests need.
 struct Fixture {
     pair: KeyPair,
     key: SigningKey,
+    /// The verifier's trusted keys, which are just this key.
     keys: KeySet,
     public: PublicKey,
 }
@@ -38,6 +40,7 @@ fn new_fixture() -> Fixture {
     }
 }
 
+/// The claims of a valid access token.
 fn claims() -> AccessClaims {
     AccessClaims {
         iss: EXPECTED.issuer.to_owned(),
@@ -55,6 +58,10 @@ fn claims() -> AccessClaims {
     }
 }
 
+fn claims_json() -> Value {
+    serde_json::to_value(claims()).unwrap()
+}
+
 fn b64(bytes: &[u8]) -> String {
     use base64::Engine as _;
     base64::engine::general_purpose::URL_SAFE_NO_PAD.encode(bytes)
@@ -67,17 +74,19 @@ impl Fixture {
 
     /// Signs an arbitrary header and claims with the trusted key.
     fn sign_raw(&self, header: &Value, claims: &Value) -> String {
-        let message = format!(
-            "{}.{}",
-            b64(header.to_string().as_bytes()),
-            b64(claims.to_string().as_bytes())
-        );
+        self.sign_text(&header.to_string(), &claims.to_string())
+    }
+
+    /// Like [`Self::sign_raw`], for JSON that a [`Value`] cannot represent.
+    fn sign_text(&self, header: &str, claims: &str) -> String {
+        let message = format!("{}.{}", b64(header.as_bytes()), b64(claims.as_bytes()));
         let key = EncodingKey::from_ec_der(&self.pair.serialize_der());
         let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::ES256).unwrap();
         format!("{message}.{signature}")
     }
 }
 
+/// The header of a valid access token.
 fn header() -> Value {
     json!({"alg": "ES256", "typ": "at+jwt", "kid": "k1"})
 }
@@ -87,28 +96,26 @@ fn valid_token_is_accepted() {
     let fixture = new_fixture();
     let token = sign(&claims(), &fixture.key).unwrap();
     assert_eq!(fixture.check(&token), Ok(claims()));
-    assert_eq!(
-        fixture.check(&fixture.sign_raw(&header(), &serde_json::to_value(claims()).unwrap())),
-        Ok(claims())
-    );
+    // The tests below forge their tokens with `sign_raw`, so that must also give a valid token.
+    let raw_token = fixture.sign_raw(&header(), &claims_json());
+    assert_eq!(fixture.check(&raw_token), Ok(claims()));
 }
 
 #[test]
 fn algorithms_other_than_es256_are_rejected() {
     let fixture = new_fixture();
-    let body = serde_json::to_value(claims()).unwrap();
+    let body = claims_json();
     for alg in [
         "none", "None", "NONE", "", "HS256", "RS256", "ES384", "EdDSA", "es256",
     ] {
         let token = fixture.sign_raw(&json!({"alg": alg, "typ": "at+jwt", "kid": "k1"}), &body);
         assert_eq!(fixture.check(&token), Err(TokenError::Malformed), "{alg}");
-        let unsigned = format!("{}.", token.rsplit_once('.').unwrap().0);
+        let (message, _signature) = token.rsplit_once('.').unwrap();
+        let unsigned = format!("{message}.");
         assert!(fixture.check(&unsigned).is_err(), "{alg} without a signature");
     }
-    assert_eq!(
-        fixture.check(&fixture.sign_raw(&json!({"typ": "at+jwt", "kid": "k1"}), &body)),
-        Err(TokenError::Malformed)
-    );
+    let without_alg = fixture.sign_raw(&json!({"typ": "at+jwt", "kid": "k1"}), &body);
+    assert_eq!(fixture.check(&without_alg), Err(TokenError::Malformed));
 }
 
 #[test]
@@ -125,13 +132,9 @@ fn hmac_with_the_public_key_as_secret_is_rejected() {
         let token = jsonwebtoken::encode(&header, &claims(), &EncodingKey::from_secret(&secret)).unwrap();
         assert_eq!(fixture.check(&token), Err(TokenError::Malformed));
         // Put the same HMAC signature under a header that claims ES256.
-        let (_, rest) = token.split_once('.').unwrap();
-        let forged = format!(
-            "{}.{rest}",
-            b64(json!({"alg": "ES256", "typ": "at+jwt", "kid": "k1"})
-                .to_string()
-                .as_bytes())
-        );
+        let (_, payload_and_signature) = token.split_once('.').unwrap();
+        let es256_header = json!({"alg": "ES256", "typ": "at+jwt", "kid": "k1"}).to_string();
+        let forged = format!("{}.{payload_and_signature}", b64(es256_header.as_bytes()));
         assert!(fixture.check(&forged).is_err());
     }
 }
@@ -139,7 +142,7 @@ fn hmac_with_the_public_key_as_secret_is_rejected() {
 #[test]
 fn token_cannot_embed_or_link_to_its_own_key() {
     let fixture = new_fixture();
-    let body = serde_json::to_value(claims()).unwrap();
+    let body = claims_json();
     let other = KeyPair::generate().unwrap();
     let attacker_jwk = PublicKey::from_point("k1", other.der_bytes()).unwrap().to_jwk();
     for (member, value) in [
@@ -159,10 +162,14 @@ fn token_cannot_embed_or_link_to_its_own_key() {
             "{member}"
         );
     }
+
+    // The key ID must match exactly.
     for kid in ["k2", "", "../../dev/null", "k1\u{0}", "K1", "' or 1=1"] {
         let token = fixture.sign_raw(&json!({"alg": "ES256", "typ": "at+jwt", "kid": kid}), &body);
         assert_eq!(fixture.check(&token), Err(TokenError::UnknownKey), "{kid:?}");
     }
+
+    // The right key ID on a token that another key has signed.
     let foreign = SigningKey::from_pkcs8_der("k1", &other.serialize_der());
     assert_eq!(
         fixture.check(&sign(&claims(), &foreign).unwrap()),
@@ -173,7 +180,7 @@ fn token_cannot_embed_or_link_to_its_own_key() {
 #[test]
 fn other_types_of_token_are_refused() {
     let fixture = new_fixture();
-    let body = serde_json::to_value(claims()).unwrap();
+    let body = claims_json();
     for typ in [
         "JWT",
         "jwt",
@@ -186,13 +193,11 @@ fn other_types_of_token_are_refused() {
         let token = fixture.sign_raw(&json!({"alg": "ES256", "typ": typ, "kid": "k1"}), &body);
         assert_eq!(fixture.check(&token), Err(TokenError::Malformed), "{typ}");
     }
-    assert!(
-        fixture
-            .check(&fixture.sign_raw(&json!({"alg": "ES256", "kid": "k1"}), &body))
-            .is_err()
-    );
+    let without_typ = fixture.sign_raw(&json!({"alg": "ES256", "kid": "k1"}), &body);
+    assert!(fixture.check(&without_typ).is_err());
 }
 
+/// Changes the claims of a valid token.
 type Edit = fn(&mut Value);
 
 #[test]
@@ -201,57 +206,69 @@ fn wrong_claims_are_refused() {
     let cases: [(&str, Edit, TokenError); 12] = [
         (
             "issuer",
-            |c| c["iss"] = json!("https://aegis.test/"),
+            |body| body["iss"] = json!("https://aegis.test/"),
             TokenError::Issuer,
         ),
-        ("audience", |c| c["aud"] = json!("other"), TokenError::Audience),
+        (
+            "audience",
+            |body| body["aud"] = json!("other"),
+            TokenError::Audience,
+        ),
         (
             "audience list",
-            |c| c["aud"] = json!(["hearth", "other"]),
+            |body| body["aud"] = json!(["hearth", "other"]),
             TokenError::Malformed,
         ),
-        ("expired", |c| c["exp"] = json!(NOW), TokenError::Expired),
+        ("expired", |body| body["exp"] = json!(NOW), TokenError::Expired),
         (
             "long expired",
-            |c| {
-                c["exp"] = json!(NOW - 1000);
-                c["iat"] = json!(NOW - 1300);
+            |body| {
+                body["exp"] = json!(NOW - 1000);
+                body["iat"] = json!(NOW - 1300);
             },
             TokenError::Expired,
         ),
         (
             "text for exp",
-            |c| c["exp"] = json!(EXPIRY.to_string()),
+            |body| body["exp"] = json!(EXPIRY.to_string()),
             TokenError::Malformed,
         ),
-        ("negative exp", |c| c["exp"] = json!(-1), TokenError::Malformed),
-        ("fraction", |c| c["exp"] = json!(1.9e9), TokenError::Malformed),
+        (
+            "negative exp",
+            |body| body["exp"] = json!(-1),
+            TokenError::Malformed,
+        ),
+        (
+            "fraction",
+            |body| body["exp"] = json!(1.9e9),
+            TokenError::Malformed,
+        ),
         (
             "lifetime too long",
-            |c| c["exp"] = json!(NOW + 3600),
+            |body| body["exp"] = json!(NOW + 3600),
             TokenError::Times,
         ),
         (
             "from the future",
-            |c| {
-                c["iat"] = json!(NOW + 100);
-                c["exp"] = json!(NOW + 200);
+            |body| {
+                body["iat"] = json!(NOW + 100);
+                body["exp"] = json!(NOW + 200);
             },
             TokenError::Times,
         ),
         (
             "expires before it is issued",
-            |c| c["iat"] = json!(NOW + 400),
+            |body| body["iat"] = json!(NOW + 400),
             TokenError::Times,
         ),
         (
             "sub is not an ID",
-            |c| c["sub"] = json!("admin"),
+            |body| body["sub"] = json!("admin"),
             TokenError::Malformed,
         ),
     ];
     for (name, edit, expected) in cases {
-        let mut body = serde_json::to_value(claims()).unwrap();
+        let mut body = claims_json();
         edit(&mut body);
         assert_eq!(
             fixture.check(&fixture.sign_raw(&header(), &body)),
@@ -264,7 +281,7 @@ fn wrong_claims_are_refused() {
 
 fn assert_missing_claims_are_refused(fixture: &Fixture) {
     for name in ["exp", "aud", "iss", "epoch", "iat"] {
-        let mut body = serde_json::to_value(claims()).unwrap();
+        let mut body = claims_json();
         body.as_object_mut().unwrap().remove(name);
         assert_eq!(
             fixture.check(&fixture.sign_raw(&header(), &body)),
@@ -277,22 +294,11 @@ fn assert_missing_claims_are_refused(fixture: &Fixture) {
 #[test]
 fn duplicate_members_are_refused() {
     let fixture = new_fixture();
-    let body = serde_json::to_string(&claims()).unwrap().replacen(
-        '{',
-        "{\"sub\":\"0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e\",",
-        1,
-    );
-    let message = format!(
-        "{}.{}",
-        b64(header().to_string().as_bytes()),
-        b64(body.as_bytes())
-    );
-    let key = EncodingKey::from_ec_der(&fixture.pair.serialize_der());
-    let signature = jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::ES256).unwrap();
-    assert_eq!(
-        fixture.check(&format!("{message}.{signature}")),
-        Err(TokenError::Malformed)
-    );
+    // Insert a second `sub`, with another ID, after the opening brace of the claims.
+    let valid_body = serde_json::to_string(&claims()).unwrap();
+    let body = valid_body.replacen('{', r#"{"sub":"0199c2f2-7d3c-7a53-9b7e-2f6f0a4b1c2e","#, 1);
+    let token = fixture.sign_text(&header().to_string(), &body);
+    assert_eq!(fixture.check(&token), Err(TokenError::Malformed));
 }
 
 #[test]
@@ -338,6 +344,7 @@ fn removing_a_key_invalidates_its_tokens() {
 fn signing_rejects_an_excessive_lifetime() {
     let fixture = new_fixture();
     let mut claims = claims();
+    // The maximum lifetime is 600 s.
     claims.exp = claims.iat + 601;
     assert_eq!(sign(&claims, &fixture.key), Err(TokenError::Times));
 }

@@ -14,15 +14,17 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use iam_authn::passkey::{Expectation, NewPasskey, PasskeyError, register, verify};
 use sha2::{Digest as _, Sha256};
 
-/// A test vector in hexadecimal. Both arrays hold the client data and the authenticator data; the second adds
-/// the signature.
+/// A test vector in hexadecimal.
 struct Vector {
+    /// The client data and the authenticator data.
     registration: [&'static str; 2],
+    /// The client data, the authenticator data and the signature.
     assertion: [&'static str; 3],
 }
 
 /// The signature counter in every vector.
 const VECTOR_COUNTER: u32 = 0;
+/// The SHA-256 hash of the relying party ID `example.org`.
 const RP_ID_HASH: &str = "bfabc37432958b063360d3ad6461c9c4735ae7f8edd46592a5e0f01452b2e4b5";
 
 /// Sections 16.2 (ES256) and 16.11 (Ed25519). All are for `example.org`.
@@ -51,9 +53,9 @@ static VECTORS: [Vector; 2] = [
     },
 ];
 
-fn hex(text: &str) -> Vec<u8> {
-    let digit = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
-    (0..text.len()).step_by(2).map(digit).collect()
+fn from_hex(text: &str) -> Vec<u8> {
+    let byte_at = |offset: usize| u8::from_str_radix(&text[offset..offset + 2], 16).unwrap();
+    (0..text.len()).step_by(2).map(byte_at).collect()
 }
 
 fn challenge(client_data: &[u8]) -> String {
@@ -71,8 +73,13 @@ fn expectation_for(challenge: &str) -> Expectation<'_> {
 }
 
 fn register_vector(vector: &Vector) -> NewPasskey {
-    let [client, authenticator] = vector.registration.map(hex);
-    register(&expectation_for(&challenge(&client)), &client, &authenticator).unwrap()
+    let [client_data, auth_data] = vector.registration.map(from_hex);
+    register(
+        &expectation_for(&challenge(&client_data)),
+        &client_data,
+        &auth_data,
+    )
+    .unwrap()
 }
 
 #[test]
@@ -80,24 +87,25 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
     for (number, vector) in VECTORS.iter().enumerate() {
         let passkey = register_vector(vector);
         assert_eq!(URL_SAFE_NO_PAD.decode(&passkey.id).unwrap().len(), 32);
-        let [client, authenticator, signature] = vector.assertion.map(hex);
-        let challenge = challenge(&client);
-        let check = |client: &[u8], authenticator: &[u8], signature: &[u8]| {
+        let [client_data, auth_data, signature] = vector.assertion.map(from_hex);
+        let challenge = challenge(&client_data);
+        let check = |client_data: &[u8], auth_data: &[u8], signature: &[u8]| {
             verify(
                 &expectation_for(&challenge),
                 &passkey.key,
                 passkey.counter,
-                client,
-                authenticator,
+                client_data,
+                auth_data,
                 signature,
             )
         };
-        assert_eq!(check(&client, &authenticator, &signature), Ok(VECTOR_COUNTER));
+        assert_eq!(check(&client_data, &auth_data, &signature), Ok(VECTOR_COUNTER));
+
         // Flip one bit of each byte of the client data, the authenticator data and the signature.
+        let original = [&client_data, &auth_data, &signature];
         for part in 0..3 {
-            let parts = [&client, &authenticator, &signature];
-            for offset in 0..parts[part].len() {
-                let mut parts = parts.map(Clone::clone);
+            for offset in 0..original[part].len() {
+                let mut parts = original.map(Clone::clone);
                 parts[part][offset] ^= 1;
                 assert!(
                     check(&parts[0], &parts[1], &parts[2]).is_err(),
@@ -105,14 +113,16 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
                 );
             }
         }
+
         // Another passkey's public key must not verify the signature.
-        let other = register_vector(&VECTORS[1 - number]);
+        let other_vector = &VECTORS[(number + 1) % VECTORS.len()];
+        let other = register_vector(other_vector);
         let result = verify(
             &expectation_for(&challenge),
             &other.key,
             VECTOR_COUNTER,
-            &client,
-            &authenticator,
+            &client_data,
+            &auth_data,
             &signature,
         );
         assert_eq!(result, Err(PasskeyError::Signature));
@@ -124,18 +134,31 @@ fn spec_vectors_verify_and_any_modified_byte_fails() {
 fn rsa_keys_as_used_by_windows_are_accepted() {
     use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256, RsaKeyPair};
     let pair = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).unwrap();
-    // In the DER encoding (RFC 8017 appendix A.1.1), the modulus follows two headers and a zero byte, and
-    // precedes the exponent.
-    let n = &pair.public_key().as_ref()[9..265];
+    // In the DER encoding (RFC 8017 appendix A.1.1), the modulus follows two four-byte headers and a zero
+    // byte.
+    let modulus_offset = 4 + 4 + 1;
+    let modulus = &pair.public_key().as_ref()[modulus_offset..modulus_offset + 256];
     let client_data_json =
         |kind: &str| format!(r#"{{"type":"{kind}","challenge":"AAAA","origin":"https://example.org"}}"#);
     let create_data = client_data_json("webauthn.create");
     let get_data = client_data_json("webauthn.get");
 
-    // Register. The data holds the RP ID hash, flags, counter 7, an AAGUID and a one-byte credential ID.
-    let head = [hex(RP_ID_HASH), hex("4500000007"), vec![0; 16], hex("0001aa")].concat();
+    // Register.
+    let head = [
+        from_hex(RP_ID_HASH),
+        from_hex("45"),       // Flags: user present, user verified, credential data follows.
+        from_hex("00000007"), // The signature counter.
+        vec![0; 16],          // The AAGUID.
+        from_hex("0001aa"),   // A credential ID of one byte, 0xaa.
+    ]
+    .concat();
     // The COSE key: {kty: RSA, alg: RS256, n: 256 bytes, e: 65537}.
-    let key = [hex("a401030339010020590100"), n.to_vec(), hex("2143010001")].concat();
+    let key = [
+        from_hex("a401030339010020590100"),
+        modulus.to_vec(),
+        from_hex("2143010001"),
+    ]
+    .concat();
     let passkey = register(
         &expectation_for("AAAA"),
         create_data.as_bytes(),
@@ -147,8 +170,8 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
     assert_eq!(passkey.counter, 7);
 
     // Sign in with the flags 0x05 (user present and verified) and counter 8.
-    let authenticator = [hex(RP_ID_HASH), hex("0500000008")].concat();
-    let message = [authenticator.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
+    let auth_data = [from_hex(RP_ID_HASH), from_hex("05"), from_hex("00000008")].concat();
+    let message = [auth_data.as_slice(), Sha256::digest(&get_data).as_slice()].concat();
     let mut signature = vec![0; 256];
     let random = aws_lc_rs::rand::SystemRandom::new();
     pair.sign(&RSA_PKCS1_SHA256, &random, &message, &mut signature)
@@ -159,7 +182,7 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
             &passkey.key,
             stored_counter,
             get_data.as_bytes(),
-            &authenticator,
+            &auth_data,
             &signature,
         )
     };
@@ -169,21 +192,21 @@ fn rsa_keys_as_used_by_windows_are_accepted() {
 
 #[test]
 fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
-    let [client, authenticator, signature] = VECTORS[0].assertion.map(hex);
-    let challenge = challenge(&client);
+    let [client_data, auth_data, signature] = VECTORS[0].assertion.map(from_hex);
+    let challenge = challenge(&client_data);
     let passkey = register_vector(&VECTORS[0]);
     let good = expectation_for(&challenge);
-    let check = |expect: Expectation<'_>, stored_counter| {
+    let check = |expectation: Expectation<'_>, stored_counter| {
         verify(
-            &expect,
+            &expectation,
             &passkey.key,
             stored_counter,
-            &client,
-            &authenticator,
+            &client_data,
+            &auth_data,
             &signature,
         )
     };
-    for (expect, error) in [
+    for (expectation, error) in [
         (
             Expectation {
                 origin: "https://evil.test",
@@ -214,27 +237,29 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
             PasskeyError::Unverified,
         ),
     ] {
-        assert_eq!(check(expect, VECTOR_COUNTER), Err(error), "{expect:?}");
+        assert_eq!(check(expectation, VECTOR_COUNTER), Err(error), "{expectation:?}");
     }
     assert_eq!(
         check(good, VECTOR_COUNTER + 1),
         Err(PasskeyError::CounterNotIncreased),
         "the counter went backwards"
     );
+
     // An assertion must not be accepted as a registration.
     assert_eq!(
-        register(&good, &client, &authenticator),
+        register(&good, &client_data, &auth_data),
         Err(PasskeyError::WrongContext)
     );
+
     // A response from a cross-origin frame is rejected.
-    let framed = String::from_utf8(client.clone()).unwrap();
+    let framed = String::from_utf8(client_data.clone()).unwrap();
     let framed = framed.replace("\"crossOrigin\":false", "\"crossOrigin\":true");
     let framed_result = verify(
         &good,
         &passkey.key,
         VECTOR_COUNTER,
         framed.as_bytes(),
-        &authenticator,
+        &auth_data,
         &signature,
     );
     assert_eq!(framed_result, Err(PasskeyError::WrongContext));
@@ -242,30 +267,34 @@ fn wrong_origin_rp_id_challenge_or_unverified_user_is_rejected() {
 
 #[test]
 fn truncated_registration_or_unsupported_key_is_rejected() {
-    let [client, authenticator] = VECTORS[0].registration.map(hex);
-    let challenge = challenge(&client);
-    for length in 0..authenticator.len() {
+    let [client_data, auth_data] = VECTORS[0].registration.map(from_hex);
+    let challenge = challenge(&client_data);
+    for length in 0..auth_data.len() {
         assert!(
-            register(&expectation_for(&challenge), &client, &authenticator[..length]).is_err(),
+            register(&expectation_for(&challenge), &client_data, &auth_data[..length]).is_err(),
             "{length}"
         );
     }
-    assert!(authenticator.starts_with(&hex(RP_ID_HASH)));
-    // Change the COSE key's curve identifier from P-256 to P-384.
+    assert!(auth_data.starts_with(&from_hex(RP_ID_HASH)));
+
+    // Change the COSE key's curve identifier from P-256 to P-384. The key ends the authenticator data.
+    const CURVE_P256: u8 = 1;
+    const CURVE_P384: u8 = 2;
     let cose_key_len = 77;
     let curve_offset_in_key = 6;
-    let curve_offset = authenticator.len() - cose_key_len + curve_offset_in_key;
-    let mut other = authenticator.clone();
-    assert_eq!(other[curve_offset], 1);
-    other[curve_offset] = 2;
+    let curve_offset = auth_data.len() - cose_key_len + curve_offset_in_key;
+    let mut other = auth_data.clone();
+    assert_eq!(other[curve_offset], CURVE_P256);
+    other[curve_offset] = CURVE_P384;
     assert_eq!(
-        register(&expectation_for(&challenge), &client, &other),
+        register(&expectation_for(&challenge), &client_data, &other),
         Err(PasskeyError::Key)
     );
-    // Bytes that follow the key must not become part of it.
-    let longer = [authenticator.as_slice(), b"\xa0"].concat();
+
+    // Bytes that follow the key, here an empty CBOR map, must not become part of the key.
+    let longer = [auth_data.as_slice(), b"\xa0"].concat();
     assert_eq!(
-        register(&expectation_for(&challenge), &client, &longer),
-        register(&expectation_for(&challenge), &client, &authenticator)
+        register(&expectation_for(&challenge), &client_data, &longer),
+        register(&expectation_for(&challenge), &client_data, &auth_data)
     );
 }

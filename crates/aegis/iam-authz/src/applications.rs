@@ -1,6 +1,7 @@
 //! Permissions that applications define for themselves, named `APPLICATION.TYPE.VERB`.
 //!
-//! The built-in role `admin` has all of them, and a custom role has those that it lists. Hearth's services never check one.
+//! The built-in role `admin` has all of these permissions, and a custom role has those that it lists. Only
+//! the applications check them; Hearth's own services never do.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -20,6 +21,7 @@ impl World {
     /// application.
     pub fn put_application<'a>(&mut self, name: &str, actions: impl IntoIterator<Item = &'a String>) {
         let qualified = actions.into_iter().map(|action| format!("{name}.{action}"));
+        // An application cannot redefine a built-in permission.
         let actions: BTreeSet<String> = qualified
             .filter(|full_name| crate::action(full_name).is_none())
             .collect();

@@ -1,8 +1,8 @@
 //! Conditions on bindings and deny policies. A condition is a conjunction of tests on request attributes that
 //! the server supplies.
 //!
-//! A test on a missing attribute is false, so missing information never causes an allow. On a deny policy the
-//! condition lifts the denial, so missing information leaves the denial in force.
+//! A test on a missing attribute is false, so missing information never causes an allow: a binding applies
+//! only while its condition holds, and a deny policy is lifted only while its condition holds.
 //!
 //! Every string that is inserted into a Cedar policy is validated here first. The allowed characters can
 //! neither end a string literal nor act as a wildcard.
@@ -91,22 +91,28 @@ pub enum ConditionError {
     TooMany,
 }
 
+/// Parses `ADDRESS/LENGTH`. The address goes through the standard library's parser, because ipnet's own
+/// accepts leading zeros, which other tools read as octal.
+fn parse_cidr(text: &str) -> Option<IpNet> {
+    let (address, length) = text.split_once('/')?;
+    let address: IpAddr = address.parse().ok()?;
+    let length: u8 = length.parse().ok()?;
+    IpNet::new(address, length).ok()
+}
+
 impl FromStr for Network {
     type Err = ConditionError;
 
     fn from_str(text: &str) -> Result<Self, ConditionError> {
-        // Reject host bits and IPv4-mapped addresses. A mapped network would never match, because client
-        // addresses are converted to IPv4 first.
-        let is_canonical =
-            |net: &IpNet| net.addr() == net.network() && net.addr().to_canonical() == net.addr();
-        // Use the standard library's parser, because ipnet's accepts leading zeros, which other tools read as
-        // octal.
-        let parse =
-            |(address, length): (&str, &str)| IpNet::new(address.parse().ok()?, length.parse().ok()?).ok();
-        let network = text.split_once('/').and_then(parse).filter(is_canonical);
-        network
-            .map(Self)
-            .ok_or_else(|| ConditionError::Network(text.to_owned()))
+        let invalid = || ConditionError::Network(text.to_owned());
+        let network = parse_cidr(text).ok_or_else(invalid)?;
+        let has_host_bits = network.addr() != network.network();
+        // An IPv4-mapped network would never match, because client addresses are converted to IPv4 first.
+        let is_ipv4_mapped = network.addr().to_canonical() != network.addr();
+        if has_host_bits || is_ipv4_mapped {
+            return Err(invalid());
+        }
+        Ok(Self(network))
     }
 }
 
@@ -136,11 +142,11 @@ pub(crate) fn address_bits(address: IpAddr) -> u128 {
     }
 }
 
-/// Splits an address into its high and low halves as Cedar's signed integers. The sign bits are flipped, so
-/// that signed order equals address order.
+/// Splits an IPv6 address into its high and low halves, because Cedar's integers are signed and have 64 bits.
+/// The top bit of each half is flipped, so that the signed order of the halves equals their unsigned order.
 pub(crate) fn ordered_halves(bits: u128) -> (i64, i64) {
     const SIGN: u64 = 1 << 63;
-    let ordered = |half: u64| i64::from_ne_bytes((half ^ SIGN).to_ne_bytes());
+    let ordered = |half: u64| (half ^ SIGN).cast_signed();
     let low = u64::try_from(bits & u128::from(u64::MAX)).unwrap_or(0);
     let high = u64::try_from(bits >> 64).unwrap_or(0);
     (ordered(high), ordered(low))
@@ -192,8 +198,8 @@ impl Network {
     }
 }
 
-/// Formats a Cedar integer literal. `i64::MIN` is written as a subtraction, because its magnitude does not
-/// fit in an `i64`.
+/// Formats a Cedar integer literal. Cedar reads a negative number as a negated positive one, and the
+/// magnitude of `i64::MIN` does not fit in an `i64`. That value is therefore written as a subtraction.
 fn integer_literal(value: i64) -> String {
     if value == i64::MIN {
         format!("({} - 1)", i64::MIN + 1)
@@ -220,6 +226,22 @@ fn check_number(value: Option<u64>) -> Result<(), ConditionError> {
         Some(value) if i64::try_from(value).is_err() => Err(ConditionError::Number(value)),
         _ => Ok(()),
     }
+}
+
+/// Whether the test `narrow` implies the same kind of test `wide`. `None` is an absent test, which always
+/// holds. `is_within` compares two tests that are both present.
+fn test_implies<T>(narrow: Option<T>, wide: Option<T>, is_within: impl FnOnce(T, T) -> bool) -> bool {
+    let Some(wide) = wide else {
+        return true;
+    };
+    let Some(narrow) = narrow else {
+        return false;
+    };
+    is_within(narrow, wide)
+}
+
+fn contains_all_tags(narrow: &BTreeMap<String, String>, wide: &BTreeMap<String, String>) -> bool {
+    wide.iter().all(|(key, value)| narrow.get(key) == Some(value))
 }
 
 impl Condition {
@@ -262,37 +284,36 @@ impl Condition {
     /// implication, but never reports a false one.
     #[must_use]
     pub fn implies(&self, wider: &Self) -> bool {
-        let at_least = |narrow: Option<u64>, wide: Option<u64>| {
-            wide.is_none_or(|wide| narrow.is_some_and(|narrow| narrow >= wide))
-        };
-        let at_most = |narrow: Option<u64>, wide: Option<u64>| {
-            wide.is_none_or(|wide| narrow.is_some_and(|narrow| narrow <= wide))
-        };
-        let in_network = |network: &Network| wider.networks.iter().any(|wide| network.is_within(wide));
-        let has_all = |narrow: &BTreeMap<String, String>, wide: &BTreeMap<String, String>| {
-            wide.iter().all(|(key, value)| narrow.get(key) == Some(value))
-        };
-        let implies_hours = wider.hours.is_none_or(|wide| {
-            self.hours
-                .is_some_and(|narrow| narrow.from >= wide.from && narrow.until <= wide.until)
+        let implies_start = test_implies(self.not_before_s, wider.not_before_s, |narrow, wide| {
+            narrow >= wide
         });
-        // An empty list allows every network.
-        let implies_networks =
-            wider.networks.is_empty() || (!self.networks.is_empty() && self.networks.iter().all(in_network));
-        let implies_name_prefix = wider.name_prefix.as_deref().is_none_or(|wide| {
-            self.name_prefix
-                .as_deref()
-                .is_some_and(|narrow| narrow.starts_with(wide))
+        let implies_end = test_implies(self.not_after_s, wider.not_after_s, |narrow, wide| narrow <= wide);
+        let implies_mfa = test_implies(self.mfa_within_s, wider.mfa_within_s, |narrow, wide| {
+            narrow <= wide
         });
+        let implies_hours = test_implies(self.hours, wider.hours, |narrow, wide| {
+            narrow.from >= wide.from && narrow.until <= wide.until
+        });
+        let implies_name_prefix = test_implies(
+            self.name_prefix.as_deref(),
+            wider.name_prefix.as_deref(),
+            |narrow, wide| narrow.starts_with(wide),
+        );
 
-        at_least(self.not_before_s, wider.not_before_s)
-            && at_most(self.not_after_s, wider.not_after_s)
-            && at_most(self.mfa_within_s, wider.mfa_within_s)
+        // An empty list allows every network.
+        let is_in_wider_network =
+            |network: &Network| wider.networks.iter().any(|wide| network.is_within(wide));
+        let implies_networks = wider.networks.is_empty()
+            || (!self.networks.is_empty() && self.networks.iter().all(is_in_wider_network));
+
+        implies_start
+            && implies_end
+            && implies_mfa
             && implies_hours
-            && implies_networks
             && implies_name_prefix
-            && has_all(&self.tags, &wider.tags)
-            && has_all(&self.not_tags, &wider.not_tags)
+            && implies_networks
+            && contains_all_tags(&self.tags, &wider.tags)
+            && contains_all_tags(&self.not_tags, &wider.not_tags)
     }
 
     /// Returns the condition as a Cedar expression. The condition must have passed [`Self::check`].

@@ -1,7 +1,11 @@
 //! Evaluates authorization requests and reports the policies that determined the decision.
 //!
-//! *Permit* and *forbid* are Cedar's two kinds of policy. A *cap* limits a token, or a principal as its
-//! permission boundary, to one role on one scope. A scope's *chain* is the scope and its ancestors.
+//! - A *permit* and a *forbid* are Cedar's two kinds of policy. Role bindings are permits, and deny policies
+//!   are forbids.
+//! - A *scope* ([`Node`]) is the root, an organisation, a folder or a project. Its *chain* is the scope and
+//!   its ancestors.
+//! - A *cap* is an upper limit of one role on one scope, and acts as a forbid. A principal's cap is called
+//!   its *permission boundary*, and a token's cap its *token scope*.
 
 use std::collections::BTreeSet;
 
@@ -68,29 +72,30 @@ pub fn decide(world: &World, request: &AuthzRequest<'_>) -> Decision {
 
 /// Decides a request, and also reports the permits that forbids overruled.
 ///
-/// If the request is allowed by bindings alone, removing exactly the determining bindings denies it. If it is
-/// denied and a permit was overruled, removing exactly the determining forbids allows it.
+/// The result is exact. If bindings alone allow the request, removing the determining bindings denies it. If
+/// the request is denied and a permit was overruled, removing the determining forbids allows it.
 #[must_use]
 pub fn explain(world: &World, request: &AuthzRequest<'_>) -> Explanation {
     let decision = decide(world, request);
-    let overruled = if decision.allowed || decision.determining.is_empty() {
-        Vec::new()
+    let is_denied_by_forbids = !decision.allowed && !decision.determining.is_empty();
+    let overruled = if is_denied_by_forbids {
+        permits_without_forbids(world, request)
     } else {
-        let uncapped = AuthzRequest {
-            context: Context {
-                cap: None,
-                ..request.context
-            },
-            ..*request
-        };
-        let without_forbids = evaluate(world, &uncapped, Forbids::Ignore);
-        if without_forbids.allowed {
-            without_forbids.determining
-        } else {
-            Vec::new()
-        }
+        Vec::new()
     };
     Explanation { decision, overruled }
+}
+
+/// Returns the permits that would allow the request without deny policies and caps.
+fn permits_without_forbids(world: &World, request: &AuthzRequest<'_>) -> Vec<PolicyRef> {
+    let mut without_token_scope = *request;
+    without_token_scope.context.cap = None;
+    let decision = evaluate(world, &without_token_scope, Forbids::Ignore);
+    if decision.allowed {
+        decision.determining
+    } else {
+        Vec::new()
+    }
 }
 
 /// Whether deny policies and the permission boundary take part in an evaluation.
@@ -102,19 +107,22 @@ enum Forbids {
 
 /// Evaluates a request against its slice, the policies that can affect it.
 fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Decision {
-    if action(request.action).is_none() && !world.is_application_action(request.action) {
+    let is_known_action = action(request.action).is_some() || world.is_application_action(request.action);
+    if !is_known_action {
         return Decision::DEFAULT_DENY;
     }
     // A group cannot be a caller.
     if matches!(request.subject, Subject::Group(_)) {
         return Decision::DEFAULT_DENY;
     }
+    // The caller, followed by its groups.
     let Some(subjects) = world.subjects_of(request.subject) else {
         return Decision::DEFAULT_DENY;
     };
     let Some(chain) = world.chain(request.resource.node()) else {
         return Decision::DEFAULT_DENY;
     };
+
     let principal = request.subject.id().and_then(|id| world.principal(id));
     let caller = Caller {
         subjects: &subjects,
@@ -127,26 +135,37 @@ fn evaluate(world: &World, request: &AuthzRequest<'_>, forbids: Forbids) -> Deci
         attributes: request.attributes,
     };
     let slice = build_slice(world, &subjects, &target, request.subject, forbids);
+
     // Try the fast path first. It returns `None` if the slice needs Cedar.
     let verdict = unconditional::verdict(&caller, &target, &request.context, &slice)
         .or_else(|| ENGINE.evaluate_slice(world, &caller, &target, &request.context, &slice));
-    let cap = request.context.cap;
-    let exceeds_cap = cap.is_some_and(|cap| !world.cap_allows(&cap, request.action, &chain));
-    verdict.map_or(Decision::DEFAULT_DENY, |verdict| {
-        apply_token_scope(verdict, exceeds_cap)
-    })
+    let Some(verdict) = verdict else {
+        // Cedar could not evaluate the slice.
+        return Decision::DEFAULT_DENY;
+    };
+
+    // The token scope is not part of the slice, so it is applied to Cedar's verdict.
+    if let Some(cap) = &request.context.cap
+        && !world.cap_allows(cap, request.action, &chain)
+    {
+        return deny_by_token_scope(verdict);
+    }
+    Decision {
+        allowed: verdict.allowed,
+        determining: verdict.determining,
+    }
 }
 
 /// Collects the policies that can affect this request.
 fn build_slice<'a>(
     world: &'a World,
-    subjects: &'a [Subject],
+    caller_and_groups: &'a [Subject],
     target: &Target<'a>,
-    subject: &Subject,
+    caller: &Subject,
     forbids: Forbids,
 ) -> Slice<'a> {
     let bindings: Vec<_> = world
-        .bindings_granting(subjects, target.chain, target.action)
+        .bindings_granting(caller_and_groups, target.chain, target.action)
         .collect();
     let denies = if forbids == Forbids::Apply && world.has_denies() {
         world.denies_covering(target.chain, target.action).collect()
@@ -154,15 +173,17 @@ fn build_slice<'a>(
         Vec::new()
     };
     let boundary = match forbids {
-        Forbids::Apply => world.boundary(subject),
+        Forbids::Apply => world.boundary(caller),
         Forbids::Ignore => None,
     };
+
     // Cedar must be told which of the custom roles in these policies include the action.
-    let cap = subject.id().and_then(|id| world.principal(id)?.boundary);
+    let principal = caller.id().and_then(|id| world.principal(id));
+    let boundary_cap = principal.and_then(|principal| principal.boundary);
     let referenced_roles = bindings
         .iter()
         .map(|entry| entry.binding.role)
-        .chain(cap.map(|cap| cap.role));
+        .chain(boundary_cap.map(|cap| cap.role));
     let roles: BTreeSet<_> = referenced_roles
         .filter(|role| world.role_has(*role, target.action))
         .filter_map(|role| match role {
@@ -178,16 +199,13 @@ fn build_slice<'a>(
     }
 }
 
-/// Applies the token's scope like any other forbid: if the request is outside it, the request is denied and
-/// `TokenScope` is added to the determining forbids.
-fn apply_token_scope(verdict: Verdict, exceeds_cap: bool) -> Decision {
+/// Turns the verdict on a request outside the token's scope into a denial. The token scope counts like any
+/// other forbid, so it joins the determining forbids.
+fn deny_by_token_scope(verdict: Verdict) -> Decision {
     let Verdict {
         allowed,
         mut determining,
     } = verdict;
-    if !exceeds_cap {
-        return Decision { allowed, determining };
-    }
     // Permits no longer determine the result. Forbids that already denied the request stay.
     if allowed || determining.iter().any(is_permit) {
         determining.clear();
@@ -209,30 +227,34 @@ fn is_permit(policy: &PolicyRef) -> bool {
     }
 }
 
-/// Whether the caller may know that the resource's scope exists. That is the case if it has any permission on
-/// the scope or a descendant. Other callers get the same response as for a scope that does not exist.
+/// Whether the caller may know that the resource's scope exists. That is the case if the caller has any
+/// permission on the scope or a descendant. Other callers get the same response as for a missing scope.
 #[must_use]
 pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef, context: Context) -> bool {
     let is_allowed = |action: &str, resource: &ResourceRef| {
         decide(world, &AuthzRequest::new(subject, action, resource, context)).allowed
     };
+
+    // The common case: the caller may read the scope. Folders have no read permission of their own.
     let node = resource.node();
-    let (read_action, scope_resource) = match node {
+    let read_action = match node {
         Node::Root => return true,
-        Node::Organisation(_) | Node::Folder(_) => ("iam.organisation.get", node.as_resource()),
-        Node::Project(_) => ("iam.project.get", node.as_resource()),
+        Node::Organisation(_) | Node::Folder(_) => "iam.organisation.get",
+        Node::Project(_) => "iam.project.get",
     };
+    let scope_resource = node.as_resource();
     if is_allowed(read_action, &scope_resource) {
         return true;
     }
+
     let Some(chain) = world.chain(node) else {
         return false;
     };
     let Some(subjects) = world.subjects_of(subject) else {
         return false;
     };
-    // A scope is visible if any permission on it is usable, even if the role lacks the read permission or a
-    // deny policy blocks that.
+    // The caller's roles may lack the read permission, or a deny policy may block it. Any other permission
+    // that is allowed on the scope also makes it visible.
     let has_usable_action = |role: RoleRef, target: &ResourceRef| {
         world
             .role_actions(role)
@@ -242,7 +264,8 @@ pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef
     let mut checked_roles = BTreeSet::new();
     for entry in world.applicable_bindings(&subjects, &chain) {
         let role = entry.binding.role;
-        if checked_roles.insert(role) && has_usable_action(role, &scope_resource) {
+        let is_new_role = checked_roles.insert(role);
+        if is_new_role && has_usable_action(role, &scope_resource) {
             return true;
         }
     }
@@ -252,16 +275,21 @@ pub fn is_scope_visible(world: &World, subject: &Subject, resource: &ResourceRef
         return false;
     }
     world.bindings_of(&subjects).any(|binding| {
-        let scope = binding.node;
-        let is_descendant = scope != node && world.chain(scope).is_some_and(|chain| chain.contains(&node));
-        is_descendant
-            && (has_usable_action(binding.role, &scope.as_resource())
-                || can_read_any_project(world, scope, &is_allowed))
+        let bound_scope = binding.node;
+        let is_descendant = bound_scope != node
+            && world
+                .chain(bound_scope)
+                .is_some_and(|chain| chain.contains(&node));
+        if !is_descendant {
+            return false;
+        }
+        has_usable_action(binding.role, &bound_scope.as_resource())
+            || can_read_any_project(world, bound_scope, &is_allowed)
     })
 }
 
-/// Whether the caller may read any project under `scope`. A deny policy that blocks access to the scope
-/// itself need not apply to its contents.
+/// Whether the caller may read any project under `scope`. That is possible even if a deny policy blocks every
+/// permission on the scope itself.
 fn can_read_any_project(
     world: &World,
     scope: Node,

@@ -1,10 +1,18 @@
-//! The Cedar adapter, which evaluates one request against the policies and entities of its slice: the
+//! The Cedar adapter, which evaluates one request against the policies and entities of its *slice*: the
 //! few policies that can match the request.
 //!
-//! Every role, built-in or custom, is a Cedar action group with a template. Membership of a custom role's
-//! group is supplied with the request's action, so editing a role changes no policy. A binding is a link of
-//! its role's template, and a binding with a condition is a separate policy with the same scope. Deny
-//! policies and permission boundaries are `forbid` policies.
+//! Hearth's records become Cedar policies as follows:
+//!
+//! - A role, built-in or custom, is an action group `role/NAME`, and a template that permits that group.
+//! - A binding without a condition is a link of its role's template. A template has no slot for a condition,
+//!   so a binding with a condition is a policy of its own.
+//! - A deny policy is a `forbid` policy.
+//! - A permission boundary is a `forbid` policy for everything outside its [`Cap`]: one role on one scope.
+//!
+//! No policy lists the actions of a custom role. Instead, each request names the roles that include its
+//! action as parents of that action, so editing a role changes no policy.
+//!
+//! A function here that builds a Cedar value returns `None` if Cedar rejects it. That never allows a request.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
@@ -25,9 +33,10 @@ use crate::{ACTIONS, Binding, Cap, Condition, Deny, Node, ResourceRef, Role, Rol
 pub const SCHEMA: &str = include_str!("schema.cedarschema");
 
 pub(crate) const EVERYONE_SIGNED_IN: &str = "everyone-signed-in";
+/// The platform policy that permits everything to a root shell on a cluster host.
 pub(crate) const BREAK_GLASS: &str = "break-glass";
 
-/// The name and Cedar text of the policies that are part of every slice.
+/// The name and Cedar text of the *platform policies*, which are part of every slice.
 pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
     (
         "disabled-principal",
@@ -38,16 +47,18 @@ pub const PLATFORM_POLICIES: &[(&str, &str)] = &[
         "permit(principal, action in Iam::Action::\"everyone\", resource);",
     ),
     (
-        // A host's root shell has access to the cluster's keys anyway. It must use a certificate, so a token
-        // can never impersonate it.
+        // A host's root shell has access to the cluster's keys anyway. The policy requires a certificate, so
+        // that no token can impersonate that shell.
         BREAK_GLASS,
         "permit(principal == Iam::Workload::\"operator/root\", action, resource) \
          when { context.authenticated_by == \"certificate\" };",
     ),
 ];
 
-/// Cedar's one action for all permissions of applications. That suffices, because a slice holds only the roles and deny
-/// policies that cover the permission in question.
+/// The single Cedar action that stands for every permission that an application defines.
+///
+/// Cedar need not tell those permissions apart. A slice holds only the roles and deny policies that cover the
+/// requested permission, so that distinction is made before Cedar runs.
 pub(crate) const APPLICATION_ACTION: &str = "application";
 
 /// How the caller authenticated.
@@ -149,8 +160,10 @@ pub(crate) struct Engine {
     deny_all: Policy,
     /// The platform policies and the templates of the built-in roles.
     base: PolicySet,
+    /// The parsed form of each name in [`ENTITY_TYPES`].
     types: HashMap<&'static str, EntityTypeName>,
     action_type: EntityTypeName,
+    /// The entity of each built-in permission and of [`APPLICATION_ACTION`], by name.
     actions: HashMap<&'static str, Entity>,
 }
 
@@ -191,26 +204,46 @@ pub(crate) fn compile_role(id: RoleId) -> Option<Template> {
 /// Compiles a binding that has a condition. Returns `None` if the condition is invalid.
 pub(crate) fn compile_binding(binding: &Binding, condition: &Condition) -> Option<Policy> {
     condition.check().ok()?;
+    let principal = ENGINE.subject_uid(&binding.subject)?;
+    let role = binding.role;
+    let scope = ENGINE.node_uid(&binding.node)?;
+    let when = condition.to_cedar();
     let text = format!(
-        "permit(principal in {}, action in Iam::Action::\"role/{}\", resource in {}) when {{ {} }};",
-        ENGINE.subject_uid(&binding.subject)?,
-        binding.role,
-        ENGINE.node_uid(&binding.node)?,
-        condition.to_cedar()
+        "permit(principal in {principal}, action in Iam::Action::\"role/{role}\", resource in {scope}) \
+         when {{ {when} }};"
     );
-    Policy::parse(Some(PolicyId::new(format!("binding/{}", binding.id))), text).ok()
+    let id = PolicyId::new(format!("binding/{}", binding.id));
+    Policy::parse(Some(id), text).ok()
+}
+
+/// Parses a `forbid` policy. If its text could not be built or does not parse, the result forbids everything.
+fn parse_forbid(id: PolicyId, text: Option<String>) -> Policy {
+    if let Some(text) = text
+        && let Ok(policy) = Policy::parse(Some(id.clone()), text)
+    {
+        return policy;
+    }
+    ENGINE.deny_all.new_id(id)
 }
 
 /// Compiles a deny policy. If that fails, the result denies every request whose slice includes it.
 pub(crate) fn compile_deny(deny: &Deny) -> Policy {
-    let id = || PolicyId::new(format!("deny/{}", deny.id));
-    deny_text(deny)
-        .and_then(|text| Policy::parse(Some(id()), text).ok())
-        .unwrap_or_else(|| ENGINE.deny_all.new_id(id()))
+    let id = PolicyId::new(format!("deny/{}", deny.id));
+    parse_forbid(id, deny_text(deny))
+}
+
+/// Returns a Cedar expression that tests whether the principal is one of `subjects` or a member of one.
+fn principal_in(subjects: &[Subject]) -> Option<String> {
+    let mut uids = Vec::new();
+    for subject in subjects {
+        uids.push(ENGINE.subject_uid(subject)?.to_string());
+    }
+    Some(format!("principal in [{}]", uids.join(", ")))
 }
 
 fn deny_text(deny: &Deny) -> Option<String> {
-    // `APPLICATION_ACTION` is always listed. The policy joins a slice only if it covers the real permission.
+    // Always list `APPLICATION_ACTION`. This does not forbid too much, because the policy joins the slice of
+    // an application's permission only if it covers that permission.
     let actions: Vec<String> = ACTIONS
         .iter()
         .filter(|action| deny.covers(action.name))
@@ -218,18 +251,13 @@ fn deny_text(deny: &Deny) -> Option<String> {
         .chain([APPLICATION_ACTION])
         .map(|name| format!("Iam::Action::\"{name}\""))
         .collect();
-    let principal_in = |subjects: &[Subject]| -> Option<String> {
-        let uids = subjects
-            .iter()
-            .map(|subject| ENGINE.subject_uid(subject).map(|uid| uid.to_string()))
-            .collect::<Option<Vec<_>>>()?;
-        Some(format!("principal in [{}]", uids.join(", ")))
-    };
-    let when = if deny.subjects.is_empty() {
+    let applies_to_everyone = deny.subjects.is_empty();
+    let when = if applies_to_everyone {
         "true".to_owned()
     } else {
         principal_in(&deny.subjects)?
     };
+
     // A host's root shell is exempt, so that an operator can recover a cluster that has locked itself out.
     let mut unless = vec![
         "(principal == Iam::Workload::\"operator/root\" && context.authenticated_by == \"certificate\")"
@@ -238,33 +266,35 @@ fn deny_text(deny: &Deny) -> Option<String> {
     if !deny.except.is_empty() {
         unless.push(format!("({})", principal_in(&deny.except)?));
     }
-    if let Some(condition) = deny.unless.as_ref().filter(|condition| condition.check().is_ok()) {
+    // An invalid condition is left out, so that it never lifts the denial.
+    if let Some(condition) = &deny.unless
+        && condition.check().is_ok()
+    {
         unless.push(format!("({})", condition.to_cedar()));
     }
+
+    let actions = actions.join(", ");
+    let scope = ENGINE.node_uid(&deny.node)?;
+    let unless = unless.join(" || ");
     Some(format!(
-        "forbid(principal, action in [{}], resource in {}) when {{ {when} }} unless {{ {} }};",
-        actions.join(", "),
-        ENGINE.node_uid(&deny.node)?,
-        unless.join(" || ")
+        "forbid(principal, action in [{actions}], resource in {scope}) when {{ {when} }} unless {{ {unless} }};"
     ))
 }
 
 /// Compiles a permission boundary. If that fails, the result denies everything.
 pub(crate) fn compile_boundary(subject: &Subject, id: PrincipalId, cap: &Cap) -> Policy {
-    let name = || PolicyId::new(format!("boundary/{id}"));
-    cap_text(subject, cap)
-        .and_then(|text| Policy::parse(Some(name()), text).ok())
-        .unwrap_or_else(|| ENGINE.deny_all.new_id(name()))
+    let policy_id = PolicyId::new(format!("boundary/{id}"));
+    parse_forbid(policy_id, cap_text(subject, cap))
 }
 
 /// Returns a Cedar policy that forbids `subject` everything outside the role and scope of `cap`.
 pub(crate) fn cap_text(subject: &Subject, cap: &Cap) -> Option<String> {
+    let principal = ENGINE.subject_uid(subject)?;
+    let role = cap.role;
+    let scope = ENGINE.node_uid(&cap.node)?;
     Some(format!(
-        "forbid(principal == {}, action, resource) \
-         unless {{ action in Iam::Action::\"role/{}\" && resource in {} }};",
-        ENGINE.subject_uid(subject)?,
-        cap.role,
-        ENGINE.node_uid(&cap.node)?
+        "forbid(principal == {principal}, action, resource) \
+         unless {{ action in Iam::Action::\"role/{role}\" && resource in {scope} }};"
     ))
 }
 
@@ -296,10 +326,8 @@ impl Engine {
     }
 
     fn uid(&self, kind: &'static str, id: &str) -> Option<EntityUid> {
-        Some(EntityUid::from_type_name_and_id(
-            self.types.get(kind)?.clone(),
-            EntityId::new(id),
-        ))
+        let type_name = self.types.get(kind)?.clone();
+        Some(EntityUid::from_type_name_and_id(type_name, EntityId::new(id)))
     }
 
     pub(crate) fn subject_uid(&self, subject: &Subject) -> Option<EntityUid> {
@@ -339,21 +367,25 @@ impl Engine {
     ) -> Option<Verdict> {
         let mut policies = self.base.clone();
         for role in &slice.roles {
-            policies
-                .add_template(world.role_entry(*role)?.template.clone())
-                .ok()?;
+            let template = world.role_entry(*role)?.template.clone();
+            policies.add_template(template).ok()?;
         }
         for entry in &slice.bindings {
             self.add_binding(&mut policies, entry)?;
         }
-        let forbids = slice.denies.iter().map(|entry| &entry.policy);
-        for policy in forbids.chain(slice.boundary) {
-            policies.add(policy.clone()).ok()?;
+        for entry in &slice.denies {
+            policies.add(entry.policy.clone()).ok()?;
         }
+        if let Some(boundary) = slice.boundary {
+            policies.add(boundary.clone()).ok()?;
+        }
+
         let entities = self.entities(caller, target, &slice.roles)?;
-        self.evaluate(caller.subjects.first()?, target, context, &policies, &entities)
+        let subject = caller.subjects.first()?;
+        self.evaluate(subject, target, context, &policies, &entities)
     }
 
+    /// Runs Cedar on the given policies and entities.
     pub(crate) fn evaluate(
         &self,
         subject: &Subject,
@@ -366,7 +398,8 @@ impl Engine {
         let context = cedar_context(context, &target.attributes)?;
         let principal = self.subject_uid(subject)?;
         let resource = self.resource_uid(target.resource)?;
-        let request = Request::new(principal, action, resource, context, None).ok()?;
+        let no_schema = None;
+        let request = Request::new(principal, action, resource, context, no_schema).ok()?;
         let response = self.authorizer.is_authorized(&request, policies, entities);
         // Cedar skips a policy that fails to evaluate. Skipping a forbid could allow the request, so any
         // error denies.
@@ -380,9 +413,10 @@ impl Engine {
         })
     }
 
+    /// Adds the binding's permit to `policies`, which must already hold the template of its role.
     pub(crate) fn add_binding(&self, policies: &mut PolicySet, entry: &BindingEntry) -> Option<()> {
-        if let Some(policy) = &entry.policy {
-            return policies.add(policy.clone()).ok();
+        if let Some(conditional_policy) = &entry.policy {
+            return policies.add(conditional_policy.clone()).ok();
         }
         let binding = &entry.binding;
         let slots = HashMap::from([
@@ -400,11 +434,14 @@ impl Engine {
         if roles.is_empty() {
             return Some(base_entity.clone());
         }
-        let (uid, _, mut parents) = base_entity.clone().into_inner();
-        parents.extend(roles.iter().map(|id| {
+        let (uid, _attributes, mut parents) = base_entity.clone().into_inner();
+        for id in roles {
             let name = format!("role/{}", RoleRef::Custom(*id));
-            EntityUid::from_type_name_and_id(self.action_type.clone(), EntityId::new(name))
-        }));
+            parents.insert(EntityUid::from_type_name_and_id(
+                self.action_type.clone(),
+                EntityId::new(name),
+            ));
+        }
         Some(Entity::new_no_attrs(uid, parents))
     }
 
@@ -428,6 +465,7 @@ impl Engine {
         Entity::new(self.subject_uid(subject)?, attrs, parents).ok()
     }
 
+    /// Returns the only three entities that a request needs: its principal, its resource and its action.
     fn entities(
         &self,
         caller: &Caller<'_>,
@@ -440,6 +478,7 @@ impl Engine {
             .map(|group| self.subject_uid(group))
             .collect::<Option<HashSet<_>>>()?;
         let principal = self.principal_entity(subject, caller.disabled, groups)?;
+
         let uid = self.resource_uid(target.resource)?;
         // List all ancestors as direct parents, so that Cedar needs no intermediate entities.
         let mut ancestors = target
@@ -447,22 +486,25 @@ impl Engine {
             .iter()
             .map(|node| self.node_uid(node))
             .collect::<Option<HashSet<_>>>()?;
+        // A resource that is a scope is in its own chain, but must not be its own parent.
         ancestors.remove(&uid);
         let resource = Entity::new_no_attrs(uid, ancestors);
+
         let action = self.action_entity(target.action, roles)?;
-        Entities::from_entities([principal, resource, action], None).ok()
+        let no_schema = None;
+        Entities::from_entities([principal, resource, action], no_schema).ok()
     }
 }
 
+/// Builds the `context` record that conditions test. An unknown attribute is left out.
 fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<CedarContext> {
     let text = |text: &str| RestrictedExpression::new_string(text.to_owned());
-    let mut pairs = vec![(
-        "authenticated_by",
-        text(match context.authenticated_by {
-            AuthenticatedBy::Token => "token",
-            AuthenticatedBy::Certificate => "certificate",
-        }),
-    )];
+    let authenticated_by = match context.authenticated_by {
+        AuthenticatedBy::Token => "token",
+        AuthenticatedBy::Certificate => "certificate",
+    };
+    let mut pairs = vec![("authenticated_by", text(authenticated_by))];
+
     let mut push_number =
         |name: &'static str, value: i64| pairs.push((name, RestrictedExpression::new_long(value)));
     if let Some(time) = context.time_s.and_then(|time| i64::try_from(time).ok()) {
@@ -484,6 +526,7 @@ fn cedar_context(context: &Context, attributes: &Attributes<'_>) -> Option<Cedar
             push_number("ip6l", low);
         }
     }
+
     if let Some(name) = attributes.name {
         pairs.push(("name", text(name)));
     }
@@ -523,18 +566,19 @@ fn action_entities(action_type: &EntityTypeName) -> HashMap<&'static str, Entity
 fn base_policies() -> Result<PolicySet, BuildError> {
     let mut base = PolicySet::new();
     for (name, text) in PLATFORM_POLICIES {
-        base.add(Policy::parse(
-            Some(PolicyId::new(format!("platform/{name}"))),
-            text,
-        )?)?;
+        let id = PolicyId::new(format!("platform/{name}"));
+        let policy = Policy::parse(Some(id), text)?;
+        base.add(policy)?;
     }
     for role in Role::ALL {
         let role = RoleRef::BuiltIn(role);
-        base.add_template(Template::parse(Some(template_id(role)), template_text(role))?)?;
+        let template = Template::parse(Some(template_id(role)), template_text(role))?;
+        base.add_template(template)?;
     }
     Ok(base)
 }
 
+/// Converts a policy ID of the form `KIND/ID` back to the record that the policy was compiled from.
 fn policy_ref(id: &PolicyId) -> Option<PolicyRef> {
     let text: &str = id.as_ref();
     match text.split_once('/')? {
@@ -543,6 +587,7 @@ fn policy_ref(id: &PolicyId) -> Option<PolicyRef> {
         ("boundary", id) => id.parse().ok().map(PolicyRef::Boundary),
         // Only the tests' reference implementation expresses the token's limit as a Cedar policy.
         ("scope", _) => Some(PolicyRef::TokenScope),
+        // Look the name up to get it as a `&'static str`.
         ("platform", name) => PLATFORM_POLICIES
             .iter()
             .find(|(policy_name, _)| *policy_name == name)

@@ -1,17 +1,22 @@
 //! Prevents privilege escalation: a caller cannot grant, directly or indirectly, a permission that it does
 //! not hold.
 //!
-//! A change must pass two checks. [`permissions_for_change`] returns the permissions that the operation itself requires.
-//! [`check_no_escalation`] requires the caller to hold everything that the change grants to anyone, whether by a new
-//! binding, a new group member, a permission added to a role, a move into a scope where others hold roles, a
-//! changed boundary, a re-enabled principal, or a move out of a deny policy's reach.
+//! A change must pass two checks:
 //!
-//! *Holding* a permission is stricter than being allowed right now. A binding counts only if it has no
-//! condition, or one that the new grant's condition implies. A deny policy that applies to the caller counts
-//! against it, unless it applies to the grantees as well.
+//! 1. [`permissions_for_change`] returns the permissions that the operation itself requires.
+//! 2. [`check_no_escalation`] requires the caller to hold everything that the change grants to anyone. A
+//!    change can grant by a new binding, a new group member, a permission added to a role, a move into a
+//!    scope where others hold roles, a changed permission boundary, a re-enabled principal, or a move out of
+//!    a deny policy's reach.
 //!
-//! A deny policy is managed from the parent of its scope, so that the scope's own administrators cannot lift
-//! it.
+//! *Holding* a permission is stricter than being allowed right now:
+//!
+//! - A conditional binding of the caller counts only if its condition holds whenever the new grant's does.
+//! - A deny policy that applies to the caller must not be escaped by granting to someone whom it spares.
+//!
+//! A *scope* ([`Node`]) is the root, an organisation, a folder or a project, and its *chain* is the scope and
+//! its ancestors. A deny policy is managed from the parent of its scope, so that the scope's own
+//! administrators cannot lift it.
 
 use crate::{
     AuthenticatedBy, AuthzRequest, Change, Condition, Context, CustomRole, Deny, Group, Node, Principal,
@@ -45,7 +50,8 @@ pub enum ChangeRefusal {
 /// A subject that receives a permission, followed by all groups that it belongs to.
 type Grantee = Vec<Subject>;
 
-/// Returns the permissions that `change` requires, each with the scope on which it is required.
+/// Returns the permissions that `change` requires, each with the scope on which it is required. If that scope
+/// comes from a record that does not exist, the root takes its place.
 #[must_use]
 pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static str, Node)> {
     match change {
@@ -60,8 +66,10 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
             };
             vec![(action, scope)]
         }
-        Change::PutGroup(id, _) if world.group(*id).is_some() => vec![("iam.group.update", Node::Root)],
-        Change::PutGroup(..) => vec![("iam.group.create", Node::Root)],
+        Change::PutGroup(id, _) => match world.group(*id) {
+            Some(_) => vec![("iam.group.update", Node::Root)],
+            None => vec![("iam.group.create", Node::Root)],
+        },
         Change::RemoveGroup(_) => vec![("iam.group.delete", Node::Root)],
         Change::PutOrganisation(id, _) => match world.organisation(*id) {
             Some(_) => vec![("iam.organisation.update", Node::Organisation(*id))],
@@ -89,10 +97,8 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
             None => vec![("iam.role.create", role.owner)],
         },
         Change::RemoveRole(id) => {
-            vec![(
-                "iam.role.delete",
-                world.role(*id).map_or(Node::Root, |role| role.owner),
-            )]
+            let owner = world.role(*id).map_or(Node::Root, |role| role.owner);
+            vec![("iam.role.delete", owner)]
         }
         Change::PutBinding(binding) => {
             let mut required = vec![("iam.binding.create", binding.node)];
@@ -102,10 +108,8 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
             required
         }
         Change::RemoveBinding(id) => {
-            vec![(
-                "iam.binding.delete",
-                world.binding(*id).map_or(Node::Root, |removed| removed.node),
-            )]
+            let scope = world.binding(*id).map_or(Node::Root, |removed| removed.node);
+            vec![("iam.binding.delete", scope)]
         }
         Change::PutDeny(deny) => {
             let mut required = vec![("iam.deny.create", deny_admin_scope(world, deny.node))];
@@ -123,6 +127,8 @@ pub fn permissions_for_change(world: &World, change: &Change) -> Vec<(&'static s
     }
 }
 
+/// Returns the permissions needed to create or update a principal. Setting its boundary has a permission of
+/// its own, which is enough if nothing else changes.
 fn permissions_for_principal(old: Option<&Principal>, new: &Principal) -> Vec<(&'static str, Node)> {
     let (create, update) = match new.kind {
         PrincipalKind::User => ("iam.user.create", "iam.user.update"),
@@ -143,8 +149,8 @@ fn permissions_for_principal(old: Option<&Principal>, new: &Principal) -> Vec<(&
     required
 }
 
-/// Returns the permissions needed to create, update or move a folder or project. A move also needs `create`
-/// on the new parent.
+/// Returns the permissions needed to create, update or move a folder or project. `old_parent` is `None` if
+/// `node` does not exist yet. A move also needs `create` on the new parent.
 fn permissions_for_scope(
     old_parent: Option<Node>,
     new_parent: Node,
@@ -195,6 +201,7 @@ pub fn check_no_escalation(
         }
         Change::RemoveGroup(id) => check_denies_naming_group(world, requester, &Subject::Group(*id)),
         Change::PutPrincipal(id, principal) => match world.principal(*id) {
+            // A new principal has no bindings yet.
             None => Ok(()),
             Some(old) => {
                 let subject = crate::world::subject_of(old, *id);
@@ -202,6 +209,7 @@ pub fn check_no_escalation(
             }
         },
         Change::PutRole(id, role) => match world.role(*id) {
+            // A new role is not bound yet.
             None => Ok(()),
             Some(old) => check_role_update(world, requester, RoleRef::Custom(*id), old, role),
         },
@@ -209,8 +217,8 @@ pub fn check_no_escalation(
         Change::PutProject(id, project) => {
             check_move(world, requester, Node::Project(*id), project_parent(project))
         }
-        // These only remove access or create an empty scope. Deny policies need only the permission from
-        // `permissions_for_change`.
+        // These only remove access or create an empty scope. The exception is removing or replacing a deny
+        // policy, for which the permission from `permissions_for_change` is deliberately enough.
         Change::RemovePrincipal(_)
         | Change::PutOrganisation(..)
         | Change::RemoveOrganisation(_)
@@ -224,15 +232,15 @@ pub fn check_no_escalation(
 }
 
 /// Requires the caller to hold every permission that `subject` has, directly or through groups. This protects
-/// operations that let the caller, or someone of its choice, act as `subject`.
+/// operations that let the caller, or someone whom the caller chooses, act as `subject`.
 pub fn require_permissions_of(
     world: &World,
     requester: &ChangeRequester<'_>,
     subject: &Subject,
 ) -> Result<(), ChangeRefusal> {
-    let subjects = world.subjects_of(subject).unwrap_or_default();
-    let grantees = [subjects.clone()];
-    for binding in world.bindings_of(&subjects) {
+    let subject_and_groups = world.subjects_of(subject).unwrap_or_default();
+    let grantees = [subject_and_groups.clone()];
+    for binding in world.bindings_of(&subject_and_groups) {
         let condition = binding.condition.as_ref();
         require_role(world, requester, &grantees, binding.role, binding.node, condition)?;
     }
@@ -247,10 +255,11 @@ pub fn require_unconditional_permission(
     action: &'static str,
     node: Node,
 ) -> Result<(), ChangeRefusal> {
-    let subjects = world.subjects_of(requester.subject).unwrap_or_default();
+    let caller_and_groups = world.subjects_of(requester.subject).unwrap_or_default();
     let chain = world.chain(node).unwrap_or_default();
-    let applies =
-        |deny: &Deny| deny.covers(action) && deny.applies_to(&subjects) && chain.contains(&deny.node);
+    let applies = |deny: &Deny| {
+        deny.covers(action) && deny.applies_to(&caller_and_groups) && chain.contains(&deny.node)
+    };
     if world.denies().any(applies) {
         return Err(ChangeRefusal::NotHeld {
             action: action.to_owned(),
@@ -274,21 +283,24 @@ fn check_group_update(
     world: &World,
     requester: &ChangeRequester<'_>,
     subject: &Subject,
-    group: &Group,
+    new: &Group,
     change: &Change,
 ) -> Result<(), ChangeRefusal> {
     let Some(old) = subject.id().and_then(|id| world.group(id)) else {
         // A new group has no bindings yet.
         return Ok(());
     };
-    if old.members == group.members {
+    if old.members == new.members {
         return Ok(());
     }
     check_denies_naming_group(world, requester, subject)?;
     let group_and_ancestors = world.subjects_of(subject).unwrap_or_default();
-    if world.bindings_of(&group_and_ancestors).next().is_none() {
+    let has_bindings = world.bindings_of(&group_and_ancestors).next().is_some();
+    if !has_bindings {
         return Ok(());
     }
+
+    // The grantees are the members that the group will have after the change.
     let mut updated_world = world.clone();
     updated_world.apply(change);
     let grantees = expand_grantees(&updated_world, subject);
@@ -307,16 +319,13 @@ fn check_denies_naming_group(
     group: &Subject,
 ) -> Result<(), ChangeRefusal> {
     let group_and_ancestors = world.subjects_of(group).unwrap_or_default();
-    let names_group = |deny: &&Deny| {
-        deny.subjects
-            .iter()
-            .chain(&deny.except)
-            .any(|subject| group_and_ancestors.contains(subject))
-    };
-    world
-        .denies()
-        .filter(names_group)
-        .try_for_each(|deny| require_can_delete_deny(world, requester, deny))
+    for deny in world.denies() {
+        let mut named_subjects = deny.subjects.iter().chain(&deny.except);
+        if named_subjects.any(|subject| group_and_ancestors.contains(subject)) {
+            require_can_delete_deny(world, requester, deny)?;
+        }
+    }
+    Ok(())
 }
 
 fn require_can_delete_deny(
@@ -404,20 +413,24 @@ fn check_move(
     new_chain.insert(0, node);
     let entered = |scope: &Node| new_chain.contains(scope) && !old_chain.contains(scope);
     let left = |scope: &Node| old_chain.contains(scope) && !new_chain.contains(scope);
+
+    // Bindings on the new ancestors now reach the node.
     for binding in world.bindings().filter(|binding| entered(&binding.node)) {
         let grantees = expand_grantees(world, &binding.subject);
         let condition = binding.condition.as_ref();
         require_role(world, requester, &grantees, binding.role, node, condition)?;
     }
+    // A boundary on a new ancestor now allows its principal's permissions on the node.
     for (id, principal) in world.principals() {
         if principal.boundary.is_some_and(|cap| entered(&cap.node)) {
             require_permissions_of(world, requester, &crate::world::subject_of(principal, id))?;
         }
     }
-    world
-        .denies()
-        .filter(|deny| left(&deny.node))
-        .try_for_each(|deny| require_can_delete_deny(world, requester, deny))
+    // Deny policies on the old ancestors no longer reach the node.
+    for deny in world.denies().filter(|deny| left(&deny.node)) {
+        require_can_delete_deny(world, requester, deny)?;
+    }
+    Ok(())
 }
 
 /// Requires the caller to hold every permission of `role` on `node`.
@@ -435,7 +448,8 @@ fn require_role(
         .try_for_each(|action| require_permission(world, requester, grantees, action, node, condition))
 }
 
-/// Requires the caller to hold `action` on `node` and all its descendants, whenever `condition` is satisfied.
+/// Requires the caller to hold `action` on `node` and all its descendants. `condition` is the condition of
+/// the new grant, and `grantees` are those who receive it.
 fn require_permission(
     world: &World,
     requester: &ChangeRequester<'_>,
@@ -454,13 +468,14 @@ fn require_permission(
     if is_root_shell {
         return Ok(());
     }
+
     let not_held = || {
         Err(ChangeRefusal::NotHeld {
             action: action.to_owned(),
             node,
         })
     };
-    let Some(subjects) = world.subjects_of(requester.subject) else {
+    let Some(caller_and_groups) = world.subjects_of(requester.subject) else {
         return not_held();
     };
     let principal = requester.subject.id().and_then(|id| world.principal(id));
@@ -468,31 +483,41 @@ fn require_permission(
         return not_held();
     }
 
-    // The caller's permission boundary and token scope must both allow the action.
+    // Two caps can limit the caller to one role on one scope: its permission boundary, and that of its token.
     let boundary = principal.and_then(|principal| principal.boundary);
-    let caps = boundary.iter().chain(requester.context.cap.iter());
-    if !caps.into_iter().all(|cap| world.cap_allows(cap, action, &chain)) {
-        return not_held();
+    let token_cap = requester.context.cap;
+    for cap in [boundary, token_cap].into_iter().flatten() {
+        if !world.cap_allows(&cap, action, &chain) {
+            return not_held();
+        }
     }
 
     // One of the caller's bindings must apply whenever the new grant would.
-    let has_binding = world.bindings_granting(&subjects, &chain, action).any(|entry| {
-        entry.binding.condition.as_ref().is_none_or(|held_condition| {
-            condition.is_some_and(|granted_condition| granted_condition.implies(held_condition))
-        })
-    });
+    let has_binding = world
+        .bindings_granting(&caller_and_groups, &chain, action)
+        .any(|entry| holds_whenever(entry.binding.condition.as_ref(), condition));
     if !has_binding {
         return not_held();
     }
-    if is_grant_denied(world, &subjects, grantees, action, node, &chain) {
+    if is_grant_denied(world, &caller_and_groups, grantees, action, node, &chain) {
         return not_held();
     }
     Ok(())
 }
 
-/// Returns whether a deny policy that applies to the caller blocks the grant. It does so if it
-/// unconditionally covers all of `node`, or if it overlaps `node` and does not apply to every grantee.
-/// `chain` is `node` followed by its ancestors.
+/// Returns whether the condition `held` is satisfied whenever `granted` is. `None` is always satisfied.
+fn holds_whenever(held: Option<&Condition>, granted: Option<&Condition>) -> bool {
+    let Some(held) = held else {
+        return true;
+    };
+    granted.is_some_and(|granted| granted.implies(held))
+}
+
+/// Returns whether a deny policy that applies to the caller blocks the grant. `chain` is `node` followed by
+/// its ancestors.
+///
+/// A policy that always denies the caller all of `node` blocks the grant. So does a policy that denies the
+/// caller only a part of `node`, or only at times, unless it restricts every grantee in the same way.
 fn is_grant_denied(
     world: &World,
     caller_and_groups: &[Subject],
@@ -515,7 +540,8 @@ fn is_grant_denied(
             continue;
         }
         let always_blocks_caller = covers_node && deny.unless.is_none();
-        if always_blocks_caller || grantees.iter().any(|grantee| !deny.applies_to(grantee)) {
+        let spares_a_grantee = grantees.iter().any(|grantee| !deny.applies_to(grantee));
+        if always_blocks_caller || spares_a_grantee {
             return true;
         }
     }

@@ -1,4 +1,7 @@
 //! The records of the authorization model: principals, groups, scopes, roles, bindings and deny policies.
+//!
+//! Scopes form a tree of the root, organisations, folders and projects, so the type of a scope is [`Node`].
+//! It is unrelated to the cluster's nodes, which are machines.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -26,7 +29,7 @@ pub struct Principal {
     pub name: Name,
     /// A disabled principal is denied everything, regardless of its bindings.
     pub disabled: bool,
-    /// Tokens issued with a lower epoch are invalid.
+    /// A revocation counter. Tokens issued with a lower epoch are invalid.
     pub epoch: u64,
     /// The project of a service account.
     pub project: Option<ProjectId>,
@@ -250,7 +253,8 @@ impl FromStr for RoleRef {
     }
 }
 
-// Serialized as a plain string, so that records that hold only a built-in role's name remain readable.
+// Serialized as a plain string. A built-in role is then just its name, which is what records from before
+// custom roles contain.
 impl Serialize for RoleRef {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -278,8 +282,8 @@ pub struct CustomRole {
     pub application_actions: BTreeSet<String>,
 }
 
-/// An upper limit on permissions, used for permission boundaries and token scopes. It grants nothing by
-/// itself.
+/// An upper limit on permissions: one role on one scope. It limits a principal, as its permission boundary,
+/// or a single token. It grants nothing by itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Cap {
     /// Only the permissions of this role are allowed.
@@ -304,11 +308,12 @@ impl FromStr for Cap {
     type Err = CapError;
 
     fn from_str(text: &str) -> Result<Self, CapError> {
-        let parsed = text
-            .split_once('@')
-            .and_then(|(role, node)| Some((role.parse().ok()?, node.parse().ok()?)));
-        let (role, node) = parsed.ok_or_else(|| CapError(text.to_owned()))?;
-        Ok(Self { role, node })
+        let invalid = || CapError(text.to_owned());
+        let (role, node) = text.split_once('@').ok_or_else(invalid)?;
+        Ok(Self {
+            role: role.parse().map_err(|_| invalid())?,
+            node: node.parse().map_err(|_| invalid())?,
+        })
     }
 }
 
@@ -339,26 +344,33 @@ pub struct Deny {
     pub unless: Option<Condition>,
 }
 
+/// Whether an entry of [`Deny::actions`] matches `action`.
+fn pattern_matches(pattern: &str, action: &str) -> bool {
+    if pattern == action || pattern == "*" {
+        return true;
+    }
+    pattern
+        .strip_suffix('*')
+        .is_some_and(|prefix| prefix.ends_with('.') && action.starts_with(prefix))
+}
+
 impl Deny {
     /// Whether the policy covers `action`. It never covers the `iam.deny.*` actions, because it could then
     /// block its own removal.
     #[must_use]
     pub fn covers(&self, action: &str) -> bool {
-        let matches = |pattern: &String| {
-            pattern == action
-                || pattern == "*"
-                || pattern
-                    .strip_suffix('*')
-                    .is_some_and(|prefix| prefix.ends_with('.') && action.starts_with(prefix))
-        };
-        !action.starts_with("iam.deny.") && self.actions.iter().any(matches)
+        if action.starts_with("iam.deny.") {
+            return false;
+        }
+        self.actions
+            .iter()
+            .any(|pattern| pattern_matches(pattern, action))
     }
 
-    /// Whether the policy applies to a caller, ignoring `unless`. `subjects` is the caller and all groups
-    /// that it belongs to.
+    /// Whether the policy applies to a caller, ignoring `unless`.
     #[must_use]
-    pub fn applies_to(&self, subjects: &[Subject]) -> bool {
-        let matches_any = |list: &[Subject]| list.iter().any(|subject| subjects.contains(subject));
-        (self.subjects.is_empty() || matches_any(&self.subjects)) && !matches_any(&self.except)
+    pub fn applies_to(&self, caller_and_groups: &[Subject]) -> bool {
+        let names_caller = |list: &[Subject]| list.iter().any(|subject| caller_and_groups.contains(subject));
+        (self.subjects.is_empty() || names_caller(&self.subjects)) && !names_caller(&self.except)
     }
 }

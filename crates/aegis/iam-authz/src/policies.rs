@@ -1,7 +1,7 @@
 //! Custom roles, role bindings and deny policies, with indexes that find the ones relevant to a request.
 //!
 //! Each record is compiled to its Cedar form when it is inserted, so that a decision does not have to parse
-//! it.
+//! it. A scope, such as a project or folder, is a [`Node`].
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use crate::{Binding, Cap, CustomRole, Deny, Node, Role, RoleRef, Subject, World,
 pub(crate) struct Policies {
     roles: BTreeMap<RoleId, Arc<RoleEntry>>,
     bindings: BTreeMap<BindingId, Arc<BindingEntry>>,
-    /// Binding IDs by subject, then by scope. A caller without bindings costs one lookup for itself and one
-    /// per group.
+    /// Binding IDs by subject, then by scope. The subject comes first, so that a caller without bindings
+    /// costs only one lookup for itself and one for each of its groups.
     bindings_by_subject: HashMap<Subject, BTreeMap<Node, BTreeSet<BindingId>>>,
     denies: BTreeMap<DenyId, Arc<DenyEntry>>,
     denies_by_scope: HashMap<Node, BTreeSet<DenyId>>,
@@ -50,6 +50,8 @@ impl World {
     /// Adds or replaces a custom role. The change applies to all existing bindings of the role.
     pub fn put_role(&mut self, id: RoleId, role: CustomRole) {
         let Some(template) = engine::compile_role(id) else {
+            // The template's text is fixed except for the ID, so this is a bug. The missing role grants
+            // nothing.
             return;
         };
         self.policies
@@ -66,13 +68,13 @@ impl World {
     /// it grants nothing.
     pub fn put_binding(&mut self, binding: Binding) {
         self.remove_binding(binding.id);
-        let policy = match &binding.condition {
-            None => None,
-            Some(condition) => match engine::compile_binding(&binding, condition) {
-                Some(policy) => Some(policy),
-                None => return,
-            },
-        };
+        let mut policy = None;
+        if let Some(condition) = &binding.condition {
+            let Some(compiled) = engine::compile_binding(&binding, condition) else {
+                return;
+            };
+            policy = Some(compiled);
+        }
         self.policies
             .bindings_by_subject
             .entry(binding.subject.clone())
@@ -89,6 +91,7 @@ impl World {
         let Some(old) = self.policies.bindings.remove(&id) else {
             return;
         };
+        // Remove the ID from the index, and then any level of the index that has become empty.
         let Some(by_scope) = self.policies.bindings_by_subject.get_mut(&old.binding.subject) else {
             return;
         };
@@ -189,11 +192,13 @@ impl World {
         match role {
             RoleRef::BuiltIn(role) => match action(name) {
                 Some(action) => action.min_role <= role,
+                // Of the built-in roles, only `admin` has the permissions that applications define.
                 None => role == Role::Admin && self.is_application_action(name),
             },
             RoleRef::Custom(id) => self.role(id).is_some_and(|role| {
+                // A role may still list a permission that its application no longer defines.
                 role.actions.contains(name)
-                    || role.application_actions.contains(name) && self.is_application_action(name)
+                    || (role.application_actions.contains(name) && self.is_application_action(name))
             }),
         }
     }
@@ -204,15 +209,28 @@ impl World {
         match role {
             RoleRef::BuiltIn(Role::Admin) => self.action_names().collect(),
             RoleRef::BuiltIn(role) => role.actions().map(|action| action.name).collect(),
-            RoleRef::Custom(id) => self.role(id).map_or_else(Vec::new, |role| {
-                let application_actions = role.application_actions.iter().map(String::as_str);
-                let defined = application_actions.filter(|name| self.is_application_action(name));
-                defined.chain(role.actions.iter().map(|name| &**name)).collect()
-            }),
+            RoleRef::Custom(id) => self.custom_role_actions(id),
         }
     }
 
-    /// Returns whether `cap` allows `action` on the scope whose ancestor chain is `chain`.
+    fn custom_role_actions(&self, id: RoleId) -> Vec<&str> {
+        let Some(role) = self.role(id) else {
+            return Vec::new();
+        };
+        let mut names: Vec<&str> = role
+            .application_actions
+            .iter()
+            .map(String::as_str)
+            .filter(|name| self.is_application_action(name))
+            .collect();
+        for &built_in in &role.actions {
+            names.push(built_in);
+        }
+        names
+    }
+
+    /// Returns whether `cap`, a limit of one role on one scope, allows `action` on a target scope. `chain` is
+    /// that target followed by its ancestors.
     pub(crate) fn cap_allows(&self, cap: &Cap, action: &str, chain: &[Node]) -> bool {
         chain.contains(&cap.node) && self.role_has(cap.role, action)
     }
@@ -272,6 +290,7 @@ impl World {
 impl World {
     /// Adds a binding whose condition raises a Cedar evaluation error. No user-written condition can do that.
     pub(crate) fn put_failing_binding(&mut self, mut binding: Binding) {
+        // An empty condition makes `put_binding` compile a policy, whose text is then extended.
         binding.condition = Some(crate::Condition::default());
         let id = binding.id;
         self.put_binding(binding);

@@ -4,9 +4,10 @@
 //!  rotate ──> next key is published ──3 min──> next key signs ──15 min──> old key is deleted
 //! ```
 //!
-//! No valid token is refused during a rotation. A server that has not seen the next key after three minutes
-//! has a stale snapshot, and accepts no tokens at all. Every token of the old key has expired by the time
-//! that key is deleted.
+//! No valid token is refused during a rotation. Each server reads the published keys from its *snapshot*, its
+//! copy of the stored policy. A server that has not seen the next key after three minutes has a stale
+//! snapshot, and accepts no tokens at all. Every token of the old key has expired by the time that key is
+//! deleted.
 
 use std::time::Duration;
 
@@ -44,20 +45,23 @@ impl Aegis {
             Some((from_ms, next)) if now_ms() >= *from_ms => next,
             _ => &keys.current,
         };
-        // After an emergency rotation, the cached key is no longer published until this server reloads it.
-        if !self
+        // An emergency rotation withdraws the old key at once, but this server's cache holds that key until
+        // the next reload. A token signed with it would be refused everywhere.
+        let is_published = self
             .authorizer()
             .snapshot()
             .keys()
             .iter()
-            .any(|published| published.kid == key.kid())
-        {
+            .any(|published| published.kid == key.kid());
+        if !is_published {
             let message = "the token signing key is being rotated";
             return Err(ApiError::new(ErrorKind::Unavailable, message).hint("retry in a moment"));
         }
         sign(key).map_err(|error| ApiError::internal("signing the token", error))
     }
 
+    /// Reads the record that holds the cluster's private keys. The entry has the revision that guards a
+    /// write.
     pub(crate) async fn root_record(&self) -> Result<(StoredEntry, RootRecord), StoreError> {
         let stored = self.store().get(ROOT_KEY).await?;
         let stored = stored.ok_or_else(|| StoreError::Record(ROOT_KEY.to_owned()))?;
@@ -85,6 +89,7 @@ impl Aegis {
         let (kid, commit) = self.plan_signing_key(stored.mod_revision, root, at_once)?;
         let result = self
             .mutate(context, |_| {
+                // Check again, on the snapshot that the change is committed against.
                 context.check("iam.signingkey.rotate", &ResourceRef::Root)?;
                 Ok(Plan {
                     value: (),
@@ -99,7 +104,10 @@ impl Aegis {
         Ok(result)
     }
 
-    /// Creates a key. Returns its ID and the policy change that introduces it.
+    /// Creates a key. Returns its ID and the policy change that publishes it.
+    ///
+    /// With `at_once`, the new key replaces the current key and any pending next key. Otherwise it becomes
+    /// the next key, which signs after [`PROPAGATION_DELAY`].
     pub(crate) fn plan_signing_key(
         &self,
         root_revision: i64,
@@ -110,8 +118,11 @@ impl Aegis {
             .ok_or_else(|| ApiError::internal("creating the key", SealError::Seal(SEAL_PURPOSE)))?;
         let mut revoked_kids = Vec::new();
         if at_once {
-            revoked_kids.push(std::mem::replace(&mut root.signing_kid, new.kid.clone()));
-            revoked_kids.extend(root.next.take().map(|next| next.kid));
+            let old_kid = std::mem::replace(&mut root.signing_kid, new.kid.clone());
+            revoked_kids.push(old_kid);
+            if let Some(pending) = root.next.take() {
+                revoked_kids.push(pending.kid);
+            }
             root.signing_key = new.key;
         } else {
             root.next = Some(NextKeyRecord {
@@ -138,9 +149,12 @@ impl Aegis {
     /// calls this.
     pub async fn sync_signing_keys(&self) -> Result<(), ApiError> {
         let (stored, mut root) = self.root_record().await?;
-        let is_rotation_complete =
-            |next: &mut NextKeyRecord| now_ms() >= next.from_ms + duration_ms(OLD_KEY_RETENTION);
-        if let Some(next) = root.next.take_if(is_rotation_complete) {
+        let old_tokens_have_expired = root
+            .next
+            .as_ref()
+            .is_some_and(|next| now_ms() >= next.from_ms + duration_ms(OLD_KEY_RETENTION));
+        if old_tokens_have_expired && let Some(next) = root.next.take() {
+            // Complete the rotation: the next key becomes the current key.
             let old_kid = std::mem::replace(&mut root.signing_kid, next.kid);
             root.signing_key = next.key;
             let actor = AuditActor::system();
@@ -159,14 +173,17 @@ impl Aegis {
             });
             match deletion.await {
                 Ok(_) => {}
-                // Another replica has deleted the old key. The next call reads its record.
+                // Another replica has completed the rotation first. The next call loads the keys that it
+                // wrote.
                 Err(error) if error.kind == ErrorKind::Conflict => return Ok(()),
                 Err(other) => return Err(other),
             }
         }
+
         let keys = unseal_keys(&self.inner.sealer, &root)
             .map_err(|error| ApiError::internal("reading the signing key", error))?;
         self.inner.signing.set(keys);
+        // OpenID Connect also uses RSA keys, which rotate together with the signing key.
         self.reconcile_rsa_keys().await
     }
 }

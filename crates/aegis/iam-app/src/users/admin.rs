@@ -1,7 +1,11 @@
 //! Administration of users: create, show, update and delete.
 //!
-//! A change edits a `UserSpec`, the user's desired state, which [`plan_user`] authorizes and turns into writes.
-//! A user's *label* is the form of the username that is a valid resource name.
+//! A change edits a `UserSpec`, the user's desired state, which [`plan_user`] authorizes and turns into
+//! writes. A user's *label* is the form of the username that is a valid resource name.
+//!
+//! Two checks go beyond the caller's permission to administer users. `refuse_acting_as` requires the caller
+//! to hold every permission of the changed user. `refuse_ordinary_token` requires a token that was issued for
+//! creating credentials, because an ordinary access token is also sent to other services.
 
 use hearth_service::error::{ApiError, ErrorKind};
 use hearth_types::PrincipalId;
@@ -26,7 +30,8 @@ use crate::store::trust_records::{LINKS, LinkRecord};
 use crate::store::user_records::{attributes_key, ssh_keys_key};
 
 /// Maximum number of groups from which a user is removed in the deleting transaction, whose size is limited.
-/// In any further groups, the ID stays hidden until their next change.
+/// Any further group keeps the deleted ID among its stored members. The API does not show that ID, and the
+/// group's next change drops it.
 const MAX_GROUP_REMOVALS: usize = 8;
 
 /// The user or group that a change applies to.
@@ -43,13 +48,17 @@ impl Target<'_> {
         Self::New(PrincipalId::from_uuid(Uuid::now_v7()))
     }
 
+    /// Resolves the target to the ID of a user. Unless the target is new, the user must exist.
     pub(crate) fn user(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
         match self {
             Self::New(id) => Ok(id),
             Self::Named(name) => find_user(snapshot, name)
                 .map(|(id, _)| id)
                 .ok_or_else(|| no_such("user", name)),
-            Self::Id(id) => user_by_id(snapshot, id).map(|_| id),
+            Self::Id(id) => {
+                user_by_id(snapshot, id)?;
+                Ok(id)
+            }
         }
     }
 }
@@ -61,7 +70,8 @@ pub(crate) type Edit<'a, T> = &'a (dyn Fn(&Snapshot, PrincipalId, &mut T) -> Res
 pub(crate) type PrincipalWriteResult = WithRevision<(PrincipalId, Snapshot)>;
 
 pub(crate) fn user_view(snapshot: &Snapshot, id: PrincipalId) -> Result<User, ApiError> {
-    let mut view = User::new(id, user_by_id(snapshot, id)?.name.clone());
+    let label = user_by_id(snapshot, id)?.name.clone();
+    let mut view = User::new(id, label);
     let UserSpec {
         name,
         disabled,
@@ -127,27 +137,29 @@ fn check_sensitive_changes(
     let is_new = snapshot.world().principal(id).is_none();
     let old_profile = &old.profile;
     let new_profile = &spec.profile;
-    let has_verified_email = new_profile.email_verified && new_profile.email.is_some();
+    // A missing address is always stored as unverified, whatever `spec` says.
+    let will_have_verified_email = new_profile.email_verified && new_profile.email.is_some();
     let changes_email =
-        old_profile.email != new_profile.email || old_profile.email_verified != has_verified_email;
+        old_profile.email != new_profile.email || old_profile.email_verified != will_have_verified_email;
     // Applications recognise a user by name or address, and the address receives reset links.
     let changes_identity = password_hash.is_some() || old.name != spec.name || changes_email;
-    let changes_names = old_profile.display_name != new_profile.display_name
+    let changes_personal_names = old_profile.display_name != new_profile.display_name
         || old_profile.given_name != new_profile.given_name
         || old_profile.family_name != new_profile.family_name;
+    let changes_external_id = old_profile.external_id != new_profile.external_id;
     let drops_mfa = old_profile.require_mfa && !new_profile.require_mfa;
 
-    if changes_identity || changes_names {
+    if changes_identity || changes_personal_names {
         refuse_directory_entry(snapshot, id)?;
     }
     if is_new {
         refuse_ordinary_token(context)?;
-    } else if changes_identity || old_profile.external_id != new_profile.external_id || drops_mfa {
+    } else if changes_identity || changes_external_id || drops_mfa {
         // These changes could take over the account, so the caller must hold all of its permissions.
         refuse_acting_as(context, snapshot, &subject)?;
     }
     if spec.disabled && context.actor().subject() == &subject {
-        // The caller stays enabled and can undo the change, so one administrator always remains.
+        // Because the caller cannot be the one who is disabled, at least one administrator always remains.
         return Err(
             ApiError::new(ErrorKind::FailedPrecondition, "you cannot disable yourself")
                 .hint("ask another administrator"),
@@ -176,25 +188,28 @@ pub(crate) fn plan_user(
     context.check(action, &ResourceRef::Root)?;
     check_sensitive_changes(context, snapshot, id, &old, &spec, password_hash)?;
 
-    let sets_status = spec.revoke_tokens || old.disabled != spec.disabled;
-    if sets_status {
+    // A request that sets `disabled` also sets `revoke_tokens`, even if the value of `disabled` stays the
+    // same.
+    let sets_disabled = spec.revoke_tokens || old.disabled != spec.disabled;
+    if sets_disabled {
         // The administrator's decision stands: an LDAP sync must not enable the user again.
         spec.profile.disabled_by_directory = false;
     }
     let mut commit = Commit::default();
     if let Some(hash) = password_hash {
         spec.revoke_tokens = true;
-        // With a local password, the user is no longer adopted by an LDAP directory that is added later.
+        // An LDAP directory that is added later would take over the user with its entry's ID. A user with a
+        // local password must stay local, so forget that ID.
         spec.profile.directory_id = None;
         commit = commit.put_password(id, hash);
     }
 
     let (commit, user) = commit.put_and_return_user(snapshot, id, &spec)?;
-    // Enabling a user restores the permissions that are bound to the user.
+    // Enabling a user restores the permissions that are bound to the user, so the caller must hold them.
     refuse_escalation(context, snapshot, &Change::PutPrincipal(id, user))?;
     let detail = if !is_new && password_hash.is_some() {
         format!("password of {}", spec.name)
-    } else if !is_new && sets_status {
+    } else if !is_new && sets_disabled {
         format!("disabled: {}", spec.disabled)
     } else {
         spec.name
@@ -297,7 +312,7 @@ impl Aegis {
             Some(password) => Some(self.hash_new_password(password, &new.name).await?),
             None => None,
         };
-        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+        let edit: Edit<'_, UserSpec> = &|_snapshot, _id, spec| {
             spec.name.clone_from(&new.name);
             spec.profile.display_name.clone_from(&new.display_name);
             spec.profile.given_name.clone_from(&new.given_name);
@@ -306,10 +321,10 @@ impl Aegis {
             spec.set_email(new.email.clone());
             Ok(())
         };
-        written_user_view(
-            self.write_user(context, Target::with_new_id(), hash.as_deref(), edit)
-                .await?,
-        )
+        let result = self
+            .write_user(context, Target::with_new_id(), hash.as_deref(), edit)
+            .await?;
+        written_user_view(result)
     }
 
     /// Updates a user. Disabling, enabling and a new password revoke all of its tokens.
@@ -327,7 +342,7 @@ impl Aegis {
             Some(password) => Some(self.hash_new_password(password, name).await?),
             None => None,
         };
-        let edit: Edit<'_, UserSpec> = &|_, _, spec| {
+        let edit: Edit<'_, UserSpec> = &|_snapshot, _id, spec| {
             if let Some(disabled) = update.disabled {
                 spec.disabled = disabled;
                 spec.revoke_tokens = true;
@@ -339,6 +354,8 @@ impl Aegis {
             set_if_present(&mut spec.profile.given_name, update.given_name.as_ref());
             set_if_present(&mut spec.profile.family_name, update.family_name.as_ref());
             if update.email.is_some() {
+                // An address that an administrator supplies counts as verified, unless the request says
+                // otherwise.
                 spec.profile.email = update.email.clone();
                 spec.profile.email_verified = true;
             }
@@ -346,10 +363,10 @@ impl Aegis {
             spec.profile.require_mfa = update.require_mfa.unwrap_or(spec.profile.require_mfa);
             Ok(())
         };
-        written_user_view(
-            self.write_user(context, Target::Named(name), hash.as_deref(), edit)
-                .await?,
-        )
+        let result = self
+            .write_user(context, Target::Named(name), hash.as_deref(), edit)
+            .await?;
+        written_user_view(result)
     }
 
     /// Deletes a user with its credentials, memberships and role bindings. Its ID is never used again.
@@ -360,12 +377,14 @@ impl Aegis {
         self.remove_user(context, Target::Named(name)).await
     }
 
+    /// Like [`Self::delete_user`], for a user that is given by name or by ID.
     pub(crate) async fn remove_user(
         &self,
         context: &OpContext,
         target: Target<'_>,
     ) -> Result<WithRevision<()>, ApiError> {
         context.check("iam.user.delete", &ResourceRef::Root)?;
+        // These records link accounts at external identity providers to users.
         let federated_identities = self.store().list(LINKS).await?;
         self.mutate(context, |snapshot| {
             context.check("iam.user.delete", &ResourceRef::Root)?;
@@ -379,18 +398,20 @@ impl Aegis {
                 );
             }
 
+            // Delete the user's own records. The record of a Keycloak import is kept, so that the next import
+            // knows about the deletion.
             let mut commit = Commit::default()
                 .change(world, &Change::RemovePrincipal(id))
                 .delete_credentials(snapshot, id)
                 .delete_user_links(id)
                 .delete(ssh_keys_key(id))
-                .delete(consents_key(id));
-            // The import record is kept, so that the next import knows about the deletion.
-            commit = commit.delete(attributes_key(id));
+                .delete(consents_key(id))
+                .delete(attributes_key(id));
             if let Some(profile) = snapshot.profile(id) {
                 commit = commit.replace(profile_key(id), Some(profile), None);
             }
 
+            // Delete what refers to the user: federated identities, memberships and role bindings.
             for stored in &federated_identities {
                 if stored.read::<LinkRecord>()?.principal == id {
                     commit = commit.delete(&stored.key);

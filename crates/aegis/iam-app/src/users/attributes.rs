@@ -40,11 +40,9 @@ impl Commit {
             v: VERSION,
             attributes: attributes.clone(),
         };
-        self.replace(
-            attributes_key(user),
-            None,
-            (!attributes.is_empty()).then_some(&record),
-        )
+        // An empty set of attributes is stored by deleting the record.
+        let new = (!attributes.is_empty()).then_some(&record);
+        self.replace(attributes_key(user), None, new)
     }
 }
 

@@ -26,6 +26,7 @@ use crate::store::Commit;
 const MAX_MEMBERS_IN_DETAIL: usize = 20;
 
 impl Target<'_> {
+    /// Resolves the target to the ID of a group. Unless the target is new, the group must exist.
     fn group(self, snapshot: &Snapshot) -> Result<PrincipalId, ApiError> {
         match self {
             Self::New(id) => Ok(id),
@@ -44,6 +45,7 @@ fn group_view(snapshot: &Snapshot, id: PrincipalId) -> Result<Group, ApiError> {
         .group(id)
         .ok_or_else(|| no_such("group", &id.to_string()))?;
     let spec = GroupSpec::current(snapshot, id);
+    // The group's own name is its label, a valid resource name. The spec has the name that people see.
     let mut view = Group::new(id, group.name.clone());
     view.members = spec
         .members
@@ -73,7 +75,8 @@ fn parse_members(snapshot: &Snapshot, paths: &[String]) -> Result<Vec<Subject>, 
     paths.iter().map(|path| parse_subject(snapshot, path)).collect()
 }
 
-/// Requires the permission to update the group, or to create it if it does not exist. Returns that permission.
+/// Requires the permission to update the group, or to create it if it does not exist. Returns that
+/// permission.
 fn check_permission(
     context: &OpContext,
     snapshot: &Snapshot,
@@ -102,25 +105,28 @@ pub(crate) fn plan_group(
         refuse_directory_entry(snapshot, id)?;
     }
     if old.profile.require_mfa && !spec.profile.require_mfa {
+        // The members could then sign in without a second factor, so the caller must hold all that the group
+        // holds.
         refuse_acting_as(context, snapshot, &Subject::Group(id))?;
     }
-    let members: Vec<_> = group
+    let member_paths: Vec<_> = group
         .members
         .iter()
         .map(|member| subject_path(snapshot, member))
         .collect();
     refuse_escalation(context, snapshot, &Change::PutGroup(id, group))?;
+    // The audit record already lists the added and removed members, so a long list is only counted.
+    let detail = if member_paths.len() <= MAX_MEMBERS_IN_DETAIL {
+        member_paths.join(" ")
+    } else {
+        format!("{} members", member_paths.len())
+    };
     Ok(Plan {
         value: (),
         commit,
         action,
         target: format!("group/{id}"),
-        // The audit record already lists the added and removed members, so a long list is only counted.
-        detail: if members.len() <= MAX_MEMBERS_IN_DETAIL {
-            members.join(" ")
-        } else {
-            format!("{} members", members.len())
-        },
+        detail,
     })
 }
 
@@ -149,9 +155,10 @@ impl Aegis {
         edit: Edit<'_, GroupSpec>,
     ) -> Result<PrincipalWriteResult, ApiError> {
         if !matches!(target, Target::New(_)) {
+            // Check before the lookup, whose error reveals whether the group exists.
             context.check("iam.group.update", &ResourceRef::Root)?;
         }
-        self.write_group_at(context, &|snapshot| target.group(snapshot), edit)
+        self.locate_and_write_group(context, &|snapshot| target.group(snapshot), edit)
             .await
     }
 
@@ -163,17 +170,24 @@ impl Aegis {
         edit: Edit<'_, GroupSpec>,
     ) -> Result<PrincipalWriteResult, ApiError> {
         let new_id = PrincipalId::from_uuid(Uuid::now_v7());
-        let locate = |snapshot: &Snapshot| Ok(find_group(snapshot, name).map_or(new_id, |(id, _)| id));
+        let locate = |snapshot: &Snapshot| match find_group(snapshot, name) {
+            Some((existing_id, _)) => Ok(existing_id),
+            None => Ok(new_id),
+        };
         let edit_with_name: Edit<'_, GroupSpec> = &|snapshot, id, spec| {
-            if id == new_id {
+            let is_new = id == new_id;
+            if is_new {
                 name.clone_into(&mut spec.name);
             }
             edit(snapshot, id, spec)
         };
-        self.write_group_at(context, &locate, edit_with_name).await
+        self.locate_and_write_group(context, &locate, edit_with_name)
+            .await
     }
 
-    async fn write_group_at(
+    /// Applies `edit` to the group whose ID `locate` returns. Both are called again after a concurrent
+    /// change.
+    async fn locate_and_write_group(
         &self,
         context: &OpContext,
         locate: &(dyn Fn(&Snapshot) -> Result<PrincipalId, ApiError> + Sync),
@@ -200,7 +214,7 @@ impl Aegis {
         name: &str,
         requested: &GroupMembers,
     ) -> Result<WithRevision<Group>, ApiError> {
-        let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+        let edit: Edit<'_, GroupSpec> = &|snapshot, _id, spec| {
             spec.members = parse_members(snapshot, &requested.members)?;
             Ok(())
         };
@@ -217,7 +231,7 @@ impl Aegis {
         name: &str,
         update: &GroupUpdate,
     ) -> Result<WithRevision<Group>, ApiError> {
-        let edit: Edit<'_, GroupSpec> = &|snapshot, _, spec| {
+        let edit: Edit<'_, GroupSpec> = &|snapshot, _id, spec| {
             let added = parse_members(snapshot, &update.add)?;
             let removed = parse_members(snapshot, &update.remove)?;
             if added.iter().any(|member| removed.contains(member)) {
@@ -242,6 +256,7 @@ impl Aegis {
         self.remove_group(context, Target::Named(name)).await
     }
 
+    /// Like [`Self::delete_group`], for a group that is given by name or by ID.
     pub(crate) async fn remove_group(
         &self,
         context: &OpContext,

@@ -3,6 +3,9 @@
 //! Opening a link changes nothing, because mail scanners open links; only submitting its form does. A
 //! password link does not sign the user in, and does not affect the second factor. Requests for a forgotten
 //! password are queued, so that neither the response nor its timing depends on the account.
+//!
+//! A link records its user's *epoch*, a counter that rises whenever the user's credentials are revoked, as by
+//! a password change. The link is valid only while the epoch stays the same.
 
 use hearth_service::clock::now_ms;
 use hearth_service::error::{ApiError, ErrorKind};
@@ -71,6 +74,7 @@ pub(crate) struct NewLink {
 }
 
 impl NewLink {
+    /// `email` is the address that the link will be sent to. Without one, the link is shown to its creator.
     pub(crate) fn new(
         user: PrincipalId,
         epoch: u64,
@@ -112,7 +116,9 @@ impl NewLink {
     pub(crate) fn view(&self, base: &str) -> PasswordLink {
         let mut view = PasswordLink::default();
         // An emailed link is revealed only to its recipient.
-        view.url = self.record.email.is_none().then(|| self.url(base));
+        if self.record.email.is_none() {
+            view.url = Some(self.url(base));
+        }
         view.sent_to.clone_from(&self.record.email);
         view.expires_s = self.record.end_ms / 1000;
         view
@@ -136,14 +142,13 @@ impl VerifiedLink {
     fn user_spec(&self, snapshot: &Snapshot) -> Result<UserSpec, ApiError> {
         let user = user_by_id(snapshot, self.user).map_err(|_| invalid_link())?;
         let spec = UserSpec::current(snapshot, self.user);
-        let email_changed = self.purpose != Purpose::EmailChange
-            && self.record.email.is_some()
-            && self.record.email != spec.profile.email;
-        // The user's epoch rises whenever credentials are revoked, as by a password change.
-        let is_invalidated = user.disabled
-            || user.epoch != self.record.epoch
-            || email_changed
-            || spec.profile.directory.is_some();
+        // An emailed password link is void once the user's address changes. A link that confirms a new
+        // address is exempt, because it is sent to an address that the user does not have yet.
+        let is_emailed_password_link = self.purpose != Purpose::EmailChange && self.record.email.is_some();
+        let email_changed = is_emailed_password_link && self.record.email != spec.profile.email;
+        let credentials_revoked = user.epoch != self.record.epoch;
+        let is_managed_by_ldap = spec.profile.directory.is_some();
+        let is_invalidated = user.disabled || credentials_revoked || email_changed || is_managed_by_ldap;
         if is_invalidated {
             Err(invalid_link())
         } else {
@@ -151,6 +156,7 @@ impl VerifiedLink {
         }
     }
 
+    /// Returns the commit that deletes the link. It fails if the link was used or replaced in the meantime.
     fn consume(&self) -> Commit {
         Commit::default()
             .guard(&self.stored.key, self.stored.mod_revision)
@@ -192,16 +198,24 @@ impl Commit {
 }
 
 fn verified_email(snapshot: &Snapshot, user: PrincipalId) -> Option<&str> {
-    snapshot
-        .profile(user)
-        .filter(|profile| profile.email_verified)?
-        .email
-        .as_deref()
+    let profile = snapshot.profile(user)?;
+    if !profile.email_verified {
+        return None;
+    }
+    profile.email.as_deref()
+}
+
+/// Returns the user that a handle names. This reverses [`Purpose::handle`].
+fn user_of_handle(handle: &str) -> Option<PrincipalId> {
+    let (user, _purpose) = handle.rsplit_once('-')?;
+    user.parse().ok()
 }
 
 impl Aegis {
-    /// Returns the origin that links point to. Without a public DNS name it is the console's, because the
-    /// issuer is then Aegis's own port, which a firewall or tunnel may block.
+    /// Returns the origin that links point to, which is normally `issuer`, Aegis's own URL.
+    ///
+    /// In a cluster without a public DNS name, `issuer` is a port of its own, which a firewall or tunnel may
+    /// block. Links then point to the web console instead.
     fn link_origin<'a>(&'a self, issuer: &'a str) -> &'a str {
         match &self.settings().console_url {
             Some(console) if self.public_name().is_none() => console,
@@ -237,11 +251,12 @@ impl Aegis {
         }
 
         let is_invitation = !self.has_password(id).await?;
-        let lifetime_s = new.expires_in_s.unwrap_or(if is_invitation {
+        let default_lifetime_s = if is_invitation {
             INVITATION_LIFETIME_S
         } else {
             RESET_LIFETIME_S
-        });
+        };
+        let lifetime_s = new.expires_in_s.unwrap_or(default_lifetime_s);
         if !(1..=MAX_LIFETIME_S).contains(&lifetime_s) {
             return Err(invalid("a link's lifetime must be between 1 second and 30 days"));
         }
@@ -263,29 +278,26 @@ impl Aegis {
         } else {
             ("user.reset-link", ADMINISTRATOR_RESET_MESSAGE)
         };
-        self.issue_link(
-            &link,
-            id,
-            Commit::default(),
-            &AuditActor::from_context(context),
-            action,
-            message,
-        )
-        .await?;
+        let actor = AuditActor::from_context(context);
+        // An administrator's link needs no guard: it may replace the previous link at any time.
+        let guards = Commit::default();
+        self.issue_link(&link, id, guards, &actor, action, message)
+            .await?;
         Ok(link.view(self.link_origin(self.issuer())))
     }
 
-    /// Stores a link, and emails it if it has an address.
+    /// Stores a link, and emails it if it has an address. `guards` are the conditions for storing it.
     async fn issue_link(
         &self,
         link: &NewLink,
         user: PrincipalId,
-        commit: Commit,
+        guards: Commit,
         actor: &AuditActor,
         action: &str,
         message: LinkMessage,
     ) -> Result<(), ApiError> {
         let LinkMessage { subject, reason } = message;
+        // Get the mailer first, so that no link is stored if there is no way to send it.
         let recipient = match &link.record.email {
             Some(to) => Some((to, self.mailer().await?)),
             None => None,
@@ -295,11 +307,11 @@ impl Aegis {
             Some((to, _)) => format!("{name}, sent to {to}"),
             None => name.clone(),
         };
-        self.commit(
-            link.store(commit)
-                .audit(actor, action, &format!("user/{user}"), &detail),
-        )
-        .await?;
+        let commit = link
+            .store(guards)
+            .audit(actor, action, &format!("user/{user}"), &detail);
+        self.commit(commit).await?;
+
         let Some((to, mailer)) = recipient else {
             return Ok(());
         };
@@ -332,13 +344,8 @@ impl Aegis {
         let address = caller.origin.address;
         self.inner.self_service_limiter.admit_request(address)?;
         let name = hearth_text::format::truncate(name, iam_authn::names::MAX_LENGTH);
-        if self
-            .inner
-            .reset_queue
-            .sender
-            .try_send((name, caller.clone()))
-            .is_err()
-        {
+        let queued = self.inner.reset_queue.sender.try_send((name, caller.clone()));
+        if queued.is_err() {
             tracing::warn!("too many password reset requests are waiting; one was dropped");
         }
         Ok(())
@@ -369,7 +376,8 @@ impl Aegis {
         let Some(email) = verified_email(&snapshot, id) else {
             return Ok(());
         };
-        let Some(commit) = self.resend_guard(id, Purpose::ForgottenPassword).await? else {
+        let Some(guards) = self.resend_guard(id, Purpose::ForgottenPassword).await? else {
+            // A link was sent a moment ago.
             return Ok(());
         };
         let link = NewLink::new(id, user.epoch, Purpose::ForgottenPassword, Some(email), HOUR_S)?;
@@ -380,7 +388,7 @@ impl Aegis {
         self.issue_link(
             &link,
             id,
-            commit,
+            guards,
             &AuditActor::anonymous(caller),
             "user.reset-link",
             message,
@@ -397,33 +405,29 @@ impl Aegis {
         actor: &AuditActor,
     ) -> Result<(), ApiError> {
         let epoch = user_by_id(&self.authorizer().snapshot(), user)?.epoch;
-        let commit = self
-            .resend_guard(user, Purpose::EmailChange)
-            .await?
-            .ok_or_else(|| {
-                ApiError::new(ErrorKind::ResourceExhausted, "a confirmation link was just sent")
-                    .hint("wait two minutes")
-            })?;
+        let Some(guards) = self.resend_guard(user, Purpose::EmailChange).await? else {
+            let error = ApiError::new(ErrorKind::ResourceExhausted, "a confirmation link was just sent");
+            return Err(error.hint("wait two minutes"));
+        };
         let link = NewLink::new(user, epoch, Purpose::EmailChange, Some(email), RESET_LIFETIME_S)?;
         let message = LinkMessage {
             subject: "Confirm your email address",
             reason: "This address was entered for an account.",
         };
-        self.issue_link(&link, user, commit, actor, "user.email-link", message)
+        self.issue_link(&link, user, guards, actor, "user.email-link", message)
             .await
     }
 
+    /// Verifies the token of a link that has one of `purposes`. Whether a change to the account has
+    /// invalidated the link is checked later, by [`VerifiedLink::user_spec`].
     async fn verify_link(&self, token: &str, purposes: &[Purpose]) -> Result<VerifiedLink, ApiError> {
         let token = Secret::parse(SecretKind::UserLink, token.trim()).map_err(|_| invalid_link())?;
-        let user = token
-            .handle()
-            .rsplit_once('-')
-            .and_then(|(user, _)| user.parse().ok());
-        let user: PrincipalId = user.ok_or_else(invalid_link)?;
+        let user = user_of_handle(token.handle()).ok_or_else(invalid_link)?;
         let purpose = purposes
             .iter()
             .find(|purpose| purpose.handle(user) == token.handle());
         let purpose = *purpose.ok_or_else(invalid_link)?;
+
         let stored = self
             .store()
             .get(&format!("{USER_LINKS}{}", token.handle()))
@@ -436,30 +440,36 @@ impl Aegis {
 
         // Another replica may have created the user a moment ago.
         self.catch_up().await?;
-        if let Some(creator) = &record.creator {
-            let requester = ChangeRequester {
-                subject: creator.subject(),
-                context: creator.context(),
-            };
-            // A link that was not emailed is known to its creator, who could use it to gain any roles that
-            // the user has received since.
-            let escalates = record.email.is_none()
-                && require_permissions_of(
-                    self.authorizer().snapshot().world(),
-                    &requester,
-                    &Subject::User(user),
-                )
-                .is_err();
-            if escalates || !self.authorizer().creator_may(creator, "iam.user.update")? {
-                return Err(invalid_link());
-            }
-        }
+        self.check_link_creator(&record, user)?;
         Ok(VerifiedLink {
             user,
             purpose,
             record,
             stored,
         })
+    }
+
+    /// Refuses a link whose creator, an administrator, has since lost the authority to create it.
+    fn check_link_creator(&self, record: &UserLinkRecord, user: PrincipalId) -> Result<(), ApiError> {
+        let Some(creator) = &record.creator else {
+            return Ok(());
+        };
+        // A link that was not emailed is known to its creator, who could use it to gain any roles that the
+        // user has received since. The creator must therefore still hold all of the user's permissions.
+        let is_known_to_creator = record.email.is_none();
+        if is_known_to_creator {
+            let requester = ChangeRequester {
+                subject: creator.subject(),
+                context: creator.context(),
+            };
+            let snapshot = self.authorizer().snapshot();
+            require_permissions_of(snapshot.world(), &requester, &Subject::User(user))
+                .map_err(|_| invalid_link())?;
+        }
+        if !self.authorizer().creator_may(creator, "iam.user.update")? {
+            return Err(invalid_link());
+        }
+        Ok(())
     }
 
     /// Returns the name of the user whose password the link sets.
@@ -490,7 +500,8 @@ impl Aegis {
         let hash = self.hash_new_password(password, &name).await?;
         self.apply_link(&link, "user.reset-password", caller, &|spec| {
             spec.revoke_tokens = true;
-            // With a local password, the user is no longer adopted by an LDAP directory that is added later.
+            // An LDAP directory that is added later would take over the user with its entry's ID. A user with
+            // a local password must stay local, so forget that ID.
             spec.profile.directory_id = None;
             link.consume().put_password(link.user, &hash)
         })

@@ -16,8 +16,9 @@ use crate::policy::provision::UserSpec;
 use crate::store::Commit;
 
 impl Aegis {
-    /// Makes `name` an enabled, local administrator of the root scope without credentials, creating the user if necessary,
-    /// and returns a link that sets the password.
+    /// Makes `name` an administrator of the root scope, and returns a link that sets the password. The user
+    /// is created if necessary. An existing user is enabled, detached from any LDAP directory, and loses its
+    /// credentials.
     ///
     /// # Errors
     /// 403 unless the caller presents the operator's certificate.
@@ -37,13 +38,15 @@ impl Aegis {
         }
 
         let new_id = PrincipalId::from_uuid(Uuid::now_v7());
-        let binding = BindingId::from_uuid(Uuid::now_v7());
+        let binding_id = BindingId::from_uuid(Uuid::now_v7());
         self.mutate(context, |snapshot| {
             let id = find_user(snapshot, name).map_or(new_id, |(id, _)| id);
             let subject = Subject::User(id);
             let world = snapshot.world();
+
             let mut spec = UserSpec::current(snapshot, id);
-            if id == new_id {
+            let is_new = id == new_id;
+            if is_new {
                 name.clone_into(&mut spec.name);
             }
             spec.disabled = false;
@@ -51,8 +54,10 @@ impl Aegis {
             spec.profile.directory = None;
             spec.profile.directory_id = None;
             spec.profile.disabled_by_directory = false;
-            // Plan against a snapshot in which the user has no permission boundary, so that the write removes
-            // it.
+
+            // A permission boundary would limit the new administrator. A spec cannot remove one, because the
+            // write copies the boundary from the snapshot. So write against a copy of the snapshot that has
+            // none.
             let mut unbounded = snapshot.clone();
             if let Some(user) = world.principal(id) {
                 unbounded.world_mut().put_principal(
@@ -67,24 +72,27 @@ impl Aegis {
             let (mut commit, user) = Commit::default()
                 .delete_credentials(snapshot, id)
                 .put_and_return_user(&unbounded, id, &spec)?;
-            let admin = Binding {
-                id: binding,
+
+            let admin_binding = Binding {
+                id: binding_id,
                 subject: subject.clone(),
                 role: Role::Admin.into(),
                 node: Node::Root,
                 condition: None,
             };
             let is_admin = world.bindings().any(|existing| {
-                existing.subject == admin.subject
-                    && existing.role == admin.role
-                    && existing.node == admin.node
+                existing.subject == admin_binding.subject
+                    && existing.role == admin_binding.role
+                    && existing.node == admin_binding.node
                     && existing.condition.is_none()
             });
             if !is_admin {
-                commit = commit.change(world, &Change::PutBinding(admin));
+                commit = commit.change(world, &Change::PutBinding(admin_binding));
             }
 
-            let link = NewLink::new(id, user.epoch, Purpose::Administrator, None, RESET_LIFETIME_S)?;
+            // The link is returned to the operator, not emailed.
+            let email = None;
+            let link = NewLink::new(id, user.epoch, Purpose::Administrator, email, RESET_LIFETIME_S)?;
             Ok(Plan {
                 value: link.view(self.issuer()),
                 commit: link.store(commit),

@@ -1,4 +1,6 @@
 //! Users' SSH public keys, which `hearth vm create` installs by default.
+//!
+//! A request is about the keys of the user `username`, or about the caller's own keys if that is `None`.
 
 use chainfire_client::Retry;
 use hearth_service::clock::now_ms;
@@ -23,10 +25,11 @@ use crate::store::{ABSENT_REVISION, Commit, StoreError};
 const MAX_KEYS: usize = 10;
 const MAX_COMMIT_ATTEMPTS: u32 = 8;
 const RSA_BITS: std::ops::RangeInclusive<u32> = 2048..=16384;
+const BYTE_ORDER_MARK: char = '\u{feff}';
 
 /// Parses and validates an OpenSSH public key. Errors never quote the text, because it may be a private key.
 fn parse(text: &str) -> Result<SshKeyRecord, ApiError> {
-    let text = text.trim_start_matches('\u{feff}').trim();
+    let text = text.trim_start_matches(BYTE_ORDER_MARK).trim();
     if text.contains("PRIVATE KEY") || text.starts_with("PuTTY-User-Key-File") {
         return Err(
             invalid("this is a private key, which must stay secret").hint("use the content of the .pub file")
@@ -85,10 +88,10 @@ impl Aegis {
     fn key_owner(
         &self,
         context: &OpContext,
-        user: Option<&str>,
+        username: Option<&str>,
         action: &'static str,
     ) -> Result<PrincipalId, ApiError> {
-        let Some(name) = user else {
+        let Some(name) = username else {
             return require_own_user(context);
         };
         context.check(action, &ResourceRef::Root)?;
@@ -98,14 +101,18 @@ impl Aegis {
 
     /// Lists the SSH keys of the named user or of the caller. The list is empty for a caller that is not a
     /// user.
-    pub async fn ssh_keys(&self, context: &OpContext, user: Option<&str>) -> Result<Vec<SshKey>, ApiError> {
-        match (user, context.actor().subject()) {
-            (None, Subject::User(id)) => self.ssh_keys_of(*id).await,
-            (None, _) => Ok(Vec::new()),
-            _ => {
-                self.ssh_keys_of(self.key_owner(context, user, "iam.user.get")?)
-                    .await
-            }
+    pub async fn ssh_keys(
+        &self,
+        context: &OpContext,
+        username: Option<&str>,
+    ) -> Result<Vec<SshKey>, ApiError> {
+        if username.is_some() {
+            let owner = self.key_owner(context, username, "iam.user.get")?;
+            return self.ssh_keys_of(owner).await;
+        }
+        match context.actor().subject() {
+            Subject::User(caller) => self.ssh_keys_of(*caller).await,
+            _ => Ok(Vec::new()),
         }
     }
 
@@ -117,11 +124,13 @@ impl Aegis {
     pub async fn add_ssh_key(
         &self,
         context: &OpContext,
-        user: Option<&str>,
+        username: Option<&str>,
         text: &str,
     ) -> Result<SshKey, ApiError> {
-        let owner = self.key_owner(context, user, "iam.user.update")?;
-        match user {
+        let owner = self.key_owner(context, username, "iam.user.update")?;
+        // Both checks require a token that was issued for creating credentials. For a named user, the caller
+        // must also hold all of that user's permissions.
+        match username {
             Some(_) => refuse_acting_as(context, &self.authorizer().snapshot(), &Subject::User(owner))?,
             None => refuse_ordinary_token(context)?,
         }
@@ -133,14 +142,15 @@ impl Aegis {
     pub async fn delete_ssh_key(
         &self,
         context: &OpContext,
-        user: Option<&str>,
+        username: Option<&str>,
         id: &str,
     ) -> Result<(), ApiError> {
-        let owner = self.key_owner(context, user, "iam.user.update")?;
+        let owner = self.key_owner(context, username, "iam.user.update")?;
         self.delete_ssh_key_of(owner, id, &AuditActor::from_context(context))
             .await
     }
 
+    /// Returns the user's keys, and the store revision that guards a write of them.
     async fn ssh_keys_record(&self, user: PrincipalId) -> Result<(SshKeysRecord, i64), StoreError> {
         match self.store().get(&ssh_keys_key(user)).await? {
             Some(stored) => Ok((stored.read()?, stored.mod_revision)),
@@ -181,15 +191,18 @@ impl Aegis {
         id: &str,
         actor: &AuditActor,
     ) -> Result<(), ApiError> {
-        let result = self
-            .edit_ssh_keys(user, actor, "ssh-key.delete", &|keys| {
-                let index = keys.iter().position(|key| id_of(&key.fingerprint) == id_of(id));
-                Ok(view(&keys.remove(index.ok_or_else(|| no_such("SSH key", id))?)))
-            })
-            .await;
-        result.map(drop)
+        self.edit_ssh_keys(user, actor, "ssh-key.delete", &|keys| {
+            let Some(index) = keys.iter().position(|key| id_of(&key.fingerprint) == id_of(id)) else {
+                return Err(no_such("SSH key", id));
+            };
+            Ok(view(&keys.remove(index)))
+        })
+        .await?;
+        Ok(())
     }
 
+    /// Applies `edit` to the user's keys, and retries after a concurrent change. Returns the result of
+    /// `edit`.
     async fn edit_ssh_keys(
         &self,
         user: PrincipalId,
@@ -197,17 +210,17 @@ impl Aegis {
         action: &str,
         edit: KeysEdit<'_>,
     ) -> Result<SshKey, ApiError> {
-        let key = ssh_keys_key(user);
+        let store_key = ssh_keys_key(user);
         let mut retry = Retry::with_limit(MAX_COMMIT_ATTEMPTS);
         while retry.attempt().await.is_ok() {
             let (mut record, revision) = self.ssh_keys_record(user).await?;
             let changed_key = edit(&mut record.keys)?;
             record.v = VERSION;
-            let commit = Commit::default().guard(&key, revision).put(&key, &record);
-            match self
-                .commit(commit.audit(actor, action, &format!("user/{user}"), &changed_key.fingerprint))
-                .await
-            {
+            let commit = Commit::default()
+                .guard(&store_key, revision)
+                .put(&store_key, &record)
+                .audit(actor, action, &format!("user/{user}"), &changed_key.fingerprint);
+            match self.commit(commit).await {
                 Ok(_) => return Ok(changed_key),
                 Err(StoreError::Conflict) => {}
                 Err(other) => return Err(other.into()),

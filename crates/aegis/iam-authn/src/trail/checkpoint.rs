@@ -23,6 +23,7 @@ use super::{Hash, Tree};
 
 /// The `signed-note` identifier of the Ed25519 signature algorithm.
 const SIGNATURE_TYPE: u8 = 1;
+/// An em dash and a space.
 const SIGNATURE_LINE_PREFIX: &str = "\u{2014} ";
 
 /// The content of a verified checkpoint.
@@ -87,14 +88,12 @@ impl SigningKey {
     /// Returns a signed checkpoint for the current state of `tree`.
     #[must_use]
     pub fn sign(&self, tree: &Tree) -> String {
-        let LogKey { name, .. } = &self.public;
+        let name = &self.public.name;
         let text = format!("{name}\n{}\n{}\n", tree.size(), tree.root());
         let signature = self.pair.sign(text.as_bytes());
-        let signature = [self.public.id().as_slice(), signature.as_ref()].concat();
-        format!(
-            "{text}\n{SIGNATURE_LINE_PREFIX}{name} {}\n",
-            STANDARD.encode(signature)
-        )
+        let id_and_signature = [self.public.id().as_slice(), signature.as_ref()].concat();
+        let encoded = STANDARD.encode(id_and_signature);
+        format!("{text}\n{SIGNATURE_LINE_PREFIX}{name} {encoded}\n")
     }
 }
 
@@ -109,10 +108,12 @@ impl LogKey {
         !self.name.is_empty() && !self.name.contains(|c: char| c.is_whitespace() || c == '+')
     }
 
-    /// Returns the `signed-note` key ID, which precedes each signature.
+    /// Returns the `signed-note` key ID, which precedes each signature: the first four bytes of a hash over
+    /// the key's name and the key.
     fn id(&self) -> [u8; 4] {
-        let hasher = Sha256::new().chain_update(&self.name).chain_update("\n");
-        let hash = hasher
+        let hash = Sha256::new()
+            .chain_update(&self.name)
+            .chain_update("\n")
             .chain_update([SIGNATURE_TYPE])
             .chain_update(self.key)
             .finalize();
@@ -120,27 +121,32 @@ impl LogKey {
         [a, b, c, d]
     }
 
+    /// Returns the signature in one signature line of a note. Returns `None` if the line is malformed or
+    /// belongs to another key.
+    fn own_signature(&self, line: &str) -> Option<Vec<u8>> {
+        let (name, encoded) = line.strip_prefix(SIGNATURE_LINE_PREFIX)?.split_once(' ')?;
+        if name != self.name {
+            return None;
+        }
+        let id_and_signature = STANDARD.decode(encoded).ok()?;
+        let signature = id_and_signature.strip_prefix(&self.id())?;
+        Some(signature.to_vec())
+    }
+
     /// Verifies that this key signed `note` and parses the checkpoint. Signatures by other keys are ignored.
     pub fn verify_checkpoint(&self, note: &str) -> Result<Checkpoint, CheckpointError> {
         let (text, signatures) = note.rsplit_once("\n\n").ok_or(CheckpointError::Malformed)?;
-        let signed = format!("{text}\n");
-        let id = self.id();
-        let verify_signature_line = |line: &str| {
-            let (name, signature) = line.strip_prefix(SIGNATURE_LINE_PREFIX)?.split_once(' ')?;
-            let signature = STANDARD.decode(signature).ok()?;
-            if name != self.name {
-                return None;
-            }
-            let signature = signature.strip_prefix(&id)?;
-            let key = UnparsedPublicKey::new(&ED25519, self.key);
-            key.verify(signed.as_bytes(), signature).ok()
-        };
-        if !signatures
+        // The signature also covers the text's last newline, which the split has removed.
+        let signed_text = format!("{text}\n");
+        let key = UnparsedPublicKey::new(&ED25519, self.key);
+        let is_signed = signatures
             .lines()
-            .any(|line| verify_signature_line(line).is_some())
-        {
+            .filter_map(|line| self.own_signature(line))
+            .any(|signature| key.verify(signed_text.as_bytes(), &signature).is_ok());
+        if !is_signed {
             return Err(CheckpointError::Signature);
         }
+
         let mut lines = text.lines();
         let (Some(origin), Some(size), Some(root)) = (lines.next(), lines.next(), lines.next()) else {
             return Err(CheckpointError::Malformed);
@@ -173,16 +179,18 @@ impl FromStr for LogKey {
     fn from_str(text: &str) -> Result<Self, CheckpointError> {
         // Split from the left: the base64 key may contain plus signs, but the name cannot.
         let (name, rest) = text.trim().split_once('+').ok_or(CheckpointError::Key)?;
-        let (_, key) = rest.split_once('+').ok_or(CheckpointError::Key)?;
-        let key = STANDARD.decode(key).map_err(|_| CheckpointError::Key)?;
-        let key = key.strip_prefix(&[SIGNATURE_TYPE]).ok_or(CheckpointError::Key)?;
-        let key = Self {
+        let (_id, encoded) = rest.split_once('+').ok_or(CheckpointError::Key)?;
+        let type_and_key = STANDARD.decode(encoded).map_err(|_| CheckpointError::Key)?;
+        let key = type_and_key
+            .strip_prefix(&[SIGNATURE_TYPE])
+            .ok_or(CheckpointError::Key)?;
+        let parsed = Self {
             name: name.to_owned(),
             key: key.try_into().map_err(|_| CheckpointError::Key)?,
         };
         // Re-encoding recomputes the key ID, which acts as a checksum against incomplete copies.
-        if key.has_valid_name() && key.to_string() == text.trim() {
-            Ok(key)
+        if parsed.has_valid_name() && parsed.to_string() == text.trim() {
+            Ok(parsed)
         } else {
             Err(CheckpointError::Key)
         }
@@ -203,6 +211,8 @@ mod tests {
         let checkpoint = public.verify_checkpoint(&note).unwrap();
         assert_eq!(checkpoint.size, 1);
         assert_eq!(checkpoint.root, tree.root());
+
+        // Another size, no blank line before the signatures, a hyphen for the em dash, and no text at all.
         for (changed, expected_error) in [
             (note.replace("\n1\n", "\n2\n"), CheckpointError::Signature),
             (note.replace("\n\n", "\n"), CheckpointError::Malformed),

@@ -7,12 +7,13 @@
 //!                            └── root, signed: a checkpoint
 //! ```
 //!
-//! The signature detects any modification, and the hash chain identifies the modified record. A rollback of
-//! the whole log to an earlier state can only be detected with a checkpoint saved before it, so an auditor
-//! should keep the last one.
+//! The signature detects any modification, and the hash chain identifies the modified record. Neither detects
+//! a rollback of the whole log to an earlier state. That needs an *earlier checkpoint*, which an auditor has
+//! kept from the previous verification.
 //!
-//! When old records expire, only their Merkle tree remains. Anyone could compute such a tree after deleting
-//! records, so it is accepted only if a retained record states that they expired.
+//! When old records expire, only their Merkle tree remains, as the `start` of the log. Anyone could compute
+//! such a tree after deleting records. It is therefore accepted only if a retained record, the *expiry
+//! record*, states that those records expired.
 
 mod checkpoint;
 mod tree;
@@ -26,8 +27,7 @@ pub use tree::{Hash, Tree, TreeError};
 
 /// Version of the export format.
 const EXPORT_VERSION: u32 = 1;
-/// The action of a record that reports the expiry of older records. Its `detail` ends with the number of the
-/// last expired record.
+/// The action of an expiry record. Its `detail` names the expired records, as in `records 0 to 3`.
 const EXPIRY_ACTION: &str = "audit.forget";
 
 /// The fields of an audit record that verification needs.
@@ -41,8 +41,8 @@ struct ChainedRecord {
     action: String,
     #[serde(default)]
     detail: String,
-    /// Set only on records that predate the hash chain and were imported into it. Their content is
-    /// unauthenticated.
+    /// When the record was adopted into the hash chain. Only records that were written before the log had a
+    /// chain have this field. They could have been forged before their adoption.
     adopted_ms: Option<u64>,
 }
 
@@ -135,10 +135,11 @@ pub struct VerifiedLog {
 /// Verifies an audit log one record at a time.
 #[derive(Clone, Debug)]
 pub struct Verifier {
-    first: u64,
+    /// The number of the oldest record that has not expired.
+    first_retained: u64,
     tree: Tree,
     last_hash: Option<Hash>,
-    /// Whether an expiry record accounts for the records before `first`, or none are missing.
+    /// Whether an expiry record accounts for the records before `first_retained`, or none are missing.
     is_expiry_recorded: bool,
     earlier_checkpoints: Vec<Checkpoint>,
 }
@@ -149,7 +150,7 @@ impl Verifier {
     #[must_use]
     pub const fn new(start: Tree, earlier_checkpoints: Vec<Checkpoint>) -> Self {
         Self {
-            first: start.size(),
+            first_retained: start.size(),
             is_expiry_recorded: start.size() == 0,
             tree: start,
             last_hash: None,
@@ -194,16 +195,22 @@ impl Verifier {
         if self.last_hash.is_some_and(|last| last != parsed.prev) {
             return Err(AuditLogError::Changed(expected.saturating_sub(1)));
         }
-        // Look for the expiry record that ends just before the first retained record. An imported record
-        // does not count, because it could be forged.
-        if parsed.action == EXPIRY_ACTION && parsed.adopted_ms.is_none() {
-            let expected_suffix = format!(" to {}", self.first.saturating_sub(1));
-            self.is_expiry_recorded |= parsed.detail.ends_with(&expected_suffix);
+        if self.accounts_for_expired_records(&parsed) {
+            self.is_expiry_recorded = true;
         }
         let hash = Hash::of_record(record);
         self.tree.push(hash);
         self.last_hash = Some(hash);
         Ok(())
+    }
+
+    /// Returns whether `record` states that the records up to the first retained one have expired. An adopted
+    /// record does not count, because it could be forged.
+    fn accounts_for_expired_records(&self, record: &ChainedRecord) -> bool {
+        let last_expired = self.first_retained.saturating_sub(1);
+        record.action == EXPIRY_ACTION
+            && record.adopted_ms.is_none()
+            && record.detail.ends_with(&format!(" to {last_expired}"))
     }
 
     /// Compares the records pushed so far with the signed checkpoint.
@@ -229,15 +236,17 @@ impl Verifier {
             return Err(AuditLogError::RootMismatch);
         }
         if !self.is_expiry_recorded {
-            return Err(AuditLogError::MissingExpiryRecord(self.first));
+            return Err(AuditLogError::MissingExpiryRecord(self.first_retained));
         }
+        // A checkpoint from before the first retained record was never compared with the tree.
+        let all_checkpoints_compared = self
+            .earlier_checkpoints
+            .iter()
+            .all(|checkpoint| checkpoint.size >= self.first_retained);
         Ok(VerifiedLog {
-            first: self.first,
+            first: self.first_retained,
             size,
-            continues: self
-                .earlier_checkpoints
-                .iter()
-                .all(|checkpoint| checkpoint.size >= self.first),
+            continues: all_checkpoints_compared,
         })
     }
 }
@@ -253,17 +262,21 @@ pub fn verify_export(
     // Read the version first, because a newer header may not parse.
     let untyped: serde_json::Value = serde_json::from_str(&line).map_err(|_| AuditLogError::Format)?;
     let version = untyped.get("hearth_audit").and_then(serde_json::Value::as_u64);
-    if let Some(newer) = version.filter(|version| *version > EXPORT_VERSION.into()) {
-        return Err(AuditLogError::UnsupportedVersion(newer));
+    if let Some(version) = version
+        && version > u64::from(EXPORT_VERSION)
+    {
+        return Err(AuditLogError::UnsupportedVersion(version));
     }
     let header: ExportHeader = serde_json::from_str(&line).map_err(|_| AuditLogError::Format)?;
     if header.hearth_audit != EXPORT_VERSION {
         return Err(AuditLogError::Format);
     }
+
     let mut verifier = Verifier::new(header.start, earlier_checkpoints);
     loop {
         line.clear();
-        if export.read_line(&mut line)? == 0 {
+        let is_end_of_input = export.read_line(&mut line)? == 0;
+        if is_end_of_input {
             return Err(AuditLogError::Format);
         }
         match line.trim_end_matches('\n') {
@@ -272,9 +285,11 @@ pub fn verify_export(
             record => verifier.push(record.as_bytes())?,
         }
     }
-    let mut note = String::new();
-    export.read_to_string(&mut note)?;
-    verifier.finish(&key.verify_checkpoint(&note)?)
+
+    let mut signed_checkpoint = String::new();
+    export.read_to_string(&mut signed_checkpoint)?;
+    let checkpoint = key.verify_checkpoint(&signed_checkpoint)?;
+    verifier.finish(&checkpoint)
 }
 
 #[cfg(test)]
@@ -283,14 +298,16 @@ mod tests {
 
     const NAME: &str = "hearth.test/audit";
 
-    /// Builds a log of `count` records, with a signed checkpoint for each size from 0. Record 6 states that
-    /// the first four records expired. Returns the records, the checkpoints ("notes") by size, and the key.
+    /// Builds a log of `count` records. Record 6 states that the first four records expired.
+    ///
+    /// Returns the records, the signed checkpoints and the key. `checkpoints[n]` covers the first `n`
+    /// records.
     fn build_log(count: u64) -> (Vec<String>, Vec<String>, SigningKey) {
         let key = SigningKey::from_seed(NAME, &[1; 32]).unwrap();
         let mut tree = Tree::default();
         let mut prev = Hash::default();
         let mut records = Vec::new();
-        let mut notes = vec![key.sign(&tree)];
+        let mut checkpoints = vec![key.sign(&tree)];
         for n in 0..count {
             let extra_fields = match n {
                 6 => r#","action":"audit.forget","detail":"records 0 to 3""#,
@@ -299,85 +316,93 @@ mod tests {
             let record = format!(r#"{{"n":{n},"prev":"{prev}","what":"act {n}"{extra_fields}}}"#);
             prev = Hash::of_record(record.as_bytes());
             tree.push(prev);
-            notes.push(key.sign(&tree));
+            checkpoints.push(key.sign(&tree));
             records.push(record);
         }
-        (records, notes, key)
+        (records, checkpoints, key)
     }
 
-    fn export(start: &Tree, records: &[String], note: &str) -> String {
+    fn export(start: &Tree, records: &[String], checkpoint: &str) -> String {
         let header = serde_json::to_string(&ExportHeader::new(start.clone())).unwrap();
         let lines: String = records.iter().map(|record| format!("{record}\n")).collect();
-        format!("{header}\n{lines}\n{note}")
+        format!("{header}\n{lines}\n{checkpoint}")
     }
 
+    /// Exports `records` as a log in which nothing has expired, and verifies the export.
     fn check(
         records: &[String],
-        note: &str,
+        checkpoint: &str,
         key: &SigningKey,
         earlier_checkpoints: &[&String],
     ) -> Result<VerifiedLog, String> {
         let earlier_checkpoints = earlier_checkpoints
             .iter()
-            .map(|note| key.public().verify_checkpoint(note).unwrap())
+            .map(|checkpoint| key.public().verify_checkpoint(checkpoint).unwrap())
             .collect();
-        let text = export(&Tree::default(), records, note);
+        let text = export(&Tree::default(), records, checkpoint);
         verify_export(text.as_bytes(), key.public(), earlier_checkpoints).map_err(|error| error.to_string())
     }
 
     #[test]
     fn each_kind_of_tampering_is_detected_and_described() {
-        let (records, notes, key) = build_log(11);
-        let note = notes.last().unwrap();
+        let (records, checkpoints, key) = build_log(11);
+        let checkpoint = checkpoints.last().unwrap();
         let intact = VerifiedLog {
             first: 0,
             size: 11,
             continues: true,
         };
-        let all: Vec<_> = notes.iter().collect();
-        assert_eq!(check(&records, note, &key, &all), Ok(intact));
+        let all_checkpoints: Vec<_> = checkpoints.iter().collect();
+        assert_eq!(check(&records, checkpoint, &key, &all_checkpoints), Ok(intact));
+
         let error_after = |change: &dyn Fn(&mut Vec<String>)| {
             let mut records = records.clone();
             change(&mut records);
-            check(&records, note, &key, &[]).unwrap_err()
+            check(&records, checkpoint, &key, &[]).unwrap_err()
         };
-        let changed = error_after(&|all| all[4] = all[4].replace("act", "lie"));
+        let changed = error_after(&|log| log[4] = log[4].replace("act", "lie"));
         assert!(changed.contains("record 4 was changed"), "{changed}");
-        let removed = error_after(&|all| drop(all.remove(4)));
+        let removed = error_after(&|log| {
+            log.remove(4);
+        });
         assert!(
             removed.contains("record 4 is missing or out of order: found record 5"),
             "{removed}"
         );
-        let swapped = error_after(&|all| all.swap(2, 3));
+        let swapped = error_after(&|log| log.swap(2, 3));
         assert!(
             swapped.contains("record 2 is missing or out of order"),
             "{swapped}"
         );
-        let cut = error_after(&|all| all.truncate(9));
+        let cut = error_after(&|log| log.truncate(9));
         assert!(cut.contains("9 records but 11 were signed"), "{cut}");
-        let last = error_after(&|all| all[10] = all[10].replace("act", "lie"));
+        // The last record has no successor with its hash, so only the signed root reveals the change.
+        let last = error_after(&|log| log[10] = log[10].replace("act", "lie"));
         assert!(last.contains("not those that were signed"), "{last}");
+
         // A consistent hash chain with one record more than the checkpoint covers.
         let (forged, ..) = build_log(9);
-        let added = check(&forged, &notes[8], &key, &[]).unwrap_err();
+        let added = check(&forged, &checkpoints[8], &key, &[]).unwrap_err();
         assert!(added.contains("only 8 were signed"), "{added}");
     }
 
     #[test]
     fn earlier_checkpoint_detects_rollback_and_rewrite() {
-        let (records, notes, key) = build_log(9);
+        let (records, checkpoints, key) = build_log(9);
+        // The log is rolled back to five records, with the genuine checkpoint of that time.
         assert!(
-            check(&records[..5], &notes[5], &key, &[]).is_ok(),
+            check(&records[..5], &checkpoints[5], &key, &[]).is_ok(),
             "valid without an earlier checkpoint"
         );
-        let rollback_error = check(&records[..5], &notes[5], &key, &[&notes[7]]).unwrap_err();
+        let rollback_error = check(&records[..5], &checkpoints[5], &key, &[&checkpoints[7]]).unwrap_err();
         assert!(rollback_error.contains("had 7 records"), "{rollback_error}");
+
         // Simulate the key's owner rewriting history: the earlier checkpoint has another root.
         let other = Checkpoint {
             root: Hash::default(),
-            ..key.public().verify_checkpoint(&notes[7]).unwrap()
+            ..key.public().verify_checkpoint(&checkpoints[7]).unwrap()
         };
-        let text = export(&Tree::default(), &records, &notes[9]);
+        let text = export(&Tree::default(), &records, &checkpoints[9]);
         let rewritten = verify_export(text.as_bytes(), key.public(), vec![other]);
         assert!(
             matches!(rewritten, Err(AuditLogError::Rewritten(7))),
@@ -387,33 +412,40 @@ mod tests {
 
     #[test]
     fn retained_records_verify_without_expired_ones() {
-        let (records, notes, key) = build_log(9);
+        let (records, checkpoints, key) = build_log(9);
+        // The first four records expire, as record 6 states.
         let mut start = Tree::default();
         for record in &records[..4] {
             start.push(Hash::of_record(record.as_bytes()));
         }
-        let checkpoints_at = |size: usize| vec![key.public().verify_checkpoint(&notes[size]).unwrap()];
-        let text = export(&start, &records[4..], &notes[9]);
+        let checkpoints_at = |size: usize| vec![key.public().verify_checkpoint(&checkpoints[size]).unwrap()];
+        let text = export(&start, &records[4..], &checkpoints[9]);
         let verified = verify_export(text.as_bytes(), key.public(), checkpoints_at(4)).unwrap();
         assert_eq!(verified.first, 4);
         assert_eq!(verified.size, 9);
         assert!(verified.continues);
+        // A checkpoint that ends among the expired records cannot be compared.
         let with_older_checkpoint = verify_export(text.as_bytes(), key.public(), checkpoints_at(3)).unwrap();
         assert!(!with_older_checkpoint.continues);
+
         // A start tree built from other records leads to a different root.
         let mut wrong = Tree::default();
-        (0..4).for_each(|_| wrong.push(Hash::default()));
-        let text = export(&wrong, &records[4..], &notes[9]);
+        for _ in 0..4 {
+            wrong.push(Hash::default());
+        }
+        let text = export(&wrong, &records[4..], &checkpoints[9]);
         let result = verify_export(text.as_bytes(), key.public(), Vec::new());
         assert!(matches!(result, Err(AuditLogError::RootMismatch)), "{result:?}");
+
         // Remove one record more than the expiry record states, while keeping the hashes correct.
         start.push(Hash::of_record(records[4].as_bytes()));
-        let text = export(&start, &records[5..], &notes[9]);
+        let text = export(&start, &records[5..], &checkpoints[9]);
         let result = verify_export(text.as_bytes(), key.public(), checkpoints_at(5));
         assert!(
             matches!(result, Err(AuditLogError::MissingExpiryRecord(5))),
             "{result:?}"
         );
+
         for nonsense in ["", "{}", "{\"hearth_audit\":2}\n", &text[..text.len() / 2]] {
             assert!(verify_export(nonsense.as_bytes(), key.public(), Vec::new()).is_err());
         }

@@ -41,24 +41,16 @@ impl Hash {
     /// Computes the leaf hash of a record.
     #[must_use]
     pub fn of_record(record: &[u8]) -> Self {
-        Self(
-            Sha256::new()
-                .chain_update([LEAF_PREFIX])
-                .chain_update(record)
-                .finalize()
-                .into(),
-        )
+        let hasher = Sha256::new().chain_update([LEAF_PREFIX]).chain_update(record);
+        Self(hasher.finalize().into())
     }
 
     fn of_pair(left: &Self, right: &Self) -> Self {
-        let hasher = Sha256::new().chain_update([INNER_NODE_PREFIX]);
-        Self(
-            hasher
-                .chain_update(left.0)
-                .chain_update(right.0)
-                .finalize()
-                .into(),
-        )
+        let hasher = Sha256::new()
+            .chain_update([INNER_NODE_PREFIX])
+            .chain_update(left.0)
+            .chain_update(right.0);
+        Self(hasher.finalize().into())
     }
 }
 
@@ -136,11 +128,12 @@ impl Tree {
     /// Returns the Merkle root, which commits to all records and their order.
     #[must_use]
     pub fn root(&self) -> Hash {
-        let mut hashes = self.hashes.iter().rev();
-        let Some(last) = hashes.next() else {
+        let mut smallest_first = self.hashes.iter().rev();
+        let Some(smallest) = smallest_first.next() else {
+            // The root of an empty tree is the hash of no bytes.
             return Hash(Sha256::digest(b"").into());
         };
-        hashes.fold(*last, |right, left| Hash::of_pair(left, &right))
+        smallest_first.fold(*smallest, |right, left| Hash::of_pair(left, &right))
     }
 }
 
@@ -161,6 +154,7 @@ mod tests {
             &[0x50, 0x51, 0x52, 0x53, 0x54, 0x55, 0x56, 0x57],
             b"`abcdefghijklmno",
         ];
+        // The root after 0, 1, ... 8 of those records.
         let roots = [
             "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855",
             "6e340b9cffb37a989ca544e6bb780a2c78901d3fb33738768511a30617afa01d",

@@ -1,4 +1,6 @@
 //! ID token hints, other issuers' tokens and client assertions that fail exactly one check.
+//!
+//! Each `new_fixture()` has a new random key with the ID `k1`, so a second fixture signs forged tokens.
 
 use iam_authn::assertion::{self, AssertionError, ClientKey};
 use iam_authn::federation::{self, verify_vm_token};
@@ -23,6 +25,7 @@ fn hint_must_be_an_id_token_of_this_issuer() {
     let fixture = new_fixture();
     let valid_claims =
         json!({"iss": EXPECTED.issuer, "sub": claims().sub, "aud": "wiki", "sid": "s", "auth_time": NOW});
+    // A hint is the ID token that a client sends with a logout request. `error` is `None` if it is accepted.
     let error = |token: String| verify_hint(&token, &fixture.keys, &[], EXPECTED.issuer).err();
     assert_eq!(error(fixture.sign_raw(&header("JWT"), &valid_claims)), None);
     let foreign = with_claim(&valid_claims, "iss", json!("https://other.test"));
@@ -46,7 +49,7 @@ fn external_token_must_be_unexpired_and_for_this_audience_only() {
     let keys = [ClientKey::from_jwk(&fixture.public.to_jwk()).unwrap()];
     let valid_claims =
         json!({"iss": EXPECTED.issuer, "sub": "job", "aud": EXPECTED.audience, "exp": NOW + 1});
-    for (name, value, expected) in [
+    for (name, value, expected_error) in [
         ("aud", json!([EXPECTED.audience]), None),
         (
             "aud",
@@ -68,7 +71,7 @@ fn external_token_must_be_unexpired_and_for_this_audience_only() {
         let token = fixture.sign_raw(&header("JWT"), &claims);
         assert_eq!(
             federation::verify(&token, &keys, EXPECTED, NOW).err(),
-            expected,
+            expected_error,
             "{claims}"
         );
     }
@@ -79,11 +82,11 @@ fn external_token_must_be_unexpired_and_for_this_audience_only() {
     );
 
     // The cluster's key also signs ID tokens, which must not be accepted as VM tokens.
-    for (typ, expected) in [("vm+jwt", None), ("JWT", Some(TokenError::Malformed))] {
+    for (typ, expected_error) in [("vm+jwt", None), ("JWT", Some(TokenError::Malformed))] {
         let token = fixture.sign_raw(&header(typ), &valid_claims);
         assert_eq!(
             verify_vm_token(&token, &fixture.keys, EXPECTED, NOW).err(),
-            expected,
+            expected_error,
             "{typ}"
         );
     }
@@ -102,10 +105,11 @@ fn client_assertion_limits_are_enforced() {
     let keys = [ClientKey::from_jwk(&fixture.public.to_jwk()).unwrap()];
     let valid_claims =
         json!({"iss": "wiki", "sub": "wiki", "aud": EXPECTED.issuer, "exp": NOW + 1, "jti": "1"});
-    for (name, value, expected) in [
+    for (name, value, expected_error) in [
         // The limit is one hour, plus 60 s of clock skew.
         ("exp", json!(NOW + 3660), None),
         ("exp", json!(NOW + 3661), Some(AssertionError::Times)),
+        // A `jti` has at most 256 bytes.
         ("jti", json!("1".repeat(256)), None),
         ("jti", json!("1".repeat(257)), Some(AssertionError::Claims)),
         ("aud", json!(["https://other.test"]), Some(AssertionError::Claims)),
@@ -113,6 +117,6 @@ fn client_assertion_limits_are_enforced() {
         let claims = with_claim(&valid_claims, name, value);
         let token = fixture.sign_raw(&header("JWT"), &claims);
         let error = assertion::verify(&token, &keys, "wiki", &[EXPECTED.issuer], NOW).err();
-        assert_eq!(error, expected, "{claims}");
+        assert_eq!(error, expected_error, "{claims}");
     }
 }
