@@ -1,5 +1,8 @@
 //! Tests of the authorizer and its axum extractors against an in-memory policy: who is allowed, and which
 //! errors the others get.
+//!
+//! A caller who can see a project but lacks the permission gets `Denied::Forbidden` (403). A caller without
+//! any role on the project gets `Denied::Invisible` (404).
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "tests")]
 
@@ -78,6 +81,7 @@ fn viewer_reads_operator_writes_and_outsider_sees_nothing() {
             action: action.to_owned(),
         })
     };
+
     assert_eq!(check(&fixture.viewer, "vmc.vm.get"), Ok(()));
     assert_eq!(
         check(&fixture.viewer, "vmc.vm.create"),
@@ -90,6 +94,7 @@ fn viewer_reads_operator_writes_and_outsider_sees_nothing() {
     );
     assert_eq!(check(&fixture.outsider, "vmc.vm.get"), Err(Denied::Invisible));
     assert_eq!(check(&fixture.outsider, "vmc.vm.create"), Err(Denied::Invisible));
+
     let visible = |token: &str| -> Vec<String> {
         fixture
             .authorizer
@@ -132,12 +137,15 @@ fn an_api_key_honours_its_restriction_expiry_and_revocation() {
     let authorizer = world.authorizer();
     let start = SystemTime::UNIX_EPOCH;
     let lifetime = Duration::from_secs(1000);
-    let viewer_cap = iam_client::Cap {
+    let viewer_only = iam_client::Cap {
         role: Role::Viewer.into(),
         node: Node::Project(project),
     };
-    let (id, key) = world.api_key(user, None, lifetime.as_secs()).unwrap();
-    let (_, restricted_key) = world.api_key(user, Some(viewer_cap), lifetime.as_secs()).unwrap();
+    let expires_s = lifetime.as_secs();
+    let (key_id, key) = world.api_key(user, None, expires_s).unwrap();
+    let (_, restricted_key) = world.api_key(user, Some(viewer_only), expires_s).unwrap();
+
+    // Both keys act as their owner, but the restricted key can only read.
     let resource = ResourceRef::Project(project);
     let is_allowed = |key: &str, action| {
         let actor = authorizer.authenticate(key, start).unwrap();
@@ -154,14 +162,15 @@ fn an_api_key_honours_its_restriction_expiry_and_revocation() {
     assert!(!is_rejected(&key, start + lifetime - Duration::from_secs(1)));
     assert!(is_rejected(&key, start + lifetime));
 
-    // A wrong secret or ID is rejected.
-    let last = key.chars().next_back().unwrap();
-    let wrong_key = key[..key.len() - 2].to_owned() + if last == 'A' { "BA" } else { "AA" };
-    assert!(is_rejected(&wrong_key, start) || authorizer.authenticate(&wrong_key, start).is_err());
-    assert!(is_rejected(&key.replace(&id.to_string(), "nothing"), start));
+    // A key contains its ID and ends with its secret. The key is rejected if either is wrong.
+    let wrong_ending = if key.ends_with('A') { "BA" } else { "AA" };
+    let with_wrong_secret = key[..key.len() - wrong_ending.len()].to_owned() + wrong_ending;
+    assert!(authorizer.authenticate(&with_wrong_secret, start).is_err());
+    let with_wrong_id = key.replace(&key_id.to_string(), "nothing");
+    assert!(is_rejected(&with_wrong_id, start));
 
     // Revoking affects one key, and disabling the owner affects all.
-    world.revoke_api_key(id);
+    world.revoke_api_key(key_id);
     assert!(is_rejected(&key, start));
     assert!(!is_rejected(&restricted_key, start));
     world.disable(user, "otto").unwrap();
@@ -179,17 +188,20 @@ fn disabling_and_unbinding_take_effect_immediately() {
     let actor = authorizer.authenticate(&token, SystemTime::now()).unwrap();
     let resource = ResourceRef::Project(project);
     assert!(authorizer.check(&actor, "vmc.vm.create", &resource).is_ok());
+
     world.unbind(binding);
     assert_eq!(
         authorizer.check(&actor, "vmc.vm.create", &resource),
         Err(Denied::Invisible)
     );
+
     world.disable(user, "otto").unwrap();
     assert_eq!(
         authorizer.authenticate(&token, SystemTime::now()),
         Err(AuthnError::Revoked)
     );
-    // An actor that authenticated before it was disabled also loses all permissions.
+
+    // An actor that authenticated before its user was disabled loses all permissions, even new ones.
     world.bind(user, Role::Admin, Node::Root);
     assert_ne!(
         authorizer.check(&actor, "vmc.vm.create", &resource).map(|_| ()),
@@ -204,6 +216,7 @@ fn a_stale_snapshot_rejects_writes_before_reads() {
         trust_domain: DOMAIN.to_owned(),
         path: "operator/root".to_owned(),
     };
+    // The greatest age of the policy snapshot at which writes and reads are still allowed.
     let write_limit_s = 5;
     let read_limit_s = 60;
     for (age_s, allows_writes, allows_reads) in [
@@ -216,22 +229,17 @@ fn a_stale_snapshot_rejects_writes_before_reads() {
         let authorizer = Authorizer::from_snapshot(config(), Snapshot::empty(), Duration::from_secs(age_s));
         let actor = authorizer.authenticate_peer(&root).unwrap();
         let check = |action| authorizer.check(&actor, action, &ResourceRef::Root);
-        for (action, expected) in [
-            ("vmc.image.import", allows_writes),
-            ("vmc.node.list", allows_reads),
-        ] {
-            match check(action) {
-                Ok(_) => assert!(expected, "{action} at {age_s} s"),
-                Err(denied) => assert!(
-                    !expected && denied == Denied::Stale,
-                    "{action} at {age_s} s: {denied}"
-                ),
-            }
+        let write_action = "vmc.image.import";
+        let read_action = "vmc.node.list";
+        for (action, should_allow) in [(write_action, allows_writes), (read_action, allows_reads)] {
+            let expected_denial = if should_allow { None } else { Some(Denied::Stale) };
+            assert_eq!(check(action).err(), expected_denial, "{action} at {age_s} s");
         }
-        assert_eq!(
-            authorizer.authenticate("x", SystemTime::now()) == Err(AuthnError::Stale),
-            !allows_reads
-        );
+
+        // Once reads are refused, authentication fails as stale before it looks at the token.
+        let outcome = authorizer.authenticate("x", SystemTime::now());
+        let is_refused_as_stale = outcome == Err(AuthnError::Stale);
+        assert_eq!(is_refused_as_stale, !allows_reads);
     }
     assert_eq!(
         hearth_service::error::http_status(ApiError::from(Denied::Stale).kind),
@@ -290,7 +298,7 @@ struct TestResponse {
     has_challenge: bool,
 }
 
-/// Sends a GET request, optionally with the client certificate of `peer`.
+/// Sends a GET request. `peer` is the identity in the client certificate, such as `service/flashdns`.
 async fn send(fixture: &Fixture, path: &str, headers: &[(&str, &str)], peer: Option<&str>) -> TestResponse {
     let mut request = Request::get(path);
     for (key, value) in headers {
@@ -332,6 +340,7 @@ async fn invalid_credentials_are_rejected_with_401() {
         &[("authorization", &expired)],
         &[("authorization", &tabbed)],
         &[("authorization", &double_space)],
+        // Two headers are rejected even if both are valid.
         &[("authorization", &valid), ("authorization", &valid)],
     ];
     for headers in invalid_headers {
@@ -381,23 +390,24 @@ async fn handler_returns_200_403_or_404_depending_on_access() {
 #[tokio::test]
 async fn at_least_waits_for_the_revision_or_times_out() {
     let fixture = setup();
-    let next = fixture.authorizer.revision() + 1;
+    let next_revision = fixture.authorizer.revision() + 1;
+    let short_wait = Duration::from_millis(20);
+
+    // The wait is pending while the policy is unchanged.
     let waiting = fixture
         .authorizer
-        .wait_for_revision(next, Duration::from_secs(10));
+        .wait_for_revision(next_revision, Duration::from_secs(10));
     tokio::pin!(waiting);
-    assert!(
-        tokio::time::timeout(Duration::from_millis(20), waiting.as_mut())
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(short_wait, waiting.as_mut()).await.is_err());
+
+    // Adding a user creates the next revision.
     fixture.world.user("next").unwrap();
     assert_eq!(waiting.await, Ok(()));
-    assert_eq!(
-        fixture
-            .authorizer
-            .wait_for_revision(next + 1, Duration::from_millis(20))
-            .await,
-        Err(Denied::Stale)
-    );
+
+    // Nothing creates the revision after that.
+    let outcome = fixture
+        .authorizer
+        .wait_for_revision(next_revision + 1, short_wait)
+        .await;
+    assert_eq!(outcome, Err(Denied::Stale));
 }

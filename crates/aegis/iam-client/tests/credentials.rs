@@ -1,4 +1,6 @@
 //! Tests that the authorizer rejects tokens and API keys for each possible reason in isolation.
+//!
+//! Every user and every credential has an epoch. Raising the user's epoch revokes the older credentials.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -19,11 +21,14 @@ use uuid::Uuid;
 const NOW_S: u64 = 1_800_000_000;
 /// How long after `NOW_S` a former issuer or an expiring API key stays valid.
 const LIFETIME_S: u64 = 100;
+/// The ID of the fixture's signing key.
+const KEY_ID: &str = "own";
 
 fn at(time_s: u64) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_secs(time_s)
 }
 
+/// Writes a record into the policy, as Aegis would publish it.
 fn put(world: &TestWorld, key: &str, record: &impl serde::Serialize) {
     let value = serde_json::to_vec(record).unwrap();
     let authorizer = world.authorizer();
@@ -45,13 +50,14 @@ impl Fixture {
         let pair = rcgen::KeyPair::generate().unwrap();
         let record = SigningKeyRecord {
             v: VERSION,
-            key: PublicKey::from_point("own", pair.der_bytes()).unwrap(),
+            key: PublicKey::from_point(KEY_ID, pair.der_bytes()).unwrap(),
         };
-        put(&world, &signing_key_key("own"), &record);
-        let key = SigningKey::from_pkcs8_der("own", &pair.serialize_der());
+        put(&world, &signing_key_key(KEY_ID), &record);
+        let key = SigningKey::from_pkcs8_der(KEY_ID, &pair.serialize_der());
         Self { world, ada, key }
     }
 
+    /// Signs a token for Ada. Its claims are valid at `NOW_S` unless `change` breaks them.
     fn token(&self, change: impl FnOnce(&mut AccessClaims)) -> String {
         let mut claims = AccessClaims {
             iss: ISSUER.to_owned(),
@@ -69,10 +75,12 @@ impl Fixture {
         sign(&claims, &self.key).unwrap()
     }
 
+    /// Signs a token whose `jti` claim names the session or API key that it was obtained with.
     fn token_from(&self, source: TokenSource) -> String {
         self.token(|claims| claims.jti = TokenSource::token_id(Some(source), Uuid::now_v7()))
     }
 
+    /// Authenticates `token` at `after_s` seconds after `NOW_S`.
     fn authenticate(&self, token: &str, after_s: u64) -> Result<Actor, AuthnError> {
         self.world.authorizer().authenticate(token, at(NOW_S + after_s))
     }
@@ -81,7 +89,6 @@ impl Fixture {
         self.authn_error_after(token, 0)
     }
 
-    /// Returns the error from authenticating `token` at `after_s` seconds after `NOW_S`, if any.
     fn authn_error_after(&self, token: &str, after_s: u64) -> Option<AuthnError> {
         self.authenticate(token, after_s).err()
     }
@@ -95,7 +102,9 @@ fn each_service_accepts_only_its_audiences() {
     let mut application = service.clone();
     application.audience = "wiki".to_owned();
     let audience_error = || Err(AuthnError::Token(TokenError::Audience));
-    for (config, audience, can_create_credentials) in [
+    // Each kind of server has an ordinary audience. Aegis and the cluster's other services also accept one
+    // audience each whose tokens can create credentials. `Ok` holds whether the accepted token can do that.
+    for (config, audience, expected) in [
         (&service, DEFAULT_AUDIENCE, Ok(false)),
         (&service, DNS_KEYS_AUDIENCE, Ok(true)),
         (&service, CREDENTIALS_AUDIENCE, audience_error()),
@@ -110,8 +119,8 @@ fn each_service_accepts_only_its_audiences() {
         let authorizer = Authorizer::from_snapshot(config.clone(), snapshot, Duration::ZERO);
         let token = fixture.token(|claims| audience.clone_into(&mut claims.aud));
         let actor = authorizer.authenticate(&token, at(NOW_S));
-        let outcome = actor.map(|actor| actor.can_create_credentials());
-        assert_eq!(outcome, can_create_credentials, "{audience} at {config:?}");
+        let can_create_credentials = actor.map(|actor| actor.can_create_credentials());
+        assert_eq!(can_create_credentials, expected, "{audience} at {config:?}");
     }
 }
 
@@ -144,16 +153,18 @@ fn a_token_is_rejected_if_its_session_ended_or_the_revocation_list_is_unreadable
     let other_token = fixture.token_from(TokenSource::Session(Uuid::now_v7()));
     assert_eq!(fixture.authn_error(&revoked_token), None);
 
-    let key = format!("{REVOCATIONS}{}", fixture.ada);
+    let list_key = format!("{REVOCATIONS}{}", fixture.ada);
     let mut list = RevocationList::default();
     list.add(session, NOW_S);
-    // A later entry must not displace one whose tokens may still be valid.
+    // Adding an entry drops the old ones. Ten minutes later, the first session must still be listed,
+    // because its tokens may still be valid.
     list.add(Uuid::now_v7(), NOW_S + 600);
-    put(&fixture.world, &key, &list);
+    put(&fixture.world, &list_key, &list);
     assert_eq!(fixture.authn_error(&revoked_token), Some(AuthnError::Revoked));
     assert_eq!(fixture.authn_error(&other_token), None);
 
-    put(&fixture.world, &key, &json!({"v": 1}));
+    // A list that lacks its fields is unreadable, and then the tokens of every session are rejected.
+    put(&fixture.world, &list_key, &json!({"v": 1}));
     assert_eq!(fixture.authn_error(&other_token), Some(AuthnError::Revoked));
 }
 
@@ -178,7 +189,8 @@ fn a_token_is_rejected_once_its_api_key_expires_or_is_revoked() {
 fn disabling_or_a_new_epoch_revokes_tokens_and_keys() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
-    let (_, key) = fixture.world.api_key(fixture.ada, None, u64::MAX).unwrap();
+    let never_expires = u64::MAX;
+    let (_, key) = fixture.world.api_key(fixture.ada, None, never_expires).unwrap();
     for (disabled, epoch, is_refused) in [
         // Ada is disabled.
         (true, 0, true),
@@ -232,11 +244,11 @@ fn deleting_a_signing_key_invalidates_its_tokens() {
     let fixture = Fixture::new();
     let token = fixture.token(|_| {});
     assert_eq!(fixture.authn_error(&token), None);
+
+    // A change without a value deletes the record.
+    let record_key = signing_key_key(KEY_ID);
     let authorizer = fixture.world.authorizer();
-    authorizer.apply(
-        authorizer.revision() + 1,
-        [(signing_key_key("own").as_str(), None)],
-    );
+    authorizer.apply(authorizer.revision() + 1, [(record_key.as_str(), None)]);
     assert_eq!(
         fixture.authn_error(&token),
         Some(AuthnError::Token(TokenError::UnknownKey))

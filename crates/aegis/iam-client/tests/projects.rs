@@ -1,4 +1,6 @@
 //! Tests of the internal API through which Aegis lists and purges the resources of deleted projects.
+//!
+//! A resource is "stranded" if its project no longer exists.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -22,6 +24,7 @@ use serde_json::{Value, json};
 use tower::ServiceExt as _;
 use uuid::Uuid;
 
+/// A service that has resources in two projects, of which only `live` exists in the policy.
 #[derive(Clone)]
 struct FakeService {
     authorizer: Authorizer,
@@ -66,6 +69,7 @@ impl FakeService {
         }
     }
 
+    /// Sends `call` with a client certificate for the identity `caller`.
     async fn send(&self, caller: &str, call: Value) -> Response {
         let body = json!({"revision": 0, "call": call});
         let peer = PeerIdentity {

@@ -20,7 +20,14 @@ use iam_client::{
 
 const NEVER_EXPIRES: u64 = u64::MAX;
 
-/// Simulates an open console request that has passed its permission check.
+/// Deletes a record from the policy.
+fn delete_record(world: &TestWorld, key: &str) {
+    let authorizer = world.authorizer();
+    authorizer.apply(authorizer.revision() + 1, [(key, None)]);
+}
+
+/// Simulates a console request that has passed its permission check and stays open. The returned value has
+/// recorded that check, and reports when the check no longer holds.
 async fn open_stream(world: &TestWorld, token: &str, resource: &ResourceRef) -> RequestAccess {
     let access = RequestAccess::default();
     let check = async {
@@ -50,10 +57,12 @@ async fn a_stream_closes_when_its_permission_credential_or_project_is_removed() 
     let token_stream = open_stream(&world, &world.token(ada).unwrap(), &resource).await;
     assert_eq!(close_reason(&key_stream).await, None);
 
+    // Revoking the API key closes only the stream that was opened with it.
     world.revoke_api_key(key_id);
     assert_eq!(close_reason(&key_stream).await, Some(ErrorKind::Unauthenticated));
     assert_eq!(close_reason(&token_stream).await, None);
 
+    // The other stream depends on Ada's role.
     world.unbind(binding);
     assert_eq!(
         close_reason(&token_stream).await,
@@ -62,16 +71,15 @@ async fn a_stream_closes_when_its_permission_credential_or_project_is_removed() 
     world.bind(ada, Role::Admin, Node::Root);
     assert_eq!(close_reason(&token_stream).await, None);
 
-    let authorizer = world.authorizer();
-    let record = iam_client::records::project_key(project);
-    authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
+    delete_record(&world, &iam_client::records::project_key(project));
     assert_eq!(
         close_reason(&token_stream).await,
         Some(ErrorKind::PermissionDenied)
     );
 }
 
-/// A stored response is replayed to any caller with the same scope, without a permission check.
+/// The response to an idempotent request is stored under the caller's scope, a value derived from its
+/// credential. It is replayed to any caller with that scope, without a permission check.
 #[test]
 fn only_equal_credentials_share_idempotency_records() {
     let world = TestWorld::new().unwrap();
@@ -81,7 +89,11 @@ fn only_equal_credentials_share_idempotency_records() {
         let (parts, ()) = request.body(()).unwrap().into_parts();
         world.authorizer().caller_scope(&parts).unwrap()
     };
+
+    // Two ordinary tokens of one user share a scope.
     assert_eq!(scope(world.token(ada).unwrap()), scope(world.token(ada).unwrap()));
+
+    // Another user, another audience and each API key have scopes of their own.
     let (_, first_key) = world.api_key(ada, None, NEVER_EXPIRES).unwrap();
     let (_, second_key) = world.api_key(ada, None, NEVER_EXPIRES).unwrap();
     let tokens = [
@@ -101,6 +113,8 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
     let authorizer = world.authorizer();
     let ada = world.user("ada").unwrap();
     world.bind(ada, Role::Admin, Node::Root);
+
+    // A delegation made with an API key can do only what the key's cap allows, and ends with the key.
     for (role, is_allowed) in [(Role::Viewer, false), (Role::Admin, true)] {
         let cap = Cap {
             role: role.into(),
@@ -117,6 +131,7 @@ fn a_delegation_keeps_its_limit_and_needs_a_recent_policy() {
         assert_eq!(authorizer.creator_may(&creator, "vmc.node.update"), Ok(false));
     }
 
+    // A server whose copy of the policy is too old refuses to act on a delegation.
     let too_old = MAX_STALE_READ + Duration::from_secs(1);
     for (age, expected_error) in [(MAX_STALE_READ, None), (too_old, Some(AuthnError::Stale))] {
         let snapshot = Snapshot::clone(&authorizer.snapshot());
@@ -143,15 +158,16 @@ fn a_delegation_is_revoked_by_a_new_epoch_disabling_or_deletion() {
         |delegation: &Delegation| authorizer.delegate(&Subject::User(ada), delegation).err();
     assert_eq!(delegation_error(&with_epoch), None);
 
+    // A new epoch revokes only the delegation that recorded the old epoch.
     world.revoke_credentials(ada, "ada").unwrap();
     assert_eq!(delegation_error(&with_epoch), Some(AuthnError::Revoked));
     assert_eq!(delegation_error(&without_epoch), None);
 
+    // Disabling or deleting the user revokes the other delegation too.
     world.disable(ada, "ada").unwrap();
     assert_eq!(delegation_error(&without_epoch), Some(AuthnError::Revoked));
 
-    let record = iam_client::records::principal_key(ada);
-    authorizer.apply(authorizer.revision() + 1, [(record.as_str(), None)]);
+    delete_record(&world, &iam_client::records::principal_key(ada));
     assert_eq!(delegation_error(&without_epoch), Some(AuthnError::Revoked));
     assert_eq!(authorizer.revalidate(&actor), Err(AuthnError::Revoked));
 }

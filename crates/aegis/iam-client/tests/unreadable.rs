@@ -1,4 +1,4 @@
-//! A record that cannot be read grants nothing and lifts no restriction.
+//! Tests that a policy record that cannot be read grants nothing and lifts no restriction.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -11,8 +11,10 @@ use iam_client::testing::TestWorld;
 use iam_client::{Node, ResourceRef, Role, Snapshot};
 use uuid::Uuid;
 
+/// Unreadable, because this build knows only version 1.
 const NEWER_VERSION: &[u8] = br#"{"v":2}"#;
 const JUNK: &[u8] = b"junk";
+/// Readable: all settings have their defaults.
 const EMPTY_RECORD: &[u8] = br#"{"v":1}"#;
 
 #[test]
@@ -38,6 +40,8 @@ fn group_folder_or_organisation_of_a_newer_version_denies_all_until_deleted() {
             .denies()
             .any(|deny| deny.node == Node::Root && deny.covers("vmc.vm.get"));
         assert!(denies_all, "{kind}");
+
+        // Applying no value deletes the record.
         snapshot.apply(&key, None);
         assert_eq!(snapshot.world().denies().count(), 0, "{kind}");
     }
@@ -70,6 +74,7 @@ fn an_unreadable_key_or_binding_does_not_keep_its_earlier_value() {
         assert!(!is_accepted(&api_key));
 
         assert!(is_accepted(&token));
+        // `TestWorld` signs its tokens with the key `test`.
         damage(signing_key_key("test"));
         assert!(!is_accepted(&token));
     }

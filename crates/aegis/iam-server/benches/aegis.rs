@@ -1,8 +1,11 @@
-//! Measures how fast Aegis answers authorization checks, and how soon a policy change reaches every server.
-//! Run it with `cargo xtask bench aegis`.
+//! Measures how fast Aegis, the IAM service, answers authorization checks, and how soon a policy change
+//! reaches every server. Run it with `cargo xtask bench aegis`.
 //!
-//! Everything runs in one process: three Chainfire members, Aegis, the servers' local authorizers and the
-//! clients. They share the CPUs, so the rates are a lower bound for this kind of host.
+//! Aegis stores the policy in Chainfire, a Raft key-value store. Every other server has a local authorizer
+//! that follows the policy there, so an authorizer stands for a server in this benchmark.
+//!
+//! Everything runs in one process: three Chainfire members, Aegis, the authorizers and the clients. They
+//! share the CPUs, so the rates are a lower bound for this kind of host.
 
 #![allow(
     clippy::unwrap_used,
@@ -31,8 +34,10 @@ const SERVERS: usize = 5;
 const CHANGES: usize = 300;
 /// Number of concurrent clients.
 const CLIENTS: usize = 32;
-/// Duration of each load run. It is also the timeout for a change to reach the servers.
+/// Duration of each load run.
 const RUN_DURATION: Duration = Duration::from_secs(5);
+/// How long a grant or a revocation may take to reach the servers.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn print_percentiles(label: &str, mut times: Vec<Duration>) {
     times.sort_unstable();
@@ -61,7 +66,8 @@ fn main() {
 fn bench_plain_cedar(bindings: usize) {
     use cedar_policy as cedar;
 
-    // The entities of binding `n`. Each user has four bindings, and each project has ten.
+    // The entities of binding `n`. Each user has four bindings, and each project has ten. The factor 7 only
+    // shuffles the projects.
     let uids = |n: usize| {
         [
             format!("User::\"{}\"", n % (bindings / 4)),
@@ -79,7 +85,7 @@ fn bench_plain_cedar(bindings: usize) {
         .parse()
         .unwrap();
 
-    let time = |n: usize| {
+    let time_check = |n: usize| {
         let [user, action, project] = uids(n).map(|uid| uid.parse().unwrap());
         let request = cedar::Request::new(user, action, project, cedar::Context::empty(), None).unwrap();
         let started_at = Instant::now();
@@ -89,14 +95,15 @@ fn bench_plain_cedar(bindings: usize) {
     };
     print_percentiles(
         &format!("{bindings} bindings, Cedar over all of them"),
-        (0..200).map(time).collect(),
+        (0..200).map(time_check).collect(),
     );
 }
 
 /// Baseline: OpenStack Keystone, measured by a Python script.
 fn bench_keystone() {
     let Some(python) = std::env::var_os("AEGIS_KEYSTONE") else {
-        return println!("SKIPPED: AEGIS_KEYSTONE names no Python that has PyPI's `keystone`");
+        println!("SKIPPED: AEGIS_KEYSTONE names no Python that has PyPI's `keystone`");
+        return;
     };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/benches/keystone_peer.py");
     assert!(
@@ -150,7 +157,8 @@ async fn bench_remote_checks() {
     tasks.stop("benchmark finished");
 }
 
-/// Keeps `clients` checks in flight for `RUN_DURATION`, then prints their rate and latency.
+/// Keeps `clients` checks in flight for `RUN_DURATION`, then prints their rate and latency. The future from
+/// `send_check` returns whether the check was allowed.
 async fn run_load<F: Future<Output = bool> + Send + 'static>(
     transport: &str,
     clients: usize,
@@ -163,16 +171,14 @@ async fn run_load<F: Future<Output = bool> + Send + 'static>(
         while in_flight.len() < clients {
             let sent_at = Instant::now();
             let response = send_check();
-            in_flight.spawn(async move { response.await.then(|| sent_at.elapsed()) });
+            in_flight.spawn(async move {
+                let is_allowed = response.await;
+                (is_allowed, sent_at.elapsed())
+            });
         }
-        times.push(
-            in_flight
-                .join_next()
-                .await
-                .unwrap()
-                .unwrap()
-                .expect("the check should be allowed"),
-        );
+        let (is_allowed, time) = in_flight.join_next().await.unwrap().unwrap();
+        assert!(is_allowed, "the check should be allowed");
+        times.push(time);
     }
     let rate = times.len() as f64 / started_at.elapsed().as_secs_f64();
     print_percentiles(
@@ -191,20 +197,23 @@ async fn bench_propagation() {
     }
     test_cluster::leader(&cluster.client()).await.unwrap();
     let server = cluster.server(&tasks).await;
-    let root = server.create_first_administrator().await;
-    let mut servers = Vec::new();
+    let root_token = server.create_first_administrator().await;
+    let mut authorizers = Vec::new();
     for _ in 0..SERVERS {
-        // `sign_in` returns tokens whose audience is Aegis, so these authorizers must accept that audience.
+        // The test helpers sign in with tokens whose audience is Aegis, so the authorizers must accept it.
         let config = AuthorizerConfig::new(URL, DOMAIN).for_aegis();
-        servers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
+        authorizers.push(Authorizer::start(cluster.client(), config, &tasks).await.unwrap());
     }
 
     let mut response_times = Vec::new();
     let mut propagation_times = Vec::new();
     for n in 0..CHANGES {
-        let grant = json!({"subject": format!("workload/node/n{n}"), "role": Role::ALL[n % 3].to_string(), "on": "project/default"});
+        // A new subject makes each binding a change. The role varies among the three built-in roles.
+        let subject = format!("workload/node/n{n}");
+        let role = Role::ALL[n % 3].to_string();
+        let grant = json!({"subject": subject, "role": role, "on": "project/default"});
         let started_at = Instant::now();
-        let response = server.post("/v1/bindings", Some(&root), &grant).await;
+        let response = server.post("/v1/bindings", Some(&root_token), &grant).await;
         response_times.push(started_at.elapsed());
         assert_eq!(response.status, 201, "{}", response.text);
 
@@ -213,10 +222,8 @@ async fn bench_propagation() {
             .unwrap()
             .parse()
             .unwrap();
-        while servers
-            .iter()
-            .any(|server| server.snapshot().revision() < revision)
-        {
+        let lacks_change = |authorizer: &Authorizer| authorizer.snapshot().revision() < revision;
+        while authorizers.iter().any(lacks_change) {
             tokio::time::sleep(Duration::from_micros(200)).await;
         }
         propagation_times.push(started_at.elapsed());
@@ -227,7 +234,7 @@ async fn bench_propagation() {
         &format!("a change of rights, until {SERVERS} servers decide by it"),
         propagation_times,
     );
-    bench_revocations(&server, &servers).await;
+    bench_revocations(&server, &authorizers).await;
     tasks.stop("benchmark finished");
 }
 
@@ -253,25 +260,34 @@ impl Revocation {
 
 /// Measures the time from a revocation request until every server denies access, while one thread polls all
 /// of them continuously.
-async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
-    let allows = |server: &Authorizer, token: &str| {
-        let actor = server.authenticate(token, SystemTime::now());
-        actor.is_ok_and(|actor| server.check(&actor, "iam.user.list", &ResourceRef::Root).is_ok())
+async fn bench_revocations(server: &common::Server, authorizers: &[Authorizer]) {
+    let allows = |authorizer: &Authorizer, token: &str| {
+        let actor = authorizer.authenticate(token, SystemTime::now());
+        actor.is_ok_and(|actor| {
+            authorizer
+                .check(&actor, "iam.user.list", &ResourceRef::Root)
+                .is_ok()
+        })
     };
 
     let mut times_by_revocation = Revocation::ALL.map(|revocation| (revocation, Vec::new()));
     for n in 0..CHANGES {
+        // The kinds of revocation take turns.
         let (revocation, times) = &mut times_by_revocation[n % Revocation::ALL.len()];
+
+        // Replacing the signing key also revokes the administrator's token, so sign in for every round.
+        let root_token = server.sign_in("root").await;
+
         // Grant a new user access, and wait until every server allows it.
-        let root = server.sign_in("root").await;
         let name = format!("u{n}");
-        let token = server.create_user(&root, &name).await;
+        let token = server.create_user(&root_token, &name).await;
         let binding = server
-            .bind(&root, &format!("user/{name}"), "viewer", "root")
+            .bind(&root_token, &format!("user/{name}"), "viewer", "root")
             .await;
-        for authorizer in servers {
+        for authorizer in authorizers {
+            let aegis_revision = server.aegis.authorizer().snapshot().revision();
             authorizer
-                .wait_for_revision(server.aegis.authorizer().snapshot().revision(), RUN_DURATION)
+                .wait_for_revision(aegis_revision, PROPAGATION_TIMEOUT)
                 .await
                 .unwrap();
             let actor = authorizer.authenticate(&token, SystemTime::now());
@@ -287,12 +303,12 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
             Revocation::RemoveBinding => ("DELETE", format!("/v1/bindings/{binding}"), json!(null)),
             Revocation::ReplaceKey => ("POST", "/v1/signing-keys".to_owned(), json!({"at_once": true})),
         };
-        let servers = servers.to_vec();
+        let authorizers = authorizers.to_vec();
         let started_at = Instant::now();
         let poller = tokio::task::spawn_blocking(move || {
-            while servers.iter().any(|authorizer| allows(authorizer, &token)) {
+            while authorizers.iter().any(|authorizer| allows(authorizer, &token)) {
                 assert!(
-                    started_at.elapsed() < RUN_DURATION,
+                    started_at.elapsed() < PROPAGATION_TIMEOUT,
                     "access was not revoked in time"
                 );
             }
@@ -302,7 +318,7 @@ async fn bench_revocations(server: &common::Server, servers: &[Authorizer]) {
             .send(
                 method,
                 &path,
-                &common::RequestAuth::Token(root),
+                &common::RequestAuth::Token(root_token),
                 "application/json",
                 body.to_string(),
             )

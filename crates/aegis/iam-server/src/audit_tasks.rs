@@ -1,6 +1,8 @@
 //! Collects the services' audit records, and archives and expires old ones.
 //!
-//! Each service writes its records to its *outbox*, a prefix in Chainfire. Aegis moves them into the audit log.
+//! Each service writes its records to its *outbox*, a prefix in Chainfire, the cluster's key-value store.
+//! Aegis moves them into the audit log, which is also in Chainfire. If an archive database is configured,
+//! older records move on to that database.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,15 +15,20 @@ use iam_app::{Aegis, AuditLimits};
 use tokio::sync::Notify;
 use tokio::time::sleep;
 
-/// Lets records accumulate into one transaction. Readers of the log do not wait for it.
+/// How long the collector waits, so that several records go into one transaction. This does not delay readers
+/// of the log.
 const BATCH_DELAY: Duration = Duration::from_millis(500);
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const MAINTENANCE_PERIOD: Duration = Duration::from_secs(60);
-const DEFAULT_MAX_ARCHIVED: u64 = 2_000_000;
+/// The default limit on the number of records, if there is an archive database.
+const DEFAULT_MAX_WITH_ARCHIVE: u64 = 2_000_000;
 const DEFAULT_MAX_IN_CHAINFIRE: u64 = 200_000;
-/// A record is smaller than 1 KiB, so the audit log uses at most a sixteenth of Chainfire's quota.
+/// The log may keep one record in Chainfire for every 16 KiB of Chainfire's quota. A record is smaller than
+/// 1 KiB, so the log then uses at most a sixteenth of the quota.
 const QUOTA_BYTES_PER_RECORD: u64 = 16 << 10;
 
+/// Starts the audit tasks. `max_records` is the configured size limit of the log: `None` selects a default,
+/// and 0 means unlimited.
 pub(crate) fn spawn(aegis: &Aegis, client: &Client, max_records: Option<u64>, tasks: &Tasks) {
     let new_records = Arc::new(Notify::new());
     for outbox in OUTBOXES {
@@ -71,6 +78,7 @@ async fn watch_outbox(client: Client, outbox: &'static str, new_records: Arc<Not
     }
 }
 
+/// Moves the records from the outboxes into the log whenever there are new ones.
 async fn collect(aegis: Aegis, new_records: Arc<Notify>) {
     loop {
         new_records.notified().await;
@@ -88,13 +96,19 @@ async fn collect(aegis: Aegis, new_records: Arc<Notify>) {
 /// Computes the audit log's size limits from the configuration and Chainfire's quota.
 async fn audit_limits(aegis: &Aegis, client: &Client, max_records: Option<u64>) -> AuditLimits {
     let members = client.status().await.into_iter();
-    let quotas = members.filter_map(|(_, status)| u64::try_from(status.ok()?.db_size_quota).ok());
+    let statuses = members.filter_map(|(_, status)| status.ok());
     // Use the largest quota, so that one misconfigured member does not cause records to be deleted.
-    let quota = quotas.max().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
-    let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(quota / QUOTA_BYTES_PER_RECORD);
+    let largest_quota = statuses.map(|status| status.db_size_quota).max().unwrap_or(0);
+    let quota_bytes = match u64::try_from(largest_quota) {
+        Ok(bytes) if bytes > 0 => bytes,
+        // No member has reported a quota, so the quota sets no limit.
+        _ => u64::MAX,
+    };
+
+    let in_chainfire = DEFAULT_MAX_IN_CHAINFIRE.min(quota_bytes / QUOTA_BYTES_PER_RECORD);
     if aegis.settings().audit_database.is_some() {
         return AuditLimits {
-            total: max_records.unwrap_or(DEFAULT_MAX_ARCHIVED),
+            total: max_records.unwrap_or(DEFAULT_MAX_WITH_ARCHIVE),
             in_chainfire,
         };
     }
@@ -121,17 +135,17 @@ fn log_progress(outcome: Result<u64, StoreError>) -> bool {
     }
 }
 
-/// Trims the log to its size limit, and archives and expires old records. Each round trims only some records,
-/// so there is no pause while trimming makes progress.
+/// Trims the log to its size limit, and archives and expires old records.
 async fn maintain(aegis: Aegis, client: Client, max_records: Option<u64>) {
     let is_unlimited = max_records == Some(0);
     loop {
-        let mut has_more = false;
+        let mut has_trimmed = false;
         if !is_unlimited {
             let limits = audit_limits(&aegis, &client, max_records).await;
-            has_more = log_progress(aegis.trim_audit(limits).await);
+            has_trimmed = log_progress(aegis.trim_audit(limits).await);
         }
-        if !has_more {
+        // One round trims only some of the excess records, so pause only after a round that trimmed none.
+        if !has_trimmed {
             tokio::select! {
                 () = sleep(MAINTENANCE_PERIOD) => {}
                 () = aegis.audit_maintenance_due() => {}

@@ -1,4 +1,4 @@
-//! The configuration file of `hearthd aegis`.
+//! The configuration file of `hearthd aegis`, the identity and access management service.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,7 +16,7 @@ pub struct Config {
     pub service: ServiceConfig,
     /// Certificate files.
     pub tls: TlsConfig,
-    /// The connection to Chainfire.
+    /// The connection to Chainfire, the key-value store that holds Aegis's state.
     pub chainfire_client: ClientConfig,
     /// Settings specific to Aegis.
     pub aegis: AegisConfig,
@@ -30,8 +30,10 @@ pub struct AegisConfig {
     pub listen: SocketAddr,
     /// The URL at which users reach Aegis, and the issuer of its tokens.
     pub public_url: String,
-    /// The issuer before the cluster got a public name. It stays accepted for 90 days, but only if the cluster has never
-    /// published an issuer: that is, if it was upgraded and renamed in one restart.
+    /// The issuer URL that the cluster had before it got a public name. Aegis normally stores each issuer
+    /// that it uses, and accepts a former one for 90 days. Older releases stored no issuers. This setting
+    /// supplies the old issuer if one restart both upgrades the cluster from such a release and changes
+    /// `public_url`. It is ignored otherwise.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_public_url: Option<String>,
     /// The origin of the web console. Invitations and the account page link to it.
@@ -39,15 +41,17 @@ pub struct AegisConfig {
     pub console_url: Option<String>,
     /// The cluster's domain: the trust domain of certificates.
     pub domain: String,
-    /// The cluster CA's private key, imported at the first start. If the file exists, Aegis keeps it and `root.crt` next to it up to date.
+    /// The file with the cluster CA's private key, which is imported at the first start. Aegis updates the
+    /// file when the CA changes. It also renews `root.crt` in the same directory, the certificate of the
+    /// node's root shell.
     pub ca_key: PathBuf,
     /// The token for creating the first administrator, read at the first start.
     pub bootstrap_token_file: PathBuf,
-    /// `host:port` addresses of the services that store resources of projects, by role. Aegis queries each of
-    /// them before it deletes a project.
+    /// The `host:port` addresses of each service that stores resources of projects, by the service's role
+    /// name. Aegis queries these services before it deletes a project.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub project_services: BTreeMap<String, Vec<String>>,
-    /// 32 random bytes that encrypt secrets at rest.
+    /// The file with the 32 random bytes that encrypt secrets at rest.
     pub seal_key_file: PathBuf,
     /// Lifetime of access tokens in seconds, 10 to 600.
     #[serde(default = "default_lifetime_s")]
@@ -55,11 +59,12 @@ pub struct AegisConfig {
     /// Retention of audit records in days; 0 keeps them forever.
     #[serde(default = "default_keep_days")]
     pub audit_keep_days: u32,
-    /// Maximum number of records in the audit log, at least 1024; 0 means unlimited. Default: 2000000, or up
-    /// to 200000 without `audit_pd`.
+    /// Maximum number of records in the audit log, at least 1024; 0 means unlimited. The default is 2000000
+    /// if `audit_pd` is set. Otherwise it is 200000, or less if Chainfire's quota is small.
     #[serde(default)]
     pub audit_max_records: Option<u64>,
-    /// `host:port` of FlareDB's placement drivers: older audit records are archived there. If empty, they stay in Chainfire.
+    /// The `host:port` addresses of the placement drivers (PD) of FlareDB, the database in which older audit
+    /// records are archived. If this is empty, all records stay in Chainfire.
     #[serde(default)]
     pub audit_pd: Vec<String>,
 }

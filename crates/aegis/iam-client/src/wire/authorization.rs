@@ -1,5 +1,7 @@
 //! API types for folders, custom roles, deny policies, permission boundaries, policy searches and
 //! simulations.
+//!
+//! Where a type has been renamed, `#[schema(as = ...)]` keeps its published name in the OpenAPI document.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

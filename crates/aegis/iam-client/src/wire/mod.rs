@@ -2,6 +2,9 @@
 //!
 //! Subjects and scopes are named by paths: a subject is `user/NAME`, `service-account/PROJECT/NAME`, `group/NAME` or
 //! `workload/PATH`; a scope is `root`, `organisation/NAME`, `folder/ORGANISATION/NAME` or `project/NAME`.
+//!
+//! A revision numbers a state of the policy, and rises with every change. Where a type has been renamed,
+//! `#[schema(as = ...)]` keeps its published name in the OpenAPI document.
 
 /// Implements `Debug` without any fields, for types that contain secrets and must never be logged.
 macro_rules! hide_secrets {
@@ -71,8 +74,8 @@ pub const DEVICE_GRANT: &str = "urn:ietf:params:oauth:grant-type:device_code";
 
 /// The grant type of a token exchange (RFC 8693 section 2.1).
 pub const EXCHANGE_GRANT: &str = "urn:ietf:params:oauth:grant-type:token-exchange";
-/// The OAuth error code for a request for a credential-creating token when the user's last sign-in is too old
-/// (RFC 9470 section 3).
+/// The OAuth error code that asks the user to sign in again (RFC 9470 section 3). A token that can create
+/// credentials is issued only after a recent sign-in.
 pub const SIGN_IN_TOO_OLD: &str = "insufficient_user_authentication";
 /// The type of access tokens in an exchange (RFC 8693 section 3).
 pub const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
@@ -587,6 +590,8 @@ pub struct IssueRequest {
     pub csr: String,
 }
 
+// The certificate grants access only while its database, project and generation all match those of the
+// database, so a new generation invalidates the earlier certificates.
 /// A request for a database client certificate. FlareDB's gateway shows the database, project and generation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

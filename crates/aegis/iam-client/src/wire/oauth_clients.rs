@@ -1,5 +1,8 @@
-//! API types for OAuth clients with their settings. In JSON they extend the types in `clients.rs`, which
-//! cannot gain fields without breaking the public API.
+//! API types for OAuth clients with their settings.
+//!
+//! The basic types in `clients.rs` cannot gain fields without breaking Rust programs that construct them.
+//! The types here have the same JSON with more fields, and `#[schema(as = ...)]` gives them the same names
+//! in the OpenAPI document.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -125,7 +128,7 @@ impl ClaimMapping {
 }
 
 impl ClientSettings {
-    /// Servers that predate settings reject the field, so it is omitted when empty.
+    /// Older servers reject a `settings` field, so a request omits the field if nothing is set.
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -1,5 +1,7 @@
-//! API types for users, groups, password links, SSH keys, imports and exports. A type that extends one from
-//! the first release keeps that type's schema name.
+//! API types for users, groups, password links, SSH keys, imports and exports.
+//!
+//! Some of these types add fields to an older type of the parent module. `#[schema(as = ...)]` gives them
+//! the older type's name in the OpenAPI document.
 
 use hearth_types::{Name, PrincipalId};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,8 @@
-//! API types for identity providers with their settings. In JSON they extend the types in `trust.rs`, which
-//! cannot gain fields without breaking the public API.
+//! API types for identity providers with their settings.
+//!
+//! The basic types in `trust.rs` cannot gain fields without breaking Rust programs that construct them. The
+//! types here have the same JSON with more fields, and `#[schema(as = ...)]` gives them the same names in
+//! the OpenAPI document.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};
@@ -64,7 +67,7 @@ pub struct ProviderSettings {
 }
 
 impl ProviderSettings {
-    /// Servers that predate settings reject the field, so it is omitted when empty.
+    /// Older servers reject a `settings` field, so a request omits the field if nothing is set.
     fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -1,4 +1,7 @@
 //! API types for certificate authorities, external identity providers, federated identities and issuer URLs.
+//!
+//! The cluster's CA is rotated in the steps of [`AuthorityStep`]. Every process reports which CAs it uses,
+//! and is "behind" if the next step would lock it out.
 
 use hearth_types::Name;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,7 @@
 //! Endpoints for organisations, projects, roles, role bindings, signing keys and certificates.
+//!
+//! `WithRevision`, `Created` and `NoContent` send the policy revision of a change in a response header.
+//! Kindling is the service that joins new nodes to the cluster.
 
 use axum::Extension;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
@@ -196,6 +199,7 @@ pub(super) async fn renew_certificate(
     names: Option<Extension<PeerNames>>,
     Json(body): Json<RenewRequest>,
 ) -> Result<WithRevision<CertificateResponse>, ApiError> {
+    // A caller without a client certificate has no names, and `Aegis` refuses to renew for it.
     let Extension(names) = names.unwrap_or_default();
     aegis.renew_certificate(&context, names, &body.csr).await
 }

@@ -20,11 +20,10 @@ pub(super) async fn list_applications(
     context: OpContext,
     query: ListQuery,
 ) -> Result<Json<Page<Application>>, ApiError> {
-    Ok(page_of(
-        query.page,
-        aegis.applications(&context)?,
-        |application| application.name.to_string(),
-    ))
+    let applications = aegis.applications(&context)?;
+    Ok(page_of(query.page, applications, |application| {
+        application.name.to_string()
+    }))
 }
 
 /// Get application

@@ -22,11 +22,10 @@ pub(super) async fn list(
 ) -> Result<Json<Page<AuditEntry>>, ApiError> {
     let ListQuery { page, filter } = query;
     let limit = page.limit.unwrap_or(DEFAULT_PAGE_SIZE) as usize;
-    Ok(Json(
-        aegis
-            .audit(&context, &filter, limit, page.page_token.as_ref())
-            .await?,
-    ))
+    let entries = aegis
+        .audit(&context, &filter, limit, page.page_token.as_ref())
+        .await?;
+    Ok(Json(entries))
 }
 
 /// Get audit checkpoint
@@ -61,23 +60,30 @@ pub(super) async fn records(
     Ok(Json(aegis.audit_records(&context, from).await?))
 }
 
-/// Renames the schema of [`AuditEntry`] to `AuditView`, the name that generated clients already use, by
-/// merging its fields into that schema.
+/// Edits the OpenAPI document so that it describes an [`AuditEntry`] under the name `AuditView`, which
+/// generated clients already use.
 pub(super) fn keep_schema_names(document: &mut serde_json::Value) {
     let schemas = &mut document["components"]["schemas"];
-    let [entry, mut page] = ["AuditEntry", "Page_AuditEntry"].map(|name| {
-        schemas
-            .as_object_mut()
-            .and_then(|by_name| by_name.remove(name))
-            .unwrap_or_default()
-    });
-    // `AuditEntry` flattens `AuditView`, so its schema is `allOf: [AuditView, its own fields]`.
-    let own_fields = &entry["allOf"][1]["properties"];
-    for (name, field) in own_fields.as_object().into_iter().flatten() {
-        schemas["AuditView"]["properties"][name] = field.clone();
+    let entry = take_schema(schemas, "AuditEntry");
+    let mut page = take_schema(schemas, "Page_AuditEntry");
+
+    // `AuditEntry` is an `AuditView` with more fields, so its schema is `allOf: [AuditView, those fields]`.
+    // Add those fields to the schema of `AuditView`.
+    if let Some(extra_fields) = entry["allOf"][1]["properties"].as_object() {
+        for (name, field) in extra_fields {
+            schemas["AuditView"]["properties"][name] = field.clone();
+        }
     }
+
+    // Rename the page's schema too. The first `items` is the page's field, the second its element type.
     page["properties"]["items"]["items"] = schemas["AuditView"].clone();
     schemas["Page_AuditView"] = page;
     let response = &mut document["paths"]["/v1/audit"]["get"]["responses"]["200"];
     response["content"]["application/json"]["schema"]["$ref"] = "#/components/schemas/Page_AuditView".into();
+}
+
+/// Removes a schema from `schemas` and returns it, or JSON null if there is no such schema.
+fn take_schema(schemas: &mut serde_json::Value, name: &str) -> serde_json::Value {
+    let removed = schemas.as_object_mut().and_then(|by_name| by_name.remove(name));
+    removed.unwrap_or_default()
 }

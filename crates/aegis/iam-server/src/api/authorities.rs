@@ -1,4 +1,8 @@
-//! The rotation of the CA and of the cluster's other keys.
+//! Endpoints that rotate the CA and the cluster's other keys. Among those are the seal keys, which encrypt
+//! stored secrets.
+//!
+//! Every process reports which CAs it uses. It is "behind" if the next step of the rotation would lock it
+//! out. The handlers' names are their published OpenAPI operation IDs.
 
 use axum::Extension;
 use hearth_api::Json;

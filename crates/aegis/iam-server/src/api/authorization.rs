@@ -1,5 +1,7 @@
 //! Endpoints for folders, custom roles, deny policies and permission boundaries, and for permission searches
 //! and simulations.
+//!
+//! The handlers' names are their published OpenAPI operation IDs.
 
 use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse as _, Response};
@@ -240,13 +242,14 @@ fn is_if_match_satisfied(headers: &HeaderMap, current: &Boundary) -> bool {
     if !headers.contains_key(header::IF_MATCH) {
         return true;
     }
-    let tag = etag_of(current);
+    let current_tag = etag_of(current);
+    // The header may be repeated, and each value is a list of tags. `W/` marks a weak tag.
     let lists = headers
         .get_all(header::IF_MATCH)
         .iter()
         .filter_map(|list| list.to_str().ok());
-    let mut expected = lists.flat_map(|list| list.split(',')).map(str::trim);
-    expected.any(|candidate| candidate == "*" || tag == candidate.trim_start_matches("W/"))
+    let mut tags = lists.flat_map(|list| list.split(',')).map(str::trim);
+    tags.any(|tag| tag == "*" || current_tag == tag.trim_start_matches("W/"))
 }
 
 /// Set permission boundary

@@ -43,9 +43,8 @@ pub(super) async fn create_client(
     context: OpContext,
     Json(body): Json<OAuthClientCreate>,
 ) -> Result<Response, ApiError> {
-    Ok(no_store(
-        Created(aegis.create_client(&context, &body).await?).into_response(),
-    ))
+    let credentials = aegis.create_client(&context, &body).await?;
+    Ok(no_store(Created(credentials).into_response()))
 }
 
 /// Get OAuth client

@@ -1,5 +1,8 @@
-//! Lists the routes that follow an external protocol, and completes the OpenAPI document where `hearth-api`
-//! does not describe them.
+//! Completes the OpenAPI document with what cannot be derived from the handlers.
+//!
+//! Most routes follow the conventions of the crate `hearth-api`, which also documents their errors with the
+//! common error body. The routes in [`PROTOCOLS`] follow an external protocol instead, such as OAuth or HTML
+//! forms, so their errors are documented here.
 
 use iam_app::http::{authzen, oauth};
 use serde_json::{Map, Value, json};
@@ -41,6 +44,9 @@ pub(super) fn complete(document: &mut Value) {
         "type": "mutualTLS",
         "description": "A certificate from the cluster's CA. Accepted only on Aegis's own port.",
     });
+
+    // Client generators need one named type for conditions, so move the inline copies into one schema. Each
+    // copy also allows null, which the named schema must not.
     let mut condition = Value::Null;
     extract_condition(document, &mut condition);
     condition["type"] = "object".into();
@@ -50,7 +56,8 @@ pub(super) fn complete(document: &mut Value) {
     add_protocol_errors(document);
 }
 
-/// Infers the schemas from sample documents. Only their shape matters, so the key and the issuer are empty.
+/// Adds the schemas of the discovery documents, which are inferred from samples. Only the shape of a sample
+/// matters, so its key and its issuer URL are empty.
 fn add_discovery_schemas(document: &mut Value) {
     let jwk = iam_authn::token::PublicKey {
         kid: String::new(),
@@ -69,7 +76,9 @@ fn add_discovery_schemas(document: &mut Value) {
         let response = &mut document["paths"][path]["get"]["responses"]["200"];
         response["content"]["application/json"]["schema"] = schema_of(&sample);
     }
-    // The sample is an EC key; an RSA key has `n` and `e` in place of its coordinates.
+
+    // The sample key is an EC key. An RSA key has `n` and `e` in place of the coordinates, so only the
+    // members that both kinds have are required.
     let response = &mut document["paths"]["/jwks.json"]["get"]["responses"]["200"];
     let key = &mut response["content"]["application/json"]["schema"]["properties"]["keys"]["items"];
     key["required"] = json!(["alg", "kid", "kty", "use"]);
@@ -80,36 +89,42 @@ fn add_discovery_schemas(document: &mut Value) {
 
 fn add_protocol_errors(document: &mut Value) {
     for (path, methods) in entries(&mut document["paths"]) {
-        if let Some((_, error_format)) = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix)) {
-            entries(methods)
-                .for_each(|(_, operation)| add_errors(&mut operation["responses"], *error_format));
+        let protocol = PROTOCOLS.iter().find(|(prefix, _)| path.starts_with(prefix));
+        let Some(&(_, error_format)) = protocol else {
+            continue;
+        };
+        for (_, operation) in entries(methods) {
+            add_errors(&mut operation["responses"], error_format);
         }
     }
 }
 
-/// Replaces each inline copy of a condition's schema with a reference: client generators need one named type.
-/// The schema itself is moved into `condition`.
+/// Searches `value` recursively, and replaces each inline copy of the condition schema with a nullable
+/// reference. The copies are identical; the last one is left in `condition`.
 fn extract_condition(value: &mut Value, condition: &mut Value) {
     // A condition is recognised by its field `not_tags`.
     if value.pointer("/properties/not_tags").is_some() {
         let reference = json!({"oneOf": [{"type": "null"}, {"$ref": "#/components/schemas/Condition"}]});
         *condition = std::mem::replace(value, reference);
     } else if let Value::Array(items) = value {
-        items
-            .iter_mut()
-            .for_each(|item| extract_condition(item, condition));
+        for item in items {
+            extract_condition(item, condition);
+        }
     } else {
-        entries(value).for_each(|(_, inner)| extract_condition(inner, condition));
+        for (_, inner) in entries(value) {
+            extract_condition(inner, condition);
+        }
     }
 }
 
+/// Iterates over the members of a JSON object. Any other value has none.
 fn entries(object: &mut Value) -> impl Iterator<Item = (&String, &mut Value)> {
     object.as_object_mut().into_iter().flatten()
 }
 
+/// Adds the responses `4XX` and `5XX` to an operation, and the body schemas to its errors and HTML pages.
 fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
-    let page = json!({"schema": {"type": "string"}});
-    let body = match error_format {
+    let json_error_schema = match error_format {
         ErrorFormat::OAuth => "#/components/schemas/OAuthError",
         ErrorFormat::Page | ErrorFormat::Common => "#/components/schemas/ErrorBody",
     };
@@ -118,12 +133,15 @@ fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
     for (status, response) in entries(responses) {
         let is_error = status.starts_with(['4', '5']);
         if is_error {
-            response["content"]["application/json"]["schema"]["$ref"] = body.into();
+            response["content"]["application/json"]["schema"]["$ref"] = json_error_schema.into();
         }
+
         let is_error_page = is_error && matches!(error_format, ErrorFormat::Page);
-        // In a JSON pointer, `~1` stands for a slash.
-        if is_error_page || response.pointer("/content/text~1html").is_some() {
-            response["content"]["text/html"] = page.clone();
+        let is_declared_as_html = response
+            .get("content")
+            .is_some_and(|content| content.get("text/html").is_some());
+        if is_error_page || is_declared_as_html {
+            response["content"]["text/html"] = json!({"schema": {"type": "string"}});
         }
     }
 }
@@ -132,13 +150,17 @@ fn add_errors(responses: &mut Value, error_format: ErrorFormat) {
 fn schema_of(sample: &Value) -> Value {
     match sample {
         Value::Object(fields) => {
-            let schemas = fields
+            let properties: Map<_, _> = fields
                 .iter()
-                .map(|(name, value)| (name.clone(), schema_of(value)));
+                .map(|(name, value)| (name.clone(), schema_of(value)))
+                .collect();
             let required: Vec<_> = fields.keys().collect();
-            json!({"type": "object", "required": required, "properties": schemas.collect::<Map<_, _>>()})
+            json!({"type": "object", "required": required, "properties": properties})
         }
-        Value::Array(items) => json!({"type": "array", "items": items.first().map_or(json!({}), schema_of)}),
+        Value::Array(items) => {
+            let item_schema = items.first().map_or(json!({}), schema_of);
+            json!({"type": "array", "items": item_schema})
+        }
         Value::Bool(_) => json!({"type": "boolean"}),
         _ => json!({"type": "string"}),
     }

@@ -1,4 +1,5 @@
-//! The cluster's feature level.
+//! Endpoints for the cluster's feature level, which decides the stored formats and internal protocols in use.
+//! The level rises when an administrator finalizes an upgrade.
 
 use hearth_api::{Json, routes};
 use hearth_service::error::ApiError;

@@ -145,9 +145,8 @@ pub(super) async fn create_vm_token(
     context: OpContext,
     Json(request): Json<NewVmToken>,
 ) -> Result<Response, ApiError> {
-    Ok(no_store(
-        Json(aegis.create_vm_token(&context, &request)?).into_response(),
-    ))
+    let token = aegis.create_vm_token(&context, &request)?;
+    Ok(no_store(Json(token).into_response()))
 }
 
 /// Get identity provider

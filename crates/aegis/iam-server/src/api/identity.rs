@@ -1,5 +1,6 @@
 //! Endpoints for bootstrap, password sign-in, the caller's own identity and service accounts.
 
+use axum::response::{IntoResponse as _, Response};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
 use hearth_service::error::ApiError;
 use iam_app::http::oauth::no_store;
@@ -29,9 +30,11 @@ pub(super) async fn bootstrap(
     caller: Caller,
     Json(body): Json<BootstrapRequest>,
 ) -> Result<Created<User>, ApiError> {
-    let WithRevision { value, revision } = aegis.bootstrap(&body, &caller).await?;
-    let value = User::new(value.id, value.name);
-    Ok(Created(WithRevision { value, revision }))
+    let created = aegis.bootstrap(&body, &caller).await?;
+    Ok(Created(WithRevision {
+        value: User::new(created.value.id, created.value.name),
+        revision: created.revision,
+    }))
 }
 
 /// Sign in with password
@@ -48,8 +51,7 @@ pub(super) async fn sign_in(
     aegis: Aegis,
     caller: Caller,
     Json(body): Json<SessionRequest>,
-) -> Result<axum::response::Response, ApiError> {
-    use axum::response::IntoResponse as _;
+) -> Result<Response, ApiError> {
     let tokens: TokenResponse = aegis.sign_in(&body, &caller).await?;
     Ok(no_store(Json(tokens).into_response()))
 }
@@ -149,8 +151,7 @@ pub(super) async fn create_secret(
     aegis: Aegis,
     context: OpContext,
     Path((project, account)): Path<(String, String)>,
-) -> Result<axum::response::Response, ApiError> {
-    use axum::response::IntoResponse as _;
+) -> Result<Response, ApiError> {
     let secret = aegis.create_secret(&context, &project, &account).await?;
     Ok(no_store(Created(secret).into_response()))
 }

@@ -144,12 +144,13 @@ fn api() -> Api<Aegis> {
     let description = "Identity and access management of a Hearth cluster. A subject is `user/NAME`, \
         `service-account/PROJECT/NAME`, `group/NAME` or `workload/PATH`. A scope is `root`, `organisation/NAME`, \
         `folder/ORGANISATION/NAME` or `project/NAME`.";
-    // In the lists below, a name is an operation ID, and anything that starts with `/` is a path prefix.
-    let api = Api::new("Aegis", description, endpoints())
-        // Essential operations may use the space that Chainfire reserves, so they work when it is nearly full.
+    // In the lists below, anything that starts with `/` is a path prefix. Anything else is an operation ID,
+    // which is usually the name of the handler.
+    let mut api = Api::new("Aegis", description, endpoints())
+        // Chainfire, the cluster's key-value store, reserves some space for essential operations, so that
+        // they still work when the store is nearly full. All operations are essential, except those below.
         .essential(&["/"])
-        // These operations may not use Chainfire's reserve: tenants can add data with them, and recovering
-        // from an outage does not need them.
+        // Tenants can add data with these operations, and recovering from an outage does not need them.
         .inessential(&[
             "create_folder",
             "create_project",
@@ -164,9 +165,10 @@ fn api() -> Api<Aegis> {
             "set_user_attributes",
         ])
         .body_limit(MAX_BODY_BYTES)
-        .body_limit_of(&["/scim/v2/Groups"], scim::MAX_GROUP_BODY as u64)
+        .body_limit_of(&["/scim/v2/Groups"], scim::MAX_GROUP_BODY_BYTES as u64)
         .body_limit_of(&["set_logo"], MAX_LOGO_BYTES as u64)
         .body_limit_of(&["import_users"], MAX_IMPORT_BYTES as u64)
+        // Operations that write no audit record of their own, each group with its reason.
         .unaudited(
             &["/access/", "/v1/search/", "check", "simulate"],
             "changes nothing",
@@ -188,9 +190,11 @@ fn api() -> Api<Aegis> {
             ],
             "a step of a sign-in or account page; Aegis records the sign-in or change that results",
         )
+        // These paths need no bearer token.
         .public("/v1/bootstrap")
         .public("/v1/sessions")
-        // These responses are signed, so they get no derived fields.
+        // Responses get derived fields: an alias of `next_page`, and each Unix time again in RFC 3339. The
+        // two `verbatim` paths are exempt, because their responses are signed.
         .verbatim("/v1/audit/records")
         .verbatim("/v1/audit/checkpoint")
         .alias("next_page", "next_page_token")
@@ -203,9 +207,13 @@ fn api() -> Api<Aegis> {
         .timestamp("adopted_ms", TimeUnit::Milliseconds, "adopted_at")
         .edit_document(audit::keep_schema_names)
         .edit_document(document::complete);
-    // Protocol routes are public by default. Those that need a token declare it themselves.
-    let protocols = document::PROTOCOLS.into_iter();
-    protocols.fold(api, |api, (prefix, _)| api.protocol(prefix).public(prefix))
+
+    // The routes of external protocols, such as OAuth, keep their own formats and need no bearer token by
+    // default. A route that does need a token declares that itself.
+    for (prefix, _) in document::PROTOCOLS {
+        api = api.protocol(prefix).public(prefix);
+    }
+    api
 }
 
 /// Returns the OpenAPI document in the form that is committed to the repository.
@@ -214,7 +222,8 @@ pub fn openapi() -> String {
     api().into_document_text()
 }
 
-/// Builds the router for the API and merges the `health` routes into it.
+/// Builds the router for the API and merges the `health` routes into it. `requests` stores the responses to
+/// requests that have an idempotency key.
 pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
     let stateful_routes = scim::router()
         .merge(browser::console::router())
@@ -228,8 +237,6 @@ pub fn router(aegis: Aegis, requests: RequestStore, health: Router) -> Router {
         .merge(http::grpc(&aegis))
         .route("/pages.css", get(pages::style))
         .route("/passkeys.js", get(browser::passkeys::script));
-    http::with_layers(
-        api().into_router(aegis.clone(), requests, undocumented_routes),
-        aegis,
-    )
+    let router = api().into_router(aegis.clone(), requests, undocumented_routes);
+    http::with_layers(router, aegis)
 }

@@ -1,4 +1,7 @@
-//! Deleting and restoring projects, and their quotas.
+//! Endpoints for deleting, restoring and purging projects, and for their quotas.
+//!
+//! Deleting a project can be undone until the project is purged. A deleted project that still has resources
+//! is "stranded".
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path, Query, routes};
@@ -16,6 +19,9 @@ use utoipa_axum::router::OpenApiRouter;
 use super::listing::{Unfiltered, page_of};
 use super::previous_cli;
 use super::responses::NoContent;
+
+/// In place of a project's name, selects the quotas of all projects that have none of their own.
+const DEFAULT_QUOTAS: Option<&str> = None;
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -48,9 +54,10 @@ pub(super) async fn delete_project(
     Query(options): Query<DeleteOptions>,
     headers: HeaderMap,
 ) -> Result<NoContent, ApiError> {
-    // `force` defaults to true, except for one older CLI that omits it and expects a check for resources.
-    let expects_check = previous_cli::expects_check(&context, &headers);
-    let force = options.force.unwrap_or(!expects_check);
+    // `force` defaults to true. The exception is an older CLI that omits the parameter, but expects the
+    // deletion to fail if the project has resources.
+    let expects_resource_check = previous_cli::expects_check(&context, &headers);
+    let force = options.force.unwrap_or(!expects_resource_check);
     aegis
         .delete_project(&context, &project, force)
         .await
@@ -83,11 +90,8 @@ async fn list_deleted_projects(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<DeletedProject>>, ApiError> {
-    Ok(page_of(
-        query.page,
-        aegis.deleted_projects(&context).await?,
-        |project| project.id.to_string(),
-    ))
+    let projects = aegis.deleted_projects(&context).await?;
+    Ok(page_of(query.page, projects, |project| project.id.to_string()))
 }
 
 /// Purge deleted project
@@ -154,9 +158,10 @@ async fn get_default_quotas(
     context: OpContext,
     headers: HeaderMap,
 ) -> Result<Json<ResourceQuotas>, ApiError> {
-    // `delete_project` recognises the older CLI by this read.
+    // An older CLI reads the default quotas just before it deletes a project. `delete_project` recognises
+    // that CLI by the recorded read.
     previous_cli::record_quota_read(&context, &headers);
-    aegis.quotas(&context, None).await.map(Json)
+    aegis.quotas(&context, DEFAULT_QUOTAS).await.map(Json)
 }
 
 /// Update default quotas
@@ -169,7 +174,10 @@ async fn update_default_quotas(
     context: OpContext,
     Json(body): Json<ResourceQuotasUpdate>,
 ) -> Result<Json<ResourceQuotas>, ApiError> {
-    aegis.update_quotas(&context, None, &body).await.map(Json)
+    aegis
+        .update_quotas(&context, DEFAULT_QUOTAS, &body)
+        .await
+        .map(Json)
 }
 
 /// Tells the monitor which deleted projects still have resources. The field names must not change, because

@@ -1,4 +1,5 @@
-//! SCIM 2.0 over HTTP (RFC 7644 section 3). Its discovery endpoints describe it, so it is not in the OpenAPI document.
+//! SCIM 2.0 over HTTP (RFC 7644 section 3). SCIM has its own discovery endpoints, so its routes are not in
+//! the OpenAPI document.
 
 use axum::Router;
 use axum::body::Body;
@@ -15,9 +16,9 @@ use serde_json::{Value, json};
 
 use super::upload;
 
-const MAX_BODY: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 1 << 20;
 /// Enough for a group with all its members.
-pub(super) const MAX_GROUP_BODY: usize = 16 << 20;
+pub(super) const MAX_GROUP_BODY_BYTES: usize = 16 << 20;
 const CONTENT_TYPE: HeaderValue = HeaderValue::from_static("application/scim+json");
 
 pub(super) fn router() -> Router<Aegis> {
@@ -28,6 +29,10 @@ fn respond(status: StatusCode, body: &Value) -> Response {
     (status, [(header::CONTENT_TYPE, CONTENT_TYPE)], body.to_string()).into_response()
 }
 
+fn respond_ok(body: Value) -> Response {
+    respond(StatusCode::OK, &body)
+}
+
 fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Value {
     let mut body = json!({"schemas": ["urn:ietf:params:scim:api:messages:2.0:Error"], "status": status.as_str(), "detail": detail});
     if let Some(scim_type) = scim_type {
@@ -36,8 +41,10 @@ fn error_body(status: StatusCode, scim_type: Option<String>, detail: &str) -> Va
     body
 }
 
-/// Builds an error response with the common status and headers, and a SCIM error body (section 3.12).
+/// Builds an error response with a SCIM error body (section 3.12). Its status and headers are those that the
+/// rest of the API sends for `error`.
 fn error_response(mut error: ApiError) -> Response {
+    // The application can name the `scimType` by attaching it as the error's source.
     let explicit_type = error
         .source
         .as_ref()
@@ -53,10 +60,12 @@ fn error_response(mut error: ApiError) -> Response {
         }
         _ => None,
     };
+
+    // Build the ordinary error response, and replace its body.
     let detail = error.to_string();
     let (mut parts, _) = error.into_response().into_parts();
-    // Remove the error from the extensions. Otherwise the listener would log it and replace the SCIM body
-    // with the common one.
+    // That response carries the error in its extensions. The server's middleware would log the error and
+    // replace the SCIM body with the ordinary one, so take the error out and log it here.
     if let Some(error) = parts.extensions.remove::<ApiError>()
         && parts.status.is_server_error()
     {
@@ -76,6 +85,8 @@ fn method_not_allowed() -> Response {
     )
 }
 
+/// Handles every SCIM request. The extractors' errors are taken as arguments, so that they also get a SCIM
+/// error body.
 async fn serve(
     aegis: Aegis,
     context: Result<OpContext, ApiError>,
@@ -93,6 +104,7 @@ async fn serve(
     response.await.unwrap_or_else(error_response)
 }
 
+/// Dispatches a request by its method and its `path`, which is `ENDPOINT` or `ENDPOINT/ID`.
 async fn route(
     scim: ScimProvider<'_>,
     context: &OpContext,
@@ -106,6 +118,7 @@ async fn route(
         Some((endpoint, id)) => (endpoint, Some(id)),
         None => (path, None),
     };
+
     // Only a caller who may update groups can make the server buffer a large body.
     let allows_large_body = endpoint == "Groups"
         && method != Method::GET
@@ -113,21 +126,21 @@ async fn route(
             .check("iam.group.update", &iam_client::ResourceRef::Root)
             .is_ok();
     let limit = if allows_large_body {
-        MAX_GROUP_BODY
+        MAX_GROUP_BODY_BYTES
     } else {
-        MAX_BODY
+        MAX_BODY_BYTES
     };
-    // The body is read only by the branches that await it.
-    let body = async { parse_body(&upload::read(body, limit).await?) };
-    let ok = |resource: Value| respond(StatusCode::OK, &resource);
+    // This future reads and parses the body, but only in the branches that await it.
+    let json_body = async { parse_body(&upload::read(body, limit).await?) };
+
+    // Only `Users` and `Groups` hold resources. Requests to other endpoints are answered right here.
     let kind = match endpoint {
         "Users" => Kind::User,
         "Groups" => Kind::Group,
         ".search" if method == Method::POST && id.is_none() => {
-            return scim
-                .search(context, &[Kind::User, Kind::Group], &body.await?)
-                .await
-                .map(ok);
+            let search = json_body.await?;
+            let results = scim.search(context, &[Kind::User, Kind::Group], &search).await?;
+            return Ok(respond_ok(results));
         }
         "Bulk" | "Me" => {
             return Err(ApiError::new(
@@ -140,40 +153,38 @@ async fn route(
                 .discovery(endpoint, id)
                 .ok_or_else(|| ApiError::new(ErrorKind::NotFound, "no such SCIM endpoint"))?;
             return Ok(if method == Method::GET {
-                ok(document)
+                respond_ok(document)
             } else {
                 method_not_allowed()
             });
         }
     };
+
+    // Reads and deletions are answered right here. The three kinds of write share the code below.
     let write = match (method.as_str(), id) {
-        ("GET", None) => return scim.search(context, &[kind], query).await.map(ok),
-        ("POST", Some(".search")) => return scim.search(context, &[kind], &body.await?).await.map(ok),
-        ("GET", Some(id)) => return scim.get(context, kind, id, query).await.map(ok),
+        ("GET", None) => return scim.search(context, &[kind], query).await.map(respond_ok),
+        ("POST", Some(".search")) => {
+            let search = json_body.await?;
+            return scim.search(context, &[kind], &search).await.map(respond_ok);
+        }
+        ("GET", Some(id)) => return scim.get(context, kind, id, query).await.map(respond_ok),
         ("DELETE", Some(id)) => {
-            return scim
-                .delete(context, kind, id)
-                .await
-                .map(|()| StatusCode::NO_CONTENT.into_response());
+            scim.delete(context, kind, id).await?;
+            return Ok(StatusCode::NO_CONTENT.into_response());
         }
         ("POST", None) => Write::Create,
         ("PUT", Some(id)) => Write::Replace(id),
         ("PATCH", Some(id)) => Write::Patch(id),
         _ => return Ok(method_not_allowed()),
     };
-    let resource = scim.write(context, kind, write, &body.await?, query).await?;
+    let input = json_body.await?;
+    let resource = scim.write(context, kind, write, &input, query).await?;
     if !matches!(write, Write::Create) {
-        return Ok(ok(resource));
+        return Ok(respond_ok(resource));
     }
 
-    let location = format!(
-        "{}/{endpoint}/{}",
-        scim.base_url(),
-        resource["id"].as_str().unwrap_or_default()
-    );
-    Ok((
-        [(header::LOCATION, location)],
-        respond(StatusCode::CREATED, &resource),
-    )
-        .into_response())
+    let new_id = resource["id"].as_str().unwrap_or_default();
+    let location = format!("{}/{endpoint}/{new_id}", scim.base_url());
+    let response = respond(StatusCode::CREATED, &resource);
+    Ok(([(header::LOCATION, location)], response).into_response())
 }

@@ -1,4 +1,7 @@
 //! Endpoints that list and end the sessions of the caller or of another user.
+//!
+//! The application and the wire types call a session a sign-in. The handlers' names are their published
+//! OpenAPI operation IDs.
 
 use axum::http::StatusCode;
 use hearth_api::{Json, ListQuery, PageAlias, Pagination, Path};
@@ -8,6 +11,9 @@ use iam_client::OpContext;
 use iam_client::wire::{Page, SignInView};
 
 use super::listing::{Unfiltered, page_of};
+
+/// In place of a username, selects the caller's own sessions.
+const CALLER: Option<&str> = None;
 
 async fn list_sessions(
     aegis: &Aegis,
@@ -30,7 +36,7 @@ pub(super) async fn own(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SignInView>>, ApiError> {
-    list_sessions(&aegis, &context, None, query).await
+    list_sessions(&aegis, &context, CALLER, query).await
 }
 
 /// End own session
@@ -44,7 +50,7 @@ pub(super) async fn end_own(
     context: OpContext,
     Path(session): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    aegis.end_sign_in(&context, None, &session).await?;
+    aegis.end_sign_in(&context, CALLER, &session).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -1,4 +1,7 @@
 //! The sign-in settings, the SMTP server and LDAP directories.
+//!
+//! A token for the audience `hearth-credentials` is one that can create credentials. A user gets it only
+//! shortly after signing in.
 
 use axum::body::Body;
 use axum::http::{HeaderName, HeaderValue, StatusCode, header};
@@ -139,11 +142,10 @@ async fn list_directories(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<Directory>>, ApiError> {
-    Ok(page_of(
-        query.page,
-        Ldap::new(&aegis).directories(&context).await?,
-        |directory| directory.name.clone(),
-    ))
+    let directories = Ldap::new(&aegis).directories(&context).await?;
+    Ok(page_of(query.page, directories, |directory| {
+        directory.name.clone()
+    }))
 }
 
 /// Get LDAP directory
@@ -229,7 +231,7 @@ async fn sync_directory(
         .map(Json)
 }
 
-/// Tells the monitor which directories fail to synchronize.
+/// Tells the monitor which directories fail to synchronize, as pairs of name and reason.
 pub(super) async fn failing_directories(
     aegis: Aegis,
     context: OpContext,

@@ -1,4 +1,7 @@
 //! Endpoints for users, their password links and SSH keys, and groups.
+//!
+//! A token for the audience `hearth-credentials` is one that can create credentials. A user gets it only
+//! shortly after signing in. The handlers' names are their published OpenAPI operation IDs.
 
 use axum::body::Body;
 use axum::http::StatusCode;
@@ -20,6 +23,9 @@ use utoipa_axum::router::OpenApiRouter;
 use super::listing::{Unfiltered, page_of};
 use super::responses::{Created, NoContent};
 use super::upload::{self, File};
+
+/// In place of a username, selects the caller's own SSH keys.
+const CALLER: Option<&str> = None;
 
 pub(super) fn endpoints() -> OpenApiRouter<Aegis> {
     OpenApiRouter::new()
@@ -55,7 +61,8 @@ async fn list_users(
 ) -> Result<Json<Page<User>>, ApiError> {
     // Fetch one user more than the largest page holds, to detect whether there is a next page.
     let count = hearth_types::MAX_PAGE_SIZE as usize + 1;
-    let users = aegis.users(&context, query.page.after().unwrap_or_default(), count)?;
+    let after_name = query.page.after().unwrap_or_default();
+    let users = aegis.users(&context, after_name, count)?;
     Ok(page_of(query.page, users, |user| user.name.to_string()))
 }
 
@@ -174,12 +181,8 @@ async fn recover_administrator(
     context: OpContext,
     Path(user): Path<String>,
 ) -> Result<Response, ApiError> {
-    Ok(no_store(
-        aegis
-            .recover_administrator(&context, &user)
-            .await?
-            .into_response(),
-    ))
+    let link = aegis.recover_administrator(&context, &user).await?;
+    Ok(no_store(link.into_response()))
 }
 
 /// Import users
@@ -198,6 +201,7 @@ async fn import_users(
     Query(options): Query<ImportOptions>,
     body: Body,
 ) -> Result<Response, ApiError> {
+    // Refuse an unauthorized caller before reading the upload.
     context.check("iam.user.create", &iam_client::ResourceRef::Root)?;
     let file = upload::read(body, MAX_IMPORT_BYTES).await?;
     let report = UserImporter::new(&aegis).import(&context, file, &options).await?;
@@ -286,11 +290,8 @@ async fn list_own_ssh_keys(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SshKey>>, ApiError> {
-    Ok(page_of(
-        query.page,
-        aegis.ssh_keys(&context, None).await?,
-        |key| key.id.clone(),
-    ))
+    let keys = aegis.ssh_keys(&context, CALLER).await?;
+    Ok(page_of(query.page, keys, |key| key.id.clone()))
 }
 
 /// Add own SSH key
@@ -304,7 +305,7 @@ async fn add_own_ssh_key(
     context: OpContext,
     Json(body): Json<NewSshKey>,
 ) -> Result<(StatusCode, Json<SshKey>), ApiError> {
-    let key = aegis.add_ssh_key(&context, None, &body.public_key).await?;
+    let key = aegis.add_ssh_key(&context, CALLER, &body.public_key).await?;
     Ok((StatusCode::CREATED, Json(key)))
 }
 
@@ -321,7 +322,7 @@ async fn delete_own_ssh_key(
     context: OpContext,
     Path(key): Path<String>,
 ) -> Result<StatusCode, ApiError> {
-    aegis.delete_ssh_key(&context, None, &key).await?;
+    aegis.delete_ssh_key(&context, CALLER, &key).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -340,11 +341,8 @@ async fn list_user_ssh_keys(
     Path(user): Path<String>,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<SshKey>>, ApiError> {
-    Ok(page_of(
-        query.page,
-        aegis.ssh_keys(&context, Some(&user)).await?,
-        |key| key.id.clone(),
-    ))
+    let keys = aegis.ssh_keys(&context, Some(&user)).await?;
+    Ok(page_of(query.page, keys, |key| key.id.clone()))
 }
 
 /// Add user's SSH key
@@ -397,9 +395,8 @@ async fn list_groups(
     context: OpContext,
     query: ListQuery<Unfiltered>,
 ) -> Result<Json<Page<Group>>, ApiError> {
-    Ok(page_of(query.page, aegis.groups(&context)?, |group| {
-        group.name.to_string()
-    }))
+    let groups = aegis.groups(&context)?;
+    Ok(page_of(query.page, groups, |group| group.name.to_string()))
 }
 
 /// Get group

@@ -1,4 +1,7 @@
 //! The account page's requests: profile, password, second factors, keys and sessions.
+//!
+//! A [`Browser`] is a signed-in browser session. All forms of the page post to one handler, and name their
+//! action in the field `act`.
 
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
@@ -11,15 +14,12 @@ use iam_client::wire::people::ProfileUpdate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::account_page::{ACCOUNT_FORM, AccountPage};
+use super::account_page::{ACCOUNT_FORM, AccountPage, NO_BOUND_CONTENT};
 use super::factor::{SetupPage, recovery_codes_page};
 use super::links::{check_passwords_match, password_set_page};
 use super::passkeys::registration_page;
 use super::prompts::SignInPage;
 use super::request::browser_session;
-
-/// A CSRF token can be bound to a form's content. The forms of this page share one token, so it is not.
-const NO_BOUND_CONTENT: &str = "";
 
 /// A form of the account page. Each action reads only its own fields.
 #[derive(Deserialize, Serialize, ToSchema)]
@@ -51,6 +51,7 @@ pub(super) struct AccountForm {
     /// The new passkey's `clientDataJSON`, in base64url.
     #[serde(default)]
     client_data: String,
+    // The authenticator's data for the new passkey, which `passkeys.js` fills in.
     #[serde(default)]
     device_data: String,
     #[serde(default)]
@@ -77,6 +78,7 @@ enum Outcome {
     Page(Response),
 }
 
+/// Renders the account page with `notice` at its top. The form of `failed_action` is shown expanded.
 async fn render_account_page(
     aegis: &Aegis,
     browser: &Browser,
@@ -131,6 +133,7 @@ pub(super) async fn change(
         }
         Err(response) => return *response,
     };
+
     let outcome = if browser.verify_form_token(ACCOUNT_FORM, NO_BOUND_CONTENT, &input.token) {
         perform_action(&aegis, &browser, &input, &caller).await
     } else {
@@ -139,22 +142,18 @@ pub(super) async fn change(
             "the page has expired; try again",
         ))
     };
+
     match outcome {
         Ok(Outcome::Page(response)) => response,
         Ok(Outcome::Done(text)) => {
             render_account_page(&aegis, &browser, StatusCode::OK, Notice::success(text), None).await
         }
         Err(error) if matches!(error.kind, ErrorKind::Internal | ErrorKind::DataLoss) => error_page(error),
+        // The user may be able to correct any other error, so show the form again.
         Err(error) => {
             let status = http_status(error.kind);
-            render_account_page(
-                &aegis,
-                &browser,
-                status,
-                Notice::failure(&error),
-                Some(&input.act),
-            )
-            .await
+            let notice = Notice::failure(&error);
+            render_account_page(&aegis, &browser, status, notice, Some(&input.act)).await
         }
     }
 }
@@ -166,9 +165,9 @@ async fn perform_action(
     caller: &Caller,
 ) -> Result<Outcome, ApiError> {
     let password = &input.password;
-    let mut update = ProfileUpdate::default();
     let confirmation = match input.act.as_str() {
         "profile" => {
+            let mut update = ProfileUpdate::default();
             update.display_name = Some(input.display_name.clone());
             update.given_name = Some(input.given_name.clone());
             update.family_name = Some(input.family_name.clone());
@@ -178,6 +177,7 @@ async fn perform_action(
             "Your profile is saved."
         }
         "email" => {
+            let mut update = ProfileUpdate::default();
             update.email = Some(input.email.clone());
             aegis
                 .update_browser_profile(browser, &update, password, caller)
@@ -213,6 +213,7 @@ async fn perform_action(
             aegis.end_own_session(browser, &input.id, caller).await?;
             "The session has ended."
         }
+        // Removes the authenticator app (TOTP).
         "remove" => {
             aegis
                 .remove_factor(browser, password, &input.code, caller)
@@ -237,13 +238,17 @@ async fn perform_action(
                 .await?;
             "The passkey is removed."
         }
-        _ => return setup_step(aegis, browser, input, caller).await.map(Outcome::Page),
+        _ => {
+            let next_page = second_factor_setup_step(aegis, browser, input, caller).await?;
+            return Ok(Outcome::Page(next_page));
+        }
     };
     Ok(Outcome::Done(confirmation))
 }
 
-/// Handles the actions that set up a second factor, each of which responds with a separate page.
-async fn setup_step(
+/// Handles the actions that set up a second factor, each of which responds with a separate page. `begin` and
+/// `confirm` set up an authenticator app. Any unknown action ends here too, as an error.
+async fn second_factor_setup_step(
     aegis: &Aegis,
     browser: &Browser,
     input: &AccountForm,
@@ -256,8 +261,9 @@ async fn setup_step(
             Ok(SetupPage::new(&factor, token).show())
         }
         "confirm" => match aegis.confirm_factor(browser, &input.code, caller).await {
-            Ok(codes) => Ok(recovery_codes_page(&codes, &ReturnTo::Account)),
-            // Let the user try another code, as long as the key in the form is still being set up.
+            Ok(recovery_codes) => Ok(recovery_codes_page(&recovery_codes, &ReturnTo::Account)),
+            // The form carries the TOTP key that was displayed. If the setup of that key is still unfinished,
+            // the user can try another code.
             Err(error) => match aegis.pending_factor(browser, &input.key).await? {
                 Some(factor) => Ok(SetupPage::new(&factor, token).reject(&error.message)),
                 None => Err(error),

@@ -9,6 +9,9 @@ use super::sign_out::SIGN_OUT_FORM;
 
 /// The form name that the account page's CSRF tokens are bound to.
 pub(super) const ACCOUNT_FORM: &str = "account";
+/// A CSRF token is bound to a form name and, optionally, to the form's content. The forms of the account page
+/// share one token, which is bound to no content.
+pub(super) const NO_BOUND_CONTENT: &str = "";
 const DAY_MS: u64 = 86_400_000;
 
 #[derive(Template)]
@@ -38,9 +41,8 @@ impl<'a> AccountPage<'a> {
             account,
             notice,
             failed_action,
-            // These CSRF tokens are bound to their form only, so the content is empty.
-            token: browser.form_token(ACCOUNT_FORM, ""),
-            sign_out_token: browser.form_token(SIGN_OUT_FORM, ""),
+            token: browser.form_token(ACCOUNT_FORM, NO_BOUND_CONTENT),
+            sign_out_token: browser.form_token(SIGN_OUT_FORM, NO_BOUND_CONTENT),
             has_console: aegis.settings().console_url.is_some(),
             sends_email: aegis.sends_email(),
             supports_passkeys: aegis.passkey_host().is_some(),
@@ -52,6 +54,7 @@ impl<'a> AccountPage<'a> {
         self.failed_action == Some(action)
     }
 
+    /// Returns the label of the form that removes the authenticator app.
     fn remove_factor_summary(&self) -> &'static str {
         if self.requires_mfa {
             "Remove the app; your next sign-in will require a passkey or a new app"

@@ -1,4 +1,7 @@
 //! The OpenID Connect authorization endpoint and its consent page.
+//!
+//! An authorization request travels through the sign-in and consent pages as its unparsed query string, and
+//! is evaluated again after each page.
 
 use askama::Template;
 use axum::extract::rejection::StringRejection;
@@ -16,6 +19,7 @@ use super::factor::ask_second_factor;
 use super::prompts::SignInPage;
 use super::request::{Navigation, browser_session, parse_query, raw_query, redirect_to_get};
 
+/// The form name that the consent page's CSRF token is bound to.
 const CONSENT_FORM: &str = "consent";
 
 /// Returns the client ID of an authorization request, for display.
@@ -23,7 +27,8 @@ pub(super) fn client_name(query_string: &str) -> Option<String> {
     parse_query::<AuthorizationRequest>(query_string).map(|request| request.client_id)
 }
 
-/// Advances an authorization request and returns the next page or redirect.
+/// Advances an authorization request and returns the next page or redirect. `browser` is the session of the
+/// signed-in user, if there is one. `navigation` says whether a link or a form has led here.
 pub(super) async fn continue_authorization(
     aegis: &Aegis,
     query_string: &str,
@@ -36,35 +41,40 @@ pub(super) async fn continue_authorization(
         let message = "invalid request from the application: a parameter is repeated or malformed";
         return error_page(ApiError::new(ErrorKind::InvalidArgument, message));
     };
-    let next = match aegis.authorize(&request, browser, stage, caller).await {
-        Ok(next) => next,
+    let outcome = match aegis.authorize(&request, browser, stage, caller).await {
+        Ok(outcome) => outcome,
         Err(error) => return error_page(error),
     };
-    match (next, browser) {
-        (AuthorizationOutcome::Redirect(url), _) => navigation.redirect(&url),
-        (AuthorizationOutcome::Post { action, fields }, _) => super::form_post::respond(&action, &fields),
-        (AuthorizationOutcome::SetUpFactor, Some(browser)) => match aegis.step_up(browser, caller).await {
-            Ok(()) => ask_second_factor(aegis, &ReturnTo::Authorize(query_string.to_owned()), browser).await,
-            Err(error) => error_page(error),
+
+    let return_to = ReturnTo::Authorize(query_string.to_owned());
+    let username_hint = request.login_hint.as_deref().unwrap_or_default();
+    let ask_to_sign_in = |client: &str| {
+        SignInPage::new(aegis, &return_to)
+            .client_name(Some(client))
+            .username(username_hint)
+            .respond(StatusCode::OK)
+    };
+    match outcome {
+        AuthorizationOutcome::Redirect(url) => navigation.redirect(&url),
+        AuthorizationOutcome::Post { action, fields } => super::form_post::respond(&action, &fields),
+        AuthorizationOutcome::SignIn { client } => ask_to_sign_in(&client),
+        AuthorizationOutcome::Consent {
+            client,
+            redirect_uri,
+            scopes,
+        } => match browser {
+            Some(browser) => consent_page(browser, query_string, &client, &redirect_uri, scopes),
+            None => ask_to_sign_in(&client),
         },
-        (
-            AuthorizationOutcome::Consent {
-                client,
-                redirect_uri,
-                scopes,
-            },
-            Some(browser),
-        ) => consent_page(browser, query_string, &client, &redirect_uri, scopes),
-        (AuthorizationOutcome::SetUpFactor, None) => {
-            SignInPage::new(aegis, &ReturnTo::Authorize(query_string.to_owned())).respond(StatusCode::OK)
-        }
-        (AuthorizationOutcome::Consent { client, .. } | AuthorizationOutcome::SignIn { client }, _) => {
-            let return_to = ReturnTo::Authorize(query_string.to_owned());
-            let username = request.login_hint.as_deref().unwrap_or_default();
-            SignInPage::new(aegis, &return_to)
-                .client_name(Some(&client))
-                .username(username)
-                .respond(StatusCode::OK)
+        // The client requires a second factor, and the user has none yet.
+        AuthorizationOutcome::SetUpFactor => {
+            let Some(browser) = browser else {
+                return SignInPage::new(aegis, &return_to).respond(StatusCode::OK);
+            };
+            match aegis.step_up(browser, caller).await {
+                Ok(()) => ask_second_factor(aegis, &return_to, browser).await,
+                Err(error) => error_page(error),
+            }
         }
     }
 }
@@ -87,7 +97,7 @@ fn consent_page(
     redirect_uri: &str,
     scopes: Scopes,
 ) -> Response {
-    // Show only the URI's scheme and authority, which is the part that users can judge.
+    // Show only `scheme://authority`, which is the part that users can judge. It ends at the third slash.
     let redirect_origin = redirect_uri.splitn(4, '/').take(3).collect::<Vec<_>>().join("/");
     let body = ConsentPage {
         username: browser.username(),
@@ -111,21 +121,19 @@ fn consent_page(
         (status = 400, description = "The client or the redirect URI is not registered", content_type = "text/html"),
     ))]
 pub(super) async fn authorize(aegis: Aegis, caller: Caller, headers: HeaderMap, uri: Uri) -> Response {
-    match browser_session(&aegis, &headers).await {
-        Ok(browser) => {
-            let query = raw_query(&uri);
-            continue_authorization(
-                &aegis,
-                query,
-                browser.as_ref(),
-                AuthorizationStage::Started,
-                &caller,
-                Navigation::Link,
-            )
-            .await
-        }
-        Err(response) => *response,
-    }
+    let browser = match browser_session(&aegis, &headers).await {
+        Ok(browser) => browser,
+        Err(response) => return *response,
+    };
+    continue_authorization(
+        &aegis,
+        raw_query(&uri),
+        browser.as_ref(),
+        AuthorizationStage::Started,
+        &caller,
+        Navigation::Link,
+    )
+    .await
 }
 
 /// Start authorization by form
@@ -173,11 +181,13 @@ pub(super) async fn consent(
     let has_valid_token = browser
         .as_ref()
         .is_some_and(|browser| browser.verify_form_token(CONSENT_FORM, &input.request, &input.token));
-    let stage = match input.decision.as_str() {
+    let stage = if !has_valid_token {
         // The user has signed out or switched accounts since the form was rendered, so start again.
-        _ if !has_valid_token => AuthorizationStage::Started,
-        "agree" => AuthorizationStage::ConsentGiven,
-        _ => AuthorizationStage::ConsentDenied,
+        AuthorizationStage::Started
+    } else if input.decision == "agree" {
+        AuthorizationStage::ConsentGiven
+    } else {
+        AuthorizationStage::ConsentDenied
     };
     continue_authorization(
         &aegis,

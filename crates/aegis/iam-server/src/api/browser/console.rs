@@ -1,4 +1,7 @@
-//! The web console's session: its sign-in page, its sign-out, and the tokens that the API proxy adds to its requests.
+//! Sign-in and sign-out of the web console, and access tokens for its requests.
+//!
+//! The console's requests pass through the cluster's API proxy. The proxy exchanges the session cookie for an
+//! access token here, and adds that token to the request.
 
 use axum::Router;
 use axum::http::{HeaderMap, StatusCode};
@@ -15,8 +18,9 @@ use serde::Deserialize;
 
 use super::prompts::SignInPage;
 
-/// Header that carries the value of the session cookie. The cookie itself is not accepted: a script can make
-/// the browser send it, but cannot read its value.
+/// The header in which the API proxy passes the value of the session cookie. The token endpoint does not
+/// accept the cookie itself, because a script in the browser could then get a token. A script cannot fill in
+/// this header, because it cannot read the cookie.
 const SESSION_HEADER: &str = "hearth-session";
 
 pub(crate) fn router() -> Router<Aegis> {
@@ -67,24 +71,25 @@ async fn sign_out(
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct TokenQuery {
-    /// Whether the token will be sent to Aegis only.
+    /// Requests a token that can create credentials, and that only Aegis accepts.
     #[serde(default)]
     for_aegis: bool,
-    /// Whether it will be sent to FlashDNS only, to create a TSIG key.
+    /// Requests a token that can create a TSIG key in FlashDNS, the DNS service.
     #[serde(default)]
     for_dns_keys: bool,
 }
 
-/// Responds with an access token as plain text.
+/// Responds with an access token as plain text. The token gets a requested privilege only if the user has
+/// signed in recently; otherwise it is an ordinary token.
 async fn token(
     aegis: Aegis,
     headers: HeaderMap,
     Query(query): Query<TokenQuery>,
 ) -> Result<Response, ApiError> {
-    let session = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
-    let browser = aegis.browser(session.unwrap_or_default()).await?;
-    let browser =
-        browser.ok_or_else(|| ApiError::new(ErrorKind::Unauthenticated, "the session has ended"))?;
+    let cookie_value = headers.get(SESSION_HEADER).and_then(|value| value.to_str().ok());
+    let Some(browser) = aegis.browser(cookie_value.unwrap_or_default()).await? else {
+        return Err(ApiError::new(ErrorKind::Unauthenticated, "the session has ended"));
+    };
     let privileged_audience = if query.for_aegis {
         Some(CREDENTIALS_AUDIENCE)
     } else if query.for_dns_keys {

@@ -1,4 +1,8 @@
 //! The page on which a signed-in user approves a device (RFC 8628 section 3.3).
+//!
+//! The user enters the code that the device displays, reviews the device's request, and then approves or
+//! denies it. Both forms post to [`decide`], which tells them apart by their CSRF tokens: only the token of
+//! the review page is bound to the code.
 
 use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
@@ -32,6 +36,7 @@ pub(super) struct DecisionForm {
     decision: String,
 }
 
+/// The form name that the CSRF tokens of both pages are bound to.
 const DEVICE_FORM: &str = "device";
 /// The content of a CSRF token that is not bound to a user code.
 const ANY_CODE: &str = "";
@@ -92,17 +97,21 @@ pub(super) async fn show(
     headers: HeaderMap,
     query: Result<Query<CodeQuery>, ApiError>,
 ) -> Response {
-    let code = query.ok().and_then(|query| normalise(&query.0.user_code?));
-    match browser_session(&aegis, &headers).await {
-        Ok(Some(browser)) => match &code {
-            None => code_entry_page(StatusCode::OK, &browser, "", Notice::NONE),
-            Some(code) => match aegis.device_summary(code, &caller).await {
-                Ok(device) => review_page(&browser, code, &device),
-                Err(error) => code_entry_page(StatusCode::OK, &browser, code, Notice::failure(&error)),
-            },
-        },
-        Ok(None) => SignInPage::new(&aegis, &ReturnTo::Device(code)).respond(StatusCode::OK),
-        Err(response) => *response,
+    // A malformed query or code counts as no code.
+    let given_code = query.ok().and_then(|Query(query)| query.user_code);
+    let code = given_code.as_deref().and_then(normalise);
+
+    let browser = match browser_session(&aegis, &headers).await {
+        Ok(Some(browser)) => browser,
+        Ok(None) => return SignInPage::new(&aegis, &ReturnTo::Device(code)).respond(StatusCode::OK),
+        Err(response) => return *response,
+    };
+    let Some(code) = code else {
+        return code_entry_page(StatusCode::OK, &browser, "", Notice::NONE);
+    };
+    match aegis.device_summary(&code, &caller).await {
+        Ok(device) => review_page(&browser, &code, &device),
+        Err(error) => code_entry_page(StatusCode::OK, &browser, &code, Notice::failure(&error)),
     }
 }
 
@@ -133,13 +142,16 @@ pub(super) async fn decide(
         }
         Err(response) => return *response,
     };
+
+    // A malformed code is kept as it was entered. Looking it up then fails with a message for the user.
     let code = normalise(&input.user_code).unwrap_or_else(|| input.user_code.clone());
     let retry_page = |status, error_message: &str| {
         code_entry_page(status, &browser, &input.user_code, Notice::failure(error_message))
     };
-    // Only the review page issues a token that is bound to the code.
+
     let is_reviewed = browser.verify_form_token(DEVICE_FORM, &code, &input.token);
-    if !is_reviewed && !browser.verify_form_token(DEVICE_FORM, ANY_CODE, &input.token) {
+    let is_from_entry_page = browser.verify_form_token(DEVICE_FORM, ANY_CODE, &input.token);
+    if !is_reviewed && !is_from_entry_page {
         return retry_page(StatusCode::FORBIDDEN, "the page has expired; try again");
     }
 
@@ -172,8 +184,8 @@ async fn submit(
     caller: &Caller,
 ) -> Result<Response, ApiError> {
     let device = aegis.device_summary(code, caller).await?;
-    // Scripts written for the first release approve the CLI in one step. An OAuth client always needs the
-    // review page first.
+    // Only an OAuth client requests scopes, and its approval always needs the review page. The CLI can be
+    // approved without a review, because existing scripts approve it in one step.
     let is_cli = device.scopes.is_none();
     let decision = match decision {
         Some(decision) if is_reviewed || is_cli => decision,

@@ -1,6 +1,7 @@
 //! Setting up an authenticator app: from the account page, or during a sign-in that requires a second factor.
 //!
-//! A *partial session* is a browser that has passed the first factor and still needs the second.
+//! A [`Browser`] is a browser's session. A *partial* or *pending* session has passed the first factor and
+//! still needs the second.
 
 use askama::Template;
 use axum::http::{HeaderMap, StatusCode};
@@ -15,8 +16,9 @@ use utoipa::ToSchema;
 
 use super::prompts::{SignInPage, code_prompt_page};
 
+/// The form name that the CSRF token of a setup during sign-in is bound to.
 const ENROL_FORM: &str = "enrol";
-/// The form's CSRF token is not bound to any of its content.
+/// A CSRF token can also be bound to its form's content. This form's token is not.
 const NO_BOUND_CONTENT: &str = "";
 
 /// The width of the blank border that a QR code needs, in modules (the code's squares).
@@ -36,6 +38,7 @@ impl QrImage {
         for y in 0..code.size() {
             for x in 0..code.size() {
                 if code.get_module(x, y) {
+                    // Draw a square of size 1 at (x, y).
                     path += &format!("M{x} {y}h1v1h-1z");
                 }
             }
@@ -49,8 +52,8 @@ impl QrImage {
 
 /// The page that shows a new TOTP key.
 ///
-/// The form submits the key along with the code. After a mistyped code the page can then be shown again, but
-/// only to a client that already knows the key.
+/// The form submits the key along with the code, so that the page can be shown again after a mistyped code.
+/// The server only repeats a key that the browser has sent, and so never reveals the key a second time.
 #[derive(Template)]
 #[template(path = "factor_setup.html")]
 pub(super) struct SetupPage<'a> {
@@ -114,6 +117,7 @@ pub(super) async fn ask_second_factor(
 ) -> Response {
     match aegis.begin_enrolment(partial_session).await {
         Ok(Some(factor)) => SetupPage::during_sign_in(partial_session, &factor, return_to).show(),
+        // There is nothing to set up, because the user already has a second factor.
         Ok(None) => code_prompt_page(aegis, StatusCode::OK, return_to, Notice::NONE),
         Err(error) => error_page(error),
     }
@@ -149,34 +153,46 @@ pub(super) async fn enrol_second_factor(
     PageForm(input): PageForm<EnrolmentForm>,
 ) -> Response {
     let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Account);
-    let response = async {
-        let partial_session = aegis
-            .pending_browser(cookie(&headers).unwrap_or_default())
-            .await?;
-        let has_valid_token =
-            |session: &Browser| session.verify_form_token(ENROL_FORM, NO_BOUND_CONTENT, &input.token);
-        let Some(partial_session) = partial_session.filter(has_valid_token) else {
-            return Ok(SignInPage::new(&aegis, &return_to)
-                .error("the sign-in has expired; sign in again")
-                .respond(StatusCode::UNAUTHORIZED));
-        };
-        match aegis
-            .confirm_enrolment(&partial_session, &input.code, &caller)
-            .await
-        {
-            Ok((browser, codes)) => Ok(set_cookie(
-                recovery_codes_page(&codes, &return_to),
-                &browser.cookie(),
-            )),
-            Err(error) => match aegis.pending_factor(&partial_session, &input.key).await? {
-                // The code was wrong, so show the same key again.
-                Some(factor) if error.kind == ErrorKind::Unauthenticated => {
-                    let setup = SetupPage::during_sign_in(&partial_session, &factor, &return_to);
+    let outcome = complete_enrolment(&aegis, &caller, &headers, &input, &return_to).await;
+    outcome.unwrap_or_else(error_page)
+}
+
+/// Checks the first code of the new app, and returns the next page: the recovery codes on success, or a form
+/// on which the user can try again.
+async fn complete_enrolment(
+    aegis: &Aegis,
+    caller: &Caller,
+    headers: &HeaderMap,
+    input: &EnrolmentForm,
+    return_to: &ReturnTo,
+) -> Result<Response, ApiError> {
+    let partial_session = aegis.pending_browser(cookie(headers).unwrap_or_default()).await?;
+    let has_valid_token =
+        |session: &Browser| session.verify_form_token(ENROL_FORM, NO_BOUND_CONTENT, &input.token);
+    let Some(partial_session) = partial_session.filter(has_valid_token) else {
+        return Ok(SignInPage::new(aegis, return_to)
+            .error("the sign-in has expired; sign in again")
+            .respond(StatusCode::UNAUTHORIZED));
+    };
+
+    match aegis
+        .confirm_enrolment(&partial_session, &input.code, caller)
+        .await
+    {
+        Ok((full_session, recovery_codes)) => {
+            let response = recovery_codes_page(&recovery_codes, return_to);
+            Ok(set_cookie(response, &full_session.cookie()))
+        }
+        Err(error) => {
+            let is_wrong_code = error.kind == ErrorKind::Unauthenticated;
+            match aegis.pending_factor(&partial_session, &input.key).await? {
+                // The setup of the submitted key is still unfinished, so show that key again.
+                Some(factor) if is_wrong_code => {
+                    let setup = SetupPage::during_sign_in(&partial_session, &factor, return_to);
                     Ok(setup.reject(&error.message))
                 }
-                _ => Err::<_, ApiError>(error),
-            },
+                _ => Err(error),
+            }
         }
-    };
-    response.await.unwrap_or_else(error_page)
+    }
 }

@@ -8,6 +8,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use iam_app::http::pages::page;
 
+/// The inline script with which the template submits its form. The content security policy allows it by hash.
 const SCRIPT: &str = "document.getElementById('response').submit()";
 
 #[derive(Template)]
@@ -17,6 +18,7 @@ struct FormPostPage<'a> {
     fields: &'a [(&'a str, String)],
 }
 
+/// Returns a page whose form posts `fields` to `action`, the client's redirect URI.
 pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
     let body = FormPostPage { action, fields };
     let mut response = page(StatusCode::OK, "Returning to the application", &body);
@@ -30,7 +32,7 @@ pub(super) fn respond(action: &str, fields: &[(&str, String)]) -> Response {
     if let Ok(policy) = HeaderValue::try_from(policy) {
         headers.insert(header::CONTENT_SECURITY_POLICY, policy);
     }
-    // With this policy the application sees Aegis's origin in the `Origin` header instead of `null`.
+    // This referrer policy lets the application see Aegis in the `Origin` header instead of `null`.
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("origin"));
     response
 }

@@ -130,6 +130,7 @@ async fn submit_forgot_password(
     }
 }
 
+/// Renders the form on which the owner of the link with `token` chooses a password.
 async fn password_form(aegis: &Aegis, status: StatusCode, token: &str, notice: Notice) -> Response {
     let username = match aegis.password_link_user(token).await {
         Ok(username) => username,
@@ -178,14 +179,10 @@ async fn submit_set_password(
     };
     match set_password.await {
         Ok(()) => password_set_page(&aegis),
+        // The passwords differ or the new one is not acceptable, so let the user try again.
         Err(error) if error.kind == ErrorKind::InvalidArgument => {
-            password_form(
-                &aegis,
-                StatusCode::BAD_REQUEST,
-                &input.token,
-                Notice::failure(&error),
-            )
-            .await
+            let notice = Notice::failure(&error);
+            password_form(&aegis, StatusCode::BAD_REQUEST, &input.token, notice).await
         }
         Err(error) => error_page(error),
     }

@@ -33,11 +33,14 @@ pub(crate) async fn script() -> Response {
 #[derive(Template)]
 #[template(path = "passkey_registration.html")]
 struct RegistrationPage<'a> {
+    /// The CSRF token.
     token: &'a str,
     challenge: &'a str,
     user_handle: String,
     username: &'a str,
+    /// The user's passkeys, which the authenticator must not register again.
     existing_ids: Vec<&'a str>,
+    /// The accepted COSE algorithm identifiers, separated by spaces.
     algorithms: String,
 }
 
@@ -101,11 +104,10 @@ pub(super) async fn by_passkey(
         authenticator_data: &input.device_data,
         signature: &input.signature,
     };
-    // A cookie without a full session may belong to a sign-in that awaits its second factor.
-    let partial_session_cookie = match previous_session {
-        None => cookie(&headers),
-        Some(_) => None,
-    };
+    // A passkey can also be the second factor after a password. The browser then has a cookie, but is not
+    // signed in yet.
+    let is_signed_in = previous_session.is_some();
+    let partial_session_cookie = if is_signed_in { None } else { cookie(&headers) };
     match aegis
         .sign_in_with_passkey(
             &assertion,

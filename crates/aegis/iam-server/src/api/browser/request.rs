@@ -11,8 +11,10 @@ use serde::de::DeserializeOwned;
 /// How the browser sent the current request, which decides how it can be redirected to another origin.
 #[derive(Clone, Copy)]
 pub(super) enum Navigation {
+    /// By following a link or a redirect. An HTTP redirect works.
     Link,
-    /// The page's `form-action` policy would block an HTTP redirect, so a page forwards the browser.
+    /// By submitting a form. The `form-action` policy of the form's page would block an HTTP redirect, so the
+    /// response is a page that forwards the browser.
     Form,
 }
 
@@ -25,7 +27,8 @@ impl Navigation {
     }
 }
 
-/// Returns the request's browser session, or `None` if it is not signed in.
+/// Returns the request's browser session, or `None` if the browser is not signed in. The error is an error
+/// page that is ready to send.
 pub(super) async fn browser_session(
     aegis: &Aegis,
     headers: &HeaderMap,
@@ -56,6 +59,8 @@ pub(super) fn parse_query<T: DeserializeOwned>(query_string: &str) -> Option<T> 
         .filter(has_value)
         .collect::<Vec<_>>()
         .join("&");
+
+    // axum parses a query only from a complete URI.
     let uri = Uri::builder()
         .path_and_query(format!("/?{query_string}"))
         .build()
@@ -66,9 +71,9 @@ pub(super) fn parse_query<T: DeserializeOwned>(query_string: &str) -> Option<T> 
 /// Redirects a form POST to a GET of `path`, because browsers omit the session cookie from cross-site POSTs.
 /// The parameters are not secret, so they can go into a URL.
 pub(super) fn redirect_to_get(path: &str, body: Result<String, StringRejection>) -> Response {
-    let is_query =
+    let is_valid_query =
         |body: &String| body.len() <= MAX_QUERY_BYTES && body.bytes().all(|byte| byte.is_ascii_graphic());
-    let Some(body) = body.ok().filter(is_query) else {
+    let Some(body) = body.ok().filter(is_valid_query) else {
         return error_page(ApiError::new(
             ErrorKind::InvalidArgument,
             "invalid request from the application",

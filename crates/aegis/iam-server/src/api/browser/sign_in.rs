@@ -41,6 +41,7 @@ pub(super) async fn sign_in(
     headers: HeaderMap,
     PageForm(input): PageForm<SignInForm>,
 ) -> Response {
+    // Without a valid target, continue to the page that asks for a device's user code.
     let return_to = ReturnTo::parse(&input.then).unwrap_or(ReturnTo::Device(None));
     let previous_session = match browser_session(&aegis, &headers).await {
         Ok(previous_session) => previous_session,
@@ -56,6 +57,7 @@ pub(super) async fn sign_in(
         .await;
     match signed_in {
         Ok(signed_in) => after_first_factor(&aegis, &return_to, signed_in, &caller).await,
+        // The credentials are wrong or there were too many attempts, so show the form again.
         Err(error)
             if matches!(
                 error.kind,
@@ -77,6 +79,8 @@ pub(super) async fn sign_in(
     }
 }
 
+/// Finishes the sign-in, or asks for the second factor. In that case the cookie names a partial session,
+/// which is good only for presenting that factor.
 pub(super) async fn after_first_factor(
     aegis: &Aegis,
     return_to: &ReturnTo,

@@ -1,4 +1,7 @@
 //! Sign-out of a browser, by the user or at an OAuth client's request (OpenID Connect RP-Initiated Logout).
+//!
+//! A client sends the browser to [`logout`]. If the user has to confirm, the confirmation page then posts to
+//! [`sign_out`].
 
 use askama::Template;
 use axum::extract::rejection::StringRejection;
@@ -13,6 +16,7 @@ use utoipa::ToSchema;
 
 use super::request::{Navigation, browser_session, parse_query, raw_query, redirect_to_get};
 
+/// The form name that the CSRF token of a sign-out is bound to.
 pub(super) const SIGN_OUT_FORM: &str = "sign-out";
 
 /// The form of the sign-out page. `request` is the query string of the logout request.
@@ -31,7 +35,8 @@ struct SignOutPage<'a> {
     token: String,
 }
 
-/// Renders the page that asks the user to confirm the sign-out.
+/// Renders the page that asks the user to confirm the sign-out. `request` is the query string of the logout
+/// request.
 pub(super) fn confirm_sign_out_page(browser: &Browser, request: &str) -> Response {
     let body = SignOutPage {
         username: browser.username(),
@@ -48,6 +53,7 @@ pub(super) fn signed_out_response(return_to: Option<&str>, navigation: Navigatio
         Some(url) => navigation.redirect(url),
         None => message_page("Signed out", "You can close this page."),
     };
+    // An empty value deletes the cookie.
     set_cookie(response, "")
 }
 
@@ -81,14 +87,14 @@ pub(super) async fn sign_out(
     let Some(request) = parse_query(&input.request) else {
         return signed_out_response(None, Navigation::Form);
     };
-    let logout = match aegis.check_sign_out(&request, Some(&browser)).await {
-        Ok(logout) => logout,
+    let validated = match aegis.check_sign_out(&request, Some(&browser)).await {
+        Ok(validated) => validated,
         Err(error) => return error_page(error),
     };
     if let Err(error) = aegis.sign_out_browser(&browser, &caller).await {
         return error_page(error);
     }
-    signed_out_response(logout.redirect_url.as_deref(), Navigation::Form)
+    signed_out_response(validated.redirect_url.as_deref(), Navigation::Form)
 }
 
 /// Start sign-out
@@ -112,28 +118,39 @@ pub(super) async fn logout(aegis: Aegis, caller: Caller, headers: HeaderMap, uri
         Ok(browser) => browser,
         Err(response) => return *response,
     };
-    let sign_out = match aegis.check_sign_out(&request, browser.as_ref()).await {
-        Ok(sign_out) => sign_out,
+    let validated = match aegis.check_sign_out(&request, browser.as_ref()).await {
+        Ok(validated) => validated,
         Err(error) => return error_page(error),
     };
-    // A valid `id_token_hint` ends the session that it names, without a confirmation.
-    if let Some(hint) = &sign_out.hint {
+
+    // `validated.hint` is set only if the `id_token_hint` is valid. The session that it names ends without a
+    // confirmation.
+    if let Some(hint) = &validated.hint {
         let outcome = aegis.sign_out_by_hint(hint, &caller).await;
         if let Err(error) = outcome {
             return error_page(error);
         }
     }
-    let has_nothing_to_do = sign_out.hint.is_none() && sign_out.redirect_url.is_none();
-    match browser {
-        // Any site can send a browser here, so the user must confirm the end of any other session.
-        Some(browser) if !sign_out.hint_matches_session => confirm_sign_out_page(&browser, raw_query(&uri)),
-        None if has_nothing_to_do && request.id_token_hint.is_some() => error_page(ApiError::new(
+
+    // Any site can send a browser here. If the hint does not name this browser's session, that session ends
+    // only after the user confirms.
+    if let Some(browser) = &browser
+        && !validated.hint_matches_session
+    {
+        return confirm_sign_out_page(browser, raw_query(&uri));
+    }
+
+    let has_nothing_to_do = browser.is_none() && validated.hint.is_none() && validated.redirect_url.is_none();
+    if !has_nothing_to_do {
+        return signed_out_response(validated.redirect_url.as_deref(), Navigation::Link);
+    }
+    if request.id_token_hint.is_some() {
+        return error_page(ApiError::new(
             ErrorKind::InvalidArgument,
             "the id_token_hint is not valid, so nobody was signed out",
-        )),
-        None if has_nothing_to_do => message_page("Not signed in", "Nobody is signed in in this browser."),
-        _ => signed_out_response(sign_out.redirect_url.as_deref(), Navigation::Link),
+        ));
     }
+    message_page("Not signed in", "Nobody is signed in in this browser.")
 }
 
 /// Start sign-out by form
@@ -150,8 +167,10 @@ pub(super) async fn logout_form(
     caller: Caller,
     body: Result<String, StringRejection>,
 ) -> Response {
-    // End the session now, because an application's server may not follow the redirect.
-    if let Some(request) = body.as_deref().ok().and_then(parse_query::<LogoutRequest>)
+    // End the hinted session now, because an application's server may not follow the redirect. An invalid
+    // request is ignored here; the redirect or the GET endpoint reports it.
+    let request = body.as_deref().ok().and_then(parse_query::<LogoutRequest>);
+    if let Some(request) = request
         && let Ok(ValidatedLogout { hint: Some(hint), .. }) = aegis.check_sign_out(&request, None).await
     {
         let outcome = aegis.sign_out_by_hint(&hint, &caller).await;
